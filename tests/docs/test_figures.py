@@ -38,7 +38,8 @@ from tests.docs.pages import ROOT, inline, page, table
 
 OPERATIONS, LANGUAGE, ARCHITECTURE = "docs/operations.md", "docs/language.md", \
     "docs/architecture.md"
-MACHINES, API = "docs/machines.md", "docs/api.md"
+MACHINES, API, DEV = "docs/machines.md", "docs/api.md", "docs/dev.md"
+TROUBLE, SECURITY, HISTORY = "docs/troubleshooting.md", "docs/security.md", "docs/history.md"
 _MIB = 1 << 20
 
 FIGURES = [
@@ -56,28 +57,28 @@ FIGURES = [
     (OPERATIONS, f"at least the last {apply_cluster.KEPT_DEPLOYS} |"),
     (OPERATIONS, f"at least {apply_cluster.KEPT_EVENTS:,} |"),
     (OPERATIONS, f"| kept: revisions of a service | {apply_deploys.KEPT_REVISIONS} |"),
-    (OPERATIONS, f"The last {apply_cluster.KEPT_SECRET_VERSIONS} versions of a secret"),
+    (SECURITY, f"The last {apply_cluster.KEPT_SECRET_VERSIONS} versions of a secret"),
     (OPERATIONS, f"| journal until the next snapshot | {Settings.snapshot_bytes // _MIB} MiB, "
                  f"or {Settings.snapshot_entries:,} entries |"),
     (OPERATIONS, f"| {Bounds().files:,}; {Bounds().total_bytes // _MIB} MiB; "
                  f"{Bounds().fetched_bytes // _MIB} MiB; {Bounds().cpu_s} s |"),
-    (OPERATIONS, f"After {Patience().down_s:g} s without a heartbeat"),
-    (OPERATIONS, "restarts: " + "{:g}, {:g}, {:g}, then {:g} s".format(*Patience().backoff_s)),
-    (OPERATIONS, f"A deploy waits {pipeline.EDGE_CONFIRM_S:g} s for the Envoy"),
-    (OPERATIONS, f"did not stop within {pipeline.UNDO_S:g} s"),
+    (TROUBLE, f"After {Patience().down_s:g} s without a heartbeat"),
+    (TROUBLE, "restarts: " + "{:g}, {:g}, {:g}, then {:g} s".format(*Patience().backoff_s)),
+    (TROUBLE, f"A deploy waits {pipeline.EDGE_CONFIRM_S:g} s for the Envoy"),
+    (TROUBLE, f"did not stop within {pipeline.UNDO_S:g} s"),
     (OPERATIONS, f"{len(logfile.NAMES)} files of {logfile.FILE_BYTES // _MIB} MiB"),
     (OPERATIONS, f"A line over {logfile.LINE_BYTES // 1024} KiB is split"),
-    (MACHINES, f"It lasts {certificates.IDENTITY_DAYS} days"),
-    (MACHINES, f"lasts {certificates.CA_DAYS // 365} years"),
+    (SECURITY, f"It lasts {certificates.IDENTITY_DAYS} days"),
+    (SECURITY, f"lasts {certificates.CA_DAYS // 365} years"),
     (MACHINES, f"once it is `down` ({Patience().down_s:g} s)"),
     (MACHINES, f"After {Patience().down_s:g} s the lost nodes are `down`"),
-    (MACHINES, f"VXLAN (id {network_wireguard.VXLAN_ID}, UDP {network_wireguard.VXLAN_PORT})"),
+    (SECURITY, f"VXLAN (id {network_wireguard.VXLAN_ID}, UDP {network_wireguard.VXLAN_PORT})"),
     (MACHINES, "`{}`, `{}`, `{}` and `{}`".format(*Addresses().all)),
     (MACHINES, f"Ports {machine.HTTP_PORT} and {machine.HTTPS_PORT} of every machine"),
     (OPERATIONS, f"A node's folder is `{machine.DATA}`"),
     (OPERATIONS, f"it is `{machine.Installation().run}/`"),
-    (OPERATIONS, f"the newest {audit.FILES * audit.FILE_BYTES // _MIB} MiB"),
-    (OPERATIONS, f"Files of {audit.FILE_BYTES // _MIB} MiB that are over {audit.KEPT_DAYS} days"),
+    (HISTORY, f"the newest {audit.FILES * audit.FILE_BYTES // _MIB} MiB"),
+    (HISTORY, f"Files of {audit.FILE_BYTES // _MIB} MiB that are over {audit.KEPT_DAYS} days"),
     (API, f"{audit.MAX_CHARS} characters of it are kept"),
     (API, f"more than {limits.BURST} wrong tokens at once from one address"),
     (LANGUAGE, f"| files of a manifest | {source.MAX_FILES:,} |"),
@@ -106,13 +107,13 @@ def test_a_figure_is_the_codes_own(path: str, words: str) -> None:
 
 
 def test_the_ports_are_those_of_mill_dev() -> None:
-    rows = table(OPERATIONS, "port", "what")
+    rows = table(DEV, "port", "what")
     told = {int(row["port"]): row["what"] for row in rows}
     assert set(told) == set(dev.PORTS)
     for offset, what in dev.PORTS.items():
         assert what.lower() in told[offset].lower()
     (base,) = [option.default for option in dev.dev.params if option.name == "base_port"]
-    assert f"--base-port {base}" in page(OPERATIONS)
+    assert f"--base-port {base}" in page(DEV)
 
 
 def test_the_ports_of_a_machine_are_those_that_it_listens_on() -> None:
@@ -162,7 +163,7 @@ def test_who_may_do_what_is_told_as_the_doors_have_it() -> None:
     heads = ("no token", "`read`", "`deploy` for some services", "`deploy`", "`admin`")
     holds: tuple[auth.Holds, ...] = ("nothing", "read", "bound", "deploy", "admin")
     told = {row["may"]: [row[head] for head in heads]
-            for row in table("docs/operations.md", "may", "no token")}
+            for row in table(SECURITY, "may", "no token")}
     assert told == {
         door.what: ["—" if one not in door.lets else
                     "for these" if one == "bound" and door.own else "yes" for one in holds]
