@@ -11,10 +11,10 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from reconciler.dev.cluster import processes_with
 from reconciler.edge import dns_messages
 from reconciler.executor.agent import logwriter
 from reconciler.node.config import load
-from reconciler.node.members import processes_with
 from tests.end_to_end.conftest import Cluster, running
 
 SETTLE_S = 60.0

@@ -17,9 +17,9 @@ from contextlib import AsyncExitStack, suppress
 from datetime import datetime
 from pathlib import Path
 
+from reconciler.dev.cluster import processes_with
 from reconciler.executor.agent import logwriter
 from reconciler.node.config import load
-from reconciler.node.members import processes_with
 from tests.end_to_end.conftest import Cluster, running
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry

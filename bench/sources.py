@@ -21,7 +21,7 @@ import httpx
 
 from reconciler.api.client import Client
 from reconciler.api.types.sources import SourceBody
-from reconciler.node.members import processes_with
+from reconciler.dev.cluster import processes_with
 from tests.end_to_end.conftest import Cluster, eventually, running
 from tests.git.git_fixtures import GitServer, Repository
 from tests.images.build import publish_demo_images

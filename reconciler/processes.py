@@ -23,9 +23,12 @@ def age_s(pid: int) -> float:
 
 def command_lines() -> Iterator[tuple[int, list[str]]]:
     """All processes, each with the words that it was started by; a zombie has an empty one."""
-    for entry in Path("/proc").glob("[0-9]*"):
+    # Nodes look at times, and a machine has hundreds: paths and buffered files take thrice as long.
+    for name in filter(str.isdigit, os.listdir("/proc")):
         with suppress(OSError):
-            yield int(entry.name), os.fsdecode((entry / "cmdline").read_bytes()).split("\0")
+            with open(f"/proc/{name}/cmdline", "rb", buffering=0) as file:
+                line = file.read()
+            yield int(name), os.fsdecode(line).split("\0")
 
 
 async def end(pids: Iterable[int]) -> None:

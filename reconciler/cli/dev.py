@@ -234,9 +234,10 @@ def dev(
     """
     if context.invoked_subcommand is not None:
         return 0
-    from reconciler.dev.cluster import Dev, Options, check_machine
+    from reconciler.dev.cluster import Dev, Options
+    from reconciler.machine.installation import check_machine
 
-    check_machine()
+    check_machine("mill dev", but="nft")
     options = Options(nodes=nodes, data=data, base_port=base_port,
                       cpu_milli=round((cpu or 0) * 1000), memory_bytes=_bytes(memory),
                       dns_upstreams=upstreams, trusted_proxies=trusted)

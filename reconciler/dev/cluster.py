@@ -37,27 +37,28 @@ from reconciler.executor.containerd.daemon import (
 )
 from reconciler.files import private, write_private
 from reconciler.identity.certificates import create_ca, issue, write_authority, write_identity
+from reconciler.machine.installation import host_cpu_milli, host_memory_bytes
+from reconciler.machine.standstill import end_companions, end_containers, wipe
 from reconciler.node.config import NodeConfig, Peer, load, tag_of
-from reconciler.node.members import (
-    begin_rejoin,
-    end_companions,
-    end_containers,
-    end_processes,
-    processes_with,
-    wipe,
-)
-
-# The founding of a `mill dev` cluster: what its data folder holds before the first start.
-#
-# A CA, a certificate for each node, the key of the cluster's secrets, the first token; and each
-# node's own configuration, written anew at every start, because ports may have changed.
-
+from reconciler.node.members import begin_rejoin
+from reconciler.processes import command_lines
 
 HOST = "127.0.0.1"
 PORTS_HOST = "127.0.0.{}"
 """Of each node's raw ports: the same port on every node, as on machines, and on one host."""
 STEP = 10
 """Node i has base + 10·i (contracts: Ports)."""
+ROOT = Path(__file__).resolve().parents[1]
+STOP_S = 15.0
+READY_S = 180.0
+"""A busy machine takes more than a minute. A node that cannot start says so before."""
+SERVICES_S = 20.0
+"""How long a start waits for services too; one that fails by itself is no reason to serve none."""
+OFF = re.compile(r"\S+ is down since|the edge of ")
+STARTING = re.compile(rf"{OFF.pattern}|\S+: \d+ of \d+ replicas healthy")
+"""Warnings that go by themselves, while others wait for a person, such as of a failed commit."""
+
+Say = Callable[[str], None]
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -96,8 +97,8 @@ class Options(msgspec.Struct, frozen=True):
         return Peer(
             name=f"node-{number}", number=number, host=HOST, api_port=base, log_port=base + 1,
             agent_port=base + 2,
-            cpu_milli=self.cpu_milli or (os.cpu_count() or 1) * 1000,
-            memory_bytes=self.memory_bytes or _host_memory_bytes(),
+            cpu_milli=self.cpu_milli or host_cpu_milli(),
+            memory_bytes=self.memory_bytes or host_memory_bytes(),
         )
 
 
@@ -110,7 +111,8 @@ class Founding(msgspec.Struct, frozen=True):
 
 
 def prepare(options: Options) -> Founding:
-    """The folder's cluster, founded where there is none, with today's ports."""
+    """The folder's cluster, founded where there is none. Each node's configuration is written anew,
+    because ports may have changed."""
     options.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     options.run_folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     path = options.folder / "dev.json"
@@ -166,49 +168,12 @@ def _write_configs(options: Options, founding: Founding) -> None:
         write_private(options.folder / peer.name / "node.json", msgspec.json.encode(config))
 
 
-def _host_memory_bytes() -> int:
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-
-
-ROOT = Path(__file__).resolve().parents[1]
-__all__ = ["Answer", "Dev", "Founding", "Options", "check_machine", "command"]
-
-STOP_S = 15.0
-READY_S = 180.0
-"""A busy machine takes more than a minute. A node that cannot start says so before."""
-SERVICES_S = 20.0
-"""How long a start waits for services too; one that fails by itself is no reason to serve none."""
-OFF = re.compile(r"\S+ is down since|the edge of ")
-STARTING = re.compile(rf"{OFF.pattern}|\S+: \d+ of \d+ replicas healthy")
-"""Warnings that go by themselves, while others wait for a person, such as of a failed commit."""
-FREE_BYTES = 3 * 1024**3
-PROGRAMS = {"containerd": "containerd", "runc": "runc", "ip": "iproute2", "nsenter": "util-linux"}
-
-Say = Callable[[str], None]
-
-
-class Missing(MillError):
-    """This machine lacks something that `mill dev` needs."""
-
-
 class Answer(msgspec.Struct, frozen=True):
     """What a running `mill dev` says to kill and start; no `what`: it is done."""
 
     what: str = ""
     hint: str = ""
     status: int = 0
-
-
-def check_machine() -> None:
-    """Refuse in one line what cannot work here."""
-    if os.geteuid() != 0:
-        raise Missing("mill dev needs root: it runs containers and makes network namespaces",
-                      hint="run it with sudo")
-    lacking = [program for program in PROGRAMS if shutil.which(program) is None]
-    if lacking:
-        packages = " ".join(dict.fromkeys(PROGRAMS[program] for program in lacking))
-        raise Missing(f"{', '.join(lacking)} {'is' if len(lacking) == 1 else 'are'} not installed",
-                      hint=f"apt-get install {packages}")
 
 
 class Dev(msgspec.Struct):
@@ -330,7 +295,7 @@ class Dev(msgspec.Struct):
         await self._stop(name, signal.SIGKILL)
         config = load(self.data / name / "node.json")
         await end_companions(config)
-        await end_containers(config, self.data / "containerd")
+        await end_containers(config)
         await network.link_down(config.layout)
         self.say(f"{name} is off")
 
@@ -357,9 +322,8 @@ class Dev(msgspec.Struct):
         await asyncio.gather(*(self._stop(name, signal.SIGTERM) for name in self.names))
         configs = [load(self.data / name / "node.json") for name in self.names]
         await asyncio.gather(*(end_companions(config) for config in configs))
-        daemon = self.data / "containerd"
-        await asyncio.gather(*(end_containers(config, daemon) for config in configs))
-        await asyncio.to_thread(stop_daemon, daemon)
+        await asyncio.gather(*(end_containers(config) for config in configs))
+        await asyncio.to_thread(stop_daemon, self.data / "containerd")
         remove_cgroup(f"/mill-{self.tag}")
         await network.sweep(self.tag)
         forget_run(self.tag)
@@ -484,6 +448,21 @@ class Dev(msgspec.Struct):
         writer.write(msgspec.json.encode(answer) + b"\n")
         await writer.drain()
         writer.close()
+
+
+def processes_with(config: str) -> list[int]:
+    """Node processes that were started with this configuration."""
+    return [pid for pid, words in command_lines() if "reconciler.node" in words and config in words]
+
+
+async def end_processes(config: str, number: signal.Signals) -> None:
+    """Signal the node processes with this configuration, and wait until there are none."""
+    for pid in processes_with(config):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
+    # Looked for anew: one of them may be a child that is about to become another program.
+    while processes_with(config):  # noqa: ASYNC110  no event tells of that
+        await asyncio.sleep(0.02)
 
 
 def control(data: Path) -> Path:

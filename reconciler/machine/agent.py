@@ -5,17 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import subprocess
-import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import structlog
 
-from reconciler.api.client import Client
 from reconciler.errors import Conflict, MillError, NotFound
 from reconciler.executor.containerd import containers, network
-from reconciler.executor.containerd.client import Containerd
 from reconciler.executor.containerd.network_namespace import ip
 from reconciler.files import write_private
 from reconciler.fsm.records import ENDED, Allocation
@@ -24,29 +21,15 @@ from reconciler.ledger.ledger import Ledger
 from reconciler.log import rejoin as log_recover
 from reconciler.log.settings import Member
 from reconciler.machine.installation import Installation, only_agent
-from reconciler.machine.standstill import stand_still
+from reconciler.machine.standstill import containerd_of, end_companions, end_containers, stand_still
 from reconciler.node import attempts
 from reconciler.node.config import NodeConfig
-from reconciler.node.members import begin_rejoin, client, end_companions, end_containers, is_removed
-from reconciler.node.process import (
-    SWITCH_S,
-    keep_private,
-    log_failure,
-    log_to,
-    run_until_stopped,
-    tell_systemd,
-)
+from reconciler.node.members import begin_rejoin, client, is_removed
+from reconciler.node.process import log_failure, run_until_stopped, set_up, tell_systemd
 from reconciler.plan.plan import depends, waves
 
 if TYPE_CHECKING:
     from reconciler.executor.agent.supervise import Supervisor
-
-
-# The machine goes down: what runs here moves on where there is room, and the rest ends in order.
-#
-# Only then. An agent that is stopped or started again, as at an update, leaves every container
-# alone. Which of the two it is systemd says; without systemd nothing here happens.
-
 
 log = structlog.get_logger("mill.shutdown")
 
@@ -69,6 +52,64 @@ AGAIN_S = 1.0
 _ESTABLISHED = "01"
 
 
+def run(
+    place: Installation, config: NodeConfig, *, recover: bool = False, rejoin: bool = False
+) -> int:
+    """0 after a stop that was asked for, or a removal; 1 with the reason logged."""
+    set_up()
+    with only_agent(place):
+        attempts.begins(place.run)
+        try:
+            if is_removed(place.folder):
+                raise Conflict(f"{config.name} was removed from {config.cluster}",
+                               at=str(place.folder), hint="clean this machine: mill leave; it "
+                               "can join again after that")
+            if recover:
+                _recover(config)
+            if rejoin:
+                moved = begin_rejoin(config)
+                log.warning("log_moved_aside", node=config.name, to=", ".join(moved))
+            Path(config.run).mkdir(mode=0o700, parents=True, exist_ok=True)
+            asyncio.run(_prepare_network(config))
+        except (MillError, OSError) as error:
+            log_failure(config, error)
+            return 1
+        shutdown = Shutdown(config)
+        code = run_until_stopped(config, shutdown)
+        if code == 0:
+            attempts.serves(place.run)
+        if is_removed(place.folder):
+            # Nobody counts on them any more, and what is a service's only one runs elsewhere.
+            asyncio.run(_end_all(config))
+        elif shutdown.begun:
+            try:
+                asyncio.run(shutdown.finish())
+            except (MillError, OSError) as error:
+                log_failure(config, error)
+        return code
+
+
+async def _end_all(config: NodeConfig) -> None:
+    await end_companions(config)
+    await end_containers(config)
+
+
+async def _prepare_network(config: NodeConfig) -> None:
+    # A namespace that stands for a machine begins with it down; a machine does not reach itself
+    # then, not even at its other addresses.
+    await ip(None, "link set lo up")
+    await network.keep_host_namespace(Path(config.host_netns))
+
+
+def _recover(config: NodeConfig) -> None:
+    """Make this node the only voter of what its own log holds."""
+    member = Member(config.name, config.me.host, config.me.log_port)
+    last = log_recover.recover(Path(config.data) / "log", member)
+    # Its agent may have obeyed a leader of a later term, which is lost with the others.
+    (Path(config.data) / "agent.term").unlink(missing_ok=True)
+    log.warning("recovered", node=config.name, index=last.index, term=last.term)
+
+
 def goes_down() -> bool:
     """Whether systemd is taking this machine down."""
     with contextlib.suppress(OSError, subprocess.TimeoutExpired):
@@ -79,7 +120,12 @@ def goes_down() -> bool:
 
 
 class Shutdown:
-    """One agent's way through the end of its machine; `begun` once systemd said so."""
+    """The machine goes down: what runs here moves on where there is room, and the rest ends in
+    order. `begun` once systemd said so; without systemd nothing here happens.
+
+    Only then. An agent that is stopped or started again, as at an update, leaves every container
+    alone.
+    """
 
     def __init__(self, config: NodeConfig) -> None:
         self.begun = False
@@ -95,7 +141,7 @@ class Shutdown:
         """Take allocations again, where only a shutdown had drained this node."""
         while self._drained.exists():
             try:
-                async with self._client() as asking:
+                async with client(self._config) as asking:
                     await asking.undrain(self._config.name)
                 log.info("takes_allocations_again", node=self._config.name)
             except (Conflict, NotFound):
@@ -133,7 +179,7 @@ class Shutdown:
         name = self._config.name
         write_private(self._drained, b"")
         try:
-            async with asyncio.timeout(MOVE_S), self._client() as asking, \
+            async with asyncio.timeout(MOVE_S), client(self._config) as asking, \
                     contextlib.aclosing(asking.drain(name, f"{MOVE_S:.0f}s")) as steps:
                 moving: set[str] = set()
                 stuck = False
@@ -157,21 +203,13 @@ class Shutdown:
         ports = {alloc.id: alloc.port for alloc in here if alloc.port is not None}
         if not ports:
             return False
-        config = self._config
-        opened = Containerd(Path(config.containerd), config.namespace,
-                            runc_root=Path(config.runc_root))
         try:
-            async with opened as runtime:
+            async with containerd_of(self._config) as runtime:
                 states = await containers.list_all(runtime)
         except MillError:
             return False
         return any(connections(state.pid, ports[state.id])
                    for state in states if state.pid and state.id in ports)
-
-    def _client(self) -> Client:
-        found = client(self._config, own=True)
-        assert found is not None  # it asks itself at least
-        return found
 
 
 def ending(state: State, node: str) -> list[dict[str, float]]:
@@ -217,64 +255,3 @@ def _served(state: State, here: Iterable[Allocation]) -> bool:
 def extend(seconds: float) -> None:
     """Ask systemd for so much time from now."""
     tell_systemd(f"EXTEND_TIMEOUT_USEC={round(seconds * 1e6)}")
-
-
-def run(
-    place: Installation, config: NodeConfig, *, recover: bool = False, rejoin: bool = False
-) -> int:
-    """0 after a stop that was asked for, or a removal; 1 with the reason logged."""
-    log_to(sys.stderr)
-    keep_private()
-    # The raft thread must not wait 5 ms for the loop's thread to let go of the interpreter.
-    sys.setswitchinterval(SWITCH_S)
-    with only_agent(place):
-        attempts.begins(place.run)
-        try:
-            if is_removed(place.folder):
-                raise Conflict(f"{config.name} was removed from {config.cluster}",
-                               at=str(place.folder), hint="clean this machine: mill leave; it "
-                               "can join again after that")
-            if recover:
-                _recover(config)
-            if rejoin:
-                moved = begin_rejoin(config)
-                log.warning("log_moved_aside", node=config.name, to=", ".join(moved))
-            Path(config.run).mkdir(mode=0o700, parents=True, exist_ok=True)
-            asyncio.run(_prepare_network(config))
-        except (MillError, OSError) as error:
-            log_failure(config, error)
-            return 1
-        shutdown = Shutdown(config)
-        code = run_until_stopped(config, shutdown)
-        if code == 0:
-            attempts.serves(place.run)
-        if is_removed(place.folder):
-            # Nobody counts on them any more, and what is a service's only one runs elsewhere.
-            asyncio.run(_end_all(place, config))
-        elif shutdown.begun:
-            try:
-                asyncio.run(shutdown.finish())
-            except (MillError, OSError) as error:
-                log_failure(config, error)
-        return code
-
-
-async def _end_all(place: Installation, config: NodeConfig) -> None:
-    await end_companions(config)
-    await end_containers(config, place.containerd)
-
-
-async def _prepare_network(config: NodeConfig) -> None:
-    # A namespace that stands for a machine begins with it down; a machine does not reach itself
-    # then, not even at its other addresses.
-    await ip(None, "link set lo up")
-    await network.keep_host_namespace(Path(config.host_netns))
-
-
-def _recover(config: NodeConfig) -> None:
-    """Make this node the only voter of what its own log holds."""
-    member = Member(config.name, config.me.host, config.me.log_port)
-    last = log_recover.recover(Path(config.data) / "log", member)
-    # Its agent may have obeyed a leader of a later term, which is lost with the others.
-    (Path(config.data) / "agent.term").unlink(missing_ok=True)
-    log.warning("recovered", node=config.name, index=last.index, term=last.term)

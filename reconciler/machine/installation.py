@@ -32,27 +32,6 @@ from reconciler.fsm.commands import Traffic
 from reconciler.identity.certificates import create_ca, issue, write_authority, write_identity
 from reconciler.node.config import NodeConfig, Peer, load, tag_of
 
-# Before a machine is a node: whether it uses the cluster's addresses for something else.
-
-
-async def refuse_taken(addresses: Addresses, tag: str, *, founding: bool) -> None:
-    """Conflict where this machine's own networks overlap the cluster's. Who founds it may choose
-    others, who joins it has to take them."""
-    routes = await foreign_routes(f"m{tag}up")
-    taken = addresses.taken(routes)
-    if not taken:
-        return
-    free = free_prefix(routes)
-    if founding:
-        hint = f"choose others: mill init --prefix {free or 'A.B.0.0/16'}"
-    else:
-        hint = "move that network, or found a cluster whose prefix is free on all machines: " \
-               f"mill init --prefix {free or 'A.B.0.0/16'}"
-    raise Conflict(
-        "the cluster's networks overlap this machine's: " + "; ".join(
-            f"{ours} and {theirs} on {routes[theirs]}" for theirs, ours in taken), hint=hint)
-
-
 DATA = Path("/var/lib/mill")
 API_PORT, LOG_PORT, AGENT_PORT, HTTP_PORT, HTTPS_PORT = 4400, 4401, 4402, 80, 443
 """What a machine's node listens on (contracts: Ports and files)."""
@@ -60,6 +39,7 @@ LOOK_S = 10.0
 """For a look at the machine's links, which takes milliseconds."""
 PROGRAMS = {"containerd": "containerd", "runc": "runc", "ip": "iproute2", "nft": "nftables",
             "nsenter": "util-linux"}
+OR_CLEAR = "; or leave it in clear, on purpose: mill init --clear"
 
 
 class Missing(MillError):
@@ -146,19 +126,34 @@ class Founded(msgspec.Struct, frozen=True):
     ca_pem: bytes
 
 
-def check_machine() -> None:
-    """Refuse in one line what cannot work here."""
+def check_machine(who: str = "a node", *, but: str = "") -> None:
+    """Refuse in one line what cannot work here. `but`: a program that it can do without."""
     if os.geteuid() != 0:
-        raise Missing("a node needs root: it runs containers and makes network namespaces",
+        raise Missing(f"{who} needs root: it runs containers and makes network namespaces",
                       hint="run it with sudo")
-    lacking = [program for program in PROGRAMS if shutil.which(program) is None]
+    lacking = [program for program in PROGRAMS if program != but and not shutil.which(program)]
     if lacking:
         packages = " ".join(dict.fromkeys(PROGRAMS[program] for program in lacking))
         raise Missing(f"{', '.join(lacking)} {'is' if len(lacking) == 1 else 'are'} not installed",
                       hint=f"apt-get install {packages}")
 
 
-OR_CLEAR = "; or leave it in clear, on purpose: mill init --clear"
+async def refuse_taken(addresses: Addresses, tag: str, *, founding: bool) -> None:
+    """Conflict where this machine's own networks overlap the cluster's. Who founds it may choose
+    others, who joins it has to take them."""
+    routes = await foreign_routes(f"m{tag}up")
+    taken = addresses.taken(routes)
+    if not taken:
+        return
+    free = free_prefix(routes)
+    if founding:
+        hint = f"choose others: mill init --prefix {free or 'A.B.0.0/16'}"
+    else:
+        hint = "move that network, or found a cluster whose prefix is free on all machines: " \
+               f"mill init --prefix {free or 'A.B.0.0/16'}"
+    raise Conflict(
+        "the cluster's networks overlap this machine's: " + "; ".join(
+            f"{ours} and {theirs} on {routes[theirs]}" for theirs, ours in taken), hint=hint)
 
 
 async def check_encrypts(hint: str = "") -> None:
@@ -206,9 +201,16 @@ def me(name: str, number: int, host: str) -> Peer:
     """This machine as a node: its ports and what it has to give."""
     return Peer(
         name=name, number=number, host=host, api_port=API_PORT, log_port=LOG_PORT,
-        agent_port=AGENT_PORT, cpu_milli=(os.cpu_count() or 1) * 1000,
-        memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
+        agent_port=AGENT_PORT, cpu_milli=host_cpu_milli(), memory_bytes=host_memory_bytes(),
     )
+
+
+def host_cpu_milli() -> int:
+    return (os.cpu_count() or 1) * 1000
+
+
+def host_memory_bytes() -> int:
+    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
 def configure(place: Installation, node: Peer, cluster: str, **more: object) -> NodeConfig:

@@ -1,6 +1,8 @@
-"""A machine joins: its certificate and number by a token, the cluster's key by that certificate.
+"""A machine joins a cluster, and leaves it.
 
-What is half done is done again with the same key, so that a lost answer costs no use of the token.
+Joining: its certificate and number by a token, the cluster's key by that certificate. What is half
+done is done again with the same key, so that a lost answer costs no use of the token. Leaving:
+allocations move away, the cluster forgets the machine, nothing is left on it.
 """
 
 from __future__ import annotations
@@ -15,7 +17,6 @@ from pathlib import Path
 import msgspec
 
 from reconciler.addresses import Addresses
-from reconciler.api.client import Client
 from reconciler.api.connection import NoAnswer, Refused
 from reconciler.api.invitations import (
     JoinToken,
@@ -46,10 +47,19 @@ from reconciler.machine.installation import (
     me,
     refuse_taken,
 )
+from reconciler.machine.standstill import end_companions, wipe
 from reconciler.node.config import LogMember, NodeConfig
-from reconciler.node.members import client, end_companions, is_removed, wipe
+from reconciler.node.members import as_others_know, client, is_removed
 
 Say = Callable[[str], None]
+Show = Callable[[Step], None]
+Confirm = Callable[[str], None]
+
+ANSWER_S = 15.0
+BY_ITSELF_S = 30.0
+"""How long an agent may take to see that it was removed, and that the log has let it go."""
+END_S = 60.0
+"""How long it may take to end once it is told to."""
 
 
 class Joined(msgspec.Struct, frozen=True):
@@ -139,47 +149,6 @@ async def _cluster_key(answer: JoinAnswer, identity: Identity, name: str) -> byt
     raise last
 
 
-# `mill leave`: allocations move away, the cluster forgets the machine, nothing is left on it.
-
-
-ANSWER_S = 15.0
-
-
-def last_held(config: NodeConfig) -> str:
-    """Where this node's log ends, in words; raises as `log.recover.held`."""
-    held = rejoin.held(Path(config.data) / "log")
-    return f"the log of {config.name} ends at index {held.index} of term {held.term}"
-
-
-async def refuse_while_it_lives(place: Installation, config: NodeConfig) -> None:
-    """Conflict where the node's agent runs, or where the others have a leader and a majority:
-    a second cluster of the same name would begin beside the first. May take some seconds."""
-    if agent_pid(place) is not None:
-        raise Conflict(f"an agent runs on {place.folder}",
-                       hint="stop it first: systemctl stop mill")
-    asking = client(config, own=False)
-    if asking is None:
-        return
-    async with asking:
-        try:
-            async with asyncio.timeout(ANSWER_S):
-                names = ", ".join(node.name for node in (await asking.nodes()).nodes)
-        except (MillError, TimeoutError):
-            return
-    raise Conflict(
-        f"{config.cluster} has its majority: it answers as {names}",
-        hint="run mill agent; if this node's log is damaged, mill agent --rejoin")
-
-
-Show = Callable[[Step], None]
-Confirm = Callable[[str], None]
-
-BY_ITSELF_S = 30.0
-"""How long an agent may take to see that it was removed, and that the log has let it go."""
-END_S = 60.0
-"""How long it may take to end once it is told to."""
-
-
 async def leave(
     place: Installation, config: NodeConfig, timeout: str, force: bool, say: Say, show: Show,
     confirm: Confirm,
@@ -201,10 +170,10 @@ async def leave(
         await _let_go(place, config)
     await _end_agent(place)
     say("cleaning this machine ...")
-    return await _forget(place, config)
+    return await forget(place, config)
 
 
-async def _forget(place: Installation, config: NodeConfig) -> list[Path]:
+async def forget(place: Installation, config: NodeConfig) -> list[Path]:
     """End and remove everything that the node made on this machine, its state too. Only the data
     of volumes stays: its folders are the answer.
 
@@ -222,7 +191,7 @@ async def _forget(place: Installation, config: NodeConfig) -> list[Path]:
 
 async def _names(config: NodeConfig) -> set[str]:
     """The nodes of the cluster."""
-    async with _client(config) as asking:
+    async with client(config) as asking:
         try:
             return {node.name for node in (await asking.nodes()).nodes}
         except Unavailable as error:
@@ -235,7 +204,7 @@ async def _names(config: NodeConfig) -> set[str]:
 async def _out_of_the_cluster(
     config: NodeConfig, timeout: str, say: Say, show: Show
 ) -> None:
-    async with _client(config) as asking:
+    async with client(config) as asking:
         try:
             async with contextlib.aclosing(asking.drain(config.name, timeout)) as steps:
                 async for step in steps:
@@ -254,13 +223,6 @@ async def _out_of_the_cluster(
             if config.name in await _names(config):
                 raise
     say(f"{config.cluster} has removed {config.name}")
-
-
-def _client(config: NodeConfig) -> Client:
-    """Asks this node first, as its root; then those that it knew."""
-    found = client(config, own=True)
-    assert found is not None
-    return found
 
 
 async def _let_go(place: Installation, config: NodeConfig) -> None:
@@ -290,3 +252,22 @@ async def _agent_ends(place: Installation, within_s: float) -> bool:
             while agent_pid(place) is not None:  # noqa: ASYNC110  no event tells of others' processes
                 await asyncio.sleep(0.05)
     return agent_pid(place) is None
+
+
+def last_held(config: NodeConfig) -> str:
+    """Where this node's log ends, in words; raises as `log.rejoin.held`."""
+    held = rejoin.held(Path(config.data) / "log")
+    return f"the log of {config.name} ends at index {held.index} of term {held.term}"
+
+
+async def refuse_while_it_lives(place: Installation, config: NodeConfig) -> None:
+    """Conflict where the node's agent runs, or where the others have a leader and a majority:
+    a second cluster of the same name would begin beside the first. May take some seconds."""
+    if agent_pid(place) is not None:
+        raise Conflict(f"an agent runs on {place.folder}",
+                       hint="stop it first: systemctl stop mill")
+    if rows := await as_others_know(config, ANSWER_S):
+        raise Conflict(
+            f"{config.cluster} has its majority: it answers as "
+            + ", ".join(row.name for row in rows),
+            hint="run mill agent; if this node's log is damaged, mill agent --rejoin")

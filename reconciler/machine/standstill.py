@@ -1,27 +1,35 @@
 """What a node's agent leaves running, ended in order: containers by their own stop timeouts, then
-Envoy, DNS, the log process and containerd. Its data stays; an agent that starts goes on from it.
+Envoy, DNS, the log process and containerd. Its data stays until `wipe`; an agent that starts goes
+on from it.
 
-`python -m reconciler.machine.standstill` does so for this machine, for a package that is removed.
+`python -m reconciler.machine.standstill` ends this machine's, for a package that is removed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import shutil
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import structlog
 
+from reconciler.edge.dns_feed import DnsProcess
+from reconciler.edge.envoy import end_all
 from reconciler.errors import MillError
+from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.orders import kept_orders
-from reconciler.executor.containerd import containers, network
+from reconciler.executor.agent.volumes import GONE
+from reconciler.executor.containerd import containers, network, network_wireguard
 from reconciler.executor.containerd.client import Containerd
 from reconciler.executor.containerd.daemon import running_daemon, stop_daemon
 from reconciler.executor.containerd.leftover import left_folder
+from reconciler.executor.containerd.network_machine import end_outside
+from reconciler.executor.containerd.record import BEGUN
 from reconciler.machine.installation import Installation, agent_pid
 from reconciler.node.config import NodeConfig
-from reconciler.node.members import end_companions
 
 log = structlog.get_logger("mill.standstill")
 
@@ -40,18 +48,58 @@ async def stand_still(
     """End everything of a node whose agent has ended; what no wave names ends first. `extend` is
     told how many seconds the next step may take."""
     if running_daemon(config.daemon) is not None:
-        await _end_containers(config, waves, extend)
+        await _end_in_waves(config, waves, extend)
     await end_companions(config)
     await asyncio.to_thread(stop_daemon, config.daemon)
 
 
-async def _end_containers(
+async def end_companions(config: NodeConfig) -> None:
+    """Envoy, DNS and the log process of a node, and its containers' way outside and to others."""
+    await end_outside(config.layout)
+    if config.overlay == "vxlan":
+        await network_wireguard.remove_all(config.layout)
+    await end_all(Path(config.run) / "envoy")
+    await DnsProcess(Path(config.run) / "dns", ()).stop()
+    await LogStore(Path(config.data) / "logs").stop()
+
+
+async def end_containers(config: NodeConfig) -> None:
+    """The containers of a node at once, and their network, where its containerd runs."""
+    if running_daemon(config.daemon) is None:
+        return
+    async with containerd_of(config) as client:
+        await client.ensure_namespace()
+        states = await containers.list_all(client)
+        await asyncio.gather(*(containers.remove(client, state.id) for state in states))
+    for alloc in await network.list_containers(config.layout):
+        await network.remove_container(config.layout, alloc)
+
+
+def wipe(folder: Path, last: str) -> list[Path]:
+    """Remove what is in a node's data folder, the file `last` at the end, but for the data of
+    volumes: that a person deletes, by name. The folders that are left."""
+    volumes = folder / "volumes"
+    kept = sorted(one for one in volumes.iterdir() if one.is_dir() and any(one.iterdir())
+                  and one.suffix not in (BEGUN, GONE) and not one.name.startswith(".")) \
+        if volumes.is_dir() else []
+    for entry in sorted(folder.iterdir(), key=lambda one: one.name == last):
+        if entry != volumes or not kept:
+            shutil.rmtree(entry, ignore_errors=True) if entry.is_dir() else entry.unlink()
+    with contextlib.suppress(OSError):
+        folder.rmdir()
+    return kept
+
+
+def containerd_of(config: NodeConfig) -> Containerd:
+    return Containerd(Path(config.containerd), config.namespace, runc_root=Path(config.runc_root),
+                      left=left_folder(config.data))
+
+
+async def _end_in_waves(
     config: NodeConfig, waves: Waves, extend: Callable[[float], None]
 ) -> None:
-    opened = Containerd(Path(config.containerd), config.namespace, runc_root=Path(config.runc_root),
-                        left=left_folder(config.data))
     orders = kept_orders(Path(config.data) / "allocs")
-    async with opened as runtime:
+    async with containerd_of(config) as runtime:
         there = {state.id for state in await containers.list_all(runtime)}
         others = there.difference(*waves)
         first = {alloc: orders[alloc].stop_timeout_ms / 1000 if alloc in orders else GRACE_S

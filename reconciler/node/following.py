@@ -1,9 +1,8 @@
-"""What a node follows in the state besides its edge: its peers' networks, its own removal."""
+"""A node's network follows the state: private networks, routes and tunnels to its peers."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import shutil
 import socket
@@ -16,14 +15,14 @@ from pathlib import Path
 import structlog
 
 from reconciler.edge.follow import Edge
-from reconciler.edge.ports import ASK_S, Key, Peer, Silence, bound, is_free, programs, sockets_of
+from reconciler.edge.ports import ASK_S, Peer, Silence
 from reconciler.edge.table import Networks, private_networks
 from reconciler.errors import MillError
 from reconciler.executor.agent.logs import LogStore
-from reconciler.executor.agent.orders import INGRESS_LOG, Fault, HeldPort, Tunnelled
+from reconciler.executor.agent.orders import INGRESS_LOG, Fault, Tunnelled
 from reconciler.executor.containerd import network, network_wireguard
 from reconciler.executor.containerd.firewall import Dropped, closed
-from reconciler.executor.containerd.network_machine import device_to, ensure_borders, foreign_routes
+from reconciler.executor.containerd.network_machine import device_to, ensure_borders
 from reconciler.executor.containerd.network_namespace import Layout, socket_in
 from reconciler.executor.containerd.network_wireguard import (
     TUNNEL_PORTS,
@@ -38,90 +37,29 @@ from reconciler.ledger.ledger import Ledger
 from reconciler.processes import until_exit
 from reconciler.waits import first
 
-LOOK_S = 2.0
-MAX_PORTS = 200
-PASSING = 32_768
-"""From here on the kernel gives ports to whoever asks for any: those come and go (ip(7))."""
-
-
-class HeldPorts:
-    """`held` is by port. `address`: where the edge has its raw ports; `pids`: its processes."""
-
-    def __init__(self, address: str, pids: Callable[[], Iterable[int]]) -> None:
-        self._address = address
-        self._pids = pids
-        self._known: dict[Key, frozenset[int]] = {}
-        self.held: tuple[HeldPort, ...] = ()
-
-    async def run(self) -> None:
-        while True:
-            with contextlib.suppress(OSError):
-                await asyncio.to_thread(self.look)
-            await asyncio.sleep(LOOK_S)
-
-    def look(self) -> None:
-        """A millisecond, unless some program has taken a port or given one back."""
-        found: dict[Key, set[int]] = {}
-        for one in bound():
-            if one.port < PASSING:
-                found.setdefault((one.protocol, one.port), set()).add(one.inode)
-        now = {key: frozenset(inodes) for key, inodes in found.items()}
-        if now == self._known:
-            return
-        self._known = now
-        ours = set().union(*map(sockets_of, self._pids()))
-        others = {key: inodes for key, inodes in now.items()
-                  if not inodes & ours and not is_free(self._address, *key)}
-        names = programs(set().union(*others.values()))
-        self.held = tuple(
-            HeldPort(protocol, port, next((names[i] for i in inodes if i in names), ""))
-            for (protocol, port), inodes in sorted(others.items())[:MAX_PORTS])
-
-
-# A node that runs, on a machine that uses the cluster's addresses for something else too.
-
-
-FOREIGN_LOOK_S = 30.0
-"""Docker, a VPN or an administrator may add a network at any time."""
-
-
-class Overlaps:
-    """`warnings` say whose hosts this machine does not reach; `on_change` is called when they are
-    others."""
-
-    def __init__(self, layout: Layout, on_change: Callable[[], None]) -> None:
-        self._layout = layout
-        self._on_change = on_change
-        self.warnings: tuple[str, ...] = ()
-
-    async def run(self) -> None:
-        while True:
-            try:
-                routes = await foreign_routes(self._layout.uplink)
-            except (MillError, OSError):
-                routes = {}
-            warnings = tuple(
-                f"its own network {theirs} on {routes[theirs]} overlaps the cluster's {ours}: what "
-                "has an address in both cannot be reached"
-                for theirs, ours in self._layout.addresses.taken(routes))
-            if warnings != self.warnings:
-                self.warnings = warnings
-                self._on_change()
-            await asyncio.sleep(FOREIGN_LOOK_S)
-
-
-# Private networks on this node: its rules follow the state.
-
-
 log = structlog.get_logger("mill.network")
 
+LOOK_S = 30.0
+"""What others took away, such as the rules of a firewall that was flushed, is put back so often."""
 AGAIN_S = 2.0
 ADMIT_S = 5.0
+TUNNELS_AGAIN_S = 1.0
+EAGER_S = 60.0
+"""After a change a peer that is not heard yet is looked for so long at each AGAIN_S."""
+FORMER_S = 60.0
+"""For packets of nodes that hear of the change late."""
+OFF_S = 5.0
+"""While nothing comes from a peer."""
+SILENT_S = 200.0
+"""WireGuard renews a session in use after 120 s and ends it after 180; keepalives use it."""
+ASKS_S, KEEPS_S = 15.0, 40.0
+"""Who has no session asks for one every 5 s while it has something to send, as the questions of
+`Silence` by the keys in use are; and with every keepalive else."""
 
 
 class Borders:
-    """`error`: why containers of other networks are not kept away; "" while they are. `on_change`
-    is called when it is another."""
+    """The rules of private networks. `error`: why containers of other networks are not kept away;
+    "" while they are. `on_change` is called when it is another."""
 
     def __init__(self, layout: Layout, on_change: Callable[[], None]) -> None:
         self._layout = layout
@@ -133,7 +71,7 @@ class Borders:
     async def admit(self, container: str) -> None:
         """Return once the rules know a container that is about to start in a private network: it
         would be refused by its own otherwise. Where they cannot be made, it is not kept waiting."""
-        with contextlib.suppress(TimeoutError):
+        with suppress(TimeoutError):
             async with asyncio.timeout(ADMIT_S):
                 while self._held_for is None or self._held_for.holder(container) is None:
                     await self._moved.wait()
@@ -164,16 +102,6 @@ class Borders:
             state = ledger.state
 
 
-PEERS_LOOK_S = 30.0
-"""What others took away, such as the rules of a firewall that was flushed, is put back so often."""
-
-
-class Removed(MillError):
-    """This node was taken out of its cluster."""
-
-    status = 409
-
-
 async def follow_peers(ledger: Ledger, layout: Layout) -> None:
     """Keep this node's routes those of the nodes in the state; until cancelled."""
     state = ledger.state
@@ -187,7 +115,7 @@ async def follow_peers(ledger: Ledger, layout: Layout) -> None:
             except (MillError, ValueError) as error:
                 log.warning("peers_not_reached", reason=str(error))
                 again = True
-        await ledger.within(AGAIN_S if again else PEERS_LOOK_S,
+        await ledger.within(AGAIN_S if again else LOOK_S,
                             lambda s, nodes=nodes: s.nodes is not nodes)  # type: ignore[misc]  # mypy does not infer a lambda's default
         state = ledger.state
 
@@ -216,51 +144,14 @@ async def watch_silence(
         await asyncio.sleep(AGAIN_S)
 
 
-async def until_removed(ledger: Ledger, name: str) -> None:
-    """Return once the state had this node, and has it no more."""
-    await ledger.until(lambda state: name in state.nodes)
-    await ledger.until(lambda state: _without(state, name))
-
-
-def _without(state: State, name: str) -> bool:
-    return bool(state.nodes) and name not in state.nodes
-
-
-# How a machine's node reaches the others: tunnels as the state wants them, with its own keys.
-#
-# While new keys come, what was sent by the former ones is taken too. A node sends by the new ones
-# from the entry on that says so (`reconciler/fsm/apply_nodes.py`), and a minute later the former
-# tunnels go.
-
-
-async def access_pipes(logs: LogStore) -> tuple[Path, ...]:
-    """None where there can be none: traffic does not wait for its log."""
-    try:
-        return tuple(map(Path, await logs.attach(INGRESS_LOG)))
-    except (MillError, OSError) as error:
-        log.warning("no_access_log", reason=str(error))
-        return ()
-
-
-TUNNELS_LOOK_S = 30.0
-"""What others took away, such as the rules of a firewall that was flushed, is put back so often."""
-TUNNELS_AGAIN_S = 1.0
-EAGER_S = 60.0
-"""After a change a peer that is not heard yet is looked for so long at each AGAIN_S."""
-FORMER_S = 60.0
-"""For packets of nodes that hear of the change late."""
-OFF_S = 5.0
-"""While nothing comes from a peer."""
-SILENT_S = 200.0
-"""WireGuard renews a session in use after 120 s and ends it after 180; keepalives use it."""
-ASKS_S, KEEPS_S = 15.0, 40.0
-"""Who has no session asks for one every 5 s while it has something to send, as the questions of
-`Silence` by the keys in use are; and with every keepalive else."""
-
-
 class Tunnels:
-    """`said` is for the leader, `warnings` and `faults` for people; `on_change` is called when one
-    of them is new. `unheard` is that of `Silence`."""
+    """How a machine's node reaches the others. While new keys come, what was sent by the former
+    ones is taken too. It sends by the new ones from the entry on that says so
+    (`reconciler/fsm/apply_nodes.py`), and a minute later the former tunnels go.
+
+    `said` is for the leader, `warnings` and `faults` for people; `on_change` is called when one of
+    them is new. `unheard` is that of `Silence`.
+    """
 
     def __init__(
         self, ledger: Ledger, layout: Layout, folder: Path, unheard: Mapping[str, int],
@@ -287,7 +178,7 @@ class Tunnels:
             await self._forget_former(state)
             eager = not complete and time.monotonic() - since < EAGER_S
             await self._until_other(wanted, TUNNELS_AGAIN_S if eager else
-                                    OFF_S if self._still else TUNNELS_LOOK_S)
+                                    OFF_S if self._still else LOOK_S)
 
     async def _newest(self) -> State:
         """A node that starts may know a state from before its last keys, and must not undo what
@@ -448,3 +339,12 @@ def _wanted(state: State) -> object:
 def _told(error: Exception) -> str:
     hint = error.hint if isinstance(error, MillError) else ""
     return f"{error.what}; {hint}" if hint and isinstance(error, MillError) else str(error)
+
+
+async def access_pipes(logs: LogStore) -> tuple[Path, ...]:
+    """None where there can be none: traffic does not wait for its log."""
+    try:
+        return tuple(map(Path, await logs.attach(INGRESS_LOG)))
+    except (MillError, OSError) as error:
+        log.warning("no_access_log", reason=str(error))
+        return ()

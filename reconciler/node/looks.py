@@ -17,18 +17,24 @@ import structlog
 
 from reconciler.clock import Clock
 from reconciler.edge.dns_messages import RESOLV_CONF, Address, parsed
-from reconciler.edge.ports import bound, programs
+from reconciler.edge.ports import Key, bound, is_free, programs, sockets_of
 from reconciler.errors import MillError
 from reconciler.executor.agent.orders import Fault, HeldPort, Righted
 from reconciler.executor.containerd.cgroups import memory_trouble
 from reconciler.executor.containerd.firewall import judged, shut, written
 from reconciler.executor.containerd.network_machine import foreign_routes
+from reconciler.executor.containerd.network_namespace import Layout
 from reconciler.executor.containerd.network_wireguard import TUNNEL_PORTS
 
 log = structlog.get_logger("mill.agent")
 
 LOOK_S = 30.0
-"""Firewalls are reloaded and settings of the kernel are written anew at any time."""
+"""Firewalls are reloaded, settings of the kernel are written anew, and Docker or a VPN adds a
+network at any time."""
+PORTS_LOOK_S = 2.0
+MAX_PORTS = 200
+PASSING = 32_768
+"""From here on the kernel gives ports to whoever asks for any: those come and go (ip(7))."""
 KEPT = 10
 FORWARD = Path("/proc/sys/net/ipv4/ip_forward")
 ROUTES = Path("/proc/net/route")
@@ -171,6 +177,66 @@ class Looks:
             *ports(self._held()))))
         if (self.faults, self.righted) != before:
             self._on_change()
+
+
+class HeldPorts:
+    """`held`: the ports that other programs have. `address`: where the edge has its raw ports;
+    `pids`: its processes."""
+
+    def __init__(self, address: str, pids: Callable[[], Iterable[int]]) -> None:
+        self._address = address
+        self._pids = pids
+        self._known: dict[Key, frozenset[int]] = {}
+        self.held: tuple[HeldPort, ...] = ()
+
+    async def run(self) -> None:
+        while True:
+            with contextlib.suppress(OSError):
+                await asyncio.to_thread(self.look)
+            await asyncio.sleep(PORTS_LOOK_S)
+
+    def look(self) -> None:
+        """A millisecond, unless some program has taken a port or given one back."""
+        found: dict[Key, set[int]] = {}
+        for one in bound():
+            if one.port < PASSING:
+                found.setdefault((one.protocol, one.port), set()).add(one.inode)
+        now = {key: frozenset(inodes) for key, inodes in found.items()}
+        if now == self._known:
+            return
+        self._known = now
+        ours = set().union(*map(sockets_of, self._pids()))
+        others = {key: inodes for key, inodes in now.items()
+                  if not inodes & ours and not is_free(self._address, *key)}
+        names = programs(set().union(*others.values()))
+        self.held = tuple(
+            HeldPort(protocol, port, next((names[i] for i in inodes if i in names), ""))
+            for (protocol, port), inodes in sorted(others.items())[:MAX_PORTS])
+
+
+class Overlaps:
+    """A machine that uses the cluster's addresses for something else too. `warnings` say whose
+    hosts it does not reach; `on_change` is called when they are others."""
+
+    def __init__(self, layout: Layout, on_change: Callable[[], None]) -> None:
+        self._layout = layout
+        self._on_change = on_change
+        self.warnings: tuple[str, ...] = ()
+
+    async def run(self) -> None:
+        while True:
+            try:
+                routes = await foreign_routes(self._layout.uplink)
+            except (MillError, OSError):
+                routes = {}
+            warnings = tuple(
+                f"its own network {theirs} on {routes[theirs]} overlaps the cluster's {ours}: what "
+                "has an address in both cannot be reached"
+                for theirs, ours in self._layout.addresses.taken(routes))
+            if warnings != self.warnings:
+                self.warnings = warnings
+                self._on_change()
+            await asyncio.sleep(LOOK_S)
 
 
 async def before_mill(uplink: str, wanted: Iterable[tuple[str, int]]) -> tuple[Fault, ...]:

@@ -114,10 +114,14 @@ def log_to(stream: object) -> None:
     )
 
 
-def keep_private() -> None:
-    """What this process and its companions make is root's alone, whatever they were started with.
-    Containers have a umask of their own."""
+def set_up() -> None:
+    """Make this process that of a node."""
+    log_to(sys.stderr)
+    # What it and its companions make is root's alone, whatever they were started with. Containers
+    # have a umask of their own.
     os.umask(0o077)
+    # The raft thread must not wait 5 ms for the loop's thread to let go of the interpreter.
+    sys.setswitchinterval(SWITCH_S)
 
 
 def run_until_stopped(config: NodeConfig, parting: Parting | None = None) -> int:
@@ -151,8 +155,5 @@ def log_failure(config: NodeConfig, error: BaseException) -> None:
 def main(argv: list[str]) -> int:
     """`CONFIG NAME`: a node of `mill dev`."""
     config = load(Path(argv[0]))
-    log_to(sys.stderr)
-    keep_private()
-    # The raft thread must not wait 5 ms for the loop's thread to let go of the interpreter.
-    sys.setswitchinterval(SWITCH_S)
+    set_up()
     return run_until_stopped(config)

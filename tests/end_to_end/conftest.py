@@ -15,9 +15,8 @@ import pytest
 import pytest_asyncio
 
 from reconciler.api.client import Client, DeployOptions
-from reconciler.dev.cluster import Dev, Founding, Options
+from reconciler.dev.cluster import Dev, Founding, Options, processes_with
 from reconciler.errors import Conflict, MillError
-from reconciler.node.members import processes_with
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 from tests.ports import free_base

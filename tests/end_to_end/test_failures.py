@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from reconciler.node.members import processes_with
+from reconciler.dev.cluster import processes_with
 from tests.end_to_end.conftest import Cluster, eventually
 from tests.end_to_end.seed import SEED, answering
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from reconciler.api.types.rows import NodeList, StatusAnswer
+from reconciler.dev.cluster import processes_with
 from reconciler.errors import MillError
-from reconciler.node.members import processes_with
 from tests.end_to_end.conftest import Cluster, eventually
 from tests.end_to_end.seed import SEED, answering
 from tests.log.test_full_disk import fill

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.node.members import processes_with
+from reconciler.dev.cluster import processes_with
 from tests.end_to_end.conftest import Cluster
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]

@@ -8,10 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.dev.cluster import Dev, Options, command
+from reconciler.dev.cluster import Dev, Options, command, processes_with
 from reconciler.errors import Conflict, MillError, Unavailable
 from reconciler.machine.installation import Installation
-from reconciler.node.members import processes_with
 from tests.end_to_end.conftest import Cluster, eventually, sees_all
 from tests.end_to_end.seed import SEED, answering
 from tests.ports import free_base

@@ -10,8 +10,8 @@ import pytest
 from reconciler.api.client import Client
 from reconciler.api.connection import Refused
 from reconciler.api.types.volumes import VolumeRow
+from reconciler.dev.cluster import end_processes
 from reconciler.errors import MillError
-from reconciler.node.members import end_processes
 from tests.end_to_end.conftest import Cluster, eventually, started
 from tests.end_to_end.test_volume_backups import publish_shell
 

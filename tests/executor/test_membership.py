@@ -7,7 +7,7 @@ from pathlib import Path
 
 from reconciler.executor.nodes.service import Nodes
 from reconciler.fsm import commands as c
-from reconciler.node.following import until_removed
+from reconciler.node.members import until_removed
 from tests.executor.log_world import log_world
 
 NAMES = [f"node-{n}" for n in range(1, 7)]

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.node.members import wipe
+from reconciler.machine.standstill import wipe
 
 
 @pytest.mark.parametrize(("volume", "left"), [

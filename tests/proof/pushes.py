@@ -19,8 +19,8 @@ from pathlib import Path
 from reconciler.api.client import Client
 from reconciler.api.types.rows import DeployRecord
 from reconciler.api.types.sources import SourceBody
+from reconciler.dev.cluster import processes_with
 from reconciler.errors import MillError
-from reconciler.node.members import processes_with
 from tests.end_to_end.conftest import Cluster, eventually, running, started
 from tests.git.git_fixtures import Repository, git
 from tests.images.build import publish_demo_images

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from reconciler.executor.containerd import network
 from reconciler.executor.containerd import network_namespace as namespace
 from reconciler.executor.containerd.network_namespace import Layout, NetworkFailed, Underlay
-from reconciler.node.following import Overlaps
+from reconciler.node.looks import Overlaps
 from tests.executor.network.world import World, arrives_as, bound, connection
 from tests.machines.lab import OUTSIDE
 
