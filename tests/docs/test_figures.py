@@ -217,15 +217,16 @@ def test_a_package_is_imported_through_its_door_alone() -> None:
         "apscheduler": "apscheduler", "click": "click", "rich": "rich", "dnspython": "dns",
         "cryptography": "cryptography", "pyroute2": "pyroute2", "pyyaml": "yaml",
     }
+    imported = {str(path.relative_to(ROOT)): set(re.findall(
+        r"^ *(?:from|import) (\w+)", path.read_text(), re.MULTILINE))
+        for path in (ROOT / "reconciler").rglob("*.py")}
     for row in table("docs/dependencies.md", "package", "version"):
         module = modules.get(inline(row["package"])[0])
         if module is None:
             continue
         doors = inline(row["door"])
-        pattern = re.compile(rf"^\s*(?:from|import) {module}\b", re.MULTILINE)
-        for path in (ROOT / "reconciler").rglob("*.py"):
-            where = str(path.relative_to(ROOT))
-            if pattern.search(path.read_text()):
+        for where, names in imported.items():
+            if module in names:
                 assert where.startswith(tuple(doors)), f"{where} imports {module}; doors: {doors}"
 
 

@@ -22,23 +22,24 @@ _GLOBAL = {flag for option in global_options(hidden=False) for flag in option.op
 
 def strings(source: str) -> Iterator[tuple[int, str]]:
     """Every text that may reach a person, by its line; `{}` stands for what is put in."""
-    tree = syntax(source)
-    told = {id(node.value) for node in ast.walk(tree)
+    nodes = list(ast.walk(syntax(source)))
+    told = {id(node.value) for node in nodes
             if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)}
-    inner = {id(part) for node in ast.walk(tree) if isinstance(node, ast.JoinedStr)
+    inner = {id(part) for node in nodes if isinstance(node, ast.JoinedStr)
              for part in node.values}
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.JoinedStr):
             yield node.lineno, "".join(
                 str(part.value) if isinstance(part, ast.Constant) else "{}" for part in node.values)
         elif isinstance(node, ast.Constant) and isinstance(node.value, str) \
-                and id(node) not in told | inner:
+                and id(node) not in told and id(node) not in inner:
             yield node.lineno, node.value
 
 
 def named() -> Iterator[tuple[str, str]]:
     for path in sorted((ROOT / "reconciler").rglob("*.py")):
-        for line, text in strings(path.read_text()):
+        source = path.read_text()
+        for line, text in strings(source) if "mill " in source else ():
             for call in _CALL.findall(text):
                 yield f"{path.relative_to(ROOT)}:{line}", call
 

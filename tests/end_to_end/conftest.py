@@ -7,7 +7,8 @@ import contextlib
 import os
 import shutil
 import tempfile
-from collections.abc import AsyncIterator, Iterator
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,10 +16,12 @@ import pytest
 import pytest_asyncio
 
 from reconciler.api.client import Client, DeployOptions
+from reconciler.api.types.rows import StatusAnswer
 from reconciler.dev.cluster import Dev, Founding, Options, processes_with
 from reconciler.errors import Conflict, MillError
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
+from tests.points import pause_s
 from tests.ports import free_base
 
 
@@ -47,6 +50,17 @@ class Cluster:
 
     def dns(self, node: str = "node-1") -> int:
         return self.dev.options.base_port + 10 * (int(node[-1]) - 1) + 3
+
+    def pid(self, node: str) -> int:
+        (pid,) = processes_with(str(self.dev.data / node / "node.json"))
+        return pid
+
+    async def status(self, asked: str = "node-1", *, stale: bool = False) -> StatusAnswer:
+        async with self.client(asked) as client:
+            return await client.status(stale=stale)
+
+    async def leader(self, asked: str = "node-1") -> str:
+        return str((await self.status(asked)).leader)
 
     async def deploy(self, text: str, **options: object) -> list[tuple[str, object]]:
         """Deploy; (phase or event, step) of the whole stream. `REG` is the registry."""
@@ -140,11 +154,10 @@ async def started(cluster: Cluster, name: str) -> bool:
 
 
 async def sees_all(cluster: Cluster, asked: str) -> bool:
-    async with cluster.client(asked) as client:
-        try:
-            status = await client.status()
-        except MillError:
-            return False
+    try:
+        status = await cluster.status(asked)
+    except MillError:
+        return False
     # A deploy that was rolled back is told of for a day: a test may well have meant that.
     return all(" was rolled back: " in told for told in status.warnings) and all(
         node.voter and node.status == "ready" and node.last_seen for node in status.nodes)
@@ -185,6 +198,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 async def eventually(holds: object, within_s: float = 60.0) -> None:
     """Wait for a fact of another process: `holds` is called until it is true."""
+    began = time.monotonic()
     async with asyncio.timeout(within_s):
         while True:
             result = holds()  # type: ignore[operator]  # a function, or one that gives a coroutine
@@ -192,4 +206,14 @@ async def eventually(holds: object, within_s: float = 60.0) -> None:
                 result = await result
             if result:
                 return
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(pause_s(time.monotonic() - began))
+
+
+async def once_it_answers(holds: Callable[[], Awaitable[object]], within_s: float = 60.0) -> None:
+    """The same of a cluster that may refuse meanwhile, or have no leader."""
+    async def asked() -> object:
+        with contextlib.suppress(MillError):
+            return await holds()
+        return False
+
+    await eventually(asked, within_s)

@@ -20,6 +20,10 @@ service "api" {
   health { path = "/healthz"; interval = "10s" }
 }
 '''
+PLAIN = SEED.replace("${secret(db.url)}", "x")
+SMALL = PLAIN.replace("cpu = 0.5", "cpu = 0.1").replace("cpu = 1", "cpu = 0.1")
+"""All of it fits on one node, twice."""
+EACH = SMALL.replace("replicas = 2", "replicas = 3")
 
 
 async def printed(*words: str) -> str:

@@ -12,8 +12,7 @@ import httpx
 import pytest
 
 from reconciler.executor.requests import CertificatesBody
-from tests.end_to_end.conftest import Cluster, eventually
-from tests.end_to_end.test_failures import _leader, _safely, pid_of
+from tests.end_to_end.conftest import Cluster, eventually, once_it_answers
 from tests.pebble import Pebble
 from tests.ports import free_base
 
@@ -74,14 +73,14 @@ async def _issued(cluster: Cluster, pebble: Pebble, door: Door) -> str:
         url = f"http://127.0.0.1:{cluster.http()}/"
         assert (await visitor.get(url)).status_code == 200  # not led to what none would trust
         await door.came.wait()
-        leader = await _leader(cluster)
-        os.kill(pid_of(cluster, leader), signal.SIGKILL)
+        leader = await cluster.leader()
+        os.kill(cluster.pid(leader), signal.SIGKILL)
         other = next(name for name in cluster.dev.names if name != leader)
 
         async def followed() -> bool:
-            return await _leader(cluster, other) not in (leader, "None")
+            return await cluster.leader(other) not in (leader, "None")
 
-        await eventually(lambda: _safely(followed))
+        await once_it_answers(followed)
         door.to = cluster.http(other)
         door.opened.set()
         trust = ssl.create_default_context(cadata=await asyncio.to_thread(pebble.web_root))

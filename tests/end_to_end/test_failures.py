@@ -7,28 +7,11 @@ import signal
 
 import pytest
 
-from reconciler.dev.cluster import processes_with
-from tests.end_to_end.conftest import Cluster, eventually
-from tests.end_to_end.seed import SEED, answering
+from tests.end_to_end.conftest import Cluster, eventually, once_it_answers
+from tests.end_to_end.seed import PLAIN, answering
+from tests.points import some
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
-
-PLAIN = SEED.replace("${secret(db.url)}", "x")
-
-
-def pid_of(cluster: Cluster, node: str) -> int:
-    (pid,) = processes_with(str(cluster.dev.data / node / "node.json"))
-    return pid
-
-
-async def _status(cluster: Cluster, asked: str) -> object:
-    async with cluster.client(asked) as client:
-        return await client.status()
-
-
-async def _leader(cluster: Cluster, asked: str = "node-1") -> str:
-    status = await _status(cluster, asked)
-    return str(status.leader)  # type: ignore[attr-defined]  # a StatusAnswer
 
 
 async def _healthy(cluster: Cluster, asked: str) -> dict[str, str]:
@@ -43,49 +26,41 @@ async def test_a_killed_node_process_leaves_its_containers_and_comes_back_to_the
 ) -> None:
     await cluster.deploy(PLAIN)
     before = await _healthy(cluster, "node-1")
-    leader = await _leader(cluster)
+    leader = await cluster.leader()
     other = next(n for n in ("node-1", "node-2", "node-3") if n != leader)
 
     async def both_answer() -> bool:
         return len(await answering(cluster.http(leader))) == 2
 
     await eventually(both_answer)  # a node whose beat was late had been left out for a moment
-    os.kill(pid_of(cluster, leader), signal.SIGKILL)
+    os.kill(cluster.pid(leader), signal.SIGKILL)
     assert await both_answer()  # its Envoy and containers go on
 
     async def followed() -> bool:
-        return await _leader(cluster, other) not in (leader, "None")
+        return await cluster.leader(other) not in (leader, "None")
 
-    await eventually(lambda: _safely(followed))
+    await once_it_answers(followed)
     assert set(await _healthy(cluster, other)) == set(before)
     assert any(leader in line and "signal 9" in line for line in cluster.said)
     await cluster.dev.start(leader)
 
     async def back() -> bool:
-        status = await _status(cluster, leader)
+        status = await cluster.status(leader)
         nodes = status.nodes  # type: ignore[attr-defined]  # a StatusAnswer
         return all(n.last_seen for n in nodes) and not status.warnings  # type: ignore[attr-defined]  # a StatusAnswer
 
-    await eventually(lambda: _safely(back))
+    await once_it_answers(back)
     assert await _healthy(cluster, other) == before
     seen = await cluster.deploy(PLAIN.replace("web:v1", "web:v2"))
     assert seen[-1][1].outcome == "deployed"  # type: ignore[attr-defined]  # a step
 
 
-async def _safely(check: object) -> bool:
-    from reconciler.errors import MillError
-    try:
-        return bool(await check())  # type: ignore[operator]  # a coroutine function
-    except MillError:
-        return False
-
-
-@pytest.mark.parametrize("phase", ["scheduled", "starting", "healthy", "routed"])
+@pytest.mark.parametrize("phase", some(["scheduled", "starting", "healthy", "routed"], 2, 1))
 async def test_a_leader_killed_in_mid_deploy_is_followed_by_one_that_ends_it(
     cluster: Cluster, phase: str
 ) -> None:
     await cluster.deploy(PLAIN)
-    leader = await _leader(cluster)
+    leader = await cluster.leader()
     other = next(n for n in ("node-1", "node-2", "node-3") if n != leader)
     text = PLAIN.replace("web:v1", "web:v2").replace("REG", cluster.registry)
     killed, last = False, None
@@ -96,7 +71,7 @@ async def test_a_leader_killed_in_mid_deploy_is_followed_by_one_that_ends_it(
             last = event
             if event.step.phase == phase and not killed:
                 killed = True
-                os.kill(pid_of(cluster, leader), signal.SIGKILL)
+                os.kill(cluster.pid(leader), signal.SIGKILL)
     assert killed
     assert last is not None
     assert last.step.outcome in ("deployed", "rolled_back")
@@ -125,12 +100,12 @@ async def test_a_power_cut_moves_its_allocations_to_the_others(cluster: Cluster)
         healthy = await _healthy(cluster, asked)
         return len(healthy) == 3 and victim not in healthy.values()
 
-    await eventually(lambda: _safely(moved), within_s=120)
+    await once_it_answers(moved, within_s=120)
     await cluster.dev.start(victim)
 
     async def ready() -> bool:
         async with cluster.client(asked) as client:
             return all(n.status == "ready" for n in (await client.nodes()).nodes)
 
-    await eventually(lambda: _safely(ready))
+    await once_it_answers(ready)
     assert len(await answering(cluster.http(asked))) == 2

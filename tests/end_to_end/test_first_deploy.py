@@ -124,6 +124,7 @@ service "astray" {
         while found not in reasons and not deploying.done():
             reasons = {alloc.reason for service in (await client.services()).services
                        for alloc in service.allocations if service.name == "astray"}
+            await asyncio.wait([deploying], timeout=0.1)
     assert found in reasons
     step = (await deploying)[-1][1]
     assert step.reason.endswith(f"was not healthy within 5 s: {found}")  # type: ignore[attr-defined]  # a step

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.dev.cluster import processes_with
 from tests.end_to_end.conftest import Cluster
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
@@ -23,7 +22,7 @@ service "clock" {
 '''
 
 
-def running(registry: str) -> list[int]:
+def running() -> list[int]:
     """The processes of the service's containers, on all nodes: they share this machine."""
     found = []
     for entry in Path("/proc").glob("[0-9]*"):
@@ -40,16 +39,15 @@ async def test_a_singleton_never_runs_twice_though_its_node_has_lost_its_process
     cluster: Cluster
 ) -> None:
     await cluster.deploy(MANIFEST)
-    (first,) = running(cluster.registry)
+    (first,) = running()
     async with cluster.client("node-1") as client:
         (row,) = (await client.services()).services
     home = row.allocations[0].node
-    for pid in processes_with(str(cluster.dev.data / home / "node.json")):
-        os.kill(pid, signal.SIGKILL)
+    os.kill(cluster.pid(home), signal.SIGKILL)
     seen = {first}
     async with asyncio.timeout(120):
         while len(seen) < 2:
-            now = running(cluster.registry)
+            now = running()
             assert len(now) <= 1, f"two run at once: {now}"
             seen.update(now)
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.1)

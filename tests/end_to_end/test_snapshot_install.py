@@ -9,16 +9,13 @@ import signal
 
 import pytest
 
-from reconciler.errors import MillError
 from reconciler.fsm.codec import decode_state
 from reconciler.log import snapshot
-from tests.end_to_end.conftest import Cluster, eventually
-from tests.end_to_end.seed import SEED, answering, curl, dig
-from tests.end_to_end.test_failures import pid_of
+from tests.end_to_end.conftest import Cluster, eventually, once_it_answers
+from tests.end_to_end.seed import PLAIN, answering, curl, dig
 
 pytestmark = [pytest.mark.stored_data, pytest.mark.containers, pytest.mark.timeout(300)]
 
-PLAIN = SEED.replace("${secret(db.url)}", "x")
 MORE = PLAIN.replace("replicas = 2", "replicas = 3") + '''
 service "late" {
   image = "REG/api:v1"
@@ -37,7 +34,7 @@ async def test_every_watcher_is_right_after_a_snapshot_install_on_a_quiet_cluste
         leader = (await client.status()).leader
     sleeper = next(n for n in ("node-3", "node-2") if n != leader)
     asked = next(n for n in ("node-1", "node-2") if n != sleeper)
-    os.kill(pid_of(cluster, sleeper), signal.SIGKILL)
+    os.kill(cluster.pid(sleeper), signal.SIGKILL)
     while (await cluster.deploy(MORE))[-1][0] != "done":
         pass  # it needed something of the node that slept, and was undone
     async with cluster.client(asked) as client:
@@ -51,7 +48,7 @@ async def test_every_watcher_is_right_after_a_snapshot_install_on_a_quiet_cluste
         async with cluster.client(sleeper) as client:
             return (await client.services(stale=True)).index >= quiet
 
-    await eventually(lambda: _quietly(up))
+    await once_it_answers(up)
     found = snapshot.decode(installed.read_bytes(), str(installed))
     assert decode_state(found.state).index > before  # it could not have come entry by entry
     await eventually(lambda: _serves_late(cluster, sleeper))
@@ -76,10 +73,3 @@ async def _write_more_than_the_log_holds(cluster: Cluster, asked: str) -> None:
 async def _serves_late(cluster: Cluster, node: str) -> bool:
     body = await curl(cluster.http(node), "late.example.com", "/healthz")
     return body.endswith(" 200") and bool(await dig(cluster.dns(node), "late.mill"))
-
-
-async def _quietly(check: object) -> bool:
-    try:
-        return bool(await check())  # type: ignore[operator]  # a coroutine function
-    except MillError:
-        return False

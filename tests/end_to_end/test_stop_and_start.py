@@ -12,12 +12,10 @@ from reconciler.dev.cluster import Dev, Options, command, processes_with
 from reconciler.errors import Conflict, MillError, Unavailable
 from reconciler.machine.installation import Installation
 from tests.end_to_end.conftest import Cluster, eventually, sees_all
-from tests.end_to_end.seed import SEED, answering
+from tests.end_to_end.seed import PLAIN, answering
 from tests.ports import free_base
 
 pytestmark = [pytest.mark.stored_data, pytest.mark.containers, pytest.mark.timeout(400)]
-
-PLAIN = SEED.replace("${secret(db.url)}", "x")
 
 
 async def test_a_cluster_comes_back_with_its_services_and_leaves_nothing_once_forgotten(

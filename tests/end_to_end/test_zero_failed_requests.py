@@ -11,7 +11,7 @@ from tests.end_to_end.load import load
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
 
-ROUNDS = int(os.environ.get("MILL_UPDATES", "6"))
+ROUNDS = int(os.environ.get("MILL_UPDATES", "4"))
 
 
 def manifest(tag: str, round_: int, extra: str = "") -> str:

@@ -1,11 +1,13 @@
 """A cluster of machines in a lab: `mill` as a person runs it on each, agents, and a registry each.
 
-Everything goes through the command line, from within the machine's own network. The registry is one
+What a test tries goes through the command line, from within the machine's own network; what it only
+looks at or prepares, through the API: each `mill` is a Python that starts. The registry is one
 folder of images, served on the same loopback port of every machine.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import http.client
 import json
@@ -18,22 +20,25 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from reconciler.api.invitations import local_token
+from reconciler.executor.containerd.network_namespace import inside
 from reconciler.machine.installation import Installation, agent_pid
+from reconciler.machine.joining import forget
+from reconciler.processes import command_lines
 from reconciler.sockets import socket_in
 from tests.images.build import publish_demo_images
 from tests.images.compile import HERE
 from tests.images.registry import local_registry
 from tests.machines.lab import Lab
+from tests.points import pause_s
 
 ROOT = Path(__file__).resolve().parents[2]
 WITHIN_S = 90.0
-PAUSE_S = 0.25
-"""Between two looks: each costs the machine more than it costs the test to wait."""
 
 
 class Failed(AssertionError):
@@ -117,7 +122,7 @@ class Machines:
 
     def join(self, number: int, via: int = 1, token: str = "") -> None:
         """Let a machine join, and run it."""
-        text = token or self.json(via, "token", "create", "--join")["token"]
+        text = token or self.join_token(via)
         self.made.add(number)
         self.mill(
             number,
@@ -133,6 +138,18 @@ class Machines:
             self.lab.machine(number).address,
         )
         self.agent(number)
+
+    def join_token(self, asked: int = 1) -> str:
+        told, code = self.api(asked, "/v1/tokens", {"join": True}, "POST")
+        assert code < 300, told
+        return str(told["token"])
+
+    def form(self, count: int) -> None:
+        """The first machines become a cluster, and all serve."""
+        self.init(1)
+        for number in range(2, count + 1):
+            self.join(number)
+        self.until(lambda: self.ready(set(range(1, count + 1)), voters=1 if count < 3 else 3))
 
     def agent(self, number: int, *more: str) -> None:
         """Run the node's agent."""
@@ -225,6 +242,10 @@ class Machines:
         path.write_text(text.replace("REG", self.registry))
         return self.call(number, "deploy", "-f", str(path), *more)
 
+    def deployed(self, number: int, text: str) -> None:
+        done = self.deploy(number, text)
+        assert done.returncode == 0, done.stdout + done.stderr
+
     def seen(self, number: int, what: str) -> Any:
         """What `mill WHAT --json` prints, asked for without starting a Python each time: whoever
         waits looks ten times a second."""
@@ -241,7 +262,9 @@ class Machines:
             number, ["curl", "-s", "-m", "10", "-w", " %{http_code}", *more, url]
         ).stdout
 
-    def api(self, number: int, path: str, put: object = None) -> tuple[Any, int]:
+    def api(
+        self, number: int, path: str, put: object = None, method: str = ""
+    ) -> tuple[Any, int]:
         """What the API of a machine's own node answers, and its status; None and 0 for nothing. By
         a socket of that machine: a program each time costs more than all that waits for it."""
         token = local_token((self.data(number) / "cluster.key").read_bytes())
@@ -252,7 +275,7 @@ class Machines:
             asked.sock.settimeout(60)
             try:
                 asked.sock.connect((asked.host, asked.port))
-                asked.request("PUT" if put else "GET", path, json.dumps(put) if put else None, {
+                asked.request(method or ("PUT" if put else "GET"), path, put and json.dumps(put), {
                     "Authorization": f"Bearer {token}", "Content-Type": "application/json"})
                 answer = asked.getresponse()
                 return json.loads(answer.read() or b"null"), answer.status
@@ -293,7 +316,7 @@ class Machines:
 
     def until(self, holds: Callable[[], bool], within_s: float = WITHIN_S) -> None:
         """Wait for a fact; what a command that fails says is not one yet."""
-        deadline = time.monotonic() + within_s
+        began = time.monotonic()
         last = ""
         while True:
             try:
@@ -302,19 +325,31 @@ class Machines:
                 last = "it answers, and it is not so"
             except (Failed, AssertionError) as error:
                 last = str(error)
-            if time.monotonic() > deadline:
+            if time.monotonic() - began > within_s:
                 logs = "\n".join(f"--- {n}\n{self.said(n)[-1500:]}" for n in sorted(self.made))
                 raise TimeoutError(f"not within {within_s:.0f} s; {last}\n{logs}")
-            time.sleep(PAUSE_S)
+            time.sleep(pause_s(time.monotonic() - began))
 
     def forget(self) -> None:
-        """End every agent and clean every machine."""
-        for number in list(self.agents):
-            with contextlib.suppress(ProcessLookupError, AssertionError):
-                self.signal(number, signal.SIGKILL)
-        for number in sorted(self.made):
-            if self.place(number).config_path.exists():
-                self.call(number, "leave", "--force", "--yes", "--data", str(self.data(number)))
+        """End every agent and clean every machine, as `mill leave --force` does."""
+        for number in self.made:
+            if (pid := agent_pid(self.place(number))) is not None:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+        for process in self.agents.values():
+            process.kill()
+            process.wait(30)
+        with ThreadPoolExecutor() as all_at_once:
+            list(all_at_once.map(self._forget, self.made))
+
+    def _forget(self, number: int) -> None:
+        place = self.place(number)
+        if place.config_path.exists():
+            inside(Path(self.lab.machine(number).netns),
+                   lambda: asyncio.run(forget(place, place.config())))
+
+
+Form = Callable[[int], Machines]
 
 
 @contextlib.contextmanager
@@ -342,11 +377,10 @@ def machines(count: int, folder: Path, images: Path) -> Iterator[Machines]:
 def _processes_with(mark: str) -> list[int]:
     """Processes with that in their command line: what a node started, containers' too."""
     found = []
-    for entry in Path("/proc").glob("[0-9]*"):
+    for pid, words in command_lines():
         with contextlib.suppress(OSError):
-            groups = (entry / "cgroup").read_text()
-            if mark in command_of(int(entry.name)) or f"/{mark}/" in groups:
-                found.append(int(entry.name))
+            if mark in " ".join(words) or f"/{mark}/" in Path(f"/proc/{pid}/cgroup").read_text():
+                found.append(pid)
     return found
 
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 
 from tests.end_to_end.conftest import needs_containers
-from tests.machines.cluster import Machines, machines, published
+from tests.machines.cluster import Form, Machines, machines, published
 
 
 @pytest.fixture(scope="session")
@@ -20,8 +20,8 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def form(tmp_path: Path, images: Path) -> Iterator[Callable[[int], Machines]]:
-    """`form(N)`: N machines, of which the first K asked for are nodes already."""
+def form(tmp_path: Path, images: Path) -> Iterator[Form]:
+    """`form(N)`: N machines, none of them a node yet."""
     with ExitStack() as stack:
         yield lambda count: stack.enter_context(machines(count, tmp_path, images))
 
@@ -42,10 +42,7 @@ class Trio:
             here = self._stack.enter_context(
                 machines(3, self._folder / str(self._formed), self._images))
             self._here = here
-            here.init(1)
-            here.join(2)
-            here.join(3)
-            here.until(lambda: here.ready({1, 2, 3}, voters=3))
+            here.form(3)
         return self._here
 
     def is_whole_again(self) -> bool:
@@ -64,8 +61,11 @@ class Trio:
                 here.mill(1, "undrain", name)
         here.until(lambda: here.ready({1, 2, 3}, voters=3))
         for row in here.seen(1, "services")["services"]:
-            here.mill(1, "delete", row["name"])
-        here.until(lambda: not here.allocations())
+            told, code = here.api(1, f"/v1/services/{row['name']}?detach=true", method="DELETE")
+            assert code == 202, told
+        here.until(lambda: all(row["outcome"] != "running"
+                               for row in here.seen(1, "deploys")["deploys"]))
+        assert not here.allocations()
         return True
 
     def drop(self) -> None:

@@ -105,12 +105,8 @@ def order(here: Machines, count: int) -> list[int]:
 def formed(here: Machines, count: int, tree: Path) -> None:
     """So many machines as a cluster of that version, with something to do."""
     here.trees = dict.fromkeys(range(1, count + 1), tree)
-    here.init(1)
-    for number in range(2, count + 1):
-        here.join(number)
-    here.until(lambda: here.ready(set(range(1, count + 1)), voters=1 if count < 3 else 3))
-    done = here.deploy(1, MANIFEST)
-    assert done.returncode == 0, done.stdout + done.stderr
+    here.form(count)
+    here.deployed(1, MANIFEST)
 
 
 @contextlib.contextmanager

@@ -6,17 +6,12 @@ do about it; then a power cut, and a removal that the removed node was not told 
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 
-from tests.end_to_end.seed import SEED
-from tests.machines.cluster import Machines, command_of
+from tests.end_to_end.seed import EACH
+from tests.machines.cluster import Form, Machines, command_of
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(400)]
-Form = Callable[[int], Machines]
-PLAIN = SEED.replace("${secret(db.url)}", "x").replace("cpu = 0.5", "cpu = 0.1").replace(
-    "cpu = 1", "cpu = 0.1")
 
 
 def plain(form: Form, count: int) -> Machines:
@@ -39,8 +34,16 @@ def refused(here: Machines, number: int, code: int, *words: str) -> str:
     return done.stderr
 
 
-def test_a_cluster_is_formed_by_hand_and_every_mistake_is_told(form: Form) -> None:
+def test_a_cluster_formed_by_hand_tells_every_mistake_and_outlives_a_power_cut(form: Form) -> None:
     here = plain(form, 3)
+    _formed_with_every_mistake(here)
+    _the_door_of_the_api(here)
+    _power_cut(here)
+    assert "drain" in refused(here, 1, 6, "remove", "node-3")
+    _given_up_while_off(here, 3)
+
+
+def _formed_with_every_mistake(here: Machines) -> None:
     one, two = here.lab.machine(1).address, here.lab.machine(2).address
     data = {n: ("--data", str(here.data(n))) for n in (1, 2, 3)}
     assert "mill init" in refused(here, 1, 5, "agent", *data[1])
@@ -50,7 +53,8 @@ def test_a_cluster_is_formed_by_hand_and_every_mistake_is_told(form: Form) -> No
     assert "mill leave" in refused(here, 1, 6, "init", *data[1])
     assert one in refused(here, 1, 3, "status")
     here.agent(1)
-    here.until(lambda: here.call(1, "status").returncode == 0)
+    here.until(lambda: bool(here.seen(1, "status")))
+    here.mill(1, "status")
     _one_agent_a_folder(here)
     token = here.json(1, "token", "create", "--join", "--uses", "1")["token"]
     assert "--name" in refused(here, 2, 6, "join", one, "--token", token, *data[2],
@@ -68,7 +72,6 @@ def test_a_cluster_is_formed_by_hand_and_every_mistake_is_told(form: Form) -> No
     here.mill(3, "join", two, "--token", other, *data[3], "--name", "node-3")
     here.agent(3)
     here.until(lambda: here.ready({1, 2, 3}, voters=3))
-    _the_door_of_the_api(here)
 
 
 def _one_agent_a_folder(here: Machines) -> None:
@@ -104,14 +107,8 @@ def _the_door_of_the_api(here: Machines) -> None:
     assert "node-3" in here.mill(2, "status", "--address", f"https://{one}:4400")
 
 
-def test_a_machine_that_lost_its_power_and_one_that_was_given_up_meanwhile(form: Form) -> None:
-    here = plain(form, 3)
-    here.init(1)
-    here.join(2)
-    here.join(3)
-    here.until(lambda: here.ready({1, 2, 3}, voters=3))
-    text = PLAIN.replace("replicas = 2", "replicas = 3")
-    assert here.deploy(2, text).returncode == 0
+def _power_cut(here: Machines) -> None:
+    here.deployed(2, EACH)
     before = here.allocations(2)
     here.reboot(1)
     here.agent(1)
@@ -120,9 +117,6 @@ def test_a_machine_that_lost_its_power_and_one_that_was_given_up_meanwhile(form:
     after = here.allocations(2)
     assert {a["node"] for a in after.values() if a["service"] == "web"} \
         == {a["node"] for a in before.values() if a["service"] == "web"}
-    refusal = refused(here, 1, 6, "remove", "node-3")
-    assert "drain" in refusal
-    _given_up_while_off(here, 3)
 
 
 def _given_up_while_off(here: Machines, number: int) -> None:

@@ -8,18 +8,16 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable
 from itertools import count
 from pathlib import Path
 
 import pytest
 
-from tests.machines.cluster import Machines
-from tests.machines.test_by_hand import PLAIN
+from tests.end_to_end.seed import SMALL
+from tests.machines.cluster import Form, Machines
 from tests.points import ALL, some
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(400)]
-Form = Callable[[int], Machines]
 STARTED_S = 0.15
 """What Python takes to come to the point at all."""
 
@@ -48,7 +46,7 @@ def killed_until_done(here: Machines, number: int, later: float, *words: str) ->
 
 def test_join_agent_and_leave_are_killed_again_and_again(form: Form) -> None:
     here = form(2)
-    here.init(1)
+    _found_where_the_first_choice_is_taken(here)
     token = here.json(1, "token", "create", "--join", "--uses", "1")
     here.made.add(2)
     data = ("--data", str(here.data(2)))
@@ -62,8 +60,10 @@ def test_join_agent_and_leave_are_killed_again_and_again(form: Form) -> None:
     assert set(here.nodes(1)) == {"node-1", "node-2"}
     _agent_is_killed_while_it_starts(here, 2)
     here.until(lambda: here.ready({1, 2}, voters=1))
-    assert here.deploy(2, PLAIN).returncode == 0
-    assert len(here.answering(2)) == 2
+    here.deployed(2, SMALL)
+    assert {row["address"].rpartition(".")[0] for row in here.allocations().values()} \
+        == {"10.42.1", "10.42.2"}, "who joined has the prefix of the cluster"
+    assert [len(here.answering(number)) for number in (1, 2)] == [2, 2]
     tag = here.place(2).tag
     assert killed_until_done(here, 2, 1.25 if ALL else 1.5, "leave", *data) > 1
     here.agents.pop(2).wait(60)
@@ -74,6 +74,19 @@ def test_join_agent_and_leave_are_killed_again_and_again(form: Form) -> None:
     assert here.processes(2) == []
     here.until(lambda: {a["node"] for a in here.allocations(1).values()
                         if a["status"] == "healthy"} == {"node-1"})
+
+
+def _found_where_the_first_choice_is_taken(here: Machines) -> None:
+    """A machine in a network around the cluster's own, as with many providers, chooses others."""
+    here.lab.run(1, ["ip", "route", "add", "10.64.0.0/10", "dev", "eth0"])
+    words = ("init", "--data", str(here.data(1)), "--name", "node-1", "--advertise",
+             here.lab.machine(1).address)
+    refused = here.call(1, *words)
+    assert refused.returncode == 6, refused.stdout + refused.stderr
+    assert "10.77.0.0/16 and 10.64.0.0/10 on eth0" in refused.stderr
+    assert "mill init --prefix " in refused.stderr
+    assert not here.place(1).config_path.exists()
+    here.init(1, "--prefix", "10.42.0.0/16")
 
 
 def _agent_is_killed_while_it_starts(here: Machines, number: int) -> None:
@@ -102,5 +115,5 @@ def test_every_agent_dies_while_one_becomes_three(form: Form) -> None:
             here.agents.pop(number).wait(30)
             here.agent(number)
     here.until(lambda: here.ready({1, 2, 3}, voters=3))
-    assert here.deploy(3, PLAIN).returncode == 0
+    here.deployed(3, SMALL)
     assert sorted(here.nodes(3)) == ["node-1", "node-2", "node-3"]

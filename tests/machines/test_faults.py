@@ -5,23 +5,21 @@ from __future__ import annotations
 
 import signal
 import subprocess
-from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from tests.end_to_end.seed import EACH, SMALL
 from tests.machines.cluster import Machines
-from tests.machines.test_by_hand import PLAIN
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(400)]
-Form = Callable[[int], Machines]
-EACH = PLAIN.replace("replicas = 2", "replicas = 3")
 WRITES = ("i=0; while true; do i=$((i+1)); {mill} secret set w$i x >/dev/null 2>&1; echo $?; "
           "sleep 0.3; done")
 
 
 def test_the_leader_is_cut_off_and_each_side_does_what_it_may(here: Machines) -> None:
-    assert here.deploy(1, EACH).returncode == 0
+    here.deployed(1, EACH)
     old = here.leader()
     other = old % 3 + 1
     own = {number: next(a for a, row in here.allocations().items()
@@ -34,6 +32,10 @@ def test_the_leader_is_cut_off_and_each_side_does_what_it_may(here: Machines) ->
         assert here.answering(number, requests=10)
         assert here.inside(
             number, own[number], ["dig", "+short", f"@{here.dns(number)}", "web.mill"])
+    here.until(lambda: all(row["node"] != f"node-{old}" and row["status"] == "healthy"
+                           for row in here.allocations(other).values()
+                           if row["status"] not in ("lost", "stopped")))
+    here.until(lambda: len(here.answering(other, requests=40)) == 3)
     term = here.seen(other, "status")["term"]
     here.lab.heal()
     here.until(lambda: here.ready({1, 2, 3}, voters=3, asked=other))
@@ -44,16 +46,19 @@ def test_the_leader_is_cut_off_and_each_side_does_what_it_may(here: Machines) ->
 
 
 def _the_old_side_knows_that_it_is_alone(here: Machines, old: int) -> None:
-    for words in (("secret", "set", "old", "side"), ("secret", "list"), ("scale", "web=1")):
-        done = here.call(old, *words)
-        assert done.returncode == 3, (words, done.stdout, done.stderr)
+    with ThreadPoolExecutor(6) as at_once:  # each waits for a leader before it gives up
+        calls = [at_once.submit(here.call, old, *words.split())
+                 for words in ("secret set old side", "secret list", "scale web=1")]
+        asked = [at_once.submit(here.api, old, "/v1/services"),
+                 at_once.submit(here.api, old, "/v1/secrets/x", put={"value": "y"})]
+        looked = here.call(old, "status")
+    for done in (call.result() for call in calls):
+        assert done.returncode == 3, done
         assert "hint: " in done.stderr
-    assert here.api(old, "/v1/services")[1] == 503
-    assert here.api(old, "/v1/secrets/x", put={"value": "y"})[1] == 503
+    assert [one.result()[1] for one in asked] == [503, 503]
     told, code = here.api(old, "/v1/services?stale=ok")
     assert (code, told["stale"]) == (200, True)
     assert len(told["services"]) == 2
-    looked = here.call(old, "status")
     assert looked.returncode == 0
     assert "warning" in looked.stdout + looked.stderr
 
@@ -87,7 +92,7 @@ def _the_leader_sleeps(here: Machines) -> None:
 
 
 def test_a_deploy_ends_whole_or_undone_whatever_happens_to_its_leader(here: Machines) -> None:
-    assert here.deploy(1, EACH).returncode == 0
+    here.deployed(1, EACH)
     old = here.leader()
     other = old % 3 + 1
     path = here.folder / "next.mill"
@@ -134,7 +139,7 @@ def _one_revision(here: Machines, asked_: int, image: str) -> None:
 
 
 def test_the_leader_is_drained_while_people_write_and_no_write_fails(here: Machines) -> None:
-    assert here.deploy(1, PLAIN).returncode == 0
+    here.deployed(1, SMALL)
     old = here.leader()
     other = old % 3 + 1
     log = here.folder / "writes.log"
@@ -160,9 +165,8 @@ def test_the_leader_is_drained_while_people_write_and_no_write_fails(here: Machi
 
 def _what_does_not_fit_stays(here: Machines, asked_: int) -> None:
     """One replica on each of three, too large for two on one: a drain says so and goes on."""
-    large = PLAIN.replace("replicas = 2", "replicas = 3").replace("cpu = 0.1", "cpu = 1.2", 1)
-    done = here.deploy(asked_, large)
-    assert done.returncode == 0, done.stdout + done.stderr
+    large = EACH.replace("cpu = 0.1", "cpu = 1.2", 1)
+    here.deployed(asked_, large)
     name = f"node-{asked_ % 3 + 1}"
     drained = here.call(asked_, "drain", name, "--timeout", "3s")
     assert drained.returncode == 1, drained.stdout + drained.stderr

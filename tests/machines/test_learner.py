@@ -1,4 +1,4 @@
-"""A fourth machine, which follows and does not vote: killed, without its log, or too far behind.
+"""A fourth machine, or a sixth, which does not vote: killed, without its log, or far behind.
 
 Whatever becomes of it, the voters stay who they are, and it serves what everybody serves.
 """
@@ -16,27 +16,41 @@ from pathlib import Path
 import pytest
 
 from reconciler.log import snapshot
+from tests.end_to_end.seed import SMALL
 from tests.machines.callers import callers, key, nothing_is_lost
 from tests.machines.cluster import Machines, machines
-from tests.machines.test_by_hand import PLAIN
-from tests.machines.test_three_machines import three
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(400)]
-EACH = PLAIN.replace("replicas = 2", "replicas = 4")
-NODES = {1, 2, 3, 4}
+VOTERS = {2: 1, 3: 3, 4: 3, 5: 5, 6: 5}
+"""By the number of nodes."""
 STALE = "/v1/status?stale=ok"
 LARGE_BYTES = 250_000
 LARGE = 80
 """So many make 20 MB: more than twice the journal after which a snapshot is made."""
 
 
-@dataclass(frozen=True)
+@dataclass
 class Cluster:
-    """Four machines, and which of them is the learner."""
+    """An even number of machines, and which of them is the learner."""
 
     here: Machines
-    learner: int
-    voters: frozenset[str]
+    learner: int = 0
+    voters: frozenset[str] = frozenset()
+
+    @property
+    def manifest(self) -> str:
+        """With a replica for each node."""
+        return SMALL.replace("replicas = 2", f"replicas = {len(self.here.made)}")
+
+    def grow(self, count: int) -> None:
+        """Each joins by the one before it."""
+        here = self.here
+        for number in range(len(here.made) + 1, count + 1):
+            here.join(number, via=number - 1)
+            here.until(lambda: here.ready(here.made, voters=VOTERS[len(here.made)]))
+        self.voters = frozenset(_voters(here, 1))
+        (self.learner,) = [number for number in here.made if f"node-{number}" not in self.voters]
+        here.deployed(self.learner, self.manifest)
 
     @property
     def asked(self) -> int:
@@ -45,7 +59,7 @@ class Cluster:
 
     def whole(self) -> None:
         """Wait until all serve; the voters must be the same as ever."""
-        self.here.until(lambda: self.here.ready(NODES, voters=3, asked=self.asked))
+        self.here.until(lambda: self.here.ready(self.here.made, len(self.voters), self.asked))
         assert _voters(self.here, self.asked) == self.voters
 
     def catches_up(self) -> None:
@@ -61,15 +75,11 @@ class Cluster:
 
 @pytest.fixture(scope="module")
 def formed(tmp_path_factory: pytest.TempPathFactory, images: Path) -> Iterator[Cluster]:
-    with machines(4, tmp_path_factory.mktemp("learner"), images) as here:
-        three(lambda _: here)
-        here.join(4)
-        here.until(lambda: here.ready(NODES, voters=3))
-        voters = _voters(here, 1)
-        (learner,) = [number for number in NODES if f"node-{number}" not in voters]
-        done = here.deploy(learner, EACH)
-        assert done.returncode == 0, done.stdout + done.stderr
-        yield Cluster(here, learner, frozenset(voters))
+    with machines(6, tmp_path_factory.mktemp("learner"), images) as here:
+        here.init(1)
+        cluster = Cluster(here)
+        cluster.grow(4)
+        yield cluster
 
 
 @pytest.fixture
@@ -122,21 +132,31 @@ def test_a_learner_that_was_away_while_the_log_was_cut_catches_up_by_snapshot(
     known = cluster.index()
     here.lab.isolate(learner)
     _more_than_the_log_holds(here, cluster.asked)
-    done = here.deploy(cluster.asked, EACH.replace("web:v1", "web:v2"))
-    assert done.returncode == 0, done.stdout + done.stderr
+    here.deployed(cluster.asked, cluster.manifest.replace("web:v1", "web:v2"))
     assert here.answering(learner, requests=10)
     assert cluster.index() < known + LARGE // 4
     # A quarter of 8 MiB stays in a journal for those a little behind, which is 8 of these.
-    assert all(_snapshot_index(here, number) > known + LARGE // 2 for number in (1, 2, 3, 4)
+    assert all(_snapshot_index(here, number) > known + LARGE // 2 for number in here.made
                if number != learner), "what the learner lacks is in a voter's journal still"
     here.lab.heal()
     cluster.whole()
     cluster.catches_up()
     assert _snapshot_index(here, learner) > known + LARGE // 2
     assert {"service=web", "version=v2"} <= set(_served(cluster).split())
-    done = here.deploy(learner, EACH)  # it was taken for down, and lost what it ran
-    assert done.returncode == 0, done.stdout + done.stderr
+    here.deployed(learner, cluster.manifest)  # it was taken for down, and lost what it ran
     _serves_as_everybody(cluster)
+
+
+def test_three_voters_become_five_and_the_sixth_follows_and_serves_the_same(
+    cluster: Cluster
+) -> None:
+    cluster.grow(6)
+    here, learner = cluster.here, cluster.learner
+    here.until(lambda: len(here.answering(learner, requests=90)) == 6)
+    own = min(here.containers(learner))
+    vip = here.inside(learner, own, ["dig", "+short", f"@{here.dns(learner)}", "web.mill"])
+    assert "service=web" in here.inside(
+        learner, own, ["curl", "-s", "-m", "10", f"http://{vip}:3000/"])
 
 
 def _voters(here: Machines, asked: int) -> set[str]:
@@ -152,7 +172,7 @@ def _snapshot_index(here: Machines, number: int) -> int:
 def _serves_as_everybody(cluster: Cluster) -> None:
     """The learner's ingress and DNS know what a voter's know, and its agent does as it is told."""
     here, learner = cluster.here, cluster.learner
-    here.until(lambda: len(here.answering(learner, requests=40)) == 4)
+    here.until(lambda: len(here.answering(learner, requests=90)) == len(here.made))
     assert "service=web" in _served(cluster)
     killed, pid = min(here.containers(learner).items())
     restarts = here.allocations(learner)[killed]["restarts"]

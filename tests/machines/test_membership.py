@@ -1,87 +1,23 @@
-"""Machines come and go: voters and learners, leaving without a trace, a lost majority or log."""
+"""Machines go, and come back: leaving without a trace, a lost majority or log."""
 
 from __future__ import annotations
 
 import shutil
 import signal
 import subprocess
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.seed import SEED
+from tests.end_to_end.seed import PLAIN, SMALL
 from tests.machines.cluster import Machines
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(500)]
-Form = Callable[[int], Machines]
-PLAIN = SEED.replace("${secret(db.url)}", "x")
-SMALL = PLAIN.replace("cpu = 0.5", "cpu = 0.1").replace("cpu = 1", "cpu = 0.1")
-
-
-def test_one_becomes_three_and_five_and_the_sixth_follows_and_serves_the_same(form: Form) -> None:
-    here = form(6)
-    here.init(1)
-    token = here.json(1, "token", "create", "--join", "--uses", "5")["token"]
-    for number, voters in ((2, 1), (3, 3), (4, 3), (5, 5), (6, 5)):
-        here.join(number, via=number - 1, token=token)
-        everyone = set(range(1, number + 1))
-        here.until(lambda e=everyone, v=voters: here.ready(e, voters=v))  # type: ignore[misc]  # mypy does not infer a lambda's default
-    rows = here.nodes(6)
-    (learner,) = [int(name[-1]) for name, row in rows.items() if not row["voter"]]
-    spread = PLAIN.replace("replicas = 2; cpu = 0.5", "replicas = 6; cpu = 0.1")
-    done = here.deploy(learner, spread)
-    assert done.returncode == 0, done.stdout + done.stderr
-    allocs = here.allocations(learner)
-    (own,) = [a for a, row in allocs.items()
-              if row["service"] == "web" and row["node"] == f"node-{learner}"]
-    assert len(here.answering(learner, requests=90)) == 6
-    vip = here.inside(learner, own, ["dig", "+short", f"@10.77.{learner}.1", "web.mill"])
-    assert "service=web" in here.inside(
-        learner, own, ["curl", "-s", "-m", "10", f"http://{vip}:3000/"])
-
-
-def test_a_token_is_good_for_its_uses_and_not_once_revoked(form: Form) -> None:
-    here = form(2)
-    _found_where_the_first_choice_is_taken(here)
-    token = here.json(1, "token", "create", "--join")
-    here.mill(1, "token", "revoke", token["id"])
-    address = here.lab.machine(1).address
-    refused = here.call(2, "join", address, "--token", token["token"], "--data",
-                        str(here.data(2)), "--name", "node-2",
-                        "--advertise", here.lab.machine(2).address)
-    assert refused.returncode == 4, refused.stderr
-    assert "token" in refused.stderr
-    assert not here.place(2).config_path.exists()
-    here.join(2)
-    here.until(lambda: here.ready({1, 2}, voters=1))
-    again = here.json(1, "token", "create", "--join")["token"]
-    done = here.deploy(1, SMALL)
-    assert done.returncode == 0, done.stdout + done.stderr
-    allocs = here.allocations()
-    assert {row["address"].rpartition(".")[0] for row in allocs.values()} == {"10.42.1", "10.42.2"}
-    assert [len(here.answering(number)) for number in (1, 2)] == [2, 2]
-    mangled = here.call(2, "join", address, "--token", again[:-3], "--data", str(here.data(3)),
-                        "--name", "node-3", "--advertise", here.lab.machine(2).address)
-    assert mangled.returncode == 2, mangled.stderr
-
-
-def _found_where_the_first_choice_is_taken(here: Machines) -> None:
-    """A machine in a network around the cluster's own, as with many providers, chooses others."""
-    here.lab.run(1, ["ip", "route", "add", "10.64.0.0/10", "dev", "eth0"])
-    words = ("init", "--data", str(here.data(1)), "--name", "node-1", "--advertise",
-             here.lab.machine(1).address)
-    refused = here.call(1, *words)
-    assert refused.returncode == 6, refused.stdout + refused.stderr
-    assert "10.77.0.0/16 and 10.64.0.0/10 on eth0" in refused.stderr
-    assert "mill init --prefix " in refused.stderr
-    assert not here.place(1).config_path.exists()
-    here.init(1, "--prefix", "10.42.0.0/16")
 
 
 def test_the_leader_leaves_under_load_and_nothing_of_it_stays(here: Machines) -> None:
-    assert here.deploy(1, PLAIN).returncode == 0
+    here.deployed(1, PLAIN)
     leader = here.leader()
     asked = leader % 3 + 1
     tag = here.place(leader).tag
@@ -118,13 +54,13 @@ def _nothing_of(tag: str, here: Machines, number: int) -> None:
 
 
 def test_a_lost_majority_is_brought_back_by_one_node_that_is_left(here: Machines) -> None:
-    assert here.deploy(1, SMALL).returncode == 0
+    here.deployed(1, SMALL)
     here.mill(1, "secret", "set", "kept", "value")
     left = 3
     for number in (1, 2):
         here.kill(number)
         here.lab.isolate(number)
-    here.until(lambda: here.call(left, "secret", "set", "more", "x").returncode == 3)
+    assert here.call(left, "secret", "set", "more", "x").returncode == 3
     here.signal(left, signal.SIGTERM)
     here.agents.pop(left).wait(60)
     data = str(here.data(left))
@@ -136,7 +72,7 @@ def test_a_lost_majority_is_brought_back_by_one_node_that_is_left(here: Machines
     here.until(lambda: here.nodes(left)["node-1"]["status"] == "down")
     here.until(lambda: {a["node"] for a in here.allocations(left).values()
                         if a["status"] == "healthy"} == {"node-3"})
-    assert here.deploy(left, SMALL.replace("web:v1", "web:v2")).returncode == 0
+    here.deployed(left, SMALL.replace("web:v1", "web:v2"))
     here.lab.heal()
     for number in (1, 2):
         here.mill(left, "remove", f"node-{number}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -21,13 +20,11 @@ SERVER = "import socket, time; s = socket.create_server(('127.0.0.1', 26)); time
 
 
 def test_a_low_port_is_a_services_unless_a_program_of_the_machine_has_it(
-    form: Callable[[int], Machines], tmp_path: Path
+    here: Machines, tmp_path: Path
 ) -> None:
-    here = form(1)
-    here.init(1)
     manifest = tmp_path / "mail.mill"
     manifest.write_text(MAIL.format(26).replace("REG", here.registry))
-    here.lab.spawn(1, [sys.executable, "-c", SERVER], tmp_path / "server.log")
+    server = here.lab.spawn(1, [sys.executable, "-c", SERVER], tmp_path / "server.log")
 
     def refused() -> bool:
         return "tcp port 26 of mail is taken on node-1 by python" in here.call(
@@ -36,7 +33,7 @@ def test_a_low_port_is_a_services_unless_a_program_of_the_machine_has_it(
     here.until(refused)
     done = here.deploy(1, MAIL.format(26))
     assert (done.returncode, "tcp port 26 of mail is taken" in done.stderr) == (6, True)
-    done = here.deploy(1, MAIL.format(25))
-    assert done.returncode == 0, done.stdout + done.stderr
+    server.kill()
+    here.deployed(1, MAIL.format(25))
     outside = ["curl", "-s", "-m", "20", f"http://{here.lab.machine(1).address}:25/health"]
     assert here.lab.run(0, outside).returncode == 0

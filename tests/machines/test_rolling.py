@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from tests.machines.cluster import ROOT, Machines
+from tests.machines.cluster import ROOT, Form
 from tests.machines.rolling import deploy, formed, order, upgrade, used
 from tests.upgrade.versions import released
 
@@ -15,7 +14,7 @@ pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
 
 
 def test_a_rolling_upgrade_fails_no_request_and_loses_nothing(
-    form: Callable[[int], Machines], tmp_path_factory: pytest.TempPathFactory
+    form: Form, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     former: Path = released(tmp_path_factory.mktemp("release"))
     here = form(2)

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 
 import pytest
 
+from tests.end_to_end.seed import EACH
 from tests.machines.callers import Caller, callers, key, nothing_is_lost
 from tests.machines.cluster import Machines
-from tests.machines.test_faults import EACH
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(400)]
 EVERYWHERE = (1, 2, 3)
@@ -39,8 +39,7 @@ class Before:
 
 
 def before(here: Machines) -> Before:
-    done = here.deploy(1, EACH)
-    assert done.returncode == 0, done.stdout + done.stderr
+    here.deployed(1, EACH)
     assert {row["node"] for row in here.allocations().values()
             if row["service"] == "web"} == set(here.nodes())
     status, _ = here.api(1, "/v1/status")

@@ -4,24 +4,13 @@ from __future__ import annotations
 
 import shlex
 import signal
-from collections.abc import Callable
 
 import pytest
 
-from tests.end_to_end.seed import SEED
+from tests.end_to_end.seed import PLAIN, SEED, answered
 from tests.machines.cluster import Machines
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(400)]
-Form = Callable[[int], Machines]
-
-
-def three(form: Form) -> Machines:
-    here = form(3)
-    here.init(1)
-    here.join(2)
-    here.join(3)
-    here.until(lambda: here.ready({1, 2, 3}, voters=3))
-    return here
 
 
 def test_the_seed_is_deployed_and_answers_on_each_of_three_machines(here: Machines) -> None:
@@ -41,7 +30,7 @@ def test_the_seed_is_deployed_and_answers_on_each_of_three_machines(here: Machin
 
 def test_an_address_that_moves_is_served_by_whoever_has_it_at_the_moment(here: Machines) -> None:
     """What keepalived does: it asks each node's own loopback, and gives the address to one."""
-    assert here.deploy(1, SEED.replace("${secret(db.url)}", "x")).returncode == 0
+    here.deployed(1, PLAIN)
     floating = f"{here.lab.subnet}.100"
     for holder, asked in ((1, 2), (2, 3)):
         assert here.curl(
@@ -57,7 +46,7 @@ def test_an_address_that_moves_is_served_by_whoever_has_it_at_the_moment(here: M
 def test_git_push_deploys_over_https_from_any_machine(here: Machines) -> None:
     folder = here.folder / "app"
     folder.mkdir()
-    text = SEED.replace("REG", here.registry).replace("${secret(db.url)}", "x")
+    text = PLAIN.replace("REG", here.registry)
     (folder / "app.mill").write_text(text)
     who = ("-c", "user.name=Ada", "-c", "user.email=ada@example.com")
 
@@ -85,17 +74,14 @@ def _names_resolve_and_answer_on_every_node(here: Machines) -> None:
         number = int(row["node"].removeprefix("node-"))
         vip = here.inside(number, alloc, ["dig", "+short", f"@{here.dns(number)}", "web.mill"])
         vips.add(vip)
-        seen = {
-            here.inside(number, alloc, ["curl", "-s", "-m", "10", f"http://{vip}:3000/"])
-            for _ in range(20)
-        }
-        assert len({w for body in seen for w in body.split() if w.startswith("alloc=")}) == 2
+        told = here.inside(number, alloc, ["curl", "-s", "-m", "10", "-w", " %{http_code}", "-H",
+                                           "Connection: close", f"http://{vip}:3000/#[1-20]"])
+        assert len(answered(told)) == 2
     assert len(vips) == 1
 
 
 def test_a_killed_agent_leaves_its_containers_and_a_new_one_takes_them_up(here: Machines) -> None:
-    text = SEED.replace("${secret(db.url)}", "x")
-    assert here.deploy(1, text).returncode == 0
+    here.deployed(1, PLAIN)
     before = here.allocations()
     leader = here.leader()
     other = leader % 3 + 1
@@ -106,28 +92,6 @@ def test_a_killed_agent_leaves_its_containers_and_a_new_one_takes_them_up(here: 
     here.until(lambda: here.ready({1, 2, 3}, voters=3, asked=other))
     assert here.allocations(other).keys() == before.keys()
     assert all(a["restarts"] == 0 for a in here.allocations(other).values())
-
-
-def test_a_machine_that_is_cut_off_loses_its_allocations_to_the_others(here: Machines) -> None:
-    assert here.deploy(1, SEED.replace("${secret(db.url)}", "x")).returncode == 0
-    victim = here.leader()
-    asked = victim % 3 + 1
-    here.lab.isolate(victim)
-    here.until(lambda: here.leader(asked) not in (0, victim))
-    here.until(
-        lambda: all(
-            row["node"] != f"node-{victim}" and row["status"] == "healthy"
-            for row in here.allocations(asked).values()
-            if row["status"] not in ("lost", "stopped")
-        )
-    )
-    assert len(here.answering(asked)) == 2
-    refused = here.call(victim, "secret", "set", "lost", "x")
-    assert refused.returncode == 3  # no leader: nothing is written on the wrong side
-    term = here.seen(asked, "status")["term"]
-    here.lab.heal()
-    here.until(lambda: here.ready({1, 2, 3}, voters=3, asked=asked))
-    assert here.seen(asked, "status")["term"] == term  # it came back, and deposed nobody
 
 
 def test_a_stopped_agent_hands_leadership_over(here: Machines) -> None:
