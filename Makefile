@@ -17,7 +17,7 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTHON ?= $(firstword $(wildcard /usr/bin/python3) python3)
 BIN := .venv/bin
 STAMP := .venv/.installed
-PACKAGES := python3-venv git containerd runc nftables iproute2 slirp4netns dnsutils curl docker-registry skopeo tcc busybox-static procps ca-certificates systemd openssh-client openssh-server gpg gpg-agent gpgv restic tini pebble wireguard-tools wireguard-go
+PACKAGES := python3-venv git containerd runc nftables iproute2 slirp4netns dnsutils curl docker-registry skopeo tcc busybox-static procps ca-certificates systemd openssh-client openssh-server gpg gpg-agent gpgv restic tini e2fsprogs pebble wireguard-tools wireguard-go
 TEST_PACKAGES := chromium fonts-dejavu-core
 BENCH_PACKAGES := buildah etcd-server nginx haproxy caddy nghttp2-client wrk $(TEST_PACKAGES)
 
@@ -72,7 +72,7 @@ soak: $(STAMP)
 	$(BIN)/python -m tests.machines.rolling
 	MILL_DEPLOYS=50 MILL_UPDATES=20 $(BIN)/pytest -q --timeout 0 tests/end_to_end/test_nothing_leaks.py tests/end_to_end/test_zero_failed_requests.py
 	MILL_REHEARSALS=20 $(BIN)/pytest -q --timeout 0 tests/end_to_end/test_rehearsals.py
-	MILL_EVERY_POINT=1 $(BIN)/pytest -q --timeout 0 tests/sim tests/log/test_failing_disk.py tests/machines/test_crashes.py tests/executor/test_leader_dies.py tests/executor/test_drain_and_remove.py
+	MILL_EVERY_POINT=1 $(BIN)/pytest -q --timeout 0 tests/sim tests/log/test_failing_disk.py tests/machines/test_crashes.py tests/end_to_end/test_failures.py tests/executor/test_leader_dies.py tests/executor/test_drain_and_remove.py
 	MILL_FLOOD=10000 $(BIN)/pytest -q --timeout 0 tests/identity/test_floods.py
 	$(MAKE) answers && git diff --exit-code reconciler/edge/answers.*.so
 	MILL_ODD_INPUT=100 $(BIN)/pytest -q --timeout 0 $$(find tests -name test_odd_input.py)

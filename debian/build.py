@@ -33,7 +33,7 @@ MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
 """What wheels call an architecture of Debian's."""
 DEPENDS = ("containerd | containerd.io", "runc | containerd.io", "iproute2", "nftables",
             "wireguard-tools", "wireguard-go", "util-linux", "git", "openssh-client",
-            "ca-certificates", "restic", "tini")
+            "ca-certificates", "restic", "tini", "e2fsprogs")
 SHELLS = {"bash": "usr/share/bash-completion/completions/mill",
           "zsh": "usr/share/zsh/vendor-completions/_mill",
           "fish": "usr/share/fish/vendor_completions.d/mill.fish"}
