@@ -56,7 +56,7 @@ class Home(msgspec.Struct, frozen=True):
         control = socket.socket(socket.AF_UNIX, self.kind)
         control.settimeout(timeout_s)
         try:
-            with _short(self.folder) as home:
+            with short_path(self.folder) as home:
                 control.connect(f"{home}/{self.control}")
         except BaseException:
             control.close()
@@ -103,7 +103,7 @@ class Home(msgspec.Struct, frozen=True):
         """The control socket; that of a former process is replaced."""
         (self.folder / self.control).unlink(missing_ok=True)
         control = socket.socket(socket.AF_UNIX, self.kind)
-        with _short(self.folder) as home:
+        with short_path(self.folder) as home:
             control.bind(f"{home}/{self.control}")
         control.listen(backlog)
         control.setblocking(False)
@@ -143,7 +143,7 @@ def _version_of(process: Path) -> str:
 
 
 @contextlib.contextmanager
-def _short(folder: Path) -> Iterator[str]:
+def short_path(folder: Path) -> Iterator[str]:
     """A path of a few bytes to a folder: that of a unix socket may not be longer than 107."""
     home = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:

@@ -1,4 +1,4 @@
-"""The delta xDS protocol with one Envoy, without I/O: requests in, responses out.
+"""The delta xDS protocol with one Envoy: `DeltaStream` without I/O, and `AdsServer` around it.
 
 Level-triggered: what is *wanted* is compared with what Envoy *holds*, and the difference goes out
 in an order that never leaves a name without its object (make before break):
@@ -28,6 +28,8 @@ import structlog
 from envoy.service.discovery.v3 import discovery_pb2
 
 from reconciler.errors import Conflict
+
+log = structlog.get_logger("mill.ads")
 
 _PREFIX = "type.googleapis.com/"
 CDS = _PREFIX + "envoy.config.cluster.v3.Cluster"
@@ -281,12 +283,7 @@ class DeltaStream:
         return response
 
 
-# The delta ADS server of one node: what is published goes to the node's Envoy, in order.
-#
-# A thin shell around `delta.DeltaStream`: grpc on a unix socket in a folder that is root's alone.
-
-
-log = structlog.get_logger("mill.ads")
+# -- the server: grpc on a unix socket in a folder that is root's alone ----------------------------
 
 ACK_DEADLINE_S = 5.0
 """How long a publication waits for Envoy; a silent edge is then a warning (contracts.md)."""
@@ -297,7 +294,7 @@ MAX_MESSAGE_BYTES = 64 << 20
 STOP_GRACE_S = 0.2
 
 _PINGS_WELCOME = ("grpc.http2.max_ping_strikes", 0)
-"""Envoy pings every 10 s (bootstrap.py). By default grpc takes more than two pings in five minutes
+"""Envoy pings every 10 s (envoy.py). By default grpc takes more than two pings in five minutes
 of silence for an attack and hangs up (gRFC A8): each idle Envoy came anew every 50 s."""
 
 _SERVICE = "envoy.service.discovery.v3.AggregatedDiscoveryService"

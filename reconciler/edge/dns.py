@@ -1,4 +1,4 @@
-"""Names to addresses inside `.mill`: one pure function from a zone and a query to an answer.
+"""Names to addresses inside `.mill`: from a zone and a query to an answer. Pure.
 
     NAME.mill            A     the service's virtual address; a worker (no port) has none
     _any._tcp.NAME.mill  SRV   its port, target NAME.mill, with the A record beside it
@@ -51,14 +51,6 @@ def seen_from(zone: Zone, world: str) -> Zone:
     return msgspec.structs.replace(zone, services=zone.services | own)
 
 
-def answer(zone: Zone | None, query: bytes, tcp: bool) -> bytes | None:
-    """What to send back for a message in wire form; None: forward it; DROPPED: send nothing.
-
-    Without a zone, names in `.mill` are SERVFAIL. One that answers many: `Authority`.
-    """
-    return Authority(zone, 0).answer(query, tcp)
-
-
 class _Node(NamedTuple):
     """What a name has; neither field for a name that only has names below it."""
 
@@ -85,7 +77,10 @@ class Authority:
         self._cache: dict[tuple[bytes, bytes, bytes, bool], bytes] = {}
 
     def answer(self, query: bytes, tcp: bool) -> bytes | None:
-        """See `answer`."""
+        """What to send back for a message in wire form; None: forward it; DROPPED: send nothing.
+
+        Without a zone, names in `.mill` are SERVFAIL.
+        """
         if len(query) < _HEADER or query[2] & _QR:
             return DROPPED
         asked = _asked(query)

@@ -24,272 +24,13 @@ from google.protobuf import json_format, wrappers_pb2
 from xds.type.matcher.v3 import domain_pb2, ip_pb2, matcher_pb2  # type: ignore[import-untyped]  # made by protoc
 
 from reconciler.edge.access import ACCESS_LOG
-from reconciler.edge.routing import HTTP_FILTERS, INGRESS, NO_HOST, REPLIES
+from reconciler.edge.routing import HTTP_FILTERS, INGRESS, NO_HOST, REPLIES, cidr_range
 from reconciler.edge.table import CHAINS, Group, Hosts, VirtualAddress
 from reconciler.edge.upstreams import ADS, BUFFER_BYTES, HEADERS, HEADERS_KB, HELD_TRIES
 from reconciler.ledger.host_certificates import Site
 
-# What becomes of a visitor's connection: how its requests are read, and what they pass through.
-#
-# The listeners with TLS have a filter chain for each certificate or few. Each chain only names what
-# is here, and Envoy asks for that apart (ECDS): written into each of them it was 98 % of the
-# listener, which Envoy looks at as a whole whenever a host comes.
-
-
-NAMED = (early_pb2, header_mutation_pb2, http_connection_manager_pb2)
-"""Types that the dictionaries below name in `@type`: found only once they are loaded."""
-
-BEHIND = "-behind"
-"""The end of the names for connections of trusted proxies."""
-
-REQUEST_IDLE, CONNECTION_IDLE = "3600s", "960s"
-"""No byte either way for so long ends a request (a report is written, a stream has no news), and no
-request a connection: that is longer than balancers in front keep theirs (Google 600 s, Cloudflare
-900 s), or they would send a request into one that closes. Whoever is gone without a word is missed
-earlier, by TCP's keepalive."""
-
-UPGRADES = ("websocket", "tcp", "tailscale-control-protocol", "spdy/3.1")
-"""What may follow HTTP on a connection, by any route: a service that does not know it says so."""
-
-_UNLIKE_THOSE = "(?i)[^stw].*|s[^p].*|t[^ac].*|w[^e].*"
-"""Wishes that begin like none of them: whoever does not know a protocol passes over it (RFC 9110,
-7.8). Java's HttpClient asks for TLS/1.2 in each request, which Envoy would refuse by 403."""
-
-_FILTERS = "type.googleapis.com/envoy.extensions.filters."
-_MANAGER = _FILTERS + "network.http_connection_manager.v3.HttpConnectionManager"
-
-_HTTP: dict[str, Any] = {
-    "@type": _MANAGER,
-    "codec_type": "AUTO",
-    "rds": {"config_source": ADS, "route_config_name": INGRESS},
-    # The peer's address is the client's: X-Forwarded-Proto and X-Request-ID from outside are
-    # replaced, X-Forwarded-For is appended to. Other than from a trusted proxy, see _BEHIND.
-    "use_remote_address": True,
-    "strip_trailing_host_dot": True,
-    "max_request_headers_kb": HEADERS_KB,
-    "server_header_transformation": "PASS_THROUGH",
-    "stream_idle_timeout": REQUEST_IDLE,
-    "request_headers_timeout": "30s",
-    "common_http_protocol_options": {
-        "idle_timeout": CONNECTION_IDLE, "max_headers_count": HEADERS,
-    },
-    # Spoken by nginx to what it stands before, and by balancers that look whether we live.
-    "http_protocol_options": {
-        "accept_http_10": True, "default_host_for_http_10": NO_HOST, "allow_custom_methods": True,
-        "ignore_http_11_upgrade": [{"safe_regex": {"regex": _UNLIKE_THOSE}}],
-    },
-    "http2_protocol_options": {"max_concurrent_streams": 256},
-    "local_reply_config": REPLIES,
-    "upgrade_configs": [{"upgrade_type": name} for name in UPGRADES],
-    "http_filters": HTTP_FILTERS,
-}
-
-
-_IPV4 = "[0-9]+(?:[.][0-9]+){3}"
-_LAST_ADDRESS = (rf"^((?:.*,)?\s*)(?:\[?::(?i:ffff):({_IPV4})(?:\](?::[0-9]+)?)?"
-                 rf"|\[([^\]]*)\](?::[0-9]+)?|({_IPV4}):[0-9]+|(.*?))\s*$")
-"""Of X-Forwarded-For: `::ffff:IPv4`, `[IPv6]:PORT`, `IPv4:PORT`, or whatever else is there, which
-stays."""
-_PLAIN = {"name": "mill.plain_address", "typed_config": {
-    "@type": "type.googleapis.com/envoy.extensions.http.early_header_mutation.header_mutation.v3"
-             ".HeaderMutation",
-    "mutations": [{"append": {"append_action": "OVERWRITE_IF_EXISTS", "header": {
-        "key": "x-forwarded-for",
-        "value": "%CEL(re.extract(request.headers['x-forwarded-for'], "
-                 f"r'{_LAST_ADDRESS}', r'\\1\\2\\3\\4\\5'))%"}}}],
-}}
-"""Azure's and AWS's balancers may name a visitor with his port, which Envoy takes for no address:
-then all visitors would be the proxy. nginx and others that take IPv4 by a socket of IPv6 name him
-as one of IPv6: then no rule for IPv4 would know him, and all of them would be one visitor."""
-
-_BEHIND = {"xff_num_trusted_hops": 1, "preserve_external_request_id": True,
-           "http_filters": _HTTP["http_filters"],
-           "early_header_mutation_extensions": [_PLAIN]}
-"""The visitor is whom the proxy names last in X-Forwarded-For; Proto and Request-ID are kept."""
-
-
-def manager(name: str, *, logged: bool, https_port: int = 0) -> dict[str, Any]:
-    """The HttpConnectionManager of the chains of this name, as a filter."""
-    listener = name.removesuffix(BEHIND)
-    differs: dict[str, Any] = {"stat_prefix": listener}
-    if logged:
-        differs["access_log"] = ACCESS_LOG
-    if listener == "http3":
-        differs |= {"codec_type": "HTTP3", "http3_protocol_options": {}}
-    if name == "https":
-        differs["http_filters"] = _telling_of_http3(https_port)
-    if name.endswith(BEHIND):
-        differs |= _BEHIND
-    return {"name": name, "typed_config": {**_HTTP, **differs}}
-
-
-def told(name: str) -> dict[str, Any]:
-    """The filter that Envoy asks for by this name."""
-    return {"name": name, "config_discovery": {"config_source": ADS, "type_urls": [_MANAGER]}}
-
-
-def extension(name: str, *, logged: bool, https_port: int) -> Any:
-    """The TypedExtensionConfig that is the answer."""
-    return json_format.ParseDict(manager(name, logged=logged, https_port=https_port),
-                                 extension_pb2.TypedExtensionConfig())
-
-
-def _telling_of_http3(port: int) -> list[dict[str, Any]]:
-    """The filters, and one that tells browsers where there is HTTP/3 (RFC 7838)."""
-    header = {"key": "alt-svc", "value": f'h3=":{port}"; ma=3600'}
-    *others, router = _HTTP["http_filters"]
-    return [*others, {"name": "mill.alt_svc", "typed_config": {
-        "@type": _FILTERS + "http.header_mutation.v3.HeaderMutation",
-        "mutations": {"response_mutations": [
-            {"append": {"header": header, "append_action": "ADD_IF_ABSENT"}}]},
-    }}, router]
-
-
-# Which filter chain of a listener with TLS a visitor gets: by whether he is a trusted proxy, and by
-# the name that he asks for (SNI).
-#
-# Apart from the chains, since Envoy makes tables within tables for each name that stands in one:
-# with 1,000 hosts that was a third of its work for one more.
-
-
-def chain_name(name: str, certificates: tuple[str, ...]) -> str:
-    """What the chain `name` is called that shows these."""
-    return f"{name}/{certificates[0]}"
-
-
-def choice(name: str, trusted: tuple[str, ...], hosts: Hosts) -> Any:
-    """The Matcher that leads to the chains of the listener `name`; `trusted` are networks."""
-    visitors = _by_host(name, hosts)
-    if not trusted:
-        return visitors
-    found = ip_pb2.IPMatcher()
-    proxies = found.range_matchers.add()
-    for network in trusted:
-        address, _, length = network.partition("/")
-        proxies.ranges.add(address_prefix=address).prefix_len.value = int(length)
-    proxies.on_match.matcher.CopyFrom(_by_host(name + BEHIND, hosts))
-    matcher = _matcher(network_inputs_pb2.SourceIPInput(), found)
-    matcher.on_no_match.matcher.CopyFrom(visitors)
-    return matcher
-
-
-def _by_host(name: str, hosts: Hosts) -> Any:
-    found = domain_pb2.ServerNameMatcher()
-    for certificates, names in hosts:
-        _lead(found.domain_matchers.add(domains=names).on_match, chain_name(name, certificates))
-    matcher = _matcher(network_inputs_pb2.ServerNameInput(), found) \
-        if hosts else matcher_pb2.Matcher()
-    _lead(matcher.on_no_match, name)
-    return matcher
-
-
-def _matcher(asked: Any, found: Any) -> Any:
-    matcher = matcher_pb2.Matcher()
-    tree = matcher.matcher_tree
-    tree.input.name, tree.custom_match.name = "asked", "found"
-    tree.input.typed_config.Pack(asked)
-    tree.custom_match.typed_config.Pack(found)
-    return matcher
-
-
-def _lead(match: Any, chain: str) -> None:
-    match.action.name = "chain"
-    match.action.typed_config.Pack(wrappers_pb2.StringValue(value=chain))
-
-
-# A host is served with its certificate before the listeners with TLS have a filter chain for it.
-#
-# Envoy reads all chains anew when one comes, and replaces the listener for HTTP/3 as a whole. So
-# the chain for visitors whom no other is for shows, beside the default certificate, a few that
-# change without the listener: Envoy finds the one that names the host. The host's own chain follows
-# once nothing else was to be told for a while, and its place is free again.
-
-
-PLACES = tuple(f"newcomer:{number}" for number in range(1, 9))
-"""What Envoy calls their certificates. All are read when one changes, in a millisecond or two."""
-
-_UNKNOWN = "?"
-"""In the place of a site's name: what a former process of this node left there."""
-
-
-class Newcomers:
-    """Of one node's Envoy. `arrange` each set of sites, then tell what came of it by `told`."""
-
-    def __init__(self) -> None:
-        self._in_place = dict.fromkeys(PLACES, _UNKNOWN)
-        self._placed: list[str] = []
-        self._wanted: frozenset[str] = frozenset()
-        self._chained: frozenset[str] | None = None
-        """The sites whose chains Envoy has; None: that is not sure."""
-        self._let_in = False
-
-    def arrange(
-        self, sites: Sequence[Site], names: Sequence[str]
-    ) -> tuple[tuple[Site, ...], dict[str, Site | None]]:
-        """Those that are to have chains; and for each place who is in it, if anybody. A place that
-        is not there is left as Envoy has it. `names` are those of the default certificate.
-        """
-        own = {site.name: site for site in sites if site.certificate and site.hosts != ("*",)}
-        for place, name in self._in_place.items():
-            if name != _UNKNOWN and name not in own:
-                self._in_place[place] = ""
-        self._placed = []
-        waiting = self._waiting(own, names)
-        self._wanted, self._let_in = frozenset(own.keys() - waiting), False
-        return (tuple(site for site in sites if site.name not in waiting),
-                {place: own.get(name) for place, name in self._in_place.items()
-                 if name != _UNKNOWN})
-
-    def told(self, *, taken: bool) -> None:
-        """Whether Envoy has all of what was arranged last. If it is not sure, all get chains."""
-        self._chained = self._wanted if taken else None
-        if not taken:
-            for place in self._placed:  # may be what it refused
-                self._in_place[place] = ""
-
-    @property
-    def are_there(self) -> bool:
-        """A place is taken: `let_in` who is there, once there is time for it."""
-        return any(self._in_place.values())
-
-    def let_in(self) -> None:
-        """Have the next arrangement give them chains; or, where they have, free their places."""
-        there = {name for name in self._in_place.values() if name}
-        if self._chained is not None and there <= {*self._chained, _UNKNOWN}:
-            self._in_place = dict.fromkeys(PLACES, "")
-        self._let_in = True
-
-    def _waiting(self, own: dict[str, Site], names: Sequence[str]) -> set[str]:
-        """The names of those that need no chain now."""
-        if self._let_in or self._chained is None:
-            return set()
-        wildcards = {host for site in own.values() for host in site.hosts if host[0] == "*"}
-        free = [place for place, name in self._in_place.items() if name in ("", _UNKNOWN)] \
-            + [place for place, name in self._in_place.items() if name in self._chained]
-        there, together, waiting = set(self._in_place.values()), Group(names), set()
-        # First those that are there: the others must not be mixed up with them.
-        for name in sorted(own.keys() - self._chained, key=lambda name: name not in there):
-            site = own[name]
-            if (name in there or free) and _is_found(site, wildcards) and together.takes(site):
-                waiting.add(name)
-                if name not in there:
-                    self._placed.append(free[0])
-                    self._in_place[free.pop(0)] = name
-        return waiting
-
-
-def _is_found(site: Site, wildcards: set[str]) -> bool:
-    """Whether Envoy finds its certificate by each of its hosts, and no other chain before."""
-    assert site.certificate is not None, "or it would need no place"
-    for host in site.hosts:
-        labels = host.split(".")
-        above = {"*." + ".".join(labels[at:]) for at in range(1, len(labels))} - {host}
-        if host == "*" or not site.certificate.covers(host) or not wildcards.isdisjoint(above):
-            return False
-    return True
-
-
-LISTENERS_USE = (quic_transport_pb2, tcp_proxy_pb2, tls_pb2, tls_inspector_pb2)
+NAMED = (early_pb2, header_mutation_pb2, http_connection_manager_pb2, quic_transport_pb2,
+         tcp_proxy_pb2, tls_pb2, tls_inspector_pb2)
 """Types that the dictionaries below name in `@type`: found only once they are loaded."""
 
 DEFAULT_CERTIFICATE = "default"
@@ -477,15 +218,10 @@ def _chains(
     """One for visitors, and one for trusted proxies."""
     chains: list[dict[str, Any]] = [{"name": name, "filters": [filter_of(name)]}]
     if ingress.trusted:
-        networks = [_network(text) for text in ingress.trusted]
+        networks = [cidr_range(text) for text in ingress.trusted]
         chains.append({"name": name + BEHIND, "filters": [filter_of(name + BEHIND)],
                        "filter_chain_match": {"source_prefix_ranges": networks}})
     return chains
-
-
-def _network(text: str) -> dict[str, Any]:
-    address, _, length = text.partition("/")
-    return {"address_prefix": address, "prefix_len": int(length)}
 
 
 def _listener(
@@ -508,3 +244,263 @@ def _listener(
         # front has few connections.
         fields["connection_balance_config"] = {"exact_balance": {}}
     return json_format.ParseDict(fields, listener_pb2.Listener())
+
+
+# -- connections -----------------------------------------------------------------------------------
+#
+# What becomes of a visitor's connection: how its requests are read, and what they pass through.
+#
+# The listeners with TLS have a filter chain for each certificate or few. Each chain only names what
+# is here, and Envoy asks for that apart (ECDS): written into each of them it was 98 % of the
+# listener, which Envoy looks at as a whole whenever a host comes.
+
+BEHIND = "-behind"
+"""The end of the names for connections of trusted proxies."""
+
+REQUEST_IDLE, CONNECTION_IDLE = "3600s", "960s"
+"""No byte either way for so long ends a request (a report is written, a stream has no news), and no
+request a connection: that is longer than balancers in front keep theirs (Google 600 s, Cloudflare
+900 s), or they would send a request into one that closes. Whoever is gone without a word is missed
+earlier, by TCP's keepalive."""
+
+UPGRADES = ("websocket", "tcp", "tailscale-control-protocol", "spdy/3.1")
+"""What may follow HTTP on a connection, by any route: a service that does not know it says so."""
+
+_UNLIKE_THOSE = "(?i)[^stw].*|s[^p].*|t[^ac].*|w[^e].*"
+"""Wishes that begin like none of them: whoever does not know a protocol passes over it (RFC 9110,
+7.8). Java's HttpClient asks for TLS/1.2 in each request, which Envoy would refuse by 403."""
+
+_MANAGER = _FILTERS + "network.http_connection_manager.v3.HttpConnectionManager"
+
+_HTTP: dict[str, Any] = {
+    "@type": _MANAGER,
+    "codec_type": "AUTO",
+    "rds": {"config_source": ADS, "route_config_name": INGRESS},
+    # The peer's address is the client's: X-Forwarded-Proto and X-Request-ID from outside are
+    # replaced, X-Forwarded-For is appended to. Other than from a trusted proxy, see _BEHIND.
+    "use_remote_address": True,
+    "strip_trailing_host_dot": True,
+    "max_request_headers_kb": HEADERS_KB,
+    "server_header_transformation": "PASS_THROUGH",
+    "stream_idle_timeout": REQUEST_IDLE,
+    "request_headers_timeout": "30s",
+    "common_http_protocol_options": {
+        "idle_timeout": CONNECTION_IDLE, "max_headers_count": HEADERS,
+    },
+    # Spoken by nginx to what it stands before, and by balancers that look whether we live.
+    "http_protocol_options": {
+        "accept_http_10": True, "default_host_for_http_10": NO_HOST, "allow_custom_methods": True,
+        "ignore_http_11_upgrade": [{"safe_regex": {"regex": _UNLIKE_THOSE}}],
+    },
+    "http2_protocol_options": {"max_concurrent_streams": 256},
+    "local_reply_config": REPLIES,
+    "upgrade_configs": [{"upgrade_type": name} for name in UPGRADES],
+    "http_filters": HTTP_FILTERS,
+}
+
+
+_IPV4 = "[0-9]+(?:[.][0-9]+){3}"
+_LAST_ADDRESS = (rf"^((?:.*,)?\s*)(?:\[?::(?i:ffff):({_IPV4})(?:\](?::[0-9]+)?)?"
+                 rf"|\[([^\]]*)\](?::[0-9]+)?|({_IPV4}):[0-9]+|(.*?))\s*$")
+"""Of X-Forwarded-For: `::ffff:IPv4`, `[IPv6]:PORT`, `IPv4:PORT`, or whatever else is there, which
+stays."""
+_PLAIN = {"name": "mill.plain_address", "typed_config": {
+    "@type": "type.googleapis.com/envoy.extensions.http.early_header_mutation.header_mutation.v3"
+             ".HeaderMutation",
+    "mutations": [{"append": {"append_action": "OVERWRITE_IF_EXISTS", "header": {
+        "key": "x-forwarded-for",
+        "value": "%CEL(re.extract(request.headers['x-forwarded-for'], "
+                 f"r'{_LAST_ADDRESS}', r'\\1\\2\\3\\4\\5'))%"}}}],
+}}
+"""Azure's and AWS's balancers may name a visitor with his port, which Envoy takes for no address:
+then all visitors would be the proxy. nginx and others that take IPv4 by a socket of IPv6 name him
+as one of IPv6: then no rule for IPv4 would know him, and all of them would be one visitor."""
+
+_BEHIND = {"xff_num_trusted_hops": 1, "preserve_external_request_id": True,
+           "http_filters": _HTTP["http_filters"],
+           "early_header_mutation_extensions": [_PLAIN]}
+"""The visitor is whom the proxy names last in X-Forwarded-For; Proto and Request-ID are kept."""
+
+
+def manager(name: str, *, logged: bool, https_port: int = 0) -> dict[str, Any]:
+    """The HttpConnectionManager of the chains of this name, as a filter."""
+    listener = name.removesuffix(BEHIND)
+    differs: dict[str, Any] = {"stat_prefix": listener}
+    if logged:
+        differs["access_log"] = ACCESS_LOG
+    if listener == "http3":
+        differs |= {"codec_type": "HTTP3", "http3_protocol_options": {}}
+    if name == "https":
+        differs["http_filters"] = _telling_of_http3(https_port)
+    if name.endswith(BEHIND):
+        differs |= _BEHIND
+    return {"name": name, "typed_config": {**_HTTP, **differs}}
+
+
+def told(name: str) -> dict[str, Any]:
+    """The filter that Envoy asks for by this name."""
+    return {"name": name, "config_discovery": {"config_source": ADS, "type_urls": [_MANAGER]}}
+
+
+def extension(name: str, *, logged: bool, https_port: int) -> Any:
+    """The TypedExtensionConfig that is the answer."""
+    return json_format.ParseDict(manager(name, logged=logged, https_port=https_port),
+                                 extension_pb2.TypedExtensionConfig())
+
+
+def _telling_of_http3(port: int) -> list[dict[str, Any]]:
+    """The filters, and one that tells browsers where there is HTTP/3 (RFC 7838)."""
+    header = {"key": "alt-svc", "value": f'h3=":{port}"; ma=3600'}
+    *others, router = _HTTP["http_filters"]
+    return [*others, {"name": "mill.alt_svc", "typed_config": {
+        "@type": _FILTERS + "http.header_mutation.v3.HeaderMutation",
+        "mutations": {"response_mutations": [
+            {"append": {"header": header, "append_action": "ADD_IF_ABSENT"}}]},
+    }}, router]
+
+
+# -- the choice of a chain -------------------------------------------------------------------------
+#
+# Which filter chain of a listener with TLS a visitor gets: by whether he is a trusted proxy, and by
+# the name that he asks for (SNI).
+#
+# Apart from the chains, since Envoy makes tables within tables for each name that stands in one:
+# with 1,000 hosts that was a third of its work for one more.
+
+
+def chain_name(name: str, certificates: tuple[str, ...]) -> str:
+    """What the chain `name` is called that shows these."""
+    return f"{name}/{certificates[0]}"
+
+
+def choice(name: str, trusted: tuple[str, ...], hosts: Hosts) -> Any:
+    """The Matcher that leads to the chains of the listener `name`; `trusted` are networks."""
+    visitors = _by_host(name, hosts)
+    if not trusted:
+        return visitors
+    found = ip_pb2.IPMatcher()
+    proxies = found.range_matchers.add()
+    for network in trusted:
+        json_format.ParseDict(cidr_range(network), proxies.ranges.add())
+    proxies.on_match.matcher.CopyFrom(_by_host(name + BEHIND, hosts))
+    matcher = _matcher(network_inputs_pb2.SourceIPInput(), found)
+    matcher.on_no_match.matcher.CopyFrom(visitors)
+    return matcher
+
+
+def _by_host(name: str, hosts: Hosts) -> Any:
+    found = domain_pb2.ServerNameMatcher()
+    for certificates, names in hosts:
+        _lead(found.domain_matchers.add(domains=names).on_match, chain_name(name, certificates))
+    matcher = _matcher(network_inputs_pb2.ServerNameInput(), found) \
+        if hosts else matcher_pb2.Matcher()
+    _lead(matcher.on_no_match, name)
+    return matcher
+
+
+def _matcher(asked: Any, found: Any) -> Any:
+    matcher = matcher_pb2.Matcher()
+    tree = matcher.matcher_tree
+    tree.input.name, tree.custom_match.name = "asked", "found"
+    tree.input.typed_config.Pack(asked)
+    tree.custom_match.typed_config.Pack(found)
+    return matcher
+
+
+def _lead(match: Any, chain: str) -> None:
+    match.action.name = "chain"
+    match.action.typed_config.Pack(wrappers_pb2.StringValue(value=chain))
+
+
+# -- newcomers -------------------------------------------------------------------------------------
+#
+# A host is served with its certificate before the listeners with TLS have a filter chain for it.
+#
+# Envoy reads all chains anew when one comes, and replaces the listener for HTTP/3 as a whole. So
+# the chain for visitors whom no other is for shows, beside the default certificate, a few that
+# change without the listener: Envoy finds the one that names the host. The host's own chain follows
+# once nothing else was to be told for a while, and its place is free again.
+
+
+PLACES = tuple(f"newcomer:{number}" for number in range(1, 9))
+"""What Envoy calls their certificates. All are read when one changes, in a millisecond or two."""
+
+_UNKNOWN = "?"
+"""In the place of a site's name: what a former process of this node left there."""
+
+
+class Newcomers:
+    """Of one node's Envoy. `arrange` each set of sites, then tell what came of it by `told`."""
+
+    def __init__(self) -> None:
+        self._in_place = dict.fromkeys(PLACES, _UNKNOWN)
+        self._placed: list[str] = []
+        self._wanted: frozenset[str] = frozenset()
+        self._chained: frozenset[str] | None = None
+        """The sites whose chains Envoy has; None: that is not sure."""
+        self._let_in = False
+
+    def arrange(
+        self, sites: Sequence[Site], names: Sequence[str]
+    ) -> tuple[tuple[Site, ...], dict[str, Site | None]]:
+        """Those that are to have chains; and for each place who is in it, if anybody. A place that
+        is not there is left as Envoy has it. `names` are those of the default certificate.
+        """
+        own = {site.name: site for site in sites if site.certificate and site.hosts != ("*",)}
+        for place, name in self._in_place.items():
+            if name != _UNKNOWN and name not in own:
+                self._in_place[place] = ""
+        self._placed = []
+        waiting = self._waiting(own, names)
+        self._wanted, self._let_in = frozenset(own.keys() - waiting), False
+        return (tuple(site for site in sites if site.name not in waiting),
+                {place: own.get(name) for place, name in self._in_place.items()
+                 if name != _UNKNOWN})
+
+    def told(self, *, taken: bool) -> None:
+        """Whether Envoy has all of what was arranged last. If it is not sure, all get chains."""
+        self._chained = self._wanted if taken else None
+        if not taken:
+            for place in self._placed:  # may be what it refused
+                self._in_place[place] = ""
+
+    @property
+    def are_there(self) -> bool:
+        """A place is taken: `let_in` who is there, once there is time for it."""
+        return any(self._in_place.values())
+
+    def let_in(self) -> None:
+        """Have the next arrangement give them chains; or, where they have, free their places."""
+        there = {name for name in self._in_place.values() if name}
+        if self._chained is not None and there <= {*self._chained, _UNKNOWN}:
+            self._in_place = dict.fromkeys(PLACES, "")
+        self._let_in = True
+
+    def _waiting(self, own: dict[str, Site], names: Sequence[str]) -> set[str]:
+        """The names of those that need no chain now."""
+        if self._let_in or self._chained is None:
+            return set()
+        wildcards = {host for site in own.values() for host in site.hosts if host[0] == "*"}
+        free = [place for place, name in self._in_place.items() if name in ("", _UNKNOWN)] \
+            + [place for place, name in self._in_place.items() if name in self._chained]
+        there, together, waiting = set(self._in_place.values()), Group(names), set()
+        # First those that are there: the others must not be mixed up with them.
+        for name in sorted(own.keys() - self._chained, key=lambda name: name not in there):
+            site = own[name]
+            if (name in there or free) and _is_found(site, wildcards) and together.takes(site):
+                waiting.add(name)
+                if name not in there:
+                    self._placed.append(free[0])
+                    self._in_place[free.pop(0)] = name
+        return waiting
+
+
+def _is_found(site: Site, wildcards: set[str]) -> bool:
+    """Whether Envoy finds its certificate by each of its hosts, and no other chain before."""
+    assert site.certificate is not None, "or it would need no place"
+    for host in site.hosts:
+        labels = host.split(".")
+        above = {"*." + ".".join(labels[at:]) for at in range(1, len(labels))} - {host}
+        if host == "*" or not site.certificate.covers(host) or not wildcards.isdisjoint(above):
+            return False
+    return True

@@ -24,8 +24,10 @@ _PLAIN = re.compile("[A-Za-z0-9._~!$&'()*+,=:@-]")  # RFC 3986, 3.3, but for `;`
 HEALTH_PATH = "/.well-known/mill/health"
 """Answered by the node itself, whatever the host: balancers ask for an address, or for nothing."""
 HOOKS, HOOKS_HOST = "/.well-known/mill/hooks/", "-hooks.invalid"
-"""What begins so is for the node too (`hooks.py`), by the routes of a host that no manifest can
-name."""
+"""What begins so is for the node too, by the routes of a host that no manifest can name: forges
+reach the ingress with their webhooks, and the API's port stays private."""
+CHALLENGES = "/.well-known/acme-challenge/"
+"""Where a certificate authority asks for a token."""
 
 FIND_ROUTE = r"""
 -- What may stand in a segment as it is means the same in both spellings, as do digits of an escape

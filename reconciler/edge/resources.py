@@ -8,9 +8,7 @@ from typing import Any, NamedTuple
 
 from google.protobuf import any_pb2
 
-from reconciler.edge.challenges import HostAnswer
 from reconciler.edge.delta import CDS, ECDS, EDS, LDS, RDS, SDS, Packed, Resources
-from reconciler.edge.hooks import API, api_cluster
 from reconciler.edge.listeners import (
     BEHIND,
     DEFAULT_CERTIFICATE,
@@ -38,6 +36,7 @@ from reconciler.edge.routing import INGRESS, part, route_configuration, virtual_
 from reconciler.edge.table import (
     Cluster,
     EdgeTable,
+    HostAnswer,
     HostRoutes,
     Hosts,
     Port,
@@ -47,7 +46,14 @@ from reconciler.edge.table import (
     default,
     secret_name,
 )
-from reconciler.edge.upstreams import cluster, http_cluster, http_cluster_name, load_assignment
+from reconciler.edge.upstreams import (
+    API,
+    api_cluster,
+    cluster,
+    http_cluster,
+    http_cluster_name,
+    load_assignment,
+)
 from reconciler.fsm.step import above
 from reconciler.identity.certificates import Identity, dns_names
 from reconciler.ledger.host_certificates import Site
@@ -77,7 +83,8 @@ class ResourceBuilder:
         self._api_socket = api_socket
         self._where = ingress
         self._exclusive = bool(ingress.netns_path)
-        self._certificate = certificate
+        self.certificate = certificate
+        """What the https listener serves; set it to have it rotated with the next build."""
         self.newcomers = Newcomers()
         self._spoken: dict[str, set[Protocol]] = {}
         self._hosts: dict[_Host, bytes] = {}
@@ -90,15 +97,6 @@ class ResourceBuilder:
     def ports_address(self) -> str:
         """Where raw ports are."""
         return self._where.ports or self._where.address
-
-    @property
-    def certificate(self) -> Identity | None:
-        """What the https listener serves; set it to have it rotated with the next build."""
-        return self._certificate
-
-    @certificate.setter
-    def certificate(self, identity: Identity) -> None:
-        self._certificate = identity
 
     def build(self, table: EdgeTable) -> Resources:
         """All resources of a table, in a set that is not changed afterwards. Tell `newcomers` what
@@ -162,10 +160,10 @@ class ResourceBuilder:
 
     def _secure(self, table: EdgeTable) -> _Secure | None:
         """Whose certificates are shown by which names; None without https."""
-        if not self._where.https_port or self._certificate is None:
+        if not self._where.https_port or self.certificate is None:
             return None
-        own = self._certificate.cert_pem
-        shown, pair = DEFAULT_CERTIFICATE, (own, self._certificate.key_pem)
+        own = self.certificate.cert_pem
+        shown, pair = DEFAULT_CERTIFICATE, (own, self.certificate.key_pem)
         names = self._kept(("names", own), dns_names, own)
         secrets = {shown: self._secret(shown, pair)}
         if (site := default(table.sites)) and site.certificate:

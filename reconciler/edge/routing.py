@@ -23,29 +23,205 @@ from envoy.extensions.http.stateful_session.cookie.v3 import cookie_pb2
 from google.protobuf import json_format
 from xds.type.v3 import typed_struct_pb2  # type: ignore[import-untyped]  # made by protoc
 
-from reconciler.edge import hooks
-from reconciler.edge.challenges import HostAnswer, answer_route
 from reconciler.edge.paths import (
+    CHALLENGES,
     FIND_ROUTE,
     HEALTH_PATH,
+    HOOKS,
     HOOKS_HOST,
     guarded_pattern,
     prefix_pattern,
     spellings,
 )
-from reconciler.edge.table import PAGES, HostRoutes, PathRoute
-from reconciler.edge.upstreams import HELD_TRIES, http_cluster_name
+from reconciler.edge.table import PAGES, HostAnswer, HostRoutes, PathRoute
+from reconciler.edge.upstreams import API, HELD_TRIES, http_cluster_name
 from reconciler.identity.pasted import NOBODY
 from reconciler.language.routes import MAX_BYTES, parsed
 from reconciler.language.rules import Rate, rate_of
 from reconciler.language.spec import HeaderField, Route
 
-# The filters that some routes need, in order; a route turns one on by its settings: `rules.py`.
-
-
 NAMED = (basic_auth_pb2, brotli_pb2, compressor_pb2, custom_response_pb2, gzip_pb2,
-         local_rate_limit_pb2, lua_pb2, rbac_pb2, stateful_session_pb2)
+         local_rate_limit_pb2, lua_pb2, rbac_pb2, router_pb2, stateful_session_pb2, cookie_pb2,
+         local_response_policy_pb2, typed_struct_pb2)
 """Types that the dictionaries below name in `@type`: found only once they are loaded."""
+
+INGRESS = "ingress"
+"""The name of the one RouteConfiguration, which http and https share."""
+
+NO_HOST = "-no-host.invalid"
+"""Whom a request of HTTP/1.0 without a `Host` asks for. No manifest can name it."""
+
+_SERVICE = json_format.ParseDict({"route": {"timeout": "0s"}}, route_components_pb2.Route())
+_SAFE = json_format.ParseDict(
+    {"name": ":method", "string_match": {"safe_regex": {"regex": "GET|HEAD|OPTIONS"}}},
+    route_components_pb2.HeaderMatcher())
+"""Methods that change nothing (RFC 9110, 9.2.1). A rate counts them apart from the others."""
+HTTPS_PORT = 443
+_TO_HTTPS = json_format.ParseDict(
+    {
+        # As the visitor came: what a trusted proxy took by https is not sent there again.
+        "match": {"headers": [{"name": "x-forwarded-proto", "string_match": {"exact": "http"}}]},
+        "redirect": {"https_redirect": True, "response_code": "PERMANENT_REDIRECT"},
+    },
+    route_components_pb2.Route(),
+)
+_SERVING = {"status": 200, "body": {"inline_string": "serving\n"}}
+_HOOKS = {"match": {"prefix": HOOKS},
+          "route": {"cluster": API, "prefix_rewrite": "/v1/hooks/", "timeout": "30s"}}
+_ELSEWHERE = [
+    json_format.ParseDict(
+        {"name": "*", "domains": ["*"], "routes": [
+            # For an Envoy of 0.4 or before that ends: its filters do not know these paths.
+            {"match": {"path": HEALTH_PATH}, "direct_response": _SERVING},
+            _HOOKS]},
+        route_components_pb2.VirtualHost()),
+    json_format.ParseDict(
+        {"name": NO_HOST, "domains": [NO_HOST], "routes": [
+            {"match": {"prefix": "/"}, "direct_response": _SERVING}]},
+        route_components_pb2.VirtualHost()),
+]
+"""What is answered where no service has the host; of HTTP/1.0 without one, every path."""
+_ROUTES = json_format.ParseDict(
+    {"name": INGRESS,
+     # A port in `Host` takes no part, and reaches the service.
+     "ignore_port_in_host_matching": True,
+     # Routes to clusters that are still on their way are taken: 503 until they come.
+     "validate_clusters": False,
+     "max_direct_response_body_size_bytes": MAX_BYTES,
+     "virtual_hosts": [{"name": HOOKS_HOST, "domains": [HOOKS_HOST],
+                        "routes": [_HOOKS]}]},
+    route_pb2.RouteConfiguration()).SerializeToString(deterministic=True)
+KEPT_BODY_BYTES = 1_000_000
+"""Of a request: so long a body may be for the request to be sent again."""
+_PATIENT = json_format.ParseDict(
+    {"header": {"key": "x-envoy-max-retries", "value": str(HELD_TRIES)},
+     "append_action": "OVERWRITE_IF_EXISTS_OR_ADD"}, base_pb2.HeaderValueOption())
+"""Envoy takes it out again: what a cluster says of retries goes before what a route says."""
+_HOST = json_format.ParseDict(
+    {"request_body_buffer_limit": KEPT_BODY_BYTES},
+    route_components_pb2.VirtualHost())
+
+
+def virtual_host(
+    host: HostRoutes, https_port: int = 0, answers: tuple[HostAnswer, ...] = ()
+) -> Any:
+    """The VirtualHost of a host. With `https_port` what came by http is led there, where the route
+    asks for it. Envoy makes all of them anew when one comes, so what they share is elsewhere: the
+    health check and hooks in `paths.py`, when to ask again in `upstreams.py`.
+
+    No time limit: how long a request may take is the service's affair.
+    """
+    message = route_components_pb2.VirtualHost()
+    message.CopyFrom(_HOST)
+    message.name = host.host
+    message.domains.append(host.host)
+    message.routes.extend(_answer_route(one) for one in answers)
+    _tell_filters(message, host)
+    for path in host.paths:
+        if path.to_https and https_port:
+            route = message.routes.add()
+            route.CopyFrom(_TO_HTTPS)
+            _match(route, path)
+            if https_port != HTTPS_PORT:
+                route.redirect.port_redirect = https_port
+        if path.rules and (path.rules.redirect or path.rules.maintenance):
+            route = message.routes.add()
+            if path.rules.redirect:
+                route.redirect.CopyFrom(redirect(path.rules, path.path))
+            else:
+                route.CopyFrom(maintenance(path.rules.maintenance))
+            _match(route, path)
+            obey(route, path)
+            continue
+        # Each route has a count of its own.
+        counted = path.rules and (path.rules.rate or path.rules.rate_total)
+        for methods in ((_SAFE,), ()) if counted else ((),):
+            route = message.routes.add()
+            route.CopyFrom(_SERVICE)
+            _fill(route, path)
+            route.match.headers.extend(methods)
+            obey(route, path)
+            if path.patient:
+                route.request_headers_to_add.add().CopyFrom(_PATIENT)
+    return message
+
+
+def part(virtual_host: Any) -> bytes:
+    """A VirtualHost as a part of the RouteConfiguration."""
+    kept: bytes = route_pb2.RouteConfiguration(
+        virtual_hosts=[virtual_host]).SerializeToString(deterministic=True)
+    return kept
+
+
+def route_configuration(hosts: Iterable[bytes], *, for_any: bool) -> bytes:
+    """The RouteConfiguration of the ingress, as it is sent: messages one behind the other are one
+    message with all that they have. `for_any`: one of the hosts is `*`."""
+    return b"".join((_ROUTES, *hosts, *([] if for_any else map(part, _ELSEWHERE))))
+
+
+def _answer_route(answer: HostAnswer) -> Any:
+    """It stands before all others: no redirect, no guard."""
+    route = route_components_pb2.Route()
+    route.match.path = CHALLENGES + answer.token
+    route.direct_response.status = 200
+    route.direct_response.body.inline_string = answer.text
+    return route
+
+
+def _tell_filters(message: Any, host: HostRoutes) -> None:
+    """Tell the filter of `paths.py` which paths have filters of their own, if any has."""
+    routes = [{"path": path.path, "guarded": is_guarded(path),
+               "filters": bool(filters_of(path))}
+              for path in host.paths]
+    if any(route["filters"] for route in routes):
+        message.metadata.filter_metadata[FIND_ROUTE_FILTER].update({"routes": routes})
+
+
+def _fill(route: Any, path: PathRoute) -> None:
+    """Match, cluster, rewrite and upgrade. A prefix `/api` takes `/api` and `/api/…`, not
+    `/apix`; stripped, the service sees `/` and `/…` (by a regex: a plain rewrite of the
+    prefix to `/` would leave `//…`)."""
+    _match(route, path)
+    action = route.route
+    if path.split:
+        _split(action, path)
+    else:
+        action.cluster = API if path.service == PAGES \
+            else http_cluster_name(path.service, path.protocol)
+    if path.strip_prefix and path.path != "/":
+        any_case = "(?i)" if is_guarded(path) else ""
+        action.regex_rewrite.pattern.regex = any_case + prefix_pattern(path.path)
+        action.regex_rewrite.substitution = "/"
+    if path.websocket:
+        action.upgrade_configs.add(upgrade_type="websocket")
+
+
+def _split(action: Any, path: PathRoute) -> None:
+    """By the visitor's address, so that he stays with the service that he got, on every node: pages
+    of one and scripts of the other do not go together."""
+    rest = 100 - sum(percent for _, percent in path.split)
+    for service, percent in ((path.service, rest), *path.split):
+        cluster = action.weighted_clusters.clusters.add()
+        cluster.name = http_cluster_name(service, path.protocol)
+        cluster.weight.value = percent
+    action.weighted_clusters.use_hash_policy.value = True
+    action.hash_policy.add().connection_properties.source_ip = True
+
+
+def _match(route: Any, path: PathRoute) -> None:
+    if path.path == "/":
+        route.match.prefix = "/"
+    elif is_guarded(path):
+        route.match.safe_regex.regex = guarded_pattern(path.path)
+    else:
+        route.match.path_separated_prefix = path.path
+
+
+# -- the filters -----------------------------------------------------------------------------------
+#
+# What each request of the ingress passes through, and each answer in the other order.
+# One that only some routes need is `disabled` here, and switched on in those
+# (`typed_per_filter_config`): then it costs the others nothing.
 
 TYPES = "type.googleapis.com/envoy.extensions.filters.http."
 
@@ -64,9 +240,6 @@ PACKED_TYPES = (
 )
 """Never `text/event-stream`: each event has to leave at once."""
 
-UNSAID_BODY_BYTES = 1_000_000
-"""A body that does not say how long it is is counted as a whole, so it is held in memory first."""
-
 _COUNT_BODY = r"""
 function envoy_on_request(handle)
   local most = tonumber(handle:filterContext():get("bytes"))
@@ -82,6 +255,8 @@ function envoy_on_request(handle)
   end
 end
 """
+"""A body that does not say how long it is is counted as a whole, so it is held in memory first: up
+to KEPT_BODY_BYTES."""
 
 
 def _off(name: str, kind: str, **config: Any) -> dict[str, Any]:
@@ -104,7 +279,16 @@ def _packs(way: str) -> dict[str, Any]:
                     "common_config": common, "uncompressible_response_codes": [206]})
 
 
-ROUTE_FILTERS: list[dict[str, Any]] = [
+FIND_ROUTE_FILTER = "envoy.filters.http.lua"
+"""Under this name a host tells that filter of its routes."""
+
+HTTP_FILTERS: list[dict[str, Any]] = [
+    # First: all others act by the route that it finds.
+    {"name": FIND_ROUTE_FILTER, "typed_config": {
+        "@type": f"{TYPES}lua.v3.Lua",
+        "default_source_code": {"inline_string": FIND_ROUTE},
+        "clear_route_cache": False,
+    }},
     # Whoever may not come at all uses up nothing; and passwords are not guessed at any speed.
     _off(ALLOW, "rbac.v3.RBAC"),
     _off(RATE, "local_ratelimit.v3.LocalRateLimit", stat_prefix="rate"),
@@ -114,6 +298,10 @@ ROUTE_FILTERS: list[dict[str, Any]] = [
     _off(STICKY, "stateful_session.v3.StatefulSession"),
     _off(PAGE, "custom_response.v3.CustomResponse"),
     *map(_packs, COMPRESS),
+    # Last: it sends the request on.
+    {"name": "envoy.filters.http.router", "typed_config": {
+        "@type": f"{TYPES}router.v3.Router", "suppress_envoy_headers": True,
+    }},
 ]
 
 
@@ -134,39 +322,7 @@ REPLIES: dict[str, Any] = {"mappers": [
 """What the filters answer themselves, in the words of HTTP. Those of services stay as they are."""
 
 
-# What each request of the ingress passes through, and each answer in the other order.
-#
-# A row is a filter's name and its configuration. One that only some routes need is `disabled` here,
-# and switched on in those (`typed_per_filter_config`): then it costs the others nothing.
-
-
-FILTERS_USE = (lua_pb2, router_pb2)
-"""Types that the dictionaries below name in `@type`: found only once they are loaded."""
-
-FIND_ROUTE_FILTER = "envoy.filters.http.lua"
-"""Under this name a host tells that filter of its routes."""
-_HTTP = "type.googleapis.com/envoy.extensions.filters.http."
-
-HTTP_FILTERS: list[dict[str, Any]] = [
-    # First: all others act by the route that it finds.
-    {"name": FIND_ROUTE_FILTER, "typed_config": {
-        "@type": f"{_HTTP}lua.v3.Lua",
-        "default_source_code": {"inline_string": FIND_ROUTE},
-        "clear_route_cache": False,
-    }},
-    *ROUTE_FILTERS,
-    # Last: it sends the request on.
-    {"name": "envoy.filters.http.router", "typed_config": {
-        "@type": f"{_HTTP}router.v3.Router", "suppress_envoy_headers": True,
-    }},
-]
-
-
-# What a route asks for beside its service, as Envoy's settings: guards, limits, header fields.
-
-
-RULES_USE = (cookie_pb2, local_response_policy_pb2, typed_struct_pb2)
-"""Types that the dictionaries below name in `@type`: found only once they are loaded."""
+# -- what a route asks for beside its service: guards, limits, header fields -----------------------
 
 _COOKIE = ("type.googleapis.com/envoy.extensions.http.stateful_session.cookie.v3."
            "CookieBasedSessionState")
@@ -178,6 +334,7 @@ COME_AGAIN_S = 300
 _UNLIMITED = 1_000_000_000
 _MAX_VISITORS = 100_000
 """That are counted at once, each on its own; beyond it the one that was seen longest ago is new."""
+
 
 def is_guarded(path: PathRoute) -> bool:
     """Whether some visitors are to be kept out: then no other spelling may pass it by."""
@@ -195,7 +352,7 @@ def filters_of(path: PathRoute) -> dict[str, Any]:
             "action": "ALLOW", "policies": {"allow": {
                 "permissions": [{"any": True}],
                 # The visitor as trusted proxies tell it, else who is connected.
-                "principals": [{"remote_ip": _network(one)} for one in rules.allow]}}}}}
+                "principals": [{"remote_ip": cidr_range(one)} for one in rules.allow]}}}}}
     if rules.rate or rules.rate_total:
         found[RATE] = _rate(rate_of(rules.rate), rate_of(rules.rate_total))
     if rules.auth:
@@ -322,7 +479,8 @@ def _wait_s(rate: Rate | None) -> int:
     return math.ceil(rate.per_ms / 1000 / rate.requests) if rate else 0
 
 
-def _network(written: str) -> dict[str, Any]:
+def cidr_range(written: str) -> dict[str, Any]:
+    """Of a network, or of one address."""
     address, _, length = written.partition("/")
     return {"address_prefix": address,
             "prefix_len": int(length or (128 if ":" in address else 32))}
@@ -337,164 +495,3 @@ def _write(added: Any, removed: Any, fields: tuple[HeaderField, ...]) -> None:
         option.header.key = one.name
         option.header.value = one.value.replace("%", "%%")  # else Envoy fills something in
         option.append_action = base_pb2.HeaderValueOption.OVERWRITE_IF_EXISTS_OR_ADD
-
-
-INGRESS = "ingress"
-"""The name of the one RouteConfiguration, which http and https share."""
-
-NO_HOST = "-no-host.invalid"
-"""Whom a request of HTTP/1.0 without a `Host` asks for. No manifest can name it."""
-
-_SERVICE = json_format.ParseDict({"route": {"timeout": "0s"}}, route_components_pb2.Route())
-_SAFE = json_format.ParseDict(
-    {"name": ":method", "string_match": {"safe_regex": {"regex": "GET|HEAD|OPTIONS"}}},
-    route_components_pb2.HeaderMatcher())
-"""Methods that change nothing (RFC 9110, 9.2.1). A rate counts them apart from the others."""
-HTTPS_PORT = 443
-_TO_HTTPS = json_format.ParseDict(
-    {
-        # As the visitor came: what a trusted proxy took by https is not sent there again.
-        "match": {"headers": [{"name": "x-forwarded-proto", "string_match": {"exact": "http"}}]},
-        "redirect": {"https_redirect": True, "response_code": "PERMANENT_REDIRECT"},
-    },
-    route_components_pb2.Route(),
-)
-_SERVING = {"status": 200, "body": {"inline_string": "serving\n"}}
-_ELSEWHERE = [
-    json_format.ParseDict(
-        {"name": "*", "domains": ["*"], "routes": [
-            # For an Envoy of 0.4 or before that ends: its filters do not know these paths.
-            {"match": {"path": HEALTH_PATH}, "direct_response": _SERVING},
-            json_format.MessageToDict(hooks.ROUTE)]},
-        route_components_pb2.VirtualHost()),
-    json_format.ParseDict(
-        {"name": NO_HOST, "domains": [NO_HOST], "routes": [
-            {"match": {"prefix": "/"}, "direct_response": _SERVING}]},
-        route_components_pb2.VirtualHost()),
-]
-"""What is answered where no service has the host; of HTTP/1.0 without one, every path."""
-_ROUTES = json_format.ParseDict(
-    {"name": INGRESS,
-     # A port in `Host` takes no part, and reaches the service.
-     "ignore_port_in_host_matching": True,
-     # Routes to clusters that are still on their way are taken: 503 until they come.
-     "validate_clusters": False,
-     "max_direct_response_body_size_bytes": MAX_BYTES,
-     "virtual_hosts": [{"name": HOOKS_HOST, "domains": [HOOKS_HOST],
-                        "routes": [json_format.MessageToDict(hooks.ROUTE)]}]},
-    route_pb2.RouteConfiguration()).SerializeToString(deterministic=True)
-KEPT_BODY_BYTES = 1_000_000
-"""Of a request: so long a body may be for the request to be sent again."""
-_PATIENT = json_format.ParseDict(
-    {"header": {"key": "x-envoy-max-retries", "value": str(HELD_TRIES)},
-     "append_action": "OVERWRITE_IF_EXISTS_OR_ADD"}, base_pb2.HeaderValueOption())
-"""Envoy takes it out again: what a cluster says of retries goes before what a route says."""
-_HOST = json_format.ParseDict(
-    {"request_body_buffer_limit": KEPT_BODY_BYTES},
-    route_components_pb2.VirtualHost())
-
-
-def virtual_host(
-    host: HostRoutes, https_port: int = 0, answers: tuple[HostAnswer, ...] = ()
-) -> Any:
-    """The VirtualHost of a host. With `https_port` what came by http is led there, where the route
-    asks for it. Envoy makes all of them anew when one comes, so what they share is elsewhere: the
-    health check and hooks in `paths.py`, when to ask again in `upstreams.py`.
-
-    No time limit: how long a request may take is the service's affair.
-    """
-    message = route_components_pb2.VirtualHost()
-    message.CopyFrom(_HOST)
-    message.name = host.host
-    message.domains.append(host.host)
-    message.routes.extend(answer_route(one) for one in answers)
-    _tell_filters(message, host)
-    for path in host.paths:
-        if path.to_https and https_port:
-            route = message.routes.add()
-            route.CopyFrom(_TO_HTTPS)
-            _match(route, path)
-            if https_port != HTTPS_PORT:
-                route.redirect.port_redirect = https_port
-        if path.rules and (path.rules.redirect or path.rules.maintenance):
-            route = message.routes.add()
-            if path.rules.redirect:
-                route.redirect.CopyFrom(redirect(path.rules, path.path))
-            else:
-                route.CopyFrom(maintenance(path.rules.maintenance))
-            _match(route, path)
-            obey(route, path)
-            continue
-        # Each route has a count of its own.
-        counted = path.rules and (path.rules.rate or path.rules.rate_total)
-        for methods in ((_SAFE,), ()) if counted else ((),):
-            route = message.routes.add()
-            route.CopyFrom(_SERVICE)
-            _fill(route, path)
-            route.match.headers.extend(methods)
-            obey(route, path)
-            if path.patient:
-                route.request_headers_to_add.add().CopyFrom(_PATIENT)
-    return message
-
-
-def part(virtual_host: Any) -> bytes:
-    """A VirtualHost as a part of the RouteConfiguration."""
-    kept: bytes = route_pb2.RouteConfiguration(
-        virtual_hosts=[virtual_host]).SerializeToString(deterministic=True)
-    return kept
-
-
-def route_configuration(hosts: Iterable[bytes], *, for_any: bool) -> bytes:
-    """The RouteConfiguration of the ingress, as it is sent: messages one behind the other are one
-    message with all that they have. `for_any`: one of the hosts is `*`."""
-    return b"".join((_ROUTES, *hosts, *([] if for_any else map(part, _ELSEWHERE))))
-
-
-def _tell_filters(message: Any, host: HostRoutes) -> None:
-    """Tell the filter of `paths.py` which paths have filters of their own, if any has."""
-    routes = [{"path": path.path, "guarded": is_guarded(path),
-               "filters": bool(filters_of(path))}
-              for path in host.paths]
-    if any(route["filters"] for route in routes):
-        message.metadata.filter_metadata[FIND_ROUTE_FILTER].update({"routes": routes})
-
-
-def _fill(route: Any, path: PathRoute) -> None:
-    """Match, cluster, rewrite and upgrade. A prefix `/api` takes `/api` and `/api/…`, not
-    `/apix`; stripped, the service sees `/` and `/…` (by a regex: a plain rewrite of the
-    prefix to `/` would leave `//…`)."""
-    _match(route, path)
-    action = route.route
-    if path.split:
-        _split(action, path)
-    else:
-        action.cluster = hooks.API if path.service == PAGES \
-            else http_cluster_name(path.service, path.protocol)
-    if path.strip_prefix and path.path != "/":
-        any_case = "(?i)" if is_guarded(path) else ""
-        action.regex_rewrite.pattern.regex = any_case + prefix_pattern(path.path)
-        action.regex_rewrite.substitution = "/"
-    if path.websocket:
-        action.upgrade_configs.add(upgrade_type="websocket")
-
-
-def _split(action: Any, path: PathRoute) -> None:
-    """By the visitor's address, so that he stays with the service that he got, on every node: pages
-    of one and scripts of the other do not go together."""
-    rest = 100 - sum(percent for _, percent in path.split)
-    for service, percent in ((path.service, rest), *path.split):
-        cluster = action.weighted_clusters.clusters.add()
-        cluster.name = http_cluster_name(service, path.protocol)
-        cluster.weight.value = percent
-    action.weighted_clusters.use_hash_policy.value = True
-    action.hash_policy.add().connection_properties.source_ip = True
-
-
-def _match(route: Any, path: PathRoute) -> None:
-    if path.path == "/":
-        route.match.prefix = "/"
-    elif is_guarded(path):
-        route.match.safe_regex.regex = guarded_pattern(path.path)
-    else:
-        route.match.path_separated_prefix = path.path

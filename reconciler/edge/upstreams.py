@@ -22,6 +22,9 @@ NAMED = (http_protocol_options_pb2, previous_hosts_pb2, typed_struct_pb2)
 ADS: dict[str, Any] = {"ads": {}, "resource_api_version": "V3", "initial_fetch_timeout": "0s"}
 """Wait for the agent for as long as it takes: going on with nothing would serve 503."""
 
+API = "api:hooks"
+"""The Cluster of the node's own API; names of services have no colon."""
+
 CONNECT_TIMEOUT = "5s"
 """A busy program's queue of connections may be full for a while, and the next SYN comes after 1 s
 and 3 s. Nodes that are gone are taken out of the table by then: see `ports.py`."""
@@ -148,7 +151,7 @@ _SPOKEN: dict[Protocol, dict[str, Any]] = {
 }
 
 
-def spoken(**options: Any) -> dict[str, Any]:
+def _spoken(**options: Any) -> dict[str, Any]:
     """How a Cluster is asked, as its `typed_extension_protocol_options`."""
     name = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
     return {name: {"@type": f"type.googleapis.com/{name}", "retry_policy": RETRY, **options}}
@@ -161,7 +164,7 @@ def _http_template(protocol: Protocol) -> Any:
             **(_MENDED if protocol == "http" else {}),
             "upstream_bind_config": _MARKED,
             "per_connection_buffer_limit_bytes": BUFFER_BYTES,
-            "typed_extension_protocol_options": spoken(
+            "typed_extension_protocol_options": _spoken(
                 explicit_http_config=_SPOKEN[protocol],
                 common_http_protocol_options={
                     "idle_timeout": UPSTREAM_IDLE, "max_headers_count": HEADERS,
@@ -174,8 +177,6 @@ def _http_template(protocol: Protocol) -> Any:
 
 
 _TEMPLATE = json_format.ParseDict(_CLUSTER, cluster_pb2.Cluster())
-
-
 _HTTP_TEMPLATES = {protocol: _http_template(protocol) for protocol in _SPOKEN}
 
 
@@ -192,6 +193,19 @@ def cluster(service: str) -> Any:
 def http_cluster(service: str, protocol: Protocol) -> Any:
     """The Cluster behind a service's routes: the same endpoints, asked in this protocol."""
     return _named(_HTTP_TEMPLATES[protocol], http_cluster_name(service, protocol))
+
+
+def api_cluster(path: str) -> Any:
+    """The node's own API, at a unix socket that is in no network. Only hooks are passed on to it;
+    and what the host of the pages is asked, where an admin has named one."""
+    return json_format.ParseDict(
+        {"name": API, "type": "STATIC", "connect_timeout": "5s",
+         "typed_extension_protocol_options": _spoken(
+             explicit_http_config={"http_protocol_options": {}}),
+         "load_assignment": {
+            "cluster_name": API, "endpoints": [{"lb_endpoints": [
+                {"endpoint": {"address": {"pipe": {"path": path}}}}]}]}},
+        cluster_pb2.Cluster())
 
 
 def _named(template: Any, name: str) -> Any:

@@ -14,7 +14,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reconciler.edge.delta import CDS, EDS, LDS, RDS, DeltaStream, Resources
-from reconciler.edge.hooks import API
 from reconciler.edge.listeners import Ingress
 from reconciler.edge.resources import ResourceBuilder
 from reconciler.edge.table import (
@@ -25,6 +24,7 @@ from reconciler.edge.table import (
     PathRoute,
     VirtualAddress,
 )
+from reconciler.edge.upstreams import API
 
 BUILDER = ResourceBuilder(Ingress("127.0.0.1", 8080))
 

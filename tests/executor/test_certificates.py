@@ -14,8 +14,9 @@ import pytest_asyncio
 from msgspec.structs import replace
 
 from reconciler.clock import Clock
-from reconciler.edge.challenges import PATH, answers
-from reconciler.edge.lookup import Lookup
+from reconciler.edge.dns_forward import Lookup
+from reconciler.edge.paths import CHALLENGES as PATH
+from reconciler.edge.table import answers
 from reconciler.errors import Unprocessable
 from reconciler.executor.admission.admit import Admission
 from reconciler.executor.admission.reading import Reader

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reconciler.edge import dns as mill_dns
-from reconciler.edge.dns import DROPPED, Authority, answer, servfail
+from reconciler.edge.dns import DROPPED, Authority, servfail
 from reconciler.edge.dns_messages import Allocation, Service, Zone, parsed
 
 ZONE = Zone(
@@ -27,6 +27,11 @@ ZONE = Zone(
         "job-dddddd": Allocation("10.77.3.8"),
     },
 )
+
+
+def answer(zone: Zone | None, query: bytes, tcp: bool) -> bytes | None:
+    """Of one that remembers nothing."""
+    return Authority(zone, 0).answer(query, tcp)
 
 
 def ask(
