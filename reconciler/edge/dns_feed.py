@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from reconciler.companion import home as launch
+from reconciler.companion import launch
 from reconciler.edge.dns_messages import (
     Ack,
     Config,

@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from reconciler.companion import home as launch
+from reconciler.companion import launch
 from reconciler.errors import MillError
 from reconciler.executor.agent import logwriter
 from reconciler.executor.agent.deadline import mark

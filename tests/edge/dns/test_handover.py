@@ -15,7 +15,7 @@ import dns.rcode
 import pytest
 from structlog.testing import capture_logs
 
-from reconciler.companion.home import outdated
+from reconciler.companion.launch import outdated
 from reconciler.edge.dns_feed import DnsProcess, Listener
 from reconciler.edge.dns_messages import home
 from tests.edge.dns.test_process import (
