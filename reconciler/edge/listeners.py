@@ -421,7 +421,6 @@ def _lead(match: Any, chain: str) -> None:
 # change without the listener: Envoy finds the one that names the host. The host's own chain follows
 # once nothing else was to be told for a while, and its place is free again.
 
-
 PLACES = tuple(f"newcomer:{number}" for number in range(1, 9))
 """What Envoy calls their certificates. All are read when one changes, in a millisecond or two."""
 

@@ -134,8 +134,6 @@ def port_endpoints(port: Port, of: Cluster) -> Any:
 #                                       only when nobody is connected any more: a database that
 #                                       fails its probe for a moment keeps its clients
 
-
-
 LOOK_S = 1.0
 NAMED_LOOKS = 10
 """After so many looks a holder is named anew: it may have handed its port on, and of a busy machine
@@ -248,7 +246,6 @@ def _inodes(key: Key) -> set[int]:
 # -- which programs of this machine have which ports -----------------------------------------------
 #
 # As the kernel tells it, of the network namespace of the process that asks.
-
 
 _SOCK_DIAG, _BY_FAMILY, _DONE, _ERROR = 4, 20, 3, 2
 _DUMP = 0x301  # NLM_F_REQUEST | NLM_F_DUMP

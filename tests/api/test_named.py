@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from reconciler.executor.admission.reach import NOWHERE, bases_that_may_ask
-from reconciler.executor.builds.bases import Bases
+from reconciler.executor.builds.buildkit import Bases
 from reconciler.executor.builds.sandbox import BuildFailed
 from reconciler.executor.images.pushing import KnownImages
 from reconciler.executor.requests import DeployRequest

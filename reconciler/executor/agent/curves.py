@@ -25,22 +25,6 @@ from reconciler.fsm.state import State
 from reconciler.fsm.step import live_specs
 from reconciler.stored import UNREADABLE
 
-# What this node's machine has, and how much of it is in use.
-
-
-def machine_use(folder: Path) -> MachineUse | None:
-    """Of the disk of `folder`, and of the memory that programs could still have; None where the
-    machine does not say."""
-    try:
-        disk = shutil.disk_usage(folder)
-        told = dict(line.split(":", 1) for line in Path("/proc/meminfo").read_text().splitlines())
-        total, free = (int(told[name].split()[0]) * 1024 for name in ("MemTotal", "MemAvailable"))
-    except (OSError, KeyError, ValueError):
-        return None
-    return MachineUse(disk_bytes=disk.total, disk_free_bytes=disk.free, memory_bytes=total,
-                      memory_free_bytes=free)
-
-
 STEP_S, STEPS = 300, 288
 """A day, in points of five minutes."""
 SAMPLE_S, FRESH_S = 10.0, 1.0
@@ -318,3 +302,16 @@ class _Kept(msgspec.Struct, frozen=True):
     step: int
     hosts: dict[str, bytes]
     services: dict[str, bytes]
+
+
+def machine_use(folder: Path) -> MachineUse | None:
+    """Of the disk of `folder`, and of the memory that programs could still have; None where the
+    machine does not say."""
+    try:
+        disk = shutil.disk_usage(folder)
+        told = dict(line.split(":", 1) for line in Path("/proc/meminfo").read_text().splitlines())
+        total, free = (int(told[name].split()[0]) * 1024 for name in ("MemTotal", "MemAvailable"))
+    except (OSError, KeyError, ValueError):
+        return None
+    return MachineUse(disk_bytes=disk.total, disk_free_bytes=disk.free, memory_bytes=total,
+                      memory_free_bytes=free)

@@ -314,7 +314,7 @@ class Judge(msgspec.Struct):
         return self.healthy is not before
 
 
-# A node's containers as its agent knows them: what it asks of whatever runs them, and hears.
+# -- a node's containers as its agent knows them: what it asks of whatever runs them ---------------
 
 
 class StartFailed(MillError):

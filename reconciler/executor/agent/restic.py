@@ -34,7 +34,7 @@ OPEN_S = 60.0
 STEP_S = 24 * 3600.0
 """For one copy: a terabyte at 12 MB/s."""
 PIECE_BYTES = 1 << 20
-DUMP = "/dump"
+_STREAMED = "/dump"
 """The one file of a copy that was a stream."""
 MAX_SAID_CHARS = 600
 _TAIL_LINES = 6
@@ -166,7 +166,7 @@ async def store_stream(
 ) -> Summary:
     """Copy what `source` gives. Where it raises, nothing is left that counts as a copy: restic
     writes its snapshot last, and is ended before."""
-    args = ("backup", "--json", "--host", "mill", "--stdin", "--stdin-filename", DUMP[1:],
+    args = ("backup", "--json", "--host", "mill", "--stdin", "--stdin-filename", _STREAMED[1:],
             *_tagged(tags))
     code, out, said = await _run(repository, args, source=source)
     if code:
@@ -201,7 +201,7 @@ async def restore_stream(
     repository: Repository, snapshot: str, take: Callable[[bytes], Awaitable[object]]
 ) -> None:
     """Hand what was copied from a stream to `take`, piece by piece."""
-    await _look(repository, "dump", snapshot, DUMP, take=take)
+    await _look(repository, "dump", snapshot, _STREAMED, take=take)
 
 
 async def _look(
@@ -430,13 +430,14 @@ def shown(location: str) -> str:
     return re.sub(r"//[^/@]*:[^/@]*@", "//***@", location)
 
 
+# -- which copies count ----------------------------------------------------------------------------
+#
 # Which of the copies in a repository count, which one is restored, and which ones go. Pure.
 #
 # A copy belongs to a line: the data that a volume has had since it began empty. What is restored
 # goes on with its own line, on whichever cluster.
 
-
-WHOLE, WARM, SNAPSHOTS_DUMP = "mill", "mill-warm", "dump"
+WHOLE, WARM, DUMP = "mill", "mill-warm", "dump"
 """Tags: of what counts, of a first copy of files that still changed, of what a command wrote."""
 LINE = "line="
 _OF_LINE = re.compile(r"-[0-9a-f]{60}$")
@@ -505,6 +506,6 @@ def to_forget(there: Sequence[Listed], line: str, keep: int, now_ms: int) -> lis
 def listed(there: Iterable[Listed], sizes: Mapping[str, int] | None = None) -> tuple[Snapshot, ...]:
     """As the log remembers them; `sizes` in bytes, as far as they are known, by short id."""
     return tuple(
-        Snapshot(id=one.short_id, at_ms=one.at_ms, dump=SNAPSHOTS_DUMP in one.tags,
+        Snapshot(id=one.short_id, at_ms=one.at_ms, dump=DUMP in one.tags,
                  bytes=(sizes or {}).get(one.short_id, 0))
         for one in whole(there))

@@ -41,7 +41,7 @@ from reconciler.executor.containerd.client import (
     in_words,
     refusal,
 )
-from reconciler.executor.containerd.command import exec_probe, listeners_of
+from reconciler.executor.containerd.command import KILLED, exec_probe, listeners_of
 from reconciler.executor.containerd.containers import OutOfMemory, events, wait
 from reconciler.executor.containerd.network_namespace import Layout, socket_in
 from reconciler.executor.containerd.pull import declared_by, list_images, remove_image
@@ -62,173 +62,11 @@ from reconciler.stored import alike
 if TYPE_CHECKING:
     from reconciler.executor.images.pushing import Images
 
-# What an order says that a container is given of files and programs, as its runtime takes it.
-
-
-MOUNTS = Path("/proc/self/mountinfo")
-RUN = Path("/run")
-SHM = Path("/dev/shm")  # noqa: S108  the machine's memory, in a folder that root alone may enter
-_IN_MEMORY = ("tmpfs", "ramfs")
-_INIT = "tini-static"
-_NODE = frozenset({"node", "nodejs", "npm", "npx", "pnpm", "yarn"})
-
-
-def given_files(
-    files: tuple[File, ...], disk: Path, memory: Path | None, clear: Callable[[Piece], str]
-) -> tuple[GivenFile, ...]:
-    """Each with its content opened; what holds a secret is kept below `memory` alone.
-
-    Raises `RuntimeFailed` where there is no such folder.
-    """
-    found = []
-    for number, file in enumerate(files):
-        folder = disk
-        if any(isinstance(piece, Sealed) for piece in file.content):
-            if memory is None:
-                raise RuntimeFailed(
-                    f"{file.path} holds a secret, and this machine has no folder in memory for it",
-                    at="file", hint="mount a tmpfs at /run or /dev/shm")
-            folder = memory
-        data = file.data or "".join(map(clear, file.content)).encode("utf-8", "surrogatepass")
-        found.append(GivenFile(source=str(folder / f"file-{number}"), target=file.path, data=data,
-                               mode=int(file.mode, 8), owner=file.owner))
-    return tuple(found)
-
-
-def memory_folder(tag: str) -> Path | None:
-    """Where files of this tag never reach a disk: in /run, or else in the machine's /dev/shm."""
-    kinds = _kinds_of_mounts()
-    return next((folder for folder in _folders(tag) if _kind(folder, kinds) in _IN_MEMORY), None)
-
-
-def forget_run(tag: str) -> None:
-    """Remove all that lies there, and the sockets beside it."""
-    for folder in _folders(tag):
-        shutil.rmtree(folder, ignore_errors=True)
-
-
-def forget_others(memory: Path, alive: Set[str]) -> None:
-    """Remove the secrets of containers that are gone: a power cut of `mill dev` takes no memory."""
-    for folder in memory.glob("*"):
-        if folder.name not in alive:
-            shutil.rmtree(folder, ignore_errors=True)
-
-
-def _folders(tag: str) -> tuple[Path, Path]:
-    return RUN / f"mill-{tag}", SHM / f"mill-{tag}"
-
-
-def _kinds_of_mounts() -> dict[str, str]:
-    """By where each is mounted; the last on a path hides the others (proc(5))."""
-    rows = [line.split() for line in MOUNTS.read_text(errors="replace").splitlines()]
-    return {row[4]: row[row.index("-") + 1] for row in rows}
-
-
-def _kind(folder: Path, kinds: dict[str, str]) -> str:
-    above = [str(one) for one in (folder, *folder.parents)]
-    return next((kinds[one] for one in above if one in kinds), "")
-
-
-def first_process(args: Sequence[str], *, wanted: bool) -> str:
-    """The program that is the first process of a container of `args`; "" for its own.
-
-    Node.js gets one unasked: it takes SIGTERM, and sends it to itself once more to end by it, which
-    the kernel keeps from a first process. So each stop would last for its whole time.
-    """
-    words = [word for arg in args[:4] for word in arg.split()[:2]]
-    if not wanted and _NODE.isdisjoint(posixpath.basename(word) for word in words):
-        return ""
-    found = shutil.which(_INIT)
-    if found is None and wanted:
-        raise RuntimeFailed(f"`init = true` needs the program {_INIT}, which this machine lacks",
-                            at="init", hint="apt-get install tini")
-    return found or ""
-
-
-# How a container finds names, its own included: the files of /etc that say so.
-
-
-RESOLV_CONF = Path("/etc/resolv.conf")
-MODE = 0o644
-"""Whatever umask this process has: programs that are not root resolve names too."""
-
-_PATIENCE = ("timeout:5", "attempts:3")
-"""glibc waits so long for each of its attempts, musl for all of them together, and asks again
-within. The node's name server answers before (`reconciler/edge/dns.py`)."""
-
-_TAKEN_OVER = re.compile(r"ndots:\d+|edns0|trust-ad|no-aaaa|use-vc|single-request(-reopen)?")
-"""Options by which a machine's names depend on the asker; the others are about its servers."""
-
-
-def name_files(
-    folder: Path, gateway: str, names: tuple[str, ...], address: str,
-    hosts: tuple[HostName, ...] = (), *, read_only: bool,
-) -> tuple[Bind, ...]:
-    """Written in place, as a mount stays with the file it was made of; then mounted.
-
-    A container may write them, as with Docker, unless its root is read-only: entrypoints add to
-    /etc/hosts. What they add lasts until the next start. `names`: its own, by which it calls itself
-    first.
-    """
-    for private in (folder.parent, folder):
-        private.mkdir(mode=0o700, exist_ok=True)
-    said = search_line(RESOLV_CONF) + options_line(RESOLV_CONF)
-    own = dict.fromkeys((names[0], names[0].partition(".")[0], *names))
-    texts = {
-        "resolv.conf": f"nameserver {gateway}\n{said}",
-        "hosts": f"127.0.0.1 localhost\n::1 localhost ip6-localhost\n{address} {' '.join(own)}\n"
-                 + "".join(f"{one.address} {one.name}\n" for one in hosts),
-        "hostname": f"{names[0][:HOSTNAME_MAX]}\n",
-    }
-    for name, text in texts.items():
-        (folder / name).write_text(text)
-    open_files(folder)
-    return tuple(Bind(str(folder / name), f"/etc/{name}", read_only) for name in texts)
-
-
-def open_files(folder: Path) -> None:
-    """Let everybody in the container read them; an earlier version left that to the umask."""
-    for name in ("resolv.conf", "hosts", "hostname"):
-        with contextlib.suppress(FileNotFoundError):
-            (folder / name).chmod(MODE)
-
-
-OWN = "mill"
-"""The domain of all services. It is searched first: `db` finds db.mill whatever state the machine's
-own name servers are in, as it does between the services of a compose file."""
-
-
-def search_line(resolv_conf: Path) -> str:
-    """Ours, then the machine's own `search`, so that `http://wiki` means the same in a container.
-
-    `domain` is the older word for a single one; the last line of either counts (resolv.conf(5)).
-    """
-    rows = _rows(resolv_conf)
-    said = [row[1:] for row in rows if len(row) > 1 and row[0] in ("search", "domain")]
-    names = [name for name in said[-1] if name != "."] if said else []
-    return f"search {' '.join(dict.fromkeys((OWN, *names)))}\n"
-
-
-def options_line(resolv_conf: Path) -> str:
-    """The machine's own options, as far as they are about names, and our patience."""
-    said = [option for row in _rows(resolv_conf) if row and row[0] == "options"
-            for option in row[1:] if _TAKEN_OVER.fullmatch(option)]
-    return f"options {' '.join((*_PATIENCE, *dict.fromkeys(said)))}\n"
-
-
-def _rows(resolv_conf: Path) -> list[list[str]]:
-    try:
-        return [line.split() for line in resolv_conf.read_text(errors="replace").splitlines()]
-    except OSError:
-        return []
-
-
 log = structlog.get_logger("mill.agent")
 
 _OWN = ("image", "env", "user", "workdir", "hostname", "tmpfs", "files", "init")
 """What a container is told otherwise than its agent; all else that both are told goes by its name.
 """
-KILLED = 137
 LOOPBACK = "127.0.0.1"
 OOM_PATIENCE_S = 0.3
 """The kernel's word on memory may come a moment after the exit."""
@@ -547,3 +385,161 @@ class NodeRuntime:
         if isinstance(piece, Plain):
             return piece.text
         return unseal(self._key, piece.name, piece)
+
+
+# -- what an order gives a container of files and programs, as its runtime takes it ----------------
+
+MOUNTS = Path("/proc/self/mountinfo")
+RUN = Path("/run")
+SHM = Path("/dev/shm")  # noqa: S108  the machine's memory, in a folder that root alone may enter
+_IN_MEMORY = ("tmpfs", "ramfs")
+_INIT = "tini-static"
+_NODE = frozenset({"node", "nodejs", "npm", "npx", "pnpm", "yarn"})
+
+
+def given_files(
+    files: tuple[File, ...], disk: Path, memory: Path | None, clear: Callable[[Piece], str]
+) -> tuple[GivenFile, ...]:
+    """Each with its content opened; what holds a secret is kept below `memory` alone.
+
+    Raises `RuntimeFailed` where there is no such folder.
+    """
+    found = []
+    for number, file in enumerate(files):
+        folder = disk
+        if any(isinstance(piece, Sealed) for piece in file.content):
+            if memory is None:
+                raise RuntimeFailed(
+                    f"{file.path} holds a secret, and this machine has no folder in memory for it",
+                    at="file", hint="mount a tmpfs at /run or /dev/shm")
+            folder = memory
+        data = file.data or "".join(map(clear, file.content)).encode("utf-8", "surrogatepass")
+        found.append(GivenFile(source=str(folder / f"file-{number}"), target=file.path, data=data,
+                               mode=int(file.mode, 8), owner=file.owner))
+    return tuple(found)
+
+
+def memory_folder(tag: str) -> Path | None:
+    """Where files of this tag never reach a disk: in /run, or else in the machine's /dev/shm."""
+    kinds = _kinds_of_mounts()
+    return next((folder for folder in _folders(tag) if _kind(folder, kinds) in _IN_MEMORY), None)
+
+
+def forget_run(tag: str) -> None:
+    """Remove all that lies there, and the sockets beside it."""
+    for folder in _folders(tag):
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def forget_others(memory: Path, alive: Set[str]) -> None:
+    """Remove the secrets of containers that are gone: a power cut of `mill dev` takes no memory."""
+    for folder in memory.glob("*"):
+        if folder.name not in alive:
+            shutil.rmtree(folder, ignore_errors=True)
+
+
+def _folders(tag: str) -> tuple[Path, Path]:
+    return RUN / f"mill-{tag}", SHM / f"mill-{tag}"
+
+
+def _kinds_of_mounts() -> dict[str, str]:
+    """By where each is mounted; the last on a path hides the others (proc(5))."""
+    rows = [line.split() for line in MOUNTS.read_text(errors="replace").splitlines()]
+    return {row[4]: row[row.index("-") + 1] for row in rows}
+
+
+def _kind(folder: Path, kinds: dict[str, str]) -> str:
+    above = [str(one) for one in (folder, *folder.parents)]
+    return next((kinds[one] for one in above if one in kinds), "")
+
+
+def first_process(args: Sequence[str], *, wanted: bool) -> str:
+    """The program that is the first process of a container of `args`; "" for its own.
+
+    Node.js gets one unasked: it takes SIGTERM, and sends it to itself once more to end by it, which
+    the kernel keeps from a first process. So each stop would last for its whole time.
+    """
+    words = [word for arg in args[:4] for word in arg.split()[:2]]
+    if not wanted and _NODE.isdisjoint(posixpath.basename(word) for word in words):
+        return ""
+    found = shutil.which(_INIT)
+    if found is None and wanted:
+        raise RuntimeFailed(f"`init = true` needs the program {_INIT}, which this machine lacks",
+                            at="init", hint="apt-get install tini")
+    return found or ""
+
+
+# -- how a container finds names, its own included: the files of /etc that say so ------------------
+
+RESOLV_CONF = Path("/etc/resolv.conf")
+MODE = 0o644
+"""Whatever umask this process has: programs that are not root resolve names too."""
+
+_PATIENCE = ("timeout:5", "attempts:3")
+"""glibc waits so long for each of its attempts, musl for all of them together, and asks again
+within. The node's name server answers before (`reconciler/edge/dns.py`)."""
+
+_TAKEN_OVER = re.compile(r"ndots:\d+|edns0|trust-ad|no-aaaa|use-vc|single-request(-reopen)?")
+"""Options by which a machine's names depend on the asker; the others are about its servers."""
+
+OWN = "mill"
+"""The domain of all services. It is searched first: `db` finds db.mill whatever state the machine's
+own name servers are in, as it does between the services of a compose file."""
+
+
+def name_files(
+    folder: Path, gateway: str, names: tuple[str, ...], address: str,
+    hosts: tuple[HostName, ...] = (), *, read_only: bool,
+) -> tuple[Bind, ...]:
+    """Written in place, as a mount stays with the file it was made of; then mounted.
+
+    A container may write them, as with Docker, unless its root is read-only: entrypoints add to
+    /etc/hosts. What they add lasts until the next start. `names`: its own, by which it calls itself
+    first.
+    """
+    for private in (folder.parent, folder):
+        private.mkdir(mode=0o700, exist_ok=True)
+    said = search_line(RESOLV_CONF) + options_line(RESOLV_CONF)
+    own = dict.fromkeys((names[0], names[0].partition(".")[0], *names))
+    texts = {
+        "resolv.conf": f"nameserver {gateway}\n{said}",
+        "hosts": f"127.0.0.1 localhost\n::1 localhost ip6-localhost\n{address} {' '.join(own)}\n"
+                 + "".join(f"{one.address} {one.name}\n" for one in hosts),
+        "hostname": f"{names[0][:HOSTNAME_MAX]}\n",
+    }
+    for name, text in texts.items():
+        (folder / name).write_text(text)
+    open_files(folder)
+    return tuple(Bind(str(folder / name), f"/etc/{name}", read_only) for name in texts)
+
+
+def open_files(folder: Path) -> None:
+    """Let everybody in the container read them; an earlier version left that to the umask."""
+    for name in ("resolv.conf", "hosts", "hostname"):
+        with contextlib.suppress(FileNotFoundError):
+            (folder / name).chmod(MODE)
+
+
+def search_line(resolv_conf: Path) -> str:
+    """Ours, then the machine's own `search`, so that `http://wiki` means the same in a container.
+
+    `domain` is the older word for a single one; the last line of either counts (resolv.conf(5)).
+    """
+    rows = _rows(resolv_conf)
+    said = [row[1:] for row in rows if len(row) > 1 and row[0] in ("search", "domain")]
+    names = [name for name in said[-1] if name != "."] if said else []
+    return f"search {' '.join(dict.fromkeys((OWN, *names)))}\n"
+
+
+def options_line(resolv_conf: Path) -> str:
+    """The machine's own options, as far as they are about names, and our patience."""
+    said = [option for row in _rows(resolv_conf) if row and row[0] == "options"
+            for option in row[1:] if _TAKEN_OVER.fullmatch(option)]
+    return f"options {' '.join((*_PATIENCE, *dict.fromkeys(said)))}\n"
+
+
+def _rows(resolv_conf: Path) -> list[list[str]]:
+    try:
+        return [line.split() for line in resolv_conf.read_text(errors="replace").splitlines()]
+    except OSError:
+        return []

@@ -17,277 +17,19 @@ from collections.abc import AsyncGenerator, Iterable
 from ipaddress import IPv4Network
 from pathlib import Path
 
-import msgspec
 import structlog
 
 from reconciler.errors import MillError
 from reconciler.executor.containerd import network_namespace as namespace
 from reconciler.executor.containerd.cgroups import CGROUP_ROOT, host_cgroup_version, remove_cgroup
-from reconciler.executor.containerd.network_namespace import Layout, NetworkFailed, ip, run, show
+from reconciler.executor.containerd.network_machine import NETWORK, own_addresses, says_ready
+from reconciler.executor.containerd.network_namespace import Layout, NetworkFailed, ip, run
 from reconciler.executor.images.images import FREE_BYTES, FREE_SHARE, Declined
 from reconciler.files import write_private
 from reconciler.language.texts import about
 from reconciler.outbound import ENVIRONMENT
 
 log = structlog.get_logger("mill.build")
-
-# What a build may use of its node: a cgroup above all that it starts, and a disk of its own.
-
-
-MEMORY_BYTES = 4 << 30
-"""At most, and never more than half of the machine."""
-PROCESSES = 2_048
-DISK_BYTES = 20 << 30
-"""For the layers of this build and of earlier ones, which are kept to build the next one faster."""
-LEAST_BYTES = 2 << 30
-"""With less a node builds nothing."""
-FREE_S = 30.0
-_PERIOD_US = 100_000
-
-
-class Bounds:
-    """The cgroup `path`, such as `/mill-ab12cd34/build-1`; `inner` is where containers go."""
-
-    def __init__(self, path: str, root: Path = CGROUP_ROOT) -> None:
-        self.inner = f"{path}/run"
-        self._path = path.strip("/")
-        self._root = root
-
-    def ensure(self) -> list[Path]:
-        """Have it; the files into which the first process writes its number. What a small build did
-        not use before it may use at once."""
-        cores = len(os.sched_getaffinity(0))
-        memory = min(MEMORY_BYTES, os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2)
-        quota_us = max(cores // 2, 1) * _PERIOD_US
-        if host_cgroup_version() == 2:
-            return [self._second({"memory.max": memory, "cpu.max": quota_us, "cpu.weight": 25,
-                                  "cpu.max.burst": quota_us, "pids.max": PROCESSES})]
-        return [self._first(kind, values) for kind, values in {
-            "memory": {"memory.limit_in_bytes": memory},
-            "cpu": {"cpu.cfs_period_us": _PERIOD_US, "cpu.cfs_quota_us": quota_us,
-                    "cpu.cfs_burst_us": quota_us, "cpu.shares": 256},
-            "pids": {"pids.max": PROCESSES},
-        }.items() if (self._root / kind).is_dir()]
-
-    def _first(self, kind: str, values: dict[str, int]) -> Path:
-        folder = self._root / kind / self._path
-        folder.mkdir(parents=True, exist_ok=True)
-        _write(folder, values)
-        return folder / "cgroup.procs"
-
-    def _second(self, values: dict[str, int]) -> Path:
-        """A group with groups below it holds no process itself, and hands on what it is told to."""
-        folder = self._root / self._path
-        (folder / "main").mkdir(parents=True, exist_ok=True)
-        for above in reversed([folder, *folder.parents]):
-            if above.is_relative_to(self._root):
-                with contextlib.suppress(OSError):
-                    (above / "cgroup.subtree_control").write_text("+memory +cpu +pids")
-        _write(folder, values)
-        return folder / "main" / "cgroup.procs"
-
-
-def _write(folder: Path, values: dict[str, int]) -> None:
-    for file, value in values.items():
-        with contextlib.suppress(FileNotFoundError):  # a kernel without that bound
-            (folder / file).write_text(str(value))
-
-
-class Disk:
-    """A file that a build mounts as its disk: what fills it fails the build, not the node.
-
-    BuildKit waits for its disk some 150 times in the smallest build, so this one does not have it
-    wait (`nobarrier`). After a power cut nobody knows then what is on it, and it begins anew.
-    """
-
-    def __init__(self, folder: Path, node: str, size_bytes: int = DISK_BYTES) -> None:
-        self.file = folder / "buildkit"
-        self._used = folder / "buildkit.boot"
-        """While it is in use: in which run of the machine."""
-        self._node = node
-        self._size_bytes = size_bytes
-
-    async def ensure(self) -> None:
-        """Have it, empty where the machine has no room any more for all that it may grow to.
-        Declined where there is none for a new one either."""
-        await self.free()
-        if self._used.exists() and self._used.read_text() != _this_boot():
-            log.warning("build_disk_dropped", reason="the machine went down while it was in use")
-            self.drop()
-        await self._ensure()
-        write_private(self._used, _this_boot().encode())
-
-    async def rest(self) -> None:
-        """It is in use no more, and all that is on it outlives the machine."""
-        await self.free()
-        if self.file.exists():
-            with self.file.open("rb") as file:
-                await asyncio.to_thread(os.fsync, file.fileno())
-        self._used.unlink(missing_ok=True)
-
-    async def _ensure(self) -> None:
-        if self.file.exists():
-            known = self.file.stat()
-            to_come = known.st_size - known.st_blocks * 512
-            if _free(self.file.parent) >= to_come:
-                return
-            self.drop()
-        room = _free(self.file.parent) // 2
-        if room < LEAST_BYTES:
-            raise Declined(f"the disk of {self._node} is too full to build on: {about(room)} could "
-                           "be had", hint="free some, or add a node")
-        beginning = self.file.with_suffix(".new")
-        with beginning.open("wb") as file:
-            file.truncate(min(self._size_bytes, room))
-        making = await asyncio.create_subprocess_exec(
-            "mkfs.ext4", "-q", "-F", "-m0", "-E", "lazy_itable_init=1,lazy_journal_init=1",
-            str(beginning), stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE)
-        _, said = await making.communicate()
-        if making.returncode:
-            raise Declined(f"{self._node} cannot make a disk to build on: "
-                           f"{said.decode(errors='replace').strip()[:200]}")
-        beginning.replace(self.file)
-
-    async def free(self) -> None:
-        """Wait until nothing has it mounted: the kernel takes a moment after the last process, and
-        a disk that is mounted twice is lost."""
-        async with asyncio.timeout(FREE_S):
-            while self.mounted:  # noqa: ASYNC110  no event tells of it
-                await asyncio.sleep(0.02)
-
-    @property
-    def mounted(self) -> bool:
-        """Whether a loop device of the machine has it."""
-        for file in Path("/sys/block").glob("loop*/loop/backing_file"):
-            with contextlib.suppress(OSError):  # it went a moment ago
-                if file.read_text().strip() == str(self.file):
-                    return True
-        return False
-
-    def drop(self) -> None:
-        """Forget it, with all layers of earlier builds."""
-        self.file.unlink(missing_ok=True)
-
-
-def _this_boot() -> str:
-    return Path("/proc/sys/kernel/random/boot_id").read_text()
-
-
-def _free(folder: Path) -> int:
-    """What builds may take of the machine's disk: as with images, some stays free."""
-    disk = shutil.disk_usage(folder)
-    return disk.free - min(disk.total // FREE_SHARE, FREE_BYTES)
-
-
-# The network of a build: the way to the outside, and to nothing that is ours.
-#
-#     build ── tap ── slirp4netns ── sockets of the machine
-#
-# A Dockerfile is a program of whoever wrote it, and what it fetches is fetched from a machine that
-# stands inside. So the namespace refuses what is no business of a build: the cluster's networks,
-# the machines of its nodes, this machine's own addresses and loopback, and link-local ones, by
-# which clouds tell a machine its keys.
-
-
-NETWORK, NAMES = "192.0.0.0/25", "192.0.0.3"
-"""Between the build and slirp4netns alone: addresses that are nobody's (RFC 6890, 2.2.2)."""
-LINK_LOCAL, LOOPBACK = "169.254.0.0/16", "127.0.0.0/8"
-READY_S = 10.0
-
-
-class _Address(msgspec.Struct, frozen=True):
-    local: str = ""
-
-
-class _Link(msgspec.Struct, frozen=True):
-    addr_info: tuple[_Address, ...] = ()
-
-
-def rules(barred: Iterable[str]) -> tuple[str, ...]:
-    """What leaves the namespace, as one transaction."""
-    networks = sorted({str(IPv4Network(one, strict=False))
-                       for one in (LINK_LOCAL, LOOPBACK, NETWORK, *barred)})
-    out = "add rule inet build out"
-    return (
-        "add table inet build", "delete table inet build", "add table inet build",
-        "add set inet build barred { type ipv4_addr; flags interval; auto-merge; }",
-        f"add element inet build barred {{ {', '.join(networks)} }}",
-        "add chain inet build out { type filter hook output priority filter; }",
-        f'{out} oifname "lo" accept',
-        f"{out} ip daddr {NAMES} udp dport 53 accept",
-        f"{out} ip daddr {NAMES} tcp dport 53 accept",
-        f"{out} ip daddr @barred reject",
-        f"{out} meta nfproto ipv6 reject",
-    )
-
-
-@contextlib.asynccontextmanager
-async def secluded(layout: Layout) -> AsyncGenerator[Path, None]:
-    """A network namespace for the builds of this node."""
-    name = f"{layout.node_name}-build"
-    path = namespace.named(name)
-    await asyncio.to_thread(namespace.remove, path)  # of a process that was killed
-    await asyncio.to_thread(namespace.create, name)
-    way: asyncio.subprocess.Process | None = None
-    try:
-        await ip(name, "link set lo up")
-        await bar(layout, ())
-        way = await _way_out(path)
-        yield path
-    finally:
-        if way is not None:
-            with contextlib.suppress(ProcessLookupError):
-                way.kill()
-            await way.wait()
-        await asyncio.to_thread(namespace.remove, path)
-
-
-async def bar(
-    layout: Layout, machines: Iterable[str], stands: tuple[str, ...] = ()
-) -> tuple[str, ...]:
-    """Keep it from the cluster's networks, from this machine, and from the IPv4 addresses of other
-    `machines`, whoever is among them by now. The rules, which are `stands` where they are there."""
-    links = await show(_Link, "ip", None, "-4", "addr", "show")
-    own = [address.local for link in links for address in link.addr_info if address.local]
-    wanted = rules([*layout.addresses.all, *machines, *own])
-    if wanted != stands:
-        path = namespace.named(f"{layout.node_name}-build")
-        await run("nsenter", f"--net={path}", "nft", "-f", "-", lines=wanted)
-    return wanted
-
-
-async def _way_out(path: Path) -> asyncio.subprocess.Process:
-    """slirp4netns; it ends with this process, however that ends."""
-    ours, theirs = os.pipe()
-    try:
-        process = await asyncio.create_subprocess_exec(
-            # As in `network_outside`: its sandbox unmounts what others need.
-            "setpriv", "--pdeathsig=KILL", "unshare", "--mount", "--propagation", "slave",
-            "slirp4netns", "--netns-type=path", f"--ready-fd={theirs}", f"--cidr={NETWORK}",
-            "--configure", "--mtu=1500", "--disable-host-loopback", "--enable-sandbox",
-            str(path), "outside", pass_fds=(theirs,), stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL)
-    finally:
-        os.close(theirs)
-    try:
-        said = await asyncio.to_thread(_said, ours)
-    finally:
-        os.close(ours)
-    if not said:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
-        raise NetworkFailed("slirp4netns does not start for a build", at=str(path))
-    return process
-
-
-def _said(descriptor: int) -> bool:
-    """Whether it is ready; it closes the pipe where it ends."""
-    import select
-
-    return bool(select.select([descriptor], [], [], READY_S)[0]) and os.read(descriptor, 1) == b"1"
-
 
 PROGRAMS = {"slirp4netns": "slirp4netns", "nft": "nftables", "mkfs.ext4": "e2fsprogs",
             "runc": "runc", "git": "git"}
@@ -487,3 +229,243 @@ def _environment() -> dict[str, str]:
     return {name: os.environ[name] for name in ("PATH", *ENVIRONMENT) if name in os.environ} | {
         "LC_ALL": "C.UTF-8", "BUILDKIT_STEP_LOG_MAX_SIZE": "-1",
         "BUILDKIT_STEP_LOG_MAX_SPEED": "-1"}
+
+
+# -- what a build may use of its node: a cgroup above all that it starts, and a disk of its own ----
+
+MEMORY_BYTES = 4 << 30
+"""At most, and never more than half of the machine."""
+PROCESSES = 2_048
+DISK_BYTES = 20 << 30
+"""For the layers of this build and of earlier ones, which are kept to build the next one faster."""
+LEAST_BYTES = 2 << 30
+"""With less a node builds nothing."""
+FREE_S = 30.0
+_PERIOD_US = 100_000
+
+
+class Bounds:
+    """The cgroup `path`, such as `/mill-ab12cd34/build-1`; `inner` is where containers go."""
+
+    def __init__(self, path: str, root: Path = CGROUP_ROOT) -> None:
+        self.inner = f"{path}/run"
+        self._path = path.strip("/")
+        self._root = root
+
+    def ensure(self) -> list[Path]:
+        """Have it; the files into which the first process writes its number. What a small build did
+        not use before it may use at once."""
+        cores = len(os.sched_getaffinity(0))
+        memory = min(MEMORY_BYTES, os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2)
+        quota_us = max(cores // 2, 1) * _PERIOD_US
+        if host_cgroup_version() == 2:
+            return [self._second({"memory.max": memory, "cpu.max": quota_us, "cpu.weight": 25,
+                                  "cpu.max.burst": quota_us, "pids.max": PROCESSES})]
+        return [self._first(kind, values) for kind, values in {
+            "memory": {"memory.limit_in_bytes": memory},
+            "cpu": {"cpu.cfs_period_us": _PERIOD_US, "cpu.cfs_quota_us": quota_us,
+                    "cpu.cfs_burst_us": quota_us, "cpu.shares": 256},
+            "pids": {"pids.max": PROCESSES},
+        }.items() if (self._root / kind).is_dir()]
+
+    def _first(self, kind: str, values: dict[str, int]) -> Path:
+        folder = self._root / kind / self._path
+        folder.mkdir(parents=True, exist_ok=True)
+        _write(folder, values)
+        return folder / "cgroup.procs"
+
+    def _second(self, values: dict[str, int]) -> Path:
+        """A group with groups below it holds no process itself, and hands on what it is told to."""
+        folder = self._root / self._path
+        (folder / "main").mkdir(parents=True, exist_ok=True)
+        for above in reversed([folder, *folder.parents]):
+            if above.is_relative_to(self._root):
+                with contextlib.suppress(OSError):
+                    (above / "cgroup.subtree_control").write_text("+memory +cpu +pids")
+        _write(folder, values)
+        return folder / "main" / "cgroup.procs"
+
+
+def _write(folder: Path, values: dict[str, int]) -> None:
+    for file, value in values.items():
+        with contextlib.suppress(FileNotFoundError):  # a kernel without that bound
+            (folder / file).write_text(str(value))
+
+
+class Disk:
+    """A file that a build mounts as its disk: what fills it fails the build, not the node.
+
+    BuildKit waits for its disk some 150 times in the smallest build, so this one does not have it
+    wait (`nobarrier`). After a power cut nobody knows then what is on it, and it begins anew.
+    """
+
+    def __init__(self, folder: Path, node: str, size_bytes: int = DISK_BYTES) -> None:
+        self.file = folder / "buildkit"
+        self._used = folder / "buildkit.boot"
+        """While it is in use: in which run of the machine."""
+        self._node = node
+        self._size_bytes = size_bytes
+
+    async def ensure(self) -> None:
+        """Have it, empty where the machine has no room any more for all that it may grow to.
+        Declined where there is none for a new one either."""
+        await self.free()
+        if self._used.exists() and self._used.read_text() != _this_boot():
+            log.warning("build_disk_dropped", reason="the machine went down while it was in use")
+            self.drop()
+        await self._ensure()
+        write_private(self._used, _this_boot().encode())
+
+    async def rest(self) -> None:
+        """It is in use no more, and all that is on it outlives the machine."""
+        await self.free()
+        if self.file.exists():
+            with self.file.open("rb") as file:
+                await asyncio.to_thread(os.fsync, file.fileno())
+        self._used.unlink(missing_ok=True)
+
+    async def _ensure(self) -> None:
+        if self.file.exists():
+            known = self.file.stat()
+            to_come = known.st_size - known.st_blocks * 512
+            if _free(self.file.parent) >= to_come:
+                return
+            self.drop()
+        room = _free(self.file.parent) // 2
+        if room < LEAST_BYTES:
+            raise Declined(f"the disk of {self._node} is too full to build on: {about(room)} could "
+                           "be had", hint="free some, or add a node")
+        beginning = self.file.with_suffix(".new")
+        with beginning.open("wb") as file:
+            file.truncate(min(self._size_bytes, room))
+        making = await asyncio.create_subprocess_exec(
+            "mkfs.ext4", "-q", "-F", "-m0", "-E", "lazy_itable_init=1,lazy_journal_init=1",
+            str(beginning), stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE)
+        _, said = await making.communicate()
+        if making.returncode:
+            raise Declined(f"{self._node} cannot make a disk to build on: "
+                           f"{said.decode(errors='replace').strip()[:200]}")
+        beginning.replace(self.file)
+
+    async def free(self) -> None:
+        """Wait until nothing has it mounted: the kernel takes a moment after the last process, and
+        a disk that is mounted twice is lost."""
+        async with asyncio.timeout(FREE_S):
+            while self.mounted:  # noqa: ASYNC110  no event tells of it
+                await asyncio.sleep(0.02)
+
+    @property
+    def mounted(self) -> bool:
+        """Whether a loop device of the machine has it."""
+        for file in Path("/sys/block").glob("loop*/loop/backing_file"):
+            with contextlib.suppress(OSError):  # it went a moment ago
+                if file.read_text().strip() == str(self.file):
+                    return True
+        return False
+
+    def drop(self) -> None:
+        """Forget it, with all layers of earlier builds."""
+        self.file.unlink(missing_ok=True)
+
+
+def _this_boot() -> str:
+    return Path("/proc/sys/kernel/random/boot_id").read_text()
+
+
+def _free(folder: Path) -> int:
+    """What builds may take of the machine's disk: as with images, some stays free."""
+    disk = shutil.disk_usage(folder)
+    return disk.free - min(disk.total // FREE_SHARE, FREE_BYTES)
+
+
+# -- the network -----------------------------------------------------------------------------------
+#
+# The network of a build: the way to the outside, and to nothing that is ours.
+#
+#     build ── tap ── slirp4netns ── sockets of the machine
+#
+# A Dockerfile is a program of whoever wrote it, and what it fetches is fetched from a machine that
+# stands inside. So the namespace refuses what is no business of a build: the cluster's networks,
+# the machines of its nodes, this machine's own addresses and loopback, and link-local ones, by
+# which clouds tell a machine its keys.
+
+NAMES = "192.0.0.3"
+"""The name server of slirp4netns, in NETWORK."""
+LINK_LOCAL, LOOPBACK = "169.254.0.0/16", "127.0.0.0/8"
+
+
+def rules(barred: Iterable[str]) -> tuple[str, ...]:
+    """What leaves the namespace, as one transaction."""
+    networks = sorted({str(IPv4Network(one, strict=False))
+                       for one in (LINK_LOCAL, LOOPBACK, NETWORK, *barred)})
+    out = "add rule inet build out"
+    return (
+        "add table inet build", "delete table inet build", "add table inet build",
+        "add set inet build barred { type ipv4_addr; flags interval; auto-merge; }",
+        f"add element inet build barred {{ {', '.join(networks)} }}",
+        "add chain inet build out { type filter hook output priority filter; }",
+        f'{out} oifname "lo" accept',
+        f"{out} ip daddr {NAMES} udp dport 53 accept",
+        f"{out} ip daddr {NAMES} tcp dport 53 accept",
+        f"{out} ip daddr @barred reject",
+        f"{out} meta nfproto ipv6 reject",
+    )
+
+
+@contextlib.asynccontextmanager
+async def secluded(layout: Layout) -> AsyncGenerator[Path, None]:
+    """A network namespace for the builds of this node."""
+    name = f"{layout.node_name}-build"
+    path = namespace.named(name)
+    await asyncio.to_thread(namespace.remove, path)  # of a process that was killed
+    await asyncio.to_thread(namespace.create, name)
+    way: asyncio.subprocess.Process | None = None
+    try:
+        await ip(name, "link set lo up")
+        await bar(layout, ())
+        way = await _way_out(path)
+        yield path
+    finally:
+        if way is not None:
+            with contextlib.suppress(ProcessLookupError):
+                way.kill()
+            await way.wait()
+        await asyncio.to_thread(namespace.remove, path)
+
+
+async def bar(
+    layout: Layout, machines: Iterable[str], stands: tuple[str, ...] = ()
+) -> tuple[str, ...]:
+    """Keep it from the cluster's networks, from this machine, and from the IPv4 addresses of other
+    `machines`, whoever is among them by now. The rules, which are `stands` where they are there."""
+    wanted = rules([*layout.addresses.all, *machines, *await own_addresses()])
+    if wanted != stands:
+        path = namespace.named(f"{layout.node_name}-build")
+        await run("nsenter", f"--net={path}", "nft", "-f", "-", lines=wanted)
+    return wanted
+
+
+async def _way_out(path: Path) -> asyncio.subprocess.Process:
+    """slirp4netns; it ends with this process, however that ends."""
+    ours, theirs = os.pipe()
+    try:
+        process = await asyncio.create_subprocess_exec(
+            # As in `network_machine`: its sandbox unmounts what others need.
+            "setpriv", "--pdeathsig=KILL", "unshare", "--mount", "--propagation", "slave",
+            "slirp4netns", "--netns-type=path", f"--ready-fd={theirs}", f"--cidr={NETWORK}",
+            "--configure", "--mtu=1500", "--disable-host-loopback", "--enable-sandbox",
+            str(path), "outside", pass_fds=(theirs,), stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL)
+    finally:
+        os.close(theirs)
+    try:
+        said = await asyncio.to_thread(says_ready, ours)
+    finally:
+        os.close(ours)
+    if not said:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
+        raise NetworkFailed("slirp4netns does not start for a build", at=str(path))
+    return process

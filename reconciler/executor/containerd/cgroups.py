@@ -135,11 +135,12 @@ def remove_cgroup(cgroup: str, root: Path = CGROUP_ROOT) -> None:
                 Path(folder).rmdir()
 
 
+# -- holding still ---------------------------------------------------------------------------------
+#
 # Containers that hold still: their processes are stopped by the kernel between two instructions, so
 # that files which they write are of one moment. On cgroup v1 and v2 hosts.
 #
 # A guardian outlives this process and lets them go when it ends, however it ends.
-
 
 FREEZE_S = 10.0
 """A process that waits for a disk in the kernel holds still only after that."""

@@ -14,7 +14,6 @@ from typing import Any, NoReturn, TypeVar
 from weakref import WeakValueDictionary
 
 import grpc
-from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
 from reconciler.errors import MillError
@@ -117,10 +116,6 @@ class Containerd:
     def inherited(self) -> Inherited:
         """What the daemon can give to containers; the same for each daemon of its folder."""
         return from_daemon(self.socket)
-
-    async def version(self) -> str:
-        """The daemon's version; any answer means that it serves."""
-        return (await self.call(rpc.VERSION, Empty())).version
 
     async def ensure_namespace(self) -> None:
         """Create the namespace if it is not there."""
@@ -255,7 +250,7 @@ def raise_own(error: grpc.aio.AioRpcError, method: Method[Ask, Answer]) -> NoRet
             raise RuntimeFailed(what, at=method.path) from error
 
 
-# What runc refuses a program with, as whoever wrote the manifest would say it. Pure.
+# -- what runc refuses a program with, as whoever wrote the manifest would say it ------------------
 
 _PASSED_ON = re.compile(r"^.*unable to start container process: |^error during container init: ",
                         re.DOTALL)

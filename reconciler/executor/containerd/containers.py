@@ -56,218 +56,6 @@ from reconciler.executor.containerd.record import (
 from reconciler.executor.containerd.spec import ContainerSpec, quota_us
 from reconciler.processes import age_s
 
-# How a container ends: one shared Wait per task, and the namespace's stream of events.
-
-
-_LOOK_AGAIN_S = 0.2
-"""Pause after an error of Wait: the daemon restarts in less."""
-
-
-class Exit(msgspec.Struct, frozen=True):
-    """How a process ended: its code, or 128 + the signal; `at_ms` since the epoch, UTC."""
-
-    code: int
-    at_ms: int
-
-
-class Exited(msgspec.Struct, frozen=True):
-    """The container's first process ended."""
-
-    id: str
-    exit: Exit
-
-
-class OutOfMemory(msgspec.Struct, frozen=True):
-    """The kernel killed a process of the container at its memory limit.
-
-    It comes before the `Exited` it causes, and alone where only a child was killed.
-    """
-
-    id: str
-
-
-TaskEvent: TypeAlias = Exited | OutOfMemory
-
-
-async def wait(client: Containerd, container_id: str) -> Exit:
-    """Until the container's process has ended, whether that was before or is to come.
-
-    Goes on over restarts of the daemon. Any number of callers share one call; a caller that is
-    cancelled does not end it, because a Wait that is cut leaks memory in the shim.
-    Raises `Absent` when there is no such task (any more).
-    """
-    work = client.shared.get(container_id)
-    if work is None:
-        work = asyncio.ensure_future(exit_of(client, container_id))
-        client.shared[container_id] = work
-        work.add_done_callback(lambda done: _forget(client, container_id, done))
-    return await asyncio.shield(work)
-
-
-async def events(client: Containerd) -> AsyncGenerator[TaskEvent, None]:
-    """Exits and kills for lack of memory in this namespace, from now on; nothing is replayed.
-
-    So subscribe, then list, then follow. A subscription is not acknowledged: an exit at that
-    moment is found by `wait`, a kill by `cgroups.oom_kills`. Raises `Silent` when the daemon ends;
-    the next call waits for it to come back.
-    """
-    filters = [f'namespace=={client.namespace},topic=="/tasks/{kind}"' for kind in ("exit", "oom")]
-    ask = events_pb2.SubscribeRequest(filters=filters)
-    async for envelope in client.stream(rpc.EVENT_SUBSCRIBE, ask):
-        event = read_event(envelope)
-        if event is not None:
-            yield event
-
-
-def read_event(envelope: events_pb2.Envelope) -> TaskEvent | None:
-    """The event of an envelope, or None where it is of no container's first process.
-
-    containerd 1.6 names the type without a host, which `Any.Unpack` does not take.
-    """
-    kind, value = envelope.event.type_url.rpartition("/")[2], envelope.event.value
-    if kind == "containerd.events.TaskOOM":
-        return OutOfMemory(task_events_pb2.TaskOOM.FromString(value).container_id)
-    if kind != "containerd.events.TaskExit":
-        return None
-    told = task_events_pb2.TaskExit.FromString(value)
-    if told.id != told.container_id:  # an exec's
-        return None
-    return Exited(told.container_id, Exit(told.exit_status, epoch_ms(told.exited_at)))
-
-
-def epoch_ms(at: Timestamp) -> int:
-    """Milliseconds since the epoch; 0 for the zero time that containerd writes for 'never'."""
-    return max(at.ToMilliseconds(), 0)
-
-
-async def exit_of(client: Containerd, container_id: str, exec_id: str = "") -> Exit:
-    """As `wait`, with a call of its own; with `exec_id` of a process beside the container's own."""
-    while True:
-        ask = pb.WaitRequest(container_id=container_id, exec_id=exec_id)
-        try:
-            answer = await client.call(rpc.TASK_WAIT, ask, timeout_s=None)
-        except Absent:
-            raise
-        except RuntimeFailed:
-            # The daemon or the shim went away, which says nothing about the process: look again.
-            ended = await _look(client, container_id, exec_id)
-            if ended is not None:
-                return ended
-            await asyncio.sleep(_LOOK_AGAIN_S)
-        else:
-            return Exit(answer.exit_status, epoch_ms(answer.exited_at))
-
-
-async def _look(client: Containerd, container_id: str, exec_id: str) -> Exit | None:
-    """The exit of a stopped process; None while it runs or nobody can tell."""
-    ask = pb.GetRequest(container_id=container_id, exec_id=exec_id)
-    try:
-        answer = await client.call(rpc.TASK_GET, ask)
-    except Absent:
-        raise
-    except RuntimeFailed:
-        return None
-    process = answer.process
-    if process.status != task_pb2.STOPPED:
-        return None
-    return Exit(process.exit_status, epoch_ms(process.exited_at))
-
-
-def _forget(client: Containerd, container_id: str, done: asyncio.Future[Exit]) -> None:
-    if client.shared.get(container_id) is done:
-        del client.shared[container_id]
-    if not done.cancelled():
-        done.exception()  # read: a waiter that was cancelled leaves it to nobody
-
-
-# Signals to a container's processes, in a way that none is lost and none comes twice.
-
-
-_HANDLER_POLL_S = 0.02
-_SIGNAL = re.compile(r"(?P<number>\d{1,3})|(?:SIG)?(?P<name>[A-Z][A-Z0-9]*)(?P<off>[+-]\d{1,2})?",
-                     re.ASCII)
-_RUNC_INIT = "runc:["
-"""As runc names its processes until they execute the container's program."""
-
-
-def read_signal(name: str) -> int:
-    """'SIGQUIT', 'QUIT', '3' or 'SIGRTMIN+3' as a number; SIGTERM for '' and for what is none."""
-    written = _SIGNAL.fullmatch(name.strip().upper())
-    if written is None:
-        return signal.SIGTERM
-    if written["number"]:
-        number = int(written["number"])
-    elif written["name"] == "RTMIN":
-        number = signal.SIGRTMIN + int(written["off"] or 0)
-    elif written["name"] == "RTMAX":
-        number = signal.SIGRTMAX + int(written["off"] or 0)
-    else:
-        number = 0 if written["off"] else getattr(signal, f"SIG{written['name']}", 0)
-    return number if 1 <= number <= signal.SIGRTMAX else signal.SIGTERM
-
-
-DEAF_S = 2.0
-"""By then a program has set up what it does at a signal."""
-
-
-async def signal_until_heard(
-    client: Containerd,
-    container_id: str,
-    pid: int,
-    number: int,
-    ending: asyncio.Future[Exit],
-    grace_s: float,
-) -> None:
-    """Send the signal, again once a handler is there if there was none, and await the end.
-
-    The kernel drops a signal to a first process that has no handler for it, as in its first
-    milliseconds. A second one that is heard is no good either: many programs then quit at once.
-    Whoever has none after DEAF_S never will: nothing is waited for then.
-    """
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + grace_s
-    heard = False
-    while not ending.done() and (left_s := deadline - loop.time()) > 0:
-        if not heard and (hears := _hears(pid, number)) is not None:
-            heard = hears
-            if not heard and age_s(pid) >= DEAF_S:
-                return
-            await kill(client, container_id, number, everything=False)
-        pause_s = left_s if heard else min(left_s, _HANDLER_POLL_S)
-        await asyncio.wait({ending}, timeout=pause_s)
-
-
-def _hears(pid: int, number: int) -> bool | None:
-    """Whether the process catches the signal, or blocks it to fetch it later (signalfd).
-
-    None while it is still runc, about to become the program: runc catches every signal, and what
-    it caught is lost to the program.
-    """
-    try:
-        lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    except OSError:
-        return True  # it is gone: nothing to repeat
-    said = dict(line.split(":", 1) for line in lines if ":" in line)
-    if said["Name"].strip().startswith(_RUNC_INIT):
-        return None
-    masks = (int(said[name], 16) for name in ("SigCgt", "SigBlk"))
-    return any(mask >> (number - 1) & 1 for mask in masks)
-
-
-async def kill(
-    client: Containerd, container_id: str, number: int, *, everything: bool
-) -> None:
-    """Send a signal to the first process, or to all; none where nothing runs (any more)."""
-    ask = pb.KillRequest(container_id=container_id, signal=number, all=everything)
-    try:
-        await client.call_uncut(rpc.TASK_KILL, ask)
-    except Absent:
-        pass  # it ended by itself
-    except RuntimeFailed as error:
-        if "not running" not in error.what and "already finished" not in error.what:
-            raise
-
-
 _KILLED_S = 15.0
 """After SIGKILL a process ends at once, unless the disk it writes to hangs."""
 
@@ -554,3 +342,212 @@ def _running(process: task_pb2.Process) -> dict[str, Any]:
     ended = Exit(process.exit_status, epoch_ms(process.exited_at)) if stopped else None
     status = _STATUS.get(process.status, "unknown")
     return {"status": status, "pid": process.pid, "exit": ended}
+
+
+# -- how a container ends: one shared Wait per task, and the namespace's stream of events ----------
+
+_LOOK_AGAIN_S = 0.2
+"""Pause after an error of Wait: the daemon restarts in less."""
+
+
+class Exit(msgspec.Struct, frozen=True):
+    """How a process ended: its code, or 128 + the signal; `at_ms` since the epoch, UTC."""
+
+    code: int
+    at_ms: int
+
+
+class Exited(msgspec.Struct, frozen=True):
+    """The container's first process ended."""
+
+    id: str
+    exit: Exit
+
+
+class OutOfMemory(msgspec.Struct, frozen=True):
+    """The kernel killed a process of the container at its memory limit.
+
+    It comes before the `Exited` it causes, and alone where only a child was killed.
+    """
+
+    id: str
+
+
+TaskEvent: TypeAlias = Exited | OutOfMemory
+
+
+async def wait(client: Containerd, container_id: str) -> Exit:
+    """Until the container's process has ended, whether that was before or is to come.
+
+    Goes on over restarts of the daemon. Any number of callers share one call; a caller that is
+    cancelled does not end it, because a Wait that is cut leaks memory in the shim.
+    Raises `Absent` when there is no such task (any more).
+    """
+    work = client.shared.get(container_id)
+    if work is None:
+        work = asyncio.ensure_future(exit_of(client, container_id))
+        client.shared[container_id] = work
+        work.add_done_callback(lambda done: _forget(client, container_id, done))
+    return await asyncio.shield(work)
+
+
+async def events(client: Containerd) -> AsyncGenerator[TaskEvent, None]:
+    """Exits and kills for lack of memory in this namespace, from now on; nothing is replayed.
+
+    So subscribe, then list, then follow. A subscription is not acknowledged: an exit at that
+    moment is found by `wait`, a kill by `cgroups.oom_kills`. Raises `Silent` when the daemon ends;
+    the next call waits for it to come back.
+    """
+    filters = [f'namespace=={client.namespace},topic=="/tasks/{kind}"' for kind in ("exit", "oom")]
+    ask = events_pb2.SubscribeRequest(filters=filters)
+    async for envelope in client.stream(rpc.EVENT_SUBSCRIBE, ask):
+        event = read_event(envelope)
+        if event is not None:
+            yield event
+
+
+def read_event(envelope: events_pb2.Envelope) -> TaskEvent | None:
+    """The event of an envelope, or None where it is of no container's first process.
+
+    containerd 1.6 names the type without a host, which `Any.Unpack` does not take.
+    """
+    kind, value = envelope.event.type_url.rpartition("/")[2], envelope.event.value
+    if kind == "containerd.events.TaskOOM":
+        return OutOfMemory(task_events_pb2.TaskOOM.FromString(value).container_id)
+    if kind != "containerd.events.TaskExit":
+        return None
+    told = task_events_pb2.TaskExit.FromString(value)
+    if told.id != told.container_id:  # an exec's
+        return None
+    return Exited(told.container_id, Exit(told.exit_status, epoch_ms(told.exited_at)))
+
+
+def epoch_ms(at: Timestamp) -> int:
+    """Milliseconds since the epoch; 0 for the zero time that containerd writes for 'never'."""
+    return max(at.ToMilliseconds(), 0)
+
+
+async def exit_of(client: Containerd, container_id: str, exec_id: str = "") -> Exit:
+    """As `wait`, with a call of its own; with `exec_id` of a process beside the container's own."""
+    while True:
+        ask = pb.WaitRequest(container_id=container_id, exec_id=exec_id)
+        try:
+            answer = await client.call(rpc.TASK_WAIT, ask, timeout_s=None)
+        except Absent:
+            raise
+        except RuntimeFailed:
+            # The daemon or the shim went away, which says nothing about the process: look again.
+            ended = await _look(client, container_id, exec_id)
+            if ended is not None:
+                return ended
+            await asyncio.sleep(_LOOK_AGAIN_S)
+        else:
+            return Exit(answer.exit_status, epoch_ms(answer.exited_at))
+
+
+async def _look(client: Containerd, container_id: str, exec_id: str) -> Exit | None:
+    """The exit of a stopped process; None while it runs or nobody can tell."""
+    ask = pb.GetRequest(container_id=container_id, exec_id=exec_id)
+    try:
+        answer = await client.call(rpc.TASK_GET, ask)
+    except Absent:
+        raise
+    except RuntimeFailed:
+        return None
+    process = answer.process
+    if process.status != task_pb2.STOPPED:
+        return None
+    return Exit(process.exit_status, epoch_ms(process.exited_at))
+
+
+def _forget(client: Containerd, container_id: str, done: asyncio.Future[Exit]) -> None:
+    if client.shared.get(container_id) is done:
+        del client.shared[container_id]
+    if not done.cancelled():
+        done.exception()  # read: a waiter that was cancelled leaves it to nobody
+
+
+# -- signals, in a way that none is lost and none comes twice --------------------------------------
+
+_HANDLER_POLL_S = 0.02
+_SIGNAL = re.compile(r"(?P<number>\d{1,3})|(?:SIG)?(?P<name>[A-Z][A-Z0-9]*)(?P<off>[+-]\d{1,2})?",
+                     re.ASCII)
+_RUNC_INIT = "runc:["
+"""As runc names its processes until they execute the container's program."""
+
+DEAF_S = 2.0
+"""By then a program has set up what it does at a signal."""
+
+
+def read_signal(name: str) -> int:
+    """'SIGQUIT', 'QUIT', '3' or 'SIGRTMIN+3' as a number; SIGTERM for '' and for what is none."""
+    written = _SIGNAL.fullmatch(name.strip().upper())
+    if written is None:
+        return signal.SIGTERM
+    if written["number"]:
+        number = int(written["number"])
+    elif written["name"] == "RTMIN":
+        number = signal.SIGRTMIN + int(written["off"] or 0)
+    elif written["name"] == "RTMAX":
+        number = signal.SIGRTMAX + int(written["off"] or 0)
+    else:
+        number = 0 if written["off"] else getattr(signal, f"SIG{written['name']}", 0)
+    return number if 1 <= number <= signal.SIGRTMAX else signal.SIGTERM
+
+
+async def signal_until_heard(
+    client: Containerd,
+    container_id: str,
+    pid: int,
+    number: int,
+    ending: asyncio.Future[Exit],
+    grace_s: float,
+) -> None:
+    """Send the signal, again once a handler is there if there was none, and await the end.
+
+    The kernel drops a signal to a first process that has no handler for it, as in its first
+    milliseconds. A second one that is heard is no good either: many programs then quit at once.
+    Whoever has none after DEAF_S never will: nothing is waited for then.
+    """
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + grace_s
+    heard = False
+    while not ending.done() and (left_s := deadline - loop.time()) > 0:
+        if not heard and (hears := _hears(pid, number)) is not None:
+            heard = hears
+            if not heard and age_s(pid) >= DEAF_S:
+                return
+            await kill(client, container_id, number, everything=False)
+        pause_s = left_s if heard else min(left_s, _HANDLER_POLL_S)
+        await asyncio.wait({ending}, timeout=pause_s)
+
+
+def _hears(pid: int, number: int) -> bool | None:
+    """Whether the process catches the signal, or blocks it to fetch it later (signalfd).
+
+    None while it is still runc, about to become the program: runc catches every signal, and what
+    it caught is lost to the program.
+    """
+    try:
+        lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    except OSError:
+        return True  # it is gone: nothing to repeat
+    said = dict(line.split(":", 1) for line in lines if ":" in line)
+    if said["Name"].strip().startswith(_RUNC_INIT):
+        return None
+    masks = (int(said[name], 16) for name in ("SigCgt", "SigBlk"))
+    return any(mask >> (number - 1) & 1 for mask in masks)
+
+
+async def kill(
+    client: Containerd, container_id: str, number: int, *, everything: bool
+) -> None:
+    """Send a signal to the first process, or to all; none where nothing runs (any more)."""
+    ask = pb.KillRequest(container_id=container_id, signal=number, all=everything)
+    try:
+        await client.call_uncut(rpc.TASK_KILL, ask)
+    except Absent:
+        pass  # it ended by itself
+    except RuntimeFailed as error:
+        if "not running" not in error.what and "already finished" not in error.what:
+            raise

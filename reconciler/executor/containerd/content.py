@@ -230,12 +230,13 @@ async def blob_labels(client: Containerd, digest: str) -> dict[str, str]:
     return dict(found.info.labels)
 
 
+# -- uploads ---------------------------------------------------------------------------------------
+#
 # Blobs that come in pieces from somebody else, their digest last, as those of a registry's clients.
 #
 # Until one is whole it is a file of ours, on the disk of containerd's content, and then a link puts
 # it there. By containerd's own writer every byte would cross one socket more, and Go 1.19 takes
 # three times as long to hash it.
-
 
 PIECE_BYTES = 1 << 20
 

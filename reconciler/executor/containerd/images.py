@@ -16,8 +16,9 @@ from reconciler.language.build import MAX_REPOSITORY_CHARS, is_reachable
 from reconciler.outbound import is_loopback
 from reconciler.stored import UNREADABLE
 
+# -- digests ---------------------------------------------------------------------------------------
+#
 # Digests as the OCI registers them: SHA-256, by which containerd keeps everything, and SHA-512.
-
 
 OWN = "sha256:"
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128}")
@@ -56,8 +57,7 @@ class Reckoner:
         return OWN + self._hashes[1].hexdigest()
 
 
-# An image's name, taken apart: which registry, which repository, which tag or digest. Pure.
-
+# -- names: which registry, which repository, which tag or digest ----------------------------------
 
 DOCKER_HUB = "docker.io"
 _ALSO_DOCKER_HUB = frozenset({"index.docker.io", "registry-1.docker.io"})
@@ -138,11 +138,12 @@ def _malformed(text: str, why: str) -> Malformed:
     return Malformed(f"not an image: {why}", at=text[:MAX_REPOSITORY_CHARS], hint=hint)
 
 
+# -- machines --------------------------------------------------------------------------------------
+#
 # Which builds of an image this machine runs, the best first. Pure, but for what the machine is.
 #
 # OCI image index, `platform`: an architecture may have variants, and a later one runs the builds
 # for all before it.
-
 
 _NAMES = {
     "x86_64": "amd64", "x86-64": "amd64", "aarch64": "arm64", "i386": "386", "i686": "386",
@@ -227,11 +228,12 @@ def _version(variant: str, usual: int) -> tuple[int, int]:
     return (int(found[1]), int(found[2] or 0)) if found else (usual, 0)
 
 
+# -- manifests -------------------------------------------------------------------------------------
+#
 # What registries keep of an image, as builders write it: index, manifest, config. Pure.
 #
 # https://github.com/opencontainers/image-spec and Docker's manifest v2, schema 2. Fields that may
 # be absent are also taken as `null`, which Go writes for an empty list.
-
 
 INDEXES = (
     "application/vnd.oci.image.index.v1+json",

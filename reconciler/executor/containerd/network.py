@@ -22,9 +22,7 @@ from typing import assert_never
 
 from reconciler.executor.containerd import network_machine as machine
 from reconciler.executor.containerd import network_namespace as namespace
-from reconciler.executor.containerd import network_wireguard as vxlan
 from reconciler.executor.containerd import network_wireguard as wireguard
-from reconciler.executor.containerd.network_machine import ensure_routes
 from reconciler.executor.containerd.network_namespace import (
     DeviceMissing,
     Hub,
@@ -90,18 +88,18 @@ async def ensure_peers(layout: Layout, peers: Mapping[int, str], keys: int = 0) 
     match layout.overlay:
         case Hub():
             addresses = layout.addresses
-            await ensure_routes(layout, {
+            await machine.ensure_routes(layout, {
                 addresses.node(number): f"via {addresses.overlay_of(number)}" for number in others})
         case Underlay():
             reachable = {number: host for number, host in others.items() if is_ipv4(host)}
             await machine.load_table(layout, reachable.values())
             if not keys:
-                await vxlan.ensure_clear(layout, layout.overlay.address, reachable)
-                routes = vxlan.routes(layout, others)
+                await wireguard.ensure_clear(layout, layout.overlay.address, reachable)
+                routes = wireguard.clear_routes(layout, others)
             else:
                 routes = wireguard.tunnel_routes(layout, keys, others)
             await machine.ensure_mtu(layout, layout.overlay, reachable.values())
-            await ensure_routes(layout, routes)
+            await machine.ensure_routes(layout, routes)
             if wrong := {number: others[number] for number in others.keys() - reachable.keys()}:
                 raise ValueError(f"machines of nodes without an IPv4 address: {wrong}")
         case _:

@@ -48,215 +48,7 @@ from reconciler.executor.containerd.network_namespace import (
 from reconciler.executor.containerd.network_wireguard import VXLAN_ID, VXLAN_PORT, remove_clear
 from reconciler.processes import command_lines, end, until_exit
 
-# The way to the outside for containers of `mill dev`, without a change of the host's network.
-#
-#     container ── node's namespace ── uplink (tap) ── slirp4netns ── sockets of the host
-#
-# slirp4netns, one process a node, is handed every packet that leaves the node's namespace and does
-# with sockets of its own what they ask for. It outlives the node's process, as Envoy does; it is
-# Debian's, so another version of mill finds it as good as before. Loopback of the host stays out of
-# reach. On a machine the uplink is a veth pair: `network_machine`.
-
-
 log = structlog.get_logger("mill.network")
-
-NETWORK, OWN, GATEWAY = "192.0.0.0/25", "192.0.0.100", "192.0.0.2"
-"""Between the node and slirp4netns alone: addresses that are nobody's (RFC 6890, 2.2.2)."""
-AGAIN_S = 5.0
-READY_S = 10.0
-OUTPUT_BYTES = 1 << 20
-"""Where its link is gone it says so 10,000 times a second, and nothing else would end it."""
-_PROGRAMS = {"slirp4netns": "slirp4netns", "nft": "nftables"}
-
-
-def lacking() -> list[str]:
-    """Debian's packages that have to be installed for it."""
-    return [package for program, package in _PROGRAMS.items() if shutil.which(program) is None]
-
-
-class Outside:
-    """The uplink of one node. `error`: why there is none, "" while there is one, and where packages
-    are missing, which is said once for all nodes."""
-
-    def __init__(self, layout: Layout, output: Path) -> None:
-        self._layout = layout
-        self._output = output
-        self.error = ""
-
-    async def keep(self) -> None:
-        """Have it, and have it again whenever slirp4netns ends; until cancelled."""
-        while True:
-            if not lacking():
-                try:
-                    pid = await self.ensure()
-                    self.error = ""
-                    await until_exit(pid)
-                    log.warning("way_outside_gone", node=self._layout.node, pid=pid)
-                    continue
-                except (NetworkFailed, OSError) as error:
-                    if not self.error:
-                        log.warning("no_way_outside", node=self._layout.node, reason=str(error))
-                    self.error = f"its containers have no way to the outside: {error}"
-            await asyncio.sleep(AGAIN_S)
-
-    async def ensure(self) -> int:
-        """Return once the node's containers reach what the host reaches: the process by which they
-        do. Errors: NetworkFailed."""
-        layout = self._layout
-        running = _running(layout)
-        if running and "uplink" in await links(layout.node_name):
-            return running[0]
-        await end_outside(layout)  # one whose link went with an earlier namespace
-        await self._start()
-        await ip(
-            layout.node_name,
-            "link set uplink addrgenmode none up",
-            f"addr replace {OWN}/25 dev uplink",
-            # What is no node's would leave the host for a network that has such addresses too.
-            f"route replace unreachable {layout.addresses.nodes}",
-            f"route replace default via {GATEWAY} dev uplink",
-        )
-        await run(
-            "nsenter", f"--net={layout.node_path}", "nft", "-f", "-", lines=(
-                "add table ip outside",
-                "add chain ip outside leaving { type nat hook postrouting priority srcnat; }",
-                "flush table ip outside",
-                'add rule ip outside leaving oifname "uplink" masquerade',
-            ))
-        if not (running := _running(layout)):
-            raise NetworkFailed("slirp4netns ended", at=str(self._output))
-        return running[0]
-
-    async def _start(self) -> None:
-        ours, theirs = os.pipe()
-        try:
-            self._output.unlink(missing_ok=True)
-            with self._output.open("ab") as output:
-                launcher = await asyncio.create_subprocess_exec(
-                    # Its sandbox unmounts what it does not need, and with it every namespace of
-                    # the host in /run/netns, a shared mount: so only ever in mounts of its own.
-                    "setsid", "--fork", "prlimit", f"--fsize={OUTPUT_BYTES}", "--core=0",
-                    "unshare", "--mount", "--propagation", "slave",
-                    "slirp4netns", "--netns-type=path", f"--ready-fd={theirs}",
-                    f"--cidr={NETWORK}", "--mtu=1500", "--disable-host-loopback", "--disable-dns",
-                    "--enable-sandbox", self._layout.node_path, "uplink",
-                    pass_fds=(theirs,), stdin=asyncio.subprocess.DEVNULL, stdout=output,
-                    stderr=output)
-                await launcher.wait()
-            os.close(theirs)
-            theirs = -1
-            if not await asyncio.to_thread(_says_ready, ours):
-                raise NetworkFailed("slirp4netns does not start", at=str(self._output))
-        finally:
-            os.close(ours)
-            if theirs >= 0:
-                os.close(theirs)
-
-
-async def end_outside(layout: Layout) -> None:
-    """End a node's slirp4netns, whoever started it; its link goes with it."""
-    await end(_running(layout))
-
-
-async def _end_all_outside(tag: str) -> None:
-    """The same of all nodes with this tag, known or not."""
-    ours = str(namespace.named(f"mill-{tag}-"))
-    await end([pid for pid, words in command_lines()
-               if words[0] == "slirp4netns" and any(word.startswith(ours) for word in words)])
-
-
-def _running(layout: Layout) -> list[int]:
-    """Its processes, by the namespace in their command line."""
-    return [pid for pid, words in command_lines()
-            if words[0] == "slirp4netns" and layout.node_path in words]
-
-
-def _says_ready(descriptor: int) -> bool:
-    return bool(select.select([descriptor], [], [], READY_S)[0]) and os.read(descriptor, 1) == b"1"
-
-
-OURS = 77
-"""rtm_protocol of the routes that come and go with the peers."""
-
-
-class _Route(msgspec.Struct, frozen=True):
-    dst: str = ""
-    gateway: str = ""
-    dev: str = ""
-    prefsrc: str = ""
-
-    @property
-    def way(self) -> str:
-        """As `ip route` takes it."""
-        return f"via {self.gateway}" if self.gateway else f"dev {self.dev} src {self.prefsrc}"
-
-
-async def ensure_routes(layout: Layout, wanted: Mapping[str, str]) -> None:
-    """Routes of our protocol number in the node's namespace: prefix → way, and no others."""
-    rows = await show(_Route, "ip", layout.node_name, "route", "show", "proto", f"{OURS}")
-    there = {row.dst: row.way for row in rows}
-    await ip(
-        layout.node_name,
-        # First those that take the place of others: between the two a packet would have no way.
-        *(
-            f"route replace {dst} {way} proto {OURS}"
-            for dst, way in sorted(wanted.items())
-            if there.get(dst) != way
-        ),
-        *(f"route del {dst} proto {OURS}" for dst in sorted(there.keys() - wanted.keys())),
-    )
-
-
-# Private networks: nftables in the node's namespace keep its containers from those of others.
-#
-#     container ── bridge ── container      the bridge hands up what would cross a border
-#                    │
-#            the node's own IP layer        refuses it at once, as it does what goes to other nodes
-#                                           and to the addresses of services
-#
-# Each node looks at what its own containers send, so that both ends of a connection are looked at.
-# What the edge and the probes send comes from the nodes themselves, and reaches everybody.
-
-
-TABLE = "networks"
-
-
-async def ensure_borders(layout: Layout, networks: Mapping[str, tuple[str, ...]]) -> None:
-    """Exactly these networks, by their members' addresses. Errors: NetworkFailed."""
-    await run("nsenter", f"--net={layout.node_path}", "nft", "-f", "-",
-              lines=tuple(rules(layout, networks)))
-
-
-def rules(layout: Layout, networks: Mapping[str, tuple[str, ...]]) -> list[str]:
-    """One transaction: the old rules hold until the new ones do."""
-    lines = [line for family in ("bridge", "ip")
-             for line in (f"add table {family} {TABLE}", f"delete table {family} {TABLE}")]
-    if not networks:
-        return lines
-    inside = f"{{ {layout.addresses.nodes}, {layout.addresses.services} }}"
-    crossing = f"ip daddr {inside} ip daddr != {layout.gateway} jump between"
-    hand_up = f"ether daddr set {mac(layout.gateway)} meta pkttype set host accept"
-    for family, hooks, refuse in (
-        ("bridge", {"prerouting": crossing}, (hand_up,)),
-        ("ip", dict.fromkeys(("forward", "input"), f'iifname "{layout.bridge}" {crossing}'),
-         ("meta l4proto tcp reject with tcp reset", "reject")),
-    ):
-        at = f"{family} {TABLE}"
-        lines += [f"add table {at}", f"add chain {at} refuse", f"add chain {at} between"]
-        lines += [f"add rule {at} refuse {rule}" for rule in refuse]
-        for number, members in enumerate(networks.values()):
-            own = f"n{number}"
-            lines += [
-                f"add set {at} {own} {{ type ipv4_addr; elements = {{ {', '.join(members)} }}; }}",
-                f"add rule {at} between ip saddr @{own} ip daddr @{own} accept",
-                f"add rule {at} between ip saddr @{own} goto refuse",
-                f"add rule {at} between ip daddr @{own} goto refuse",
-            ]
-        for hook, rule in hooks.items():
-            lines += [f"add chain {at} {hook} {{ type filter hook {hook} priority filter; }}",
-                      f"add rule {at} {hook} {rule}"]
-    return lines
-
 
 TUNNEL_BYTES = 80
 """What a packet grows by at most, by either kind: 80 in WireGuard over IPv6, 50 in VXLAN."""
@@ -294,6 +86,12 @@ async def foreign_routes(uplink: str) -> dict[str, str]:
     routes = await show(_Leading, "ip", None, "-4", "route", "show")
     return {route.dst: route.dev for route in routes if route.dst != "default"
             and route.dev != uplink}
+
+
+async def own_addresses() -> list[str]:
+    """This machine's, of IPv4."""
+    found = await show(_Device, "ip", None, "-4", "addr", "show")
+    return [address.local for link in found for address in link.addr_info if address.local]
 
 
 async def device_to(host: str) -> str:
@@ -461,3 +259,216 @@ async def load_table(layout: Layout, hosts: Collection[str] | None = None) -> No
     if hosts:
         lines.append(f"add element ip {table} peers {{ {', '.join(sorted(set(hosts)))} }}")
     await run("nft", "-f", "-", lines=tuple(lines))
+
+
+# -- routes to the other nodes ---------------------------------------------------------------------
+
+OURS = 77
+"""rtm_protocol of the routes that come and go with the peers."""
+
+
+class _Route(msgspec.Struct, frozen=True):
+    dst: str = ""
+    gateway: str = ""
+    dev: str = ""
+    prefsrc: str = ""
+
+    @property
+    def way(self) -> str:
+        """As `ip route` takes it."""
+        return f"via {self.gateway}" if self.gateway else f"dev {self.dev} src {self.prefsrc}"
+
+
+async def ensure_routes(layout: Layout, wanted: Mapping[str, str]) -> None:
+    """Routes of our protocol number in the node's namespace: prefix → way, and no others."""
+    rows = await show(_Route, "ip", layout.node_name, "route", "show", "proto", f"{OURS}")
+    there = {row.dst: row.way for row in rows}
+    await ip(
+        layout.node_name,
+        # First those that take the place of others: between the two a packet would have no way.
+        *(
+            f"route replace {dst} {way} proto {OURS}"
+            for dst, way in sorted(wanted.items())
+            if there.get(dst) != way
+        ),
+        *(f"route del {dst} proto {OURS}" for dst in sorted(there.keys() - wanted.keys())),
+    )
+
+
+# -- private networks ------------------------------------------------------------------------------
+#
+# nftables in the node's namespace keep its containers from those of others.
+#
+#     container ── bridge ── container      the bridge hands up what would cross a border
+#                    │
+#            the node's own IP layer        refuses it at once, as it does what goes to other nodes
+#                                           and to the addresses of services
+#
+# Each node looks at what its own containers send, so that both ends of a connection are looked at.
+# What the edge and the probes send comes from the nodes themselves, and reaches everybody.
+
+TABLE = "networks"
+
+
+async def ensure_borders(layout: Layout, networks: Mapping[str, tuple[str, ...]]) -> None:
+    """Exactly these networks, by their members' addresses. Errors: NetworkFailed."""
+    await run("nsenter", f"--net={layout.node_path}", "nft", "-f", "-",
+              lines=tuple(rules(layout, networks)))
+
+
+def rules(layout: Layout, networks: Mapping[str, tuple[str, ...]]) -> list[str]:
+    """One transaction: the old rules hold until the new ones do."""
+    lines = [line for family in ("bridge", "ip")
+             for line in (f"add table {family} {TABLE}", f"delete table {family} {TABLE}")]
+    if not networks:
+        return lines
+    inside = f"{{ {layout.addresses.nodes}, {layout.addresses.services} }}"
+    crossing = f"ip daddr {inside} ip daddr != {layout.gateway} jump between"
+    hand_up = f"ether daddr set {mac(layout.gateway)} meta pkttype set host accept"
+    for family, hooks, refuse in (
+        ("bridge", {"prerouting": crossing}, (hand_up,)),
+        ("ip", dict.fromkeys(("forward", "input"), f'iifname "{layout.bridge}" {crossing}'),
+         ("meta l4proto tcp reject with tcp reset", "reject")),
+    ):
+        at = f"{family} {TABLE}"
+        lines += [f"add table {at}", f"add chain {at} refuse", f"add chain {at} between"]
+        lines += [f"add rule {at} refuse {rule}" for rule in refuse]
+        for number, members in enumerate(networks.values()):
+            own = f"n{number}"
+            lines += [
+                f"add set {at} {own} {{ type ipv4_addr; elements = {{ {', '.join(members)} }}; }}",
+                f"add rule {at} between ip saddr @{own} ip daddr @{own} accept",
+                f"add rule {at} between ip saddr @{own} goto refuse",
+                f"add rule {at} between ip daddr @{own} goto refuse",
+            ]
+        for hook, rule in hooks.items():
+            lines += [f"add chain {at} {hook} {{ type filter hook {hook} priority filter; }}",
+                      f"add rule {at} {hook} {rule}"]
+    return lines
+
+
+# -- mill dev --------------------------------------------------------------------------------------
+#
+# The way to the outside for containers of `mill dev`, without a change of the host's network.
+#
+#     container ── node's namespace ── uplink (tap) ── slirp4netns ── sockets of the host
+#
+# slirp4netns, one process a node, is handed every packet that leaves the node's namespace and does
+# with sockets of its own what they ask for. It outlives the node's process, as Envoy does; it is
+# Debian's, so another version of mill finds it as good as before. Loopback of the host stays out of
+# reach. On a machine the uplink is a veth pair.
+
+NETWORK, OWN, GATEWAY = "192.0.0.0/25", "192.0.0.100", "192.0.0.2"
+"""Between the node and slirp4netns alone: addresses that are nobody's (RFC 6890, 2.2.2)."""
+AGAIN_S = 5.0
+READY_S = 10.0
+OUTPUT_BYTES = 1 << 20
+"""Where its link is gone it says so 10,000 times a second, and nothing else would end it."""
+_PROGRAMS = {"slirp4netns": "slirp4netns", "nft": "nftables"}
+
+
+def lacking() -> list[str]:
+    """Debian's packages that have to be installed for it."""
+    return [package for program, package in _PROGRAMS.items() if shutil.which(program) is None]
+
+
+class Outside:
+    """The uplink of one node. `error`: why there is none, "" while there is one, and where packages
+    are missing, which is said once for all nodes."""
+
+    def __init__(self, layout: Layout, output: Path) -> None:
+        self._layout = layout
+        self._output = output
+        self.error = ""
+
+    async def keep(self) -> None:
+        """Have it, and have it again whenever slirp4netns ends; until cancelled."""
+        while True:
+            if not lacking():
+                try:
+                    pid = await self.ensure()
+                    self.error = ""
+                    await until_exit(pid)
+                    log.warning("way_outside_gone", node=self._layout.node, pid=pid)
+                    continue
+                except (NetworkFailed, OSError) as error:
+                    if not self.error:
+                        log.warning("no_way_outside", node=self._layout.node, reason=str(error))
+                    self.error = f"its containers have no way to the outside: {error}"
+            await asyncio.sleep(AGAIN_S)
+
+    async def ensure(self) -> int:
+        """Return once the node's containers reach what the host reaches: the process by which they
+        do. Errors: NetworkFailed."""
+        layout = self._layout
+        running = _running(layout)
+        if running and "uplink" in await links(layout.node_name):
+            return running[0]
+        await end_outside(layout)  # one whose link went with an earlier namespace
+        await self._start()
+        await ip(
+            layout.node_name,
+            "link set uplink addrgenmode none up",
+            f"addr replace {OWN}/25 dev uplink",
+            # What is no node's would leave the host for a network that has such addresses too.
+            f"route replace unreachable {layout.addresses.nodes}",
+            f"route replace default via {GATEWAY} dev uplink",
+        )
+        await run(
+            "nsenter", f"--net={layout.node_path}", "nft", "-f", "-", lines=(
+                "add table ip outside",
+                "add chain ip outside leaving { type nat hook postrouting priority srcnat; }",
+                "flush table ip outside",
+                'add rule ip outside leaving oifname "uplink" masquerade',
+            ))
+        if not (running := _running(layout)):
+            raise NetworkFailed("slirp4netns ended", at=str(self._output))
+        return running[0]
+
+    async def _start(self) -> None:
+        ours, theirs = os.pipe()
+        try:
+            self._output.unlink(missing_ok=True)
+            with self._output.open("ab") as output:
+                launcher = await asyncio.create_subprocess_exec(
+                    # Its sandbox unmounts what it does not need, and with it every namespace of
+                    # the host in /run/netns, a shared mount: so only ever in mounts of its own.
+                    "setsid", "--fork", "prlimit", f"--fsize={OUTPUT_BYTES}", "--core=0",
+                    "unshare", "--mount", "--propagation", "slave",
+                    "slirp4netns", "--netns-type=path", f"--ready-fd={theirs}",
+                    f"--cidr={NETWORK}", "--mtu=1500", "--disable-host-loopback", "--disable-dns",
+                    "--enable-sandbox", self._layout.node_path, "uplink",
+                    pass_fds=(theirs,), stdin=asyncio.subprocess.DEVNULL, stdout=output,
+                    stderr=output)
+                await launcher.wait()
+            os.close(theirs)
+            theirs = -1
+            if not await asyncio.to_thread(says_ready, ours):
+                raise NetworkFailed("slirp4netns does not start", at=str(self._output))
+        finally:
+            os.close(ours)
+            if theirs >= 0:
+                os.close(theirs)
+
+
+async def end_outside(layout: Layout) -> None:
+    """End a node's slirp4netns, whoever started it; its link goes with it."""
+    await end(_running(layout))
+
+
+async def _end_all_outside(tag: str) -> None:
+    """The same of all nodes with this tag, known or not."""
+    ours = str(namespace.named(f"mill-{tag}-"))
+    await end([pid for pid, words in command_lines()
+               if words[0] == "slirp4netns" and any(word.startswith(ours) for word in words)])
+
+
+def _running(layout: Layout) -> list[int]:
+    """Its processes, by the namespace in their command line."""
+    return [pid for pid, words in command_lines()
+            if words[0] == "slirp4netns" and layout.node_path in words]
+
+
+def says_ready(descriptor: int) -> bool:
+    """Whether slirp4netns does so by its pipe, which it closes where it ends. Blocks."""
+    return bool(select.select([descriptor], [], [], READY_S)[0]) and os.read(descriptor, 1) == b"1"

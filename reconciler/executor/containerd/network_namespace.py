@@ -1,4 +1,4 @@
-"""Network namespaces by system call: make, enter, keep, remove. No child process, no root link.
+"""Network namespaces by system call: make, enter, keep, remove. Then `ip`, and a node's `Layout`.
 
 Names live in `/run/netns`, as iproute2 keeps them, so `ip -n NAME` and `ip netns` work on them.
 Python 3.11 has neither `os.setns` nor `os.unshare`: ctypes does it, always in a thread of its own
@@ -185,8 +185,7 @@ def _in_own_thread(work: Callable[[], _T]) -> _T:
         return thread.submit(work).result()
 
 
-# iproute2 and nftables as child processes with a deadline; what they say becomes an error.
-
+# -- iproute2 and nftables, as child processes with a deadline -------------------------------------
 
 COMMAND_DEADLINE_S = 20.0  # `ip` takes milliseconds; only a wedged kernel lock reaches this
 IPV6 = Path("/proc/net/if_inet6")
@@ -294,9 +293,7 @@ def _raise_unless_it_exists(err: str, command: tuple[str, ...], lines: tuple[str
         raise NetworkFailed("; ".join(reasons), at=at)
 
 
-# Names of a node's network, of its containers and of its way to the other nodes; the addresses are
-# `reconciler/addresses.py`'s.
-
+# -- names of a node's network; the addresses are those of `reconciler/addresses.py` ---------------
 
 _TAG = re.compile(r"[0-9a-z]{1,8}")
 _ALLOCATION = re.compile(r"[A-Za-z0-9]+(?:[._-][A-Za-z0-9]+)*")

@@ -47,114 +47,6 @@ from reconciler.executor.containerd.images import (
 from reconciler.executor.containerd.registry import Choice, Manifest, Origin, Registry
 from reconciler.executor.containerd.registry_session import PullFailed, Tell
 
-# Layers unpacked into snapshots, by containerd's own diff service, each one once.
-
-
-EXTRACT_PREFIX = "extract-"
-"""Snapshots being unpacked; one that a crash leaves behind is swept at the next start."""
-
-_UNPACK_TIMEOUT_S = 900.0
-"""A layer of some gigabytes on a slow disk."""
-
-
-_LAYER = "application/vnd.oci.image.layer.v1.tar+gzip"
-"""Said of all: containerd then looks at the first bytes, and takes gzip, zstd and plain. By its own
-name a layer may be refused, as zstd under Docker's is."""
-
-
-class LayerMismatch(RuntimeFailed):
-    """A layer is not what the image's config says it is, though each has its digest."""
-
-
-class Layer(msgspec.Struct, frozen=True):
-    """A layer's blob and the digest of its uncompressed tar."""
-
-    digest: str
-    size: int
-    diff_id: str
-
-
-def chain_ids(diff_ids: Sequence[str]) -> list[str]:
-    """The name of each layer on top of those before it (OCI image specification, "ChainID")."""
-    chain: list[str] = []
-    for diff_id in diff_ids:
-        name = f"{chain[-1]} {diff_id}".encode() if chain else b""
-        chain.append("sha256:" + hashlib.sha256(name).hexdigest() if chain else diff_id)
-    return chain
-
-
-async def has_snapshot(client: Containerd, key: str) -> bool:
-    """Whether a snapshot of that name exists, committed or not."""
-    ask = pb.StatSnapshotRequest(snapshotter=client.snapshotter, key=key)
-    try:
-        await client.call(rpc.SNAPSHOT_STAT, ask)
-    except Absent:
-        return False
-    return True
-
-
-async def unpack(client: Containerd, lease: str, layers: Sequence[Layer]) -> str:
-    """Unpack what is not yet unpacked; the chain id of the topmost layer."""
-    names = chain_ids([layer.diff_id for layer in layers])
-    there = len(names)  # from the top: a layer keeps those below it, and most versions change few
-    while there and not await _held(client, lease, names[there - 1]):
-        there -= 1
-    for number in range(there, len(names)):
-        parent = names[number - 1] if number else ""
-        await _unpack_layer(client, lease, layers[number], parent, names[number])
-    return names[-1] if names else ""
-
-
-async def remove_snapshot(client: Containerd, key: str) -> None:
-    """Remove a snapshot if it is there."""
-    ask = pb.RemoveSnapshotRequest(snapshotter=client.snapshotter, key=key)
-    with contextlib.suppress(Absent):
-        await client.call_uncut(rpc.SNAPSHOT_REMOVE, ask)
-
-
-async def list_snapshots(client: Containerd) -> list[str]:
-    """The names of all snapshots of the namespace."""
-    ask = pb.ListSnapshotsRequest(snapshotter=client.snapshotter)
-    names: list[str] = []
-    async for answer in client.stream(rpc.SNAPSHOT_LIST, ask):
-        names += [info.name for info in answer.info]
-    return sorted(names)
-
-
-async def _held(client: Containerd, lease: str, key: str) -> bool:
-    """Whether a snapshot is there, and stays."""
-    if not await has_snapshot(client, key):
-        return False
-    held = leases_pb2.Resource(id=key, type=f"snapshots/{client.snapshotter}")
-    await client.call(rpc.LEASE_ADD, leases_pb2.AddResourceRequest(id=lease, resource=held))
-    return await has_snapshot(client, key)  # only a removed image used it, maybe, until now
-
-
-async def _unpack_layer(
-    client: Containerd, lease: str, layer: Layer, parent: str, chain_id: str
-) -> None:
-    key = f"{EXTRACT_PREFIX}{secrets.token_hex(6)} {chain_id}"
-    prepare = pb.PrepareSnapshotRequest(snapshotter=client.snapshotter, key=key, parent=parent)
-    committed = False
-    try:
-        mounts = (await client.call_uncut(rpc.SNAPSHOT_PREPARE, prepare, lease=lease)).mounts
-        blob = types_pb2.Descriptor(
-            media_type=_LAYER, digest=layer.digest, size=layer.size
-        )
-        apply = diff_pb2.ApplyRequest(diff=blob, mounts=mounts)
-        applied = await client.call(rpc.DIFF_APPLY, apply, lease=lease, timeout_s=_UNPACK_TIMEOUT_S)
-        if applied.applied.digest != layer.diff_id:
-            what = f"the layer unpacks to {applied.applied.digest}, not to {layer.diff_id}"
-            raise LayerMismatch(what, at=layer.digest)
-        commit = pb.CommitSnapshotRequest(snapshotter=client.snapshotter, name=chain_id, key=key)
-        with contextlib.suppress(AlreadyThere):  # another image shares the layer and was faster
-            await client.call_uncut(rpc.SNAPSHOT_COMMIT, commit, lease=lease)
-            committed = True
-    finally:
-        if not committed:
-            await remove_snapshot(client, key)
-
-
 Near = Callable[[str], AbstractAsyncContextManager[Origin]]
 """Opens an image that the cluster itself keeps, at a digest."""
 
@@ -437,3 +329,110 @@ def _record_name(image: str, digest: str) -> str:
 def _manifest_labels(body: ManifestBody) -> dict[str, str]:
     layers = {f"{_GC_CONTENT}.l.{i}": blob.digest for i, blob in enumerate(body.layers)}
     return {f"{_GC_CONTENT}.config": body.config.digest} | layers
+
+
+# -- layers, unpacked into snapshots by containerd's own diff service, each one once ---------------
+
+EXTRACT_PREFIX = "extract-"
+"""Snapshots being unpacked; one that a crash leaves behind is swept at the next start."""
+
+_UNPACK_TIMEOUT_S = 900.0
+"""A layer of some gigabytes on a slow disk."""
+
+
+_LAYER = "application/vnd.oci.image.layer.v1.tar+gzip"
+"""Said of all: containerd then looks at the first bytes, and takes gzip, zstd and plain. By its own
+name a layer may be refused, as zstd under Docker's is."""
+
+
+class LayerMismatch(RuntimeFailed):
+    """A layer is not what the image's config says it is, though each has its digest."""
+
+
+class Layer(msgspec.Struct, frozen=True):
+    """A layer's blob and the digest of its uncompressed tar."""
+
+    digest: str
+    size: int
+    diff_id: str
+
+
+def chain_ids(diff_ids: Sequence[str]) -> list[str]:
+    """The name of each layer on top of those before it (OCI image specification, "ChainID")."""
+    chain: list[str] = []
+    for diff_id in diff_ids:
+        name = f"{chain[-1]} {diff_id}".encode() if chain else b""
+        chain.append("sha256:" + hashlib.sha256(name).hexdigest() if chain else diff_id)
+    return chain
+
+
+async def has_snapshot(client: Containerd, key: str) -> bool:
+    """Whether a snapshot of that name exists, committed or not."""
+    ask = pb.StatSnapshotRequest(snapshotter=client.snapshotter, key=key)
+    try:
+        await client.call(rpc.SNAPSHOT_STAT, ask)
+    except Absent:
+        return False
+    return True
+
+
+async def unpack(client: Containerd, lease: str, layers: Sequence[Layer]) -> str:
+    """Unpack what is not yet unpacked; the chain id of the topmost layer."""
+    names = chain_ids([layer.diff_id for layer in layers])
+    there = len(names)  # from the top: a layer keeps those below it, and most versions change few
+    while there and not await _held(client, lease, names[there - 1]):
+        there -= 1
+    for number in range(there, len(names)):
+        parent = names[number - 1] if number else ""
+        await _unpack_layer(client, lease, layers[number], parent, names[number])
+    return names[-1] if names else ""
+
+
+async def remove_snapshot(client: Containerd, key: str) -> None:
+    """Remove a snapshot if it is there."""
+    ask = pb.RemoveSnapshotRequest(snapshotter=client.snapshotter, key=key)
+    with contextlib.suppress(Absent):
+        await client.call_uncut(rpc.SNAPSHOT_REMOVE, ask)
+
+
+async def list_snapshots(client: Containerd) -> list[str]:
+    """The names of all snapshots of the namespace."""
+    ask = pb.ListSnapshotsRequest(snapshotter=client.snapshotter)
+    names: list[str] = []
+    async for answer in client.stream(rpc.SNAPSHOT_LIST, ask):
+        names += [info.name for info in answer.info]
+    return sorted(names)
+
+
+async def _held(client: Containerd, lease: str, key: str) -> bool:
+    """Whether a snapshot is there, and stays."""
+    if not await has_snapshot(client, key):
+        return False
+    held = leases_pb2.Resource(id=key, type=f"snapshots/{client.snapshotter}")
+    await client.call(rpc.LEASE_ADD, leases_pb2.AddResourceRequest(id=lease, resource=held))
+    return await has_snapshot(client, key)  # only a removed image used it, maybe, until now
+
+
+async def _unpack_layer(
+    client: Containerd, lease: str, layer: Layer, parent: str, chain_id: str
+) -> None:
+    key = f"{EXTRACT_PREFIX}{secrets.token_hex(6)} {chain_id}"
+    prepare = pb.PrepareSnapshotRequest(snapshotter=client.snapshotter, key=key, parent=parent)
+    committed = False
+    try:
+        mounts = (await client.call_uncut(rpc.SNAPSHOT_PREPARE, prepare, lease=lease)).mounts
+        blob = types_pb2.Descriptor(
+            media_type=_LAYER, digest=layer.digest, size=layer.size
+        )
+        apply = diff_pb2.ApplyRequest(diff=blob, mounts=mounts)
+        applied = await client.call(rpc.DIFF_APPLY, apply, lease=lease, timeout_s=_UNPACK_TIMEOUT_S)
+        if applied.applied.digest != layer.diff_id:
+            what = f"the layer unpacks to {applied.applied.digest}, not to {layer.diff_id}"
+            raise LayerMismatch(what, at=layer.digest)
+        commit = pb.CommitSnapshotRequest(snapshotter=client.snapshotter, name=chain_id, key=key)
+        with contextlib.suppress(AlreadyThere):  # another image shares the layer and was faster
+            await client.call_uncut(rpc.SNAPSHOT_COMMIT, commit, lease=lease)
+            committed = True
+    finally:
+        if not committed:
+            await remove_snapshot(client, key)

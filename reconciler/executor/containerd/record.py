@@ -36,379 +36,6 @@ from reconciler.executor.containerd.spec import (
 )
 from reconciler.language.rules import uncovered
 
-# The files of a container that does not run, read where its layers lie: unmounted, links and all.
-#
-# As overlayfs merges them: the uppermost entry of a name counts, folders of one name are one, a
-# character device 0:0 hides what is below, an opaque folder what is below it. A link is followed
-# inside the image alone: a hostile one would lead to the host's own files.
-
-
-_LINKS = 40
-"""As many as the kernel follows."""
-
-_OPAQUE = "trusted.overlay.opaque"
-
-
-class Found(msgspec.Struct, frozen=True):
-    """What a path leads to: `path` without links, and where it lies, the uppermost first.
-
-    `places` are several for a folder that several layers have, one for anything else.
-    """
-
-    path: tuple[str, ...]
-    places: tuple[Path, ...]
-
-
-class Layers:
-    """The layers of a snapshot, by the mounts that containerd names; the first is written to."""
-
-    def __init__(self, mounts: Sequence[Mount]) -> None:
-        folders = [Path(mount.source) for mount in mounts if mount.type == "bind"]
-        options = dict(o.partition("=")[::2] for mount in mounts for o in mount.options)
-        for key in ("upperdir", "lowerdir"):
-            folders += [Path(folder) for folder in options.get(key, "").split(":") if folder]
-        self.folders = tuple(folders)
-
-    def find(self, path: str) -> Found | None:
-        """What is at `path`; None for nothing, and for links that lead in circles."""
-        root = Found((), self.folders)
-        here = [root]  # each folder on the way, for `..`
-        ahead = deque(path.split("/"))
-        links = 0
-        while ahead:
-            name = ahead.popleft()
-            if name in ("", "."):
-                continue
-            if name == "..":
-                here = here[:-1] or [root]
-                continue
-            found = inside(here[-1], name)
-            if found is None:
-                return None
-            target = _link(found)
-            if target is None:
-                here.append(found)
-                continue
-            links += 1
-            if links > _LINKS:
-                return None
-            ahead.extendleft(reversed(target.split("/")))
-            if target.startswith("/"):
-                here = [root]
-        return here[-1]
-
-    def read(self, path: str, limit_bytes: int) -> str:
-        """The text of a plain file, up to the limit; '' where there is none."""
-        found = self.find(path)
-        if found is None:
-            return ""
-        try:
-            file = os.open(found.places[0], os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
-        except OSError:
-            return ""
-        with os.fdopen(file, "rb") as opened:
-            if not stat.S_ISREG(os.fstat(file).st_mode):
-                return ""
-            return opened.read(limit_bytes).decode(errors="replace")
-
-    def ensure_folder(self, path: str) -> tuple[str, ...] | None:
-        """Have a folder at `path`; its path without links, or None where something else is.
-
-        Only for a snapshot that nothing has written to or mounted: it is made in the top layer.
-        """
-        names = [name for name in os.path.normpath(f"/{path}").split("/") if name]
-        here = Found((), self.folders)
-        for number in range(1, len(names) + 1):
-            found = self.find("/".join(names[:number]))
-            if found is None:
-                found = Found((*here.path, names[number - 1]), ())
-                self._make(found.path)
-            elif not found.places[0].is_dir():
-                return None
-            here = found
-        return here.path
-
-    def _make(self, path: tuple[str, ...]) -> None:
-        """The folder in the top layer, with those above it as they are below."""
-        for number in range(1, len(path) + 1):
-            top = self.folders[0].joinpath(*path[:number])
-            if top.is_dir():
-                continue
-            below = self.find("/".join(path[:number]))
-            top.mkdir()
-            top.chmod(0o755)  # whatever umask this process has
-            if below is not None:
-                model = below.places[0].stat()
-                os.chown(top, model.st_uid, model.st_gid)
-                top.chmod(stat.S_IMODE(model.st_mode))
-
-
-def inside(folder: Found, name: str) -> Found | None:
-    """What a merged folder holds under a name."""
-    places: list[Path] = []
-    for place in folder.places:
-        entry = place / name
-        try:
-            about = entry.lstat()
-        except OSError:
-            continue
-        if stat.S_ISCHR(about.st_mode) and about.st_rdev == 0:
-            break
-        if not stat.S_ISDIR(about.st_mode):
-            places = places or [entry]
-            break
-        places.append(entry)
-        if _is_opaque(entry):
-            break
-    return Found((*folder.path, name), tuple(places)) if places else None
-
-
-def _link(found: Found) -> str | None:
-    try:
-        return os.readlink(found.places[0])
-    except OSError:
-        return None
-
-
-def _is_opaque(folder: Path) -> bool:
-    try:
-        return os.getxattr(folder, _OPAQUE, follow_symlinks=False) == b"y"
-    except OSError:
-        return False
-
-
-# A user as an image or a manifest names it, looked up in the image's own /etc/passwd and group.
-
-
-_FILE_BYTES = 1 << 20
-"""A longer passwd or group file is not read to its end."""
-
-_ID_MAX = 2**31 - 1
-
-
-def find_user(text: str, layers: Layers) -> User:
-    """'', 'NAME', 'UID', 'NAME:GROUP', 'NAME:', ':GROUP' and so on, by Docker's rules.
-
-    Who names no user is 0; who names no group has the user's own, and those that list him. Numbers
-    need no entry in the image. Raises `Unprocessable` for a name that is not there.
-    """
-    user, _, group = text.strip().partition(":")
-    people, groups = _entries(layers, "passwd", 4), _entries(layers, "group", 3)
-    name, uid, gid = _person(user or "0", people)
-    if group:
-        gid = _group(group, groups)
-        return User(uid=uid, gid=gid, groups=(gid,))
-    member_of = {int(row[2]) for row in groups if name and name in row[3].split(",")}
-    # The own group belongs among them: without it, a file closed to that group is open to the user.
-    return User(uid=uid, gid=gid, groups=tuple(sorted({gid, *member_of})))
-
-
-def _person(user: str, people: list[list[str]]) -> tuple[str, int, int]:
-    """Name, uid and gid; a number without an entry has group 0 and no name, as root has."""
-    column = 2 if _is_number(user) else 0
-    for row in people:
-        if row[column] == user:
-            return row[0], int(row[2]), int(row[3])
-    if _is_number(user) or user == "root":
-        return "", _number(user) if _is_number(user) else 0, 0
-    hint = "use a name of the image's /etc/passwd, or numbers"
-    raise Unprocessable(f"the image has no user {user!r}", at="user", hint=hint)
-
-
-def _group(group: str, groups: list[list[str]]) -> int:
-    if _is_number(group):
-        return _number(group)
-    for row in groups:
-        if row[0] == group:
-            return int(row[2])
-    hint = "use a name of the image's /etc/group, or numbers"
-    raise Unprocessable(f"the image has no group {group!r}", at="user", hint=hint)
-
-
-def _is_number(text: str) -> bool:
-    return text.isascii() and text.isdecimal()
-
-
-def _number(text: str) -> int:
-    if len(text.lstrip("0")) > len(str(_ID_MAX)) or int(text) > _ID_MAX:
-        raise Unprocessable(f"{text} is above the highest id, {_ID_MAX}", at="user")
-    return int(text)
-
-
-def _entries(layers: Layers, name: str, width: int) -> list[list[str]]:
-    """The rows of /etc/NAME with at least a name and a number."""
-    lines = layers.read(f"/etc/{name}", _FILE_BYTES).splitlines()
-    rows = [[*line.split(":"), "", "", ""] for line in lines]
-    return [row for row in rows
-            if all(_is_number(cell) and int(cell) <= _ID_MAX for cell in row[2:width])]
-
-
-# The folders that a Dockerfile calls `VOLUME`: their own mounts, writable in any case.
-#
-# Docker makes such a folder beside the image and copies in what the image has there. The same comes
-# of mounting the folder of the container's own file system onto itself: nothing is copied, a root
-# that is read-only does not reach it, and it goes with the container.
-
-
-ROOT = "rootfs"
-"""Where runc finds the container's file system, beside its specification."""
-
-
-def volume_binds(volumes: Iterable[str], taken: Iterable[str], layers: Layers) -> tuple[Bind, ...]:
-    """The mounts of an image's volumes, their folders made where the image has none.
-
-    What a manifest mounts (`taken`) goes first, also over a folder above a volume: data that is to
-    be kept would else lie in the volume, and go with the container.
-    """
-    binds = []
-    for volume in uncovered(volumes, taken):
-        path = layers.ensure_folder(volume)
-        if path:
-            binds.append(Bind("/".join((ROOT, *path)), volume, read_only=False))
-    return tuple(binds)
-
-
-def scratch_binds(folders: Iterable[str], layers: Layers, user: User) -> tuple[Bind, ...]:
-    """The mounts of a manifest's scratch space, made in the same way. A folder that the image does
-    not have belongs to whoever the container runs as."""
-    binds = []
-    for folder in folders:
-        is_new = layers.find(folder) is None
-        path = layers.ensure_folder(folder)
-        if not path:
-            raise Unprocessable(f"the image has a file at {folder}, where the volume is to be",
-                                hint="give the volume the path of a folder")
-        if is_new:
-            os.chown(layers.folders[0].joinpath(*path), user.uid, user.gid)
-        binds.append(Bind("/".join((ROOT, *path)), folder, read_only=False))
-    return tuple(binds)
-
-
-def leads_astray(source: str, layers: Layers) -> bool:
-    """Whether a mount of the container's own file system would now lead elsewhere.
-
-    Between two starts a container may have put a link in the place of a folder, and the host
-    follows links to its own files.
-    """
-    names = tuple(source.split("/")[1:])
-    found = layers.find("/".join(names))
-    return found is None or found.path != names or not found.places[0].is_dir()
-
-
-# A volume's folder as it begins: with what the image has at its place, owners and modes too.
-#
-# As Docker does it, and databases count on it: their images bring an empty folder that belongs to
-# their own user. Where an image has nothing there, the folder belongs to whoever the container runs
-# as, so that it can write.
-
-
-BEGUN = ".begun"
-"""Ends the name of a folder that is not whole yet; a volume's own name cannot end so."""
-_MODE = 0o755
-
-
-def begin_volume(folder: Path, target: str, layers: Layers, user: User) -> None:
-    """Have `folder`, durable and whole on return; one that is there stays as it is. Blocks."""
-    if folder.exists():
-        return
-    folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    begun = folder.with_name(f"{folder.name}{BEGUN}")
-    shutil.rmtree(begun, ignore_errors=True)
-    found = layers.find(target)
-    if found is None:
-        begun.mkdir()
-        begun.chmod(_MODE)  # whatever umask this process has
-        os.chown(begun, user.uid, user.gid)
-    elif not found.places[0].is_dir():
-        raise Unprocessable(f"the image has a file at {target}, where the volume is to be",
-                            hint="give the volume the path of a folder")
-    else:
-        copy_entry(found, begun, {})
-    begun.rename(folder)
-    _sync(folder.parent)
-
-
-def copy_entry(found: Found, to: Path, linked: dict[tuple[int, int], Path]) -> None:
-    """One merged entry with all inside it. Never follows a link: the image may be a stranger's."""
-    source = found.places[0]
-    about = source.lstat()
-    same = linked.get((about.st_dev, about.st_ino))
-    if same is not None:
-        os.link(same, to, follow_symlinks=False)
-        return
-    if stat.S_ISDIR(about.st_mode):
-        to.mkdir()
-        for name in sorted({entry.name for place in found.places for entry in place.iterdir()}):
-            entry = inside(found, name)
-            if entry is not None:
-                copy_entry(entry, to / name, linked)
-        _sync(to)
-    elif stat.S_ISLNK(about.st_mode):
-        to.symlink_to(os.readlink(source))
-    elif stat.S_ISREG(about.st_mode):
-        shutil.copyfile(source, to, follow_symlinks=False)
-        _sync(to)  # a database takes what it finds for granted, also after a power cut
-    else:
-        os.mknod(to, about.st_mode, about.st_rdev)
-    if about.st_nlink > 1 and not stat.S_ISDIR(about.st_mode):
-        linked[about.st_dev, about.st_ino] = to
-    os.chown(to, about.st_uid, about.st_gid, follow_symlinks=False)
-    if not stat.S_ISLNK(about.st_mode):
-        to.chmod(stat.S_IMODE(about.st_mode))  # after chown, which takes setuid away
-    _copy_attributes(source, to)
-    os.utime(to, ns=(about.st_atime_ns, about.st_mtime_ns), follow_symlinks=False)
-
-
-def _copy_attributes(source: Path, to: Path) -> None:
-    for name in os.listxattr(source, follow_symlinks=False):
-        if not name.startswith("trusted.overlay."):  # how layers are merged is no part of the data
-            value = os.getxattr(source, name, follow_symlinks=False)
-            os.setxattr(to, name, value, follow_symlinks=False)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-# Files that a container is given: written beside its image's, and mounted where it wants them.
-
-
-def place_files(files: Iterable[GivenFile], user: User, layers: Layers) -> tuple[Bind, ...]:
-    """Have them on the machine as they shall be, and the mounts that show them.
-
-    Read-only: what a container could write there would fill the machine's memory. Whoever owns a
-    file can read it in any case, so those that name no owner belong to whom the container runs as.
-    """
-    return tuple(_place(file, user, layers) for file in files)
-
-
-def _place(file: GivenFile, user: User, layers: Layers) -> Bind:
-    there = layers.find(file.target)
-    if there is not None and there.places[0].is_dir():
-        raise Unprocessable(f"{file.target} is a folder in the image, not a file", at="file",
-                            hint=f'name the file in it: file "{file.target}/NAME"')
-    owner = find_user(file.owner, layers) if file.owner else user
-    _write(Path(file.source), file.data, file.mode, owner)
-    return Bind(file.source, file.target, read_only=True)
-
-
-def _write(path: Path, data: bytes, mode: int, owner: User) -> None:
-    """In place, and only what differs: a container that runs already reads the very file."""
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-    with os.fdopen(handle, "r+b") as opened:
-        if opened.read() != data:
-            opened.seek(0)
-            opened.truncate()
-            opened.write(data)
-        os.fchown(handle, owner.uid, owner.gid)
-        os.fchmod(handle, mode)
-
-
 STDIN, STDOUT, STDERR = "mill.stdin", "mill.stdout", "mill.stderr"
 STOP_SIGNAL = "mill.stop-signal"
 CGROUP, CPU_MAX = "mill.cgroup", "mill.cpu-max"
@@ -570,3 +197,378 @@ async def get_mounts(client: Containerd, key: str) -> list[types_pb2.Mount]:
     """How a snapshot's files are mounted."""
     ask = snapshots_pb2.MountsRequest(snapshotter=client.snapshotter, key=key)
     return list((await client.call(rpc.SNAPSHOT_MOUNTS, ask)).mounts)
+
+
+# -- layers ----------------------------------------------------------------------------------------
+#
+# The files of a container that does not run, read where its layers lie: unmounted, links and all.
+#
+# As overlayfs merges them: the uppermost entry of a name counts, folders of one name are one, a
+# character device 0:0 hides what is below, an opaque folder what is below it. A link is followed
+# inside the image alone: a hostile one would lead to the host's own files.
+
+_LINKS = 40
+"""As many as the kernel follows."""
+
+_OPAQUE = "trusted.overlay.opaque"
+
+
+class Found(msgspec.Struct, frozen=True):
+    """What a path leads to: `path` without links, and where it lies, the uppermost first.
+
+    `places` are several for a folder that several layers have, one for anything else.
+    """
+
+    path: tuple[str, ...]
+    places: tuple[Path, ...]
+
+
+class Layers:
+    """The layers of a snapshot, by the mounts that containerd names; the first is written to."""
+
+    def __init__(self, mounts: Sequence[Mount]) -> None:
+        folders = [Path(mount.source) for mount in mounts if mount.type == "bind"]
+        options = dict(o.partition("=")[::2] for mount in mounts for o in mount.options)
+        for key in ("upperdir", "lowerdir"):
+            folders += [Path(folder) for folder in options.get(key, "").split(":") if folder]
+        self.folders = tuple(folders)
+
+    def find(self, path: str) -> Found | None:
+        """What is at `path`; None for nothing, and for links that lead in circles."""
+        root = Found((), self.folders)
+        here = [root]  # each folder on the way, for `..`
+        ahead = deque(path.split("/"))
+        links = 0
+        while ahead:
+            name = ahead.popleft()
+            if name in ("", "."):
+                continue
+            if name == "..":
+                here = here[:-1] or [root]
+                continue
+            found = inside(here[-1], name)
+            if found is None:
+                return None
+            target = _link(found)
+            if target is None:
+                here.append(found)
+                continue
+            links += 1
+            if links > _LINKS:
+                return None
+            ahead.extendleft(reversed(target.split("/")))
+            if target.startswith("/"):
+                here = [root]
+        return here[-1]
+
+    def read(self, path: str, limit_bytes: int) -> str:
+        """The text of a plain file, up to the limit; '' where there is none."""
+        found = self.find(path)
+        if found is None:
+            return ""
+        try:
+            file = os.open(found.places[0], os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        except OSError:
+            return ""
+        with os.fdopen(file, "rb") as opened:
+            if not stat.S_ISREG(os.fstat(file).st_mode):
+                return ""
+            return opened.read(limit_bytes).decode(errors="replace")
+
+    def ensure_folder(self, path: str) -> tuple[str, ...] | None:
+        """Have a folder at `path`; its path without links, or None where something else is.
+
+        Only for a snapshot that nothing has written to or mounted: it is made in the top layer.
+        """
+        names = [name for name in os.path.normpath(f"/{path}").split("/") if name]
+        here = Found((), self.folders)
+        for number in range(1, len(names) + 1):
+            found = self.find("/".join(names[:number]))
+            if found is None:
+                found = Found((*here.path, names[number - 1]), ())
+                self._make(found.path)
+            elif not found.places[0].is_dir():
+                return None
+            here = found
+        return here.path
+
+    def _make(self, path: tuple[str, ...]) -> None:
+        """The folder in the top layer, with those above it as they are below."""
+        for number in range(1, len(path) + 1):
+            top = self.folders[0].joinpath(*path[:number])
+            if top.is_dir():
+                continue
+            below = self.find("/".join(path[:number]))
+            top.mkdir()
+            top.chmod(0o755)  # whatever umask this process has
+            if below is not None:
+                model = below.places[0].stat()
+                os.chown(top, model.st_uid, model.st_gid)
+                top.chmod(stat.S_IMODE(model.st_mode))
+
+
+def inside(folder: Found, name: str) -> Found | None:
+    """What a merged folder holds under a name."""
+    places: list[Path] = []
+    for place in folder.places:
+        entry = place / name
+        try:
+            about = entry.lstat()
+        except OSError:
+            continue
+        if stat.S_ISCHR(about.st_mode) and about.st_rdev == 0:
+            break
+        if not stat.S_ISDIR(about.st_mode):
+            places = places or [entry]
+            break
+        places.append(entry)
+        if _is_opaque(entry):
+            break
+    return Found((*folder.path, name), tuple(places)) if places else None
+
+
+def _link(found: Found) -> str | None:
+    try:
+        return os.readlink(found.places[0])
+    except OSError:
+        return None
+
+
+def _is_opaque(folder: Path) -> bool:
+    try:
+        return os.getxattr(folder, _OPAQUE, follow_symlinks=False) == b"y"
+    except OSError:
+        return False
+
+
+# -- users, as an image or a manifest names them, by the image's own /etc/passwd and group ---------
+
+_FILE_BYTES = 1 << 20
+"""A longer passwd or group file is not read to its end."""
+
+_ID_MAX = 2**31 - 1
+
+
+def find_user(text: str, layers: Layers) -> User:
+    """'', 'NAME', 'UID', 'NAME:GROUP', 'NAME:', ':GROUP' and so on, by Docker's rules.
+
+    Who names no user is 0; who names no group has the user's own, and those that list him. Numbers
+    need no entry in the image. Raises `Unprocessable` for a name that is not there.
+    """
+    user, _, group = text.strip().partition(":")
+    people, groups = _entries(layers, "passwd", 4), _entries(layers, "group", 3)
+    name, uid, gid = _person(user or "0", people)
+    if group:
+        gid = _group(group, groups)
+        return User(uid=uid, gid=gid, groups=(gid,))
+    member_of = {int(row[2]) for row in groups if name and name in row[3].split(",")}
+    # The own group belongs among them: without it, a file closed to that group is open to the user.
+    return User(uid=uid, gid=gid, groups=tuple(sorted({gid, *member_of})))
+
+
+def _person(user: str, people: list[list[str]]) -> tuple[str, int, int]:
+    """Name, uid and gid; a number without an entry has group 0 and no name, as root has."""
+    column = 2 if _is_number(user) else 0
+    for row in people:
+        if row[column] == user:
+            return row[0], int(row[2]), int(row[3])
+    if _is_number(user) or user == "root":
+        return "", _number(user) if _is_number(user) else 0, 0
+    hint = "use a name of the image's /etc/passwd, or numbers"
+    raise Unprocessable(f"the image has no user {user!r}", at="user", hint=hint)
+
+
+def _group(group: str, groups: list[list[str]]) -> int:
+    if _is_number(group):
+        return _number(group)
+    for row in groups:
+        if row[0] == group:
+            return int(row[2])
+    hint = "use a name of the image's /etc/group, or numbers"
+    raise Unprocessable(f"the image has no group {group!r}", at="user", hint=hint)
+
+
+def _is_number(text: str) -> bool:
+    return text.isascii() and text.isdecimal()
+
+
+def _number(text: str) -> int:
+    if len(text.lstrip("0")) > len(str(_ID_MAX)) or int(text) > _ID_MAX:
+        raise Unprocessable(f"{text} is above the highest id, {_ID_MAX}", at="user")
+    return int(text)
+
+
+def _entries(layers: Layers, name: str, width: int) -> list[list[str]]:
+    """The rows of /etc/NAME with at least a name and a number."""
+    lines = layers.read(f"/etc/{name}", _FILE_BYTES).splitlines()
+    rows = [[*line.split(":"), "", "", ""] for line in lines]
+    return [row for row in rows
+            if all(_is_number(cell) and int(cell) <= _ID_MAX for cell in row[2:width])]
+
+
+# -- an image's volumes ----------------------------------------------------------------------------
+#
+# The folders that a Dockerfile calls `VOLUME`: their own mounts, writable in any case.
+#
+# Docker makes such a folder beside the image and copies in what the image has there. The same comes
+# of mounting the folder of the container's own file system onto itself: nothing is copied, a root
+# that is read-only does not reach it, and it goes with the container.
+
+ROOT = "rootfs"
+"""Where runc finds the container's file system, beside its specification."""
+
+
+def volume_binds(volumes: Iterable[str], taken: Iterable[str], layers: Layers) -> tuple[Bind, ...]:
+    """The mounts of an image's volumes, their folders made where the image has none.
+
+    What a manifest mounts (`taken`) goes first, also over a folder above a volume: data that is to
+    be kept would else lie in the volume, and go with the container.
+    """
+    binds = []
+    for volume in uncovered(volumes, taken):
+        path = layers.ensure_folder(volume)
+        if path:
+            binds.append(Bind("/".join((ROOT, *path)), volume, read_only=False))
+    return tuple(binds)
+
+
+def scratch_binds(folders: Iterable[str], layers: Layers, user: User) -> tuple[Bind, ...]:
+    """The mounts of a manifest's scratch space, made in the same way. A folder that the image does
+    not have belongs to whoever the container runs as."""
+    binds = []
+    for folder in folders:
+        is_new = layers.find(folder) is None
+        path = layers.ensure_folder(folder)
+        if not path:
+            raise Unprocessable(f"the image has a file at {folder}, where the volume is to be",
+                                hint="give the volume the path of a folder")
+        if is_new:
+            os.chown(layers.folders[0].joinpath(*path), user.uid, user.gid)
+        binds.append(Bind("/".join((ROOT, *path)), folder, read_only=False))
+    return tuple(binds)
+
+
+def leads_astray(source: str, layers: Layers) -> bool:
+    """Whether a mount of the container's own file system would now lead elsewhere.
+
+    Between two starts a container may have put a link in the place of a folder, and the host
+    follows links to its own files.
+    """
+    names = tuple(source.split("/")[1:])
+    found = layers.find("/".join(names))
+    return found is None or found.path != names or not found.places[0].is_dir()
+
+
+# -- a new volume ----------------------------------------------------------------------------------
+#
+# A volume's folder as it begins: with what the image has at its place, owners and modes too.
+#
+# As Docker does it, and databases count on it: their images bring an empty folder that belongs to
+# their own user. Where an image has nothing there, the folder belongs to whoever the container runs
+# as, so that it can write.
+
+BEGUN = ".begun"
+"""Ends the name of a folder that is not whole yet; a volume's own name cannot end so."""
+_MODE = 0o755
+
+
+def begin_volume(folder: Path, target: str, layers: Layers, user: User) -> None:
+    """Have `folder`, durable and whole on return; one that is there stays as it is. Blocks."""
+    if folder.exists():
+        return
+    folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    begun = folder.with_name(f"{folder.name}{BEGUN}")
+    shutil.rmtree(begun, ignore_errors=True)
+    found = layers.find(target)
+    if found is None:
+        begun.mkdir()
+        begun.chmod(_MODE)  # whatever umask this process has
+        os.chown(begun, user.uid, user.gid)
+    elif not found.places[0].is_dir():
+        raise Unprocessable(f"the image has a file at {target}, where the volume is to be",
+                            hint="give the volume the path of a folder")
+    else:
+        copy_entry(found, begun, {})
+    begun.rename(folder)
+    _sync(folder.parent)
+
+
+def copy_entry(found: Found, to: Path, linked: dict[tuple[int, int], Path]) -> None:
+    """One merged entry with all inside it. Never follows a link: the image may be a stranger's."""
+    source = found.places[0]
+    about = source.lstat()
+    same = linked.get((about.st_dev, about.st_ino))
+    if same is not None:
+        os.link(same, to, follow_symlinks=False)
+        return
+    if stat.S_ISDIR(about.st_mode):
+        to.mkdir()
+        for name in sorted({entry.name for place in found.places for entry in place.iterdir()}):
+            entry = inside(found, name)
+            if entry is not None:
+                copy_entry(entry, to / name, linked)
+        _sync(to)
+    elif stat.S_ISLNK(about.st_mode):
+        to.symlink_to(os.readlink(source))
+    elif stat.S_ISREG(about.st_mode):
+        shutil.copyfile(source, to, follow_symlinks=False)
+        _sync(to)  # a database takes what it finds for granted, also after a power cut
+    else:
+        os.mknod(to, about.st_mode, about.st_rdev)
+    if about.st_nlink > 1 and not stat.S_ISDIR(about.st_mode):
+        linked[about.st_dev, about.st_ino] = to
+    os.chown(to, about.st_uid, about.st_gid, follow_symlinks=False)
+    if not stat.S_ISLNK(about.st_mode):
+        to.chmod(stat.S_IMODE(about.st_mode))  # after chown, which takes setuid away
+    _copy_attributes(source, to)
+    os.utime(to, ns=(about.st_atime_ns, about.st_mtime_ns), follow_symlinks=False)
+
+
+def _copy_attributes(source: Path, to: Path) -> None:
+    for name in os.listxattr(source, follow_symlinks=False):
+        if not name.startswith("trusted.overlay."):  # how layers are merged is no part of the data
+            value = os.getxattr(source, name, follow_symlinks=False)
+            os.setxattr(to, name, value, follow_symlinks=False)
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+# -- given files: written beside the image's, and mounted where the container wants them -----------
+
+
+def place_files(files: Iterable[GivenFile], user: User, layers: Layers) -> tuple[Bind, ...]:
+    """Have them on the machine as they shall be, and the mounts that show them.
+
+    Read-only: what a container could write there would fill the machine's memory. Whoever owns a
+    file can read it in any case, so those that name no owner belong to whom the container runs as.
+    """
+    return tuple(_place(file, user, layers) for file in files)
+
+
+def _place(file: GivenFile, user: User, layers: Layers) -> Bind:
+    there = layers.find(file.target)
+    if there is not None and there.places[0].is_dir():
+        raise Unprocessable(f"{file.target} is a folder in the image, not a file", at="file",
+                            hint=f'name the file in it: file "{file.target}/NAME"')
+    owner = find_user(file.owner, layers) if file.owner else user
+    _write(Path(file.source), file.data, file.mode, owner)
+    return Bind(file.source, file.target, read_only=True)
+
+
+def _write(path: Path, data: bytes, mode: int, owner: User) -> None:
+    """In place, and only what differs: a container that runs already reads the very file."""
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    with os.fdopen(handle, "r+b") as opened:
+        if opened.read() != data:
+            opened.seek(0)
+            opened.truncate()
+            opened.write(data)
+        os.fchown(handle, owner.uid, owner.gid)
+        os.fchmod(handle, mode)

@@ -45,7 +45,6 @@ PULL_PATIENCE_S = 120.0
 RESOLVE_PATIENCE_S = 15.0
 """Somebody waits for the answer to a deploy or a plan."""
 
-
 PAGE_TAGS, MAX_TAGS = 1_000, 50_000
 
 
@@ -211,8 +210,7 @@ class Registry:
             raise self.failed(f"the download broke off: {reason(error)}") from error
 
 
-# Which manifest of an index is for this machine, whatever the index leaves out.
-
+# -- which manifest of an index is for this machine, whatever the index leaves out -----------------
 
 _DEPTH = 4
 _READ = 64

@@ -22,124 +22,6 @@ from reconciler.executor.containerd.images import DOCKER_HUB, ImageRef
 from reconciler.outbound import is_loopback, outbound_client, proxy_for, retry_after_s
 from reconciler.stored import UNREADABLE
 
-# What a 401 asks for: every challenge of every `WWW-Authenticate` line. Pure.
-#
-# RFC 9110, section 11.6.1: one line may hold several challenges, in any order, and a comma stands
-# between challenges and between the parameters of one alike. Names have no case; a value may be in
-# quotes or bare.
-
-
-_TOKEN = r"[!#$%&'*+.^_`|~0-9A-Za-z-]+"  # noqa: S105  a grammar's
-_PARAMETER = re.compile(rf'({_TOKEN})\s*=\s*(?:"((?:[^"\\]|\\.)*)"?|([^\s,"]*))')
-_SCHEME = re.compile(rf"({_TOKEN})(\s+|$)?")
-_TOKEN68 = re.compile(r"[A-Za-z0-9._~+/-]+=*\s*(?=,|$)")
-_BETWEEN = re.compile(r"[\s,]*")
-
-CHALLENGES = 16
-"""More than any server sends; what follows is not read."""
-
-
-class Challenge(msgspec.Struct, frozen=True):
-    """A scheme and its parameters, all names in lower case."""
-
-    scheme: str
-    parameters: dict[str, str]
-
-
-def read_challenges(lines: Iterable[str]) -> list[Challenge]:
-    """The challenges in the order they stand; what cannot be read is passed over."""
-    found: list[Challenge] = []
-    for line in lines:
-        found += _read_line(line)
-    return found[:CHALLENGES]
-
-
-def _read_line(line: str) -> list[Challenge]:
-    found: list[Challenge] = []
-    parameters: dict[str, str] = {}
-    at = 0
-    while (at := _end(_BETWEEN.match(line, at), at)) < len(line):
-        if pair := _PARAMETER.match(line, at):
-            # Of a name that comes twice, the first counts.
-            quoted = re.sub(r"\\(.)", r"\1", pair[2] or "")
-            parameters.setdefault(pair[1].lower(), pair[3] or quoted)
-            at = pair.end()
-            continue
-        scheme = _SCHEME.match(line, at)
-        if scheme is None:
-            at += 1
-            continue
-        at = scheme.end()
-        known: dict[str, str] = {}
-        if scheme[2]:
-            # A scheme has its parameters after a blank: in a bare `scope=a:pull,push,service=x`
-            # `push` is none, and `service` belongs to the one before.
-            parameters = known
-            at = _end(_TOKEN68.match(line, at), at)
-        found.append(Challenge(scheme[1].lower(), known))
-    return found
-
-
-def _end(match: re.Match[str] | None, otherwise: int) -> int:
-    return match.end() if match else otherwise
-
-
-# What `registry_auth` holds, as a user and a password. Pure.
-#
-# A token alone is the password of a user whose name each registry chose for itself.
-
-
-_USERS = (
-    (r"(.+\.)?(amazonaws\.com(\.cn)?|ecr\.aws)", "AWS"),
-    (r"(.+\.)?gcr\.io|.+\.pkg\.dev", "oauth2accesstoken"),
-    (r"quay\.io|nvcr\.io", "$oauthtoken"),
-    (r".+\.azurecr\.(io|cn|us)", "00000000-0000-0000-0000-000000000000"),
-)
-_ANY_USER = "token"
-"""GitHub, GitLab, Gitea and Forgejo look at the token alone."""
-
-_GOOGLE_KEY = "_json_key"
-
-
-class Login(msgspec.Struct, frozen=True):
-    """For HTTP Basic, and for the exchange of credentials for a token.
-
-    `bare` is the secret itself where it names no user: it may be a token that the registry takes
-    as it is.
-    """
-
-    user: str
-    password: str
-    bare: str = ""
-
-    @property
-    def basic(self) -> str:
-        """The Authorization header of HTTP Basic (RFC 7617)."""
-        return "Basic " + base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
-
-    def __repr__(self) -> str:
-        return "Login(***)"
-
-
-def read_login(secret: str | None, ref: ImageRef) -> Login | None:
-    """`user:password`, a token alone, or the JSON key of a Google service account."""
-    text = (secret or "").strip("\r\n")  # as files end; a blank may belong to a password
-    if not text.strip():
-        return None
-    if text.lstrip().startswith("{"):
-        return Login(_GOOGLE_KEY, text)
-    user, colon, password = text.partition(":")
-    if colon:
-        return Login(user, password)
-    text = text.strip()
-    if ref.registry == DOCKER_HUB:
-        # It wants the name of the token's owner: an account or organisation, whose images begin so.
-        return Login(ref.repository.partition("/")[0], text, bare=text)
-    host = ref.registry.partition(":")[0].lower()
-    named = next((name for hosts, name in _USERS if re.fullmatch(hosts, host)), _ANY_USER)
-    return Login(named, text, bare=text)
-
-
 CHUNK_BYTES = 1 << 20
 _ERROR_BYTES = 16 << 10
 _TOKEN_BYTES = 1 << 20
@@ -189,7 +71,7 @@ class PullFailed(MillError):
 
 
 class Session:
-    """Requests for one image, with `auth` as a person wrote it: see `credentials`.
+    """Requests for one image, with `auth` as a person wrote it: see `read_login`.
 
     The first request goes without credentials; what the registry then asks for is answered, and
     kept for the requests that follow. `patience_s` is what all pauses together may take, and
@@ -444,3 +326,123 @@ def _first_error(body: bytes) -> str:
     if not isinstance(first, dict):
         return ""
     return f"{first.get('code', '')}: {first.get('message', '')}".strip(": ")[:200]
+
+
+# -- challenges ------------------------------------------------------------------------------------
+#
+# What a 401 asks for: every challenge of every `WWW-Authenticate` line. Pure.
+#
+# RFC 9110, section 11.6.1: one line may hold several challenges, in any order, and a comma stands
+# between challenges and between the parameters of one alike. Names have no case; a value may be in
+# quotes or bare.
+
+_TOKEN = r"[!#$%&'*+.^_`|~0-9A-Za-z-]+"  # noqa: S105  a grammar's
+_PARAMETER = re.compile(rf'({_TOKEN})\s*=\s*(?:"((?:[^"\\]|\\.)*)"?|([^\s,"]*))')
+_SCHEME = re.compile(rf"({_TOKEN})(\s+|$)?")
+_TOKEN68 = re.compile(r"[A-Za-z0-9._~+/-]+=*\s*(?=,|$)")
+_BETWEEN = re.compile(r"[\s,]*")
+
+CHALLENGES = 16
+"""More than any server sends; what follows is not read."""
+
+
+class Challenge(msgspec.Struct, frozen=True):
+    """A scheme and its parameters, all names in lower case."""
+
+    scheme: str
+    parameters: dict[str, str]
+
+
+def read_challenges(lines: Iterable[str]) -> list[Challenge]:
+    """The challenges in the order they stand; what cannot be read is passed over."""
+    found: list[Challenge] = []
+    for line in lines:
+        found += _read_line(line)
+    return found[:CHALLENGES]
+
+
+def _read_line(line: str) -> list[Challenge]:
+    found: list[Challenge] = []
+    parameters: dict[str, str] = {}
+    at = 0
+    while (at := _end(_BETWEEN.match(line, at), at)) < len(line):
+        if pair := _PARAMETER.match(line, at):
+            # Of a name that comes twice, the first counts.
+            quoted = re.sub(r"\\(.)", r"\1", pair[2] or "")
+            parameters.setdefault(pair[1].lower(), pair[3] or quoted)
+            at = pair.end()
+            continue
+        scheme = _SCHEME.match(line, at)
+        if scheme is None:
+            at += 1
+            continue
+        at = scheme.end()
+        known: dict[str, str] = {}
+        if scheme[2]:
+            # A scheme has its parameters after a blank: in a bare `scope=a:pull,push,service=x`
+            # `push` is none, and `service` belongs to the one before.
+            parameters = known
+            at = _end(_TOKEN68.match(line, at), at)
+        found.append(Challenge(scheme[1].lower(), known))
+    return found
+
+
+def _end(match: re.Match[str] | None, otherwise: int) -> int:
+    return match.end() if match else otherwise
+
+
+# -- logins ----------------------------------------------------------------------------------------
+#
+# What `registry_auth` holds, as a user and a password. Pure.
+#
+# A token alone is the password of a user whose name each registry chose for itself.
+
+_USERS = (
+    (r"(.+\.)?(amazonaws\.com(\.cn)?|ecr\.aws)", "AWS"),
+    (r"(.+\.)?gcr\.io|.+\.pkg\.dev", "oauth2accesstoken"),
+    (r"quay\.io|nvcr\.io", "$oauthtoken"),
+    (r".+\.azurecr\.(io|cn|us)", "00000000-0000-0000-0000-000000000000"),
+)
+_ANY_USER = "token"
+"""GitHub, GitLab, Gitea and Forgejo look at the token alone."""
+
+_GOOGLE_KEY = "_json_key"
+
+
+class Login(msgspec.Struct, frozen=True):
+    """For HTTP Basic, and for the exchange of credentials for a token.
+
+    `bare` is the secret itself where it names no user: it may be a token that the registry takes
+    as it is.
+    """
+
+    user: str
+    password: str
+    bare: str = ""
+
+    @property
+    def basic(self) -> str:
+        """The Authorization header of HTTP Basic (RFC 7617)."""
+        return "Basic " + base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
+
+    def __repr__(self) -> str:
+        return "Login(***)"
+
+
+def read_login(secret: str | None, ref: ImageRef) -> Login | None:
+    """`user:password`, a token alone, or the JSON key of a Google service account."""
+    text = (secret or "").strip("\r\n")  # as files end; a blank may belong to a password
+    if not text.strip():
+        return None
+    if text.lstrip().startswith("{"):
+        return Login(_GOOGLE_KEY, text)
+    user, colon, password = text.partition(":")
+    if colon:
+        return Login(user, password)
+    text = text.strip()
+    if ref.registry == DOCKER_HUB:
+        # It wants the name of the token's owner: an account or organisation, whose images begin so.
+        return Login(ref.repository.partition("/")[0], text, bare=text)
+    host = ref.registry.partition(":")[0].lower()
+    named = next((name for hosts, name in _USERS if re.fullmatch(hosts, host)), _ANY_USER)
+    return Login(named, text, bare=text)
