@@ -214,9 +214,10 @@ class DnsProcess:
                 async with asyncio.timeout(ANSWER_DEADLINE_S):
                     hello = msgspec.msgpack.decode(await read_frame(reader), type=Hello)
             except (OSError, TimeoutError, asyncio.IncompleteReadError):
-                if not self._starting.locked():  # else there will be one in a moment
+                if self._starting.locked():  # there will be one in a moment
+                    await asyncio.sleep(RETRY_S)
+                else:
                     await self._start(fingerprint)
-                await asyncio.sleep(RETRY_S)
                 continue
             if hello.fingerprint == fingerprint:
                 return reader, writer
