@@ -6,6 +6,8 @@ import asyncio
 import itertools
 import json
 import os
+import socket
+from collections.abc import Callable
 
 _HOSTS = itertools.count(2)
 
@@ -16,11 +18,25 @@ def next_address() -> str:
     return f"127.{80 + os.getpid() % 100}.{os.getpid() // 100 % 250}.{number % 250 + 1}"
 
 
+def free_port(address: str) -> int:
+    with socket.socket() as probe:
+        probe.bind((address, 0))
+        port: int = probe.getsockname()[1]
+        return port
+
+
+async def until(fact: Callable[[], object]) -> None:
+    """A fact about another process sets no event."""
+    async with asyncio.timeout(60):
+        while not fact():
+            await asyncio.sleep(0.01)
+
+
 class Backend:
     """Answers every request with what it saw, as JSON; `/reset` cuts the connection instead;
     `/headers/N` answers with N more header fields;
     an upgrade, as to a websocket, is taken and its bytes are sent back. `left`: somebody has closed
-    a connection."""
+    a connection. `held`: answers wait for it."""
 
     def __init__(self, name: str, delay_s: float = 0.0) -> None:
         self.name = name
@@ -28,9 +44,9 @@ class Backend:
         self.left = asyncio.Event()
         self.address = next_address()
         self.port = 0
-        self.served = 0
+        self.held: asyncio.Event | None = None
+        self.asked = self.served = 0
         self.resets = 0
-        self.last_at = 0.0
         self._server: asyncio.Server | None = None
         self._writers: set[asyncio.StreamWriter] = set()
 
@@ -77,10 +93,12 @@ class Backend:
             self.resets += 1
             writer.transport.abort()
             return False
+        self.asked += 1
+        if self.held:
+            await self.held.wait()
         if self.delay_s:
             await asyncio.sleep(self.delay_s)
         self.served += 1
-        self.last_at = asyncio.get_running_loop().time()
         answer = json.dumps({
             "name": self.name, "method": method, "path": path, "headers": headers,
             "body": body.decode(),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import msgspec
 
@@ -13,10 +14,16 @@ from reconciler.fsm.records import (
     Deploy,
     Origin,
     Revision,
+    Secret,
+    SecretVersion,
     Service,
 )
 from reconciler.fsm.state import State
+from reconciler.fsm.step import seal
 from reconciler.language.spec import Health, Route, ServiceSpec, spec_hash
+
+KEY = b"k" * 32
+"""The cluster's, with which secrets are sealed."""
 
 
 def spec(name: str, port: int | None = 80, *routes: Route, replicas: int = 1) -> ServiceSpec:
@@ -77,6 +84,18 @@ def with_alloc(
     return msgspec.structs.replace(
         state, index=state.index + 1, allocations={**state.allocations, alloc: record}
     )
+
+
+def with_secret(state: State, name: str, value: str) -> State:
+    """As `mill secret set` leaves it."""
+    old = state.secrets.get(name)
+    versions = old.versions if old else ()
+    number = len(versions) + 1
+    nonce = number.to_bytes(12, "big")
+    new = SecretVersion(number, nonce, seal(KEY, nonce, name, value), time.time_ns() // 1_000_000)
+    return msgspec.structs.replace(
+        state, index=state.index + 1,
+        secrets={**state.secrets, name: Secret(name, (*versions, new))})
 
 
 def tick(state: State) -> State:

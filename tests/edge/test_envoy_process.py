@@ -39,17 +39,17 @@ def command_line(pid: int) -> str:
 
 
 async def test_starting_what_runs_changes_nothing_and_another_object_finds_it(
-    served: Served,
+    fresh: Served,
 ) -> None:
-    pid = served.envoy.pid
-    assert await served.envoy.ensure_running() is False
-    found = EnvoyProcess(served.envoy.folder)
+    pid = fresh.envoy.pid
+    assert await fresh.envoy.ensure_running() is False
+    found = EnvoyProcess(fresh.envoy.folder)
     assert await found.ensure_running() is False
     assert found.pid == pid
     await found.stop()
-    assert served.envoy.pid is None
-    assert await served.envoy.ensure_running() is True
-    assert served.envoy.pid not in (None, pid)
+    assert fresh.envoy.pid is None
+    assert await fresh.envoy.ensure_running() is True
+    assert fresh.envoy.pid not in (None, pid)
 
 
 def test_a_pid_that_now_is_another_process_is_not_taken_for_envoy(tmp_path: Path) -> None:
@@ -64,7 +64,7 @@ def test_a_pid_that_now_is_another_process_is_not_taken_for_envoy(tmp_path: Path
 
 
 async def test_envoy_and_its_traffic_outlive_the_process_that_started_it(
-    served: Served, tmp_path: Path
+    fresh: Served, tmp_path: Path
 ) -> None:
     """The starter is killed with all of its session; Envoy goes on in its own."""
     folder = tmp_path / "other"
@@ -79,7 +79,7 @@ async def test_envoy_and_its_traffic_outlive_the_process_that_started_it(
 
         async def main():
             envoy, ads = EnvoyProcess(Path({str(folder)!r})), AdsServer()
-            build = ResourceBuilder(Ingress({served.ingress.address!r}, 0))
+            build = ResourceBuilder(Ingress({fresh.ingress.address!r}, 0))
             await ads.start(envoy.xds_socket, 1, build.build(EdgeTable()))
             await envoy.ensure_running()
             await envoy.ready(60)
@@ -110,11 +110,11 @@ async def test_envoy_and_its_traffic_outlive_the_process_that_started_it(
 
 
 async def test_an_agent_that_restarts_costs_no_request_and_envoy_takes_only_what_changed(
-    served: Served,
+    fresh: Served,
 ) -> None:
     web, new = await Backend("web").start(), await Backend("new").start()
-    await served.publish(table_of(web))
-    client = Client(served.ingress.address, served.ingress.http_port, "app.example.com")
+    await fresh.publish(table_of(web))
+    client = Client(fresh.ingress.address, fresh.ingress.http_port, "app.example.com")
     answers: set[tuple[int, str]] = set()
     stop = asyncio.Event()
 
@@ -123,12 +123,12 @@ async def test_an_agent_that_restarts_costs_no_request_and_envoy_takes_only_what
             answers.add(await client.ask())
 
     asking = asyncio.create_task(load())
-    await served.ads.stop()
-    while served.ads.connected:
+    await fresh.ads.stop()
+    while fresh.ads.connected:
         await asyncio.sleep(0.01)
-    ads, build = AdsServer(), ResourceBuilder(served.ingress, served.builder.certificate)
+    ads, build = AdsServer(), ResourceBuilder(fresh.ingress, fresh.builder.certificate)
     try:
-        await ads.start(served.envoy.xds_socket, 7, build.build(table_of(web)))
+        await ads.start(fresh.envoy.xds_socket, 7, build.build(table_of(web)))
         assert (await ads.publish(7, build.build(table_of(web)), 20)).acked
         assert (await ads.publish(8, build.build(table_of(new)), 20)).acked
         while (200, "new") not in answers:
@@ -136,7 +136,7 @@ async def test_an_agent_that_restarts_costs_no_request_and_envoy_takes_only_what
         stop.set()
         await asking
         assert answers == {(200, "web"), (200, "new")}
-        updates = await served.envoy.admin("/stats?filter=listener_manager.listener_modified")
+        updates = await fresh.envoy.admin("/stats?filter=listener_manager.listener_modified")
         assert updates.strip().endswith(": 0")
     finally:
         stop.set()
@@ -152,12 +152,12 @@ async def test_two_agents_cannot_serve_one_envoy(served: Served) -> None:
 
 
 async def test_a_folder_of_any_depth_works_and_its_name_is_not_on_the_command_line(
-    served: Served, tmp_path: Path
+    fresh: Served, tmp_path: Path
 ) -> None:
     folder = tmp_path / "node-2" / ("deep" * 30)
     envoy, ads = EnvoyProcess(folder, node="node-2"), AdsServer()
     try:
-        await ads.start(envoy.xds_socket, 1, served.builder.build(EdgeTable()))
+        await ads.start(envoy.xds_socket, 1, fresh.builder.build(EdgeTable()))
         await envoy.ensure_running()
         assert (await ads.publish(1, {}, 20)).acked
         assert envoy.pid is not None
@@ -179,10 +179,10 @@ async def test_requests_in_flight_are_counted_and_waiting_connections_are_not(
     await served.publish(table_of(quick))
     client = Client(served.ingress.address, served.ingress.http_port, "app.example.com")
     assert (await client.ask())[0] == 200
-    assert await served.envoy.active_requests(addresses) == 0
+    assert await served.envoy.requests_by_endpoint(addresses) == {}
     await served.publish(table_of(slow))
     asking = asyncio.create_task(client.ask())
-    while await served.envoy.active_requests(addresses, ["web"]) != 1:
+    while await served.envoy.requests_by_endpoint(addresses, ["web"]) != {addresses[0]: 1}:
         await asyncio.sleep(0.01)
     # Draining takes nothing new, and what is in flight still counts.
     draining = Endpoint(slow.address, slow.port, draining=True)
@@ -191,7 +191,7 @@ async def test_requests_in_flight_are_counted_and_waiting_connections_are_not(
     assert (await served.get("app.example.com")).status_code == 503
     await slow.kill()
     assert (await asking)[0] == 503
-    assert await served.envoy.active_requests(addresses) == 0
+    assert await served.envoy.requests_by_endpoint(addresses) == {}
     await quick.kill()
 
 
@@ -203,20 +203,21 @@ async def test_an_open_connection_to_a_virtual_address_counts_as_a_request(
     await served.publish(EdgeTable(table_of(web).clusters, (address,), ()))
     client = Client(vip, web.port, "x")
     assert await client.ask() == (200, "web")
-    assert await served.envoy.active_requests([(web.address, web.port)], ["web"]) == 1
+    endpoint = web.address, web.port
+    assert await served.envoy.requests_by_endpoint([endpoint], ["web"]) == {endpoint: 1}
     client.close()
-    while await served.envoy.active_requests([(web.address, web.port)], ["web"]):
+    while await served.envoy.requests_by_endpoint([endpoint], ["web"]):
         await asyncio.sleep(0.01)
     await web.kill()
 
 
-async def test_a_log_that_grew_is_cut_and_its_end_is_kept(served: Served) -> None:
-    path = served.envoy.folder / "envoy.log"
+async def test_a_log_that_grew_is_cut_and_its_end_is_kept(fresh: Served) -> None:
+    path = fresh.envoy.folder / "envoy.log"
     with path.open("ab") as file:
         file.write(b"x" * LOG_LIMIT_BYTES + b"the end\n")
-    await served.envoy.ensure_running()
+    await fresh.envoy.ensure_running()
     assert path.stat().st_size == 0
-    kept = (served.envoy.folder / "envoy.log.1").read_bytes()
+    kept = (fresh.envoy.folder / "envoy.log.1").read_bytes()
     assert len(kept) == LOG_KEPT_BYTES
     assert kept.endswith(b"the end\n")
 

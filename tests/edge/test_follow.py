@@ -3,115 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import os
 import signal
 import socket
 import ssl
-from collections import Counter
-from collections.abc import AsyncIterator, Callable
-from pathlib import Path
-from typing import NamedTuple
 
-import dns.asyncquery
-import dns.message
-import pytest_asyncio
 from msgspec.structs import replace
 
-from reconciler.edge.delta import AdsServer
-from reconciler.edge.dns_feed import DnsProcess, Listener
-from reconciler.edge.envoy import EnvoyProcess
-from reconciler.edge.follow import Edge
-from reconciler.edge.listeners import Ingress
-from reconciler.edge.resources import ResourceBuilder
 from reconciler.fsm.records import Pages
 from reconciler.fsm.state import State
 from reconciler.identity.certificates import create_ca, fingerprint, issue
 from reconciler.language.spec import Route
 from tests.edge.backends import Backend, Client, next_address
-from tests.edge.conftest import free_port
+from tests.edge.nodes import HOST, Ask, Load, Node, one_web
 from tests.edge.states import Log, spec, tick, with_alloc, with_live, without
-
-HOST = "app.example.com"
-
-
-class Node:
-    """An edge as a node runs it; `restart` as if the node's process had been killed."""
-
-    def __init__(self, folder: Path, ingress: Ingress) -> None:
-        self.ingress = ingress
-        self.envoy = EnvoyProcess(folder / "edge")
-        self.dns_at = (next_address(), 0)
-        self.dns_at = (self.dns_at[0], free_port(self.dns_at[0]))
-        self.dns = DnsProcess(folder / "dns", (Listener(*self.dns_at),))
-        self.log = Log(State())
-        self.moved = asyncio.Event()
-        self.edge = self._new_edge()
-        self.running: asyncio.Task[None] | None = None
-
-    def _new_edge(self) -> Edge:
-        return Edge(
-            self.envoy, AdsServer(), ResourceBuilder(self.ingress), self.dns, self._wake
-        )
-
-    def _wake(self) -> None:
-        self.moved.set()
-        self.moved = asyncio.Event()
-
-    def start(self, log: Log) -> None:
-        self.log = log
-        self.edge = self._new_edge()
-        self.running = asyncio.create_task(self.edge.run(log))
-
-    async def end(self) -> None:
-        if self.running is not None:
-            self.running.cancel()
-            await asyncio.wait([self.running])
-            self.running = None
-
-    async def until(self, holds: Callable[[Edge], bool]) -> None:
-        async with asyncio.timeout(60):
-            while not holds(self.edge):
-                assert self.running is not None
-                if self.running.done():
-                    await self.running
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self.moved.wait(), 1)
-
-    async def confirmed(self) -> None:
-        index = self.log.state.index
-        await self.until(lambda edge: edge.confirmed >= index)
-
-    def client(self) -> Client:
-        return Client(self.ingress.address, self.ingress.http_port, HOST)
-
-    async def resolve(self, name: str) -> list[str]:
-        query = dns.message.make_query(name, "A")
-        answer = await dns.asyncquery.udp(query, self.dns_at[0], port=self.dns_at[1], timeout=20)
-        return [row.to_text() for rrset in answer.answer for row in rrset]
-
-
-@pytest_asyncio.fixture
-async def node(tmp_path: Path, ingress: Ingress) -> AsyncIterator[Node]:
-    node = Node(tmp_path, ingress)
-    try:
-        yield node
-    finally:
-        await node.end()
-        await node.envoy.stop()
-        await node.dns.stop()
-
-
-class Web(NamedTuple):
-    backend: Backend
-    state: State
-
-
-async def one_web(vip: str = "127.77.0.1") -> Web:
-    backend = await Backend("web-aaaaaa").start()
-    state = with_live(State(), spec("web", backend.port, Route(host=HOST)), vip)
-    return Web(backend, with_alloc(state, "web-aaaaaa", "web", backend.address, backend.port))
 
 
 async def test_a_state_becomes_routes_addresses_and_names(node: Node) -> None:
@@ -227,41 +133,6 @@ async def test_a_certificate_that_comes_or_changes_is_served_without_a_restart(
     await web.backend.kill()
 
 
-class Load:
-    """Clients that ask without pause, half over kept and half over fresh connections, GET and
-    POST; what is no 200, and what the wrong backend answered, is counted."""
-
-    def __init__(self, client: Callable[[], Client], clients: int) -> None:
-        self.answers: Counter[object] = Counter()
-        self.retired: dict[str, float] = {}
-        self._client = client
-        self._stop = asyncio.Event()
-        self._tasks = [asyncio.create_task(self._ask(n)) for n in range(clients)]
-
-    async def _ask(self, number: int) -> None:
-        client, now = self._client(), asyncio.get_running_loop().time
-        for count in itertools.count():
-            if self._stop.is_set():
-                client.close()
-                return
-            began = now()
-            try:
-                method = "POST" if (number // 2 + count) % 2 else "GET"
-                status, name = await asyncio.wait_for(client.ask(method), 30)
-                late = status == 200 and began > self.retired.get(name, began)
-                self.answers["late" if late else status] += 1
-            except (OSError, TimeoutError, asyncio.IncompleteReadError) as error:
-                self.answers[type(error).__name__] += 1
-                client.close()
-            if number % 2:
-                client.close()
-
-    async def end(self) -> Counter[object]:
-        self._stop.set()
-        await asyncio.gather(*self._tasks)
-        return self.answers
-
-
 async def test_swaps_under_load_fail_no_request_and_the_old_get_none_once_confirmed(
     node: Node,
 ) -> None:
@@ -278,7 +149,24 @@ async def test_swaps_under_load_fail_no_request_and_the_old_get_none_once_confir
         state = with_alloc(state, backend.name, "web", backend.address, backend.port)
     node.start(Log(state))
     await node.confirmed()
-    load = Load(node.client, 16)
+    retired: dict[str, float] = {}
+    now = asyncio.get_running_loop().time
+
+    def visitor(number: int) -> Ask:
+        """Half of them over kept and half over fresh connections, each by GET and POST."""
+        client, counts = node.client(), itertools.count(number // 2)
+
+        async def ask() -> list[object]:
+            began = now()
+            status, name = await asyncio.wait_for(
+                client.ask("POST" if next(counts) % 2 else "GET"), 30)
+            if number % 2:
+                client.close()
+            return ["late" if status == 200 and began > retired.get(name, began) else status]
+
+        return ask
+
+    load = Load(*map(visitor, range(16)))
     for number in range(8):
         new = [await replica() for _ in live]
         state = node.log.state
@@ -293,7 +181,7 @@ async def test_swaps_under_load_fail_no_request_and_the_old_get_none_once_confir
             )
         node.log.write(state)
         await node.confirmed()
-        load.retired |= {old.name: asyncio.get_running_loop().time() for old in live}
+        retired |= {old.name: now() for old in live}
         addresses = {old.address for old in live}
         await node.until(lambda edge, ips=addresses: not edge.busy & ips)  # type: ignore[misc]  # bound now
         for old in live:

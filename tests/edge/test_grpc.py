@@ -16,8 +16,8 @@ from reconciler.edge.table import (
     PathRoute,
     VirtualAddress,
 )
-from tests.edge.backends import next_address
-from tests.edge.conftest import Served, free_port
+from tests.edge.backends import free_port, next_address
+from tests.edge.conftest import Served
 
 HOST = "app.example.com"
 

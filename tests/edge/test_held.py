@@ -16,8 +16,8 @@ from reconciler.edge.table import (
     PathRoute,
     VirtualAddress,
 )
-from tests.edge.backends import Backend, next_address
-from tests.edge.conftest import Served, free_port
+from tests.edge.backends import Backend, free_port, next_address
+from tests.edge.conftest import Served
 from tests.edge.test_ingress import cluster
 
 HOST = "app.example.com"
@@ -41,13 +41,13 @@ async def test_requests_and_connections_wait_for_the_new_containers(served: Serv
     after = replace(before, clusters=(replace(cluster(new), held=True),))
     url = f"http://{served.ingress.address}:{served.ingress.http_port}/"
     limits = httpx.Limits(max_connections=None)
-    async with httpx.AsyncClient(trust_env=False, timeout=30, limits=limits) as client:
+    async with httpx.AsyncClient(trust_env=False, verify=False, timeout=30, limits=limits) as web:
         try:
             assert (await served.publish(before)).acked
             assert (await served.get(HOST)).status_code == 200
             assert (await served.publish(between)).acked
             await old.kill()
-            asked = [asyncio.create_task(client.request(
+            asked = [asyncio.create_task(web.request(
                 method, url, headers={"host": HOST}, content=b"x" * 1000))
                 for method in ("GET", "POST") * 15]
             connected = asyncio.create_task(_ask(address))

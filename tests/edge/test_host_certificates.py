@@ -5,83 +5,38 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import httpx
-import msgspec
 import pytest
-import pytest_asyncio
 
-from reconciler.edge.delta import AdsServer
-from reconciler.edge.follow import Edge
 from reconciler.edge.listeners import Ingress
-from reconciler.edge.resources import ResourceBuilder
-from reconciler.fsm.records import Secret, SecretVersion
 from reconciler.fsm.state import State
-from reconciler.fsm.step import seal
-from reconciler.identity.certificates import create_ca, issue
 from reconciler.language.spec import Route
-from reconciler.ledger.host_certificates import HostCertificates, site_warnings
+from reconciler.ledger.host_certificates import site_warnings
 from tests.edge.backends import Backend
 from tests.edge.conftest import new_ingress
-from tests.edge.hosts import Ordered, Visitor, WebAuthority, serial
-from tests.edge.states import Log, spec, with_alloc, with_live
-from tests.edge.test_follow import Node
+from tests.edge.hosts import Ordered, WebAuthority, serial
+from tests.edge.nodes import HOST, PLAIN, Node
+from tests.edge.states import Log, spec, with_alloc, with_live, with_secret
 
-KEY = b"k" * 32
-OWN, OTHER, PLAIN = "app.example.com", "other.example.org", "plain.example.net"
+OWN, OTHER = HOST, "other.example.org"
 ANY = "*.example.org"
 
 
-def with_secret(state: State, name: str, value: str) -> State:
-    """As `mill secret set` leaves it."""
-    old = state.secrets.get(name)
-    versions = old.versions if old else ()
-    number = len(versions) + 1
-    nonce = number.to_bytes(12, "big")
-    new = SecretVersion(number, nonce, seal(KEY, nonce, name, value), time.time_ns() // 1_000_000)
-    return msgspec.structs.replace(
-        state, index=state.index + 1,
-        secrets={**state.secrets, name: Secret(name, (*versions, new))})
-
-
-def warnings(node: SecureNode, state: State) -> list[str]:
+def warnings(node: Node, state: State) -> list[str]:
     return [text for site in node.certificates.sites(state)
             for text in site_warnings(site, time.time_ns() // 1_000_000)]
 
 
-class SecureNode(Node):
-    """With the cluster's own certificate, and its key for the secrets."""
-
-    def __init__(self, folder: Path, ingress: Ingress) -> None:
-        self.authority = create_ca()
-        self.own = issue(self.authority, "node-1", names=(OWN, PLAIN))
-        self.certificates = HostCertificates(KEY)
-        super().__init__(folder, ingress)
-
-    def _new_edge(self) -> Edge:
-        self.builder = ResourceBuilder(self.ingress, self.own)
-        return Edge(self.envoy, AdsServer(), self.builder, self.dns, self._wake, self.certificates)
-
-    def visitor(self, host: str, roots: str) -> Visitor:
-        return Visitor(self.ingress.address, self.ingress.https_port, host, roots)
-
-    async def write(self, state: State) -> State:
-        self.log.write(state)
-        await self.confirmed()
-        return state
+@pytest.fixture
+def ingress() -> Ingress:
+    return new_ingress(trusted=("127.0.0.0/8",))
 
 
-@pytest_asyncio.fixture
-async def node(tmp_path: Path) -> AsyncIterator[SecureNode]:
-    node = SecureNode(tmp_path, new_ingress(trusted=("127.0.0.0/8",)))
-    try:
-        yield node
-    finally:
-        await node.end()
-        await node.envoy.stop()
-        await node.dns.stop()
+@pytest.fixture
+def node(node: Node) -> Node:
+    return node.secure()
 
 
 async def _served(backend: Backend, app: Ordered, other: Ordered) -> State:
@@ -94,7 +49,7 @@ async def _served(backend: Backend, app: Ordered, other: Ordered) -> State:
 
 
 async def test_each_host_has_its_certificate_and_a_renewal_is_served_by_itself(
-    node: SecureNode, tmp_path: Path,
+    node: Node, tmp_path: Path,
 ) -> None:
     web, backend = WebAuthority(), await Backend("web").start()
     app, other = web.order(OWN), web.order(ANY)
@@ -139,7 +94,7 @@ async def test_each_host_has_its_certificate_and_a_renewal_is_served_by_itself(
 
 
 async def test_http_leads_to_https_where_asked_but_never_what_a_proxy_took_by_https(
-    node: SecureNode,
+    node: Node,
 ) -> None:
     web, backend = WebAuthority(), await Backend("web").start()
     node.start(Log(await _served(backend, web.order(OWN), web.order(ANY))))
@@ -157,7 +112,7 @@ async def test_http_leads_to_https_where_asked_but_never_what_a_proxy_took_by_ht
 
 
 async def test_who_asks_for_no_name_is_shown_the_clusters_own_certificate(
-    node: SecureNode,
+    node: Node,
 ) -> None:
     """As whoever comes by an address: it is in no SNI."""
     web, backend = WebAuthority(), await Backend("web").start()

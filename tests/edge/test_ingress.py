@@ -16,8 +16,8 @@ from reconciler.edge.table import (
 )
 from reconciler.edge.upstreams import UPSTREAM_IDLE
 from reconciler.identity.certificates import fingerprint, issue
-from tests.edge.backends import Backend, Client, next_address
-from tests.edge.conftest import Served, free_port
+from tests.edge.backends import Backend, Client, free_port, next_address
+from tests.edge.conftest import Served
 from tests.edge.raw import read
 
 HOST = "app.example.com"

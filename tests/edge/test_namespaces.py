@@ -29,8 +29,7 @@ from reconciler.edge.table import (
     without,
 )
 from reconciler.executor.containerd.network_namespace import socket_in
-from tests.edge.backends import Client, next_address
-from tests.edge.conftest import free_port
+from tests.edge.backends import Client, free_port, next_address
 from tests.edge.raw import read
 
 pytestmark = pytest.mark.containers

@@ -4,53 +4,35 @@ from __future__ import annotations
 
 import ssl
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
-from pathlib import Path
 
 import pytest
 import pytest_asyncio
 
-from reconciler.edge import follow
+from reconciler.edge import envoys, follow
 from reconciler.edge.listeners import PLACES, Newcomers
 from reconciler.fsm.state import State
 from reconciler.language.spec import Route
 from tests.edge.backends import Backend
-from tests.edge.conftest import new_ingress
 from tests.edge.hosts import Ordered, WebAuthority, serial
 from tests.edge.http3 import visiting
-from tests.edge.states import Log, spec, with_alloc, with_live, without
-from tests.edge.test_host_certificates import SecureNode, with_secret
-from tests.edge.test_http3 import Load
+from tests.edge.nodes import Ask, Load, Node
+from tests.edge.states import Log, spec, tick, with_alloc, with_live, with_secret, without
 from tests.edge.test_sites import site
 
 WEB = WebAuthority()
 
 
 @pytest_asyncio.fixture
-async def backend() -> AsyncIterator[Backend]:
-    backend = await Backend("web").start()
-    yield backend
-    await backend.kill()
-
-
-@pytest_asyncio.fixture
-async def node(
-    tmp_path: Path, backend: Backend, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[SecureNode]:
-    """Nobody waits for a filter chain there."""
-    monkeypatch.setattr(follow, "PAUSE_S", 1.0)
-    node = SecureNode(tmp_path, new_ingress())
-    state, _ = with_host(State(), backend, "old.example.com")
-    state, _ = with_host(state, backend, "*.example.org")
-    node.start(Log(state))
-    try:
-        await node.confirmed()
-        await all_are_in(node)
-        yield node
-    finally:
-        await node.end()
-        await node.envoy.stop()
-        await node.dns.stop()
+async def node(node: Node, web: Backend, monkeypatch: pytest.MonkeyPatch) -> Node:
+    """Nobody waits for a filter chain there; who comes does, until `let_in`."""
+    monkeypatch.setattr(follow, "PAUSE_S", 600.0)
+    monkeypatch.setattr(envoys, "PAUSE_S", 0.05)
+    state, _ = with_host(State(), web, "old.example.com")
+    state, _ = with_host(state, web, "*.example.org")
+    node.secure().start(Log(state))
+    await node.confirmed()
+    await let_in(node)
+    return node
 
 
 def with_host(state: State, backend: Backend, host: str, *names: str) -> tuple[State, Ordered]:
@@ -63,11 +45,15 @@ def with_host(state: State, backend: Backend, host: str, *names: str) -> tuple[S
     return with_alloc(state, f"{name}-a", name, backend.address, backend.port), ordered
 
 
-async def all_are_in(node: SecureNode) -> None:
-    await node.until(lambda _: not node.builder.newcomers.are_there)
+async def let_in(node: Node) -> None:
+    """The pause after which newcomers get their chains is over."""
+    with pytest.MonkeyPatch.context() as sooner:
+        sooner.setattr(follow, "PAUSE_S", 0.05)
+        await node.write(tick(node.log.state))
+        await node.until(lambda _: not node.builder.newcomers.are_there)
 
 
-def by_https(node: SecureNode, host: str) -> Callable[[], Awaitable[Counter[object]]]:
+def by_https(node: Node, host: str) -> Ask:
     """Each time over a connection of its own."""
     async def ask() -> Counter[object]:
         visitor = node.visitor(host, WEB.root)
@@ -81,58 +67,56 @@ def by_https(node: SecureNode, host: str) -> Callable[[], Awaitable[Counter[obje
 
 
 async def test_a_newcomer_shows_its_certificate_at_once_and_all_the_while(
-    node: SecureNode, backend: Backend
+    node: Node, web: Backend
 ) -> None:
-    state, new = with_host(node.log.state, backend, "new.example.com")
+    state, new = with_host(node.log.state, web, "new.example.com")
     await node.write(state)
     load = Load(by_https(node, "new.example.com"))
     async with visiting(node.ingress.address, node.ingress.https_port, "new.example.com",
                         WEB.root.encode()) as visitor:
         assert (await visitor.ask("new.example.com")).status == 200
         await load.more(3)
-        await all_are_in(node)
+        await let_in(node)
         assert (await visitor.ask("new.example.com")).status == 200
     await load.more(3)
     assert set(await load.end()) == {(200, serial(new))}
 
 
 async def test_a_node_that_starts_again_leaves_newcomers_where_they_are(
-    node: SecureNode, backend: Backend, monkeypatch: pytest.MonkeyPatch
+    node: Node, web: Backend
 ) -> None:
-    monkeypatch.setattr(follow, "PAUSE_S", 600.0)
-    state, new = with_host(node.log.state, backend, "new.example.com")
+    state, new = with_host(node.log.state, web, "new.example.com")
     await node.write(state)
     load = Load(by_https(node, "new.example.com"))
     await load.more(3)
     assert node.builder.newcomers.are_there
     await node.end()
-    monkeypatch.setattr(follow, "PAUSE_S", 1.0)
     node.start(node.log)
     await node.confirmed()
-    await all_are_in(node)
+    await let_in(node)
     await load.more(3)
     assert set(await load.end()) == {(200, serial(new))}
 
 
 async def test_more_newcomers_than_places_are_served_all_the_same(
-    node: SecureNode, backend: Backend
+    node: Node, web: Backend
 ) -> None:
     for count in (len(PLACES) - 1, 2, 1, len(PLACES) + 1):
         state, ordered = node.log.state, {}
         for _ in range(count):
             host = f"h{len(state.services)}.example.com"
-            state, ordered[host] = with_host(state, backend, host)
+            state, ordered[host] = with_host(state, web, host)
         await node.write(state)
         for host, one in ordered.items():
             assert await by_https(node, host)() == {(200, serial(one)): 1}
 
 
 async def test_a_newcomer_below_a_wildcard_shows_its_own_certificate(
-    node: SecureNode, backend: Backend
+    node: Node, web: Backend
 ) -> None:
-    state, new = with_host(node.log.state, backend, "new.example.org")
-    state, any_net = with_host(state, backend, "*.example.net")
-    state, net = with_host(state, backend, "new.example.net")
+    state, new = with_host(node.log.state, web, "new.example.org")
+    state, any_net = with_host(state, web, "*.example.net")
+    state, net = with_host(state, web, "new.example.net")
     await node.write(state)
     for host, ordered in (("new.example.org", new), ("new.example.net", net),
                           ("other.example.net", any_net)):
@@ -140,9 +124,9 @@ async def test_a_newcomer_below_a_wildcard_shows_its_own_certificate(
 
 
 async def test_a_newcomer_is_renewed_and_leaves_with_its_certificate(
-    node: SecureNode, backend: Backend
+    node: Node, web: Backend
 ) -> None:
-    state, _ = with_host(node.log.state, backend, "new.example.com")
+    state, _ = with_host(node.log.state, web, "new.example.com")
     await node.write(state)
     name, renewed = f"s{len(state.services)}", WEB.order("new.example.com")
     state = await node.write(with_secret(state, name, renewed.chain + renewed.key))

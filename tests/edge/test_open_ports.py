@@ -13,19 +13,19 @@ import pytest
 import pytest_asyncio
 
 from reconciler.edge import envoy as envoy_module
+from reconciler.edge import envoys
 from reconciler.edge import ports as open_ports
 from reconciler.edge.envoy import LAST, EnvoyProcess
 from reconciler.edge.listeners import Ingress
 from reconciler.fsm.records import AllocStatus
 from reconciler.fsm.state import State
 from reconciler.language.spec import Listen, ListenProtocol
-from tests.edge.backends import next_address
-from tests.edge.conftest import free_port, new_ingress
+from tests.edge.backends import free_port, next_address, until
+from tests.edge.conftest import new_ingress
+from tests.edge.nodes import Node
 from tests.edge.states import Log, spec, with_alloc, with_live
-from tests.edge.test_follow import Node, node
 from tests.edge.test_ports import Server, ask
 
-__all__ = ["node"]
 EMPTY = State()
 
 
@@ -55,7 +55,9 @@ class Db(NamedTuple):
 
 
 @pytest_asyncio.fixture
-async def db(node: Node) -> AsyncIterator[Db]:
+async def db(node: Node, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Db]:
+    monkeypatch.setattr(open_ports, "LOOK_S", 0.05)
+    monkeypatch.setattr(envoys, "LOOK_S", 0.05)
     async with Server("db").tcp() as server:
         yield Db(server, free_port(node.ingress.address))
 
@@ -142,9 +144,8 @@ async def test_a_port_that_another_program_has_is_said_and_all_else_goes_on(
 
 
 async def test_a_port_that_was_handed_on_is_said_to_be_its_new_holders(
-    node: Node, db: Db, monkeypatch: pytest.MonkeyPatch
+    node: Node, db: Db
 ) -> None:
-    monkeypatch.setattr(open_ports, "LOOK_S", 0.05)
     with socket.create_server((node.ingress.address, db.port)) as program:
         node.start(Log(db.state()))
         await node.confirmed()
@@ -175,9 +176,7 @@ async def test_a_newer_envoy_takes_raw_ports_over_and_leaves_their_connections_o
     node.envoy = EnvoyProcess(folder)
     node.start(node.log)
     running = EnvoyProcess(folder)
-    async with asyncio.timeout(60):
-        while running.pid in (None, before):
-            await asyncio.sleep(0.05)
+    await until(lambda: running.pid not in (None, before))
     assert node.edge.outdated == ""
     assert await ask(*client, b"y") == b"db:y"
     fresh = await asyncio.open_connection(node.ingress.address, db.port)
@@ -185,7 +184,4 @@ async def test_a_newer_envoy_takes_raw_ports_over_and_leaves_their_connections_o
     assert node.edge.warnings == ()
     for _, writer in (client, fresh):
         writer.close()
-    async with asyncio.timeout(60):
-        while running.beside(LAST).folder.exists():
-            await asyncio.sleep(0.05)
-    node.envoy = running
+    await until(lambda: not running.beside(LAST).folder.exists())

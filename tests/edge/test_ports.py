@@ -12,8 +12,8 @@ from typing import cast
 import pytest
 
 from reconciler.edge.table import Cluster, EdgeTable, Endpoint, Port
-from tests.edge.backends import next_address
-from tests.edge.conftest import Served, free_port
+from tests.edge.backends import free_port, next_address
+from tests.edge.conftest import Served
 
 
 class Server:

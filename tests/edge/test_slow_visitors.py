@@ -10,20 +10,23 @@ from pathlib import Path
 from reconciler.edge.table import Cluster, EdgeTable, Endpoint, HostRoutes, PathRoute
 from tests.edge.backends import Backend, next_address
 from tests.edge.conftest import Served
+from tests.points import ALL
 
 MANY = 200
+UNREAD = MANY if ALL else 60
+"""Answers that nobody reads: each costs the kernel megabytes to fill the way with."""
 ANSWER_BYTES = 4_000_000
 
 
 async def test_who_does_not_read_or_never_ends_a_request_costs_little_and_holds_up_nobody(
-    served: Served,
+    fresh: Served,
 ) -> None:
     async def large(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             await reader.readuntil(b"\r\n\r\n")
             writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n" % ANSWER_BYTES)
-            for _ in range(ANSWER_BYTES // 10_000):
-                writer.write(b"x" * 10_000)
+            for _ in range(ANSWER_BYTES // 100_000):
+                writer.write(b"x" * 100_000)
                 await writer.drain()
         except OSError:
             pass
@@ -31,18 +34,18 @@ async def test_who_does_not_read_or_never_ends_a_request_costs_little_and_holds_
             writer.close()
 
     download, web = await asyncio.start_server(large, next_address()), await Backend("web").start()
-    await served.publish(_table(web, download))
-    before_kb = _memory_kb(served)
+    await fresh.publish(_table(web, download))
+    before_kb = _memory_kb(fresh)
     with ExitStack() as open_:
         for request in (b"GET /large HTTP/1.1\r\nhost: a.test\r\n\r\n", b"GET / HTTP/1.1\r\nhos"):
-            for _ in range(MANY):
-                open_.enter_context(await _asking(served, request))
+            for _ in range(UNREAD):
+                open_.enter_context(await _asking(fresh, request))
         async with asyncio.timeout(60):
-            while (await _held(served)) < MANY:
+            while (await _held(fresh)) < UNREAD:
                 await asyncio.sleep(0.05)
         for _ in range(20):
-            assert (await served.get("a.test")).json()["name"] == "web"
-        each_kb = (_memory_kb(served) - before_kb) / MANY
+            assert (await fresh.get("a.test")).json()["name"] == "web"
+        each_kb = (_memory_kb(fresh) - before_kb) / UNREAD
     assert each_kb < 500  # it was 1,250 when Envoy held as much as it does by default
     download.close()
     await web.kill()

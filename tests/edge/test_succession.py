@@ -3,66 +3,42 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
-import pytest_asyncio
 
 from reconciler.edge import envoy as envoy_module
-from reconciler.edge.envoy import LAST, EnvoyProcess, end_all
+from reconciler.edge import envoys
+from reconciler.edge.envoy import LAST, EnvoyProcess
 from reconciler.edge.listeners import Ingress
-from tests.edge.backends import Backend, Client, next_address
-from tests.edge.conftest import free_port
+from tests.edge.backends import Backend, Client, free_port, next_address, until
+from tests.edge.nodes import Ask, Load, Node, one_web
 from tests.edge.states import Log, with_alloc
-from tests.edge.test_follow import Node, one_web
 
 
-@pytest_asyncio.fixture
-async def node(tmp_path: Path) -> AsyncIterator[Node]:
+@pytest.fixture
+def ingress() -> Ingress:
     """With exclusive ports, as every node has them."""
     address = next_address()
-    ingress = Ingress(address, free_port(address), netns_path="/proc/self/ns/net")
-    node = Node(tmp_path, ingress)
-    node.envoy = EnvoyProcess(tmp_path / "edge", concurrency=2)
-    try:
-        yield node
-    finally:
-        await node.end()
-        await end_all(tmp_path / "edge")
-        await node.dns.stop()
+    return Ingress(address, free_port(address), netns_path="/proc/self/ns/net")
 
 
-class Load:
-    """Clients that ask without a pause: some on kept connections, some on new ones."""
+@pytest.fixture
+def node(node: Node, monkeypatch: pytest.MonkeyPatch) -> Node:
+    monkeypatch.setattr(envoys, "LOOK_S", 0.05)
+    node.envoy = EnvoyProcess(node.envoy.folder, concurrency=2)
+    return node
 
-    def __init__(self, clients: list[Client], kept: bool) -> None:
-        self.answers: Counter[object] = Counter()
-        self._enough = asyncio.Event()
-        self._asking = [asyncio.create_task(self._ask(client, kept)) for client in clients]
 
-    async def _ask(self, client: Client, kept: bool) -> None:
-        while not self._enough.is_set():
-            try:
-                self.answers[(await client.ask())[0]] += 1
-            except (OSError, EOFError) as error:
-                self.answers[repr(error)] += 1
-                client.close()
+def by(client: Client, *, kept: bool) -> Ask:
+    """On one connection, or each time on a new one."""
+    async def ask() -> list[int]:
+        try:
+            return [(await client.ask())[0]]
+        finally:
             if not kept:
                 client.close()
-        client.close()
 
-    async def more(self, count: int) -> None:
-        target = self.answers.total() + count
-        async with asyncio.timeout(60):
-            while self.answers.total() < target:
-                await asyncio.sleep(0.01)
-
-    async def end(self) -> Counter[object]:
-        self._enough.set()
-        await asyncio.gather(*self._asking)
-        return self.answers
+    return ask
 
 
 async def test_no_request_fails_while_envoy_is_replaced_and_its_routes_change(
@@ -73,9 +49,9 @@ async def test_no_request_fails_while_envoy_is_replaced_and_its_routes_change(
     monkeypatch.setattr(envoy_module, "DRAIN_TIME_S", 2)  # an option of Envoy's
     node.start(Log(web.state))
     await node.confirmed()
-    kept = Load([node.client() for _ in range(4)], kept=True)
-    fresh = Load([node.client() for _ in range(4)], kept=False)
-    inside = Load([Client(vip, web.backend.port, "x") for _ in range(2)], kept=False)
+    kept = Load(*(by(node.client(), kept=True) for _ in range(4)))
+    fresh = Load(*(by(node.client(), kept=False) for _ in range(4)))
+    inside = Load(*(by(Client(vip, web.backend.port, "x"), kept=False) for _ in range(2)))
     await kept.more(50)
     envoy = EnvoyProcess(node.envoy.folder, concurrency=2)  # whoever runs there
     backends = [web.backend]
@@ -126,9 +102,7 @@ async def test_connections_of_a_former_envoy_follow_the_routes_after_a_restart_o
     envoy = EnvoyProcess(node.envoy.folder, concurrency=2)
     last = envoy.beside(LAST)
     node.start(node.log)
-    async with asyncio.timeout(60):
-        while last.pid is None:
-            await asyncio.sleep(0.01)
+    await until(lambda: last.pid)
     await node.end()
     node.envoy = envoy
     node.start(node.log)
@@ -142,9 +116,7 @@ async def test_connections_of_a_former_envoy_follow_the_routes_after_a_restart_o
             pass
     assert last.pid is not None
     client.close()
-    async with asyncio.timeout(60):
-        while last.folder.exists():
-            await asyncio.sleep(0.05)
+    await until(lambda: not last.folder.exists())
     assert (await node.client().ask())[0] == 200
     await web.backend.kill()
     await more.kill()
@@ -158,7 +130,7 @@ async def test_an_envoy_that_cannot_be_replaced_goes_on_and_it_is_told(
     await node.confirmed()
     await node.end()
     before = node.envoy.pid
-    load = Load([node.client()], kept=False)
+    load = Load(by(node.client(), kept=False))
     monkeypatch.setattr(envoy_module, "DRAIN_TIME_S", "no number")  # the next one does not start
     node.start(node.log)
     await node.until(lambda edge: bool(edge.outdated))

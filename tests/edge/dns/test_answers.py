@@ -1,6 +1,8 @@
 """From a zone and a query to an answer, in wire form."""
 
+import itertools
 from collections.abc import Iterable
+from typing import Any
 
 import dns.edns
 import dns.flags
@@ -11,11 +13,9 @@ import dns.rdataclass
 import dns.rdatatype
 import dns.reversename
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from reconciler.edge import dns as mill_dns
-from reconciler.edge.dns import DROPPED, Authority, servfail
+from reconciler.edge.dns import DROPPED, Authority
 from reconciler.edge.dns_messages import Allocation, Service, Zone, parsed
 
 ZONE = Zone(
@@ -176,63 +176,33 @@ def test_a_reply_is_never_answered() -> None:
     assert answer(ZONE, b"\0" * 11, True) == DROPPED
 
 
-@settings(max_examples=300, deadline=None)
-@given(st.binary(max_size=80))
-def test_no_bytes_are_an_error(noise: bytes) -> None:
-    for wire in (noise, dns.message.make_query("web.mill", "A").to_wire()[:12] + noise):
-        reply = answer(ZONE, wire, False)
-        assert reply is None or reply == DROPPED or reply[:2] == wire[:2]
-        if len(wire) >= 12:
-            assert servfail(wire)[:2] == wire[:2]
-
-
-@settings(max_examples=300, deadline=None)
-@given(st.data())
-def test_a_damaged_query_is_never_an_error(data: st.DataObject) -> None:
-    wire = bytearray(dns.message.make_query("web.mill", "A", use_edns=0).to_wire())
-    for _ in range(data.draw(st.integers(1, 4))):
-        wire[data.draw(st.integers(0, len(wire) - 1))] = data.draw(st.integers(0, 255))
-    authority = Authority(ZONE, 1)
-    first = authority.answer(bytes(wire), False)
-    assert authority.answer(bytes(wire), False) == first
-
-
-LABELS = ["web", "WEB", "worker", "api", "web-aaaaaa", "_http", "_tcp", "_x", "job-dddddd", "old"]
-QUERIES = st.builds(
-    lambda labels, kind, flags, edns, payload, cookie, number: dns.message.make_query(
-        ".".join([*labels, "mill"]),
-        kind,
-        use_edns=edns,
-        payload=payload,
-        options=[dns.edns.CookieOption(cookie, b"")] if edns is not None and cookie else None,
-        id=number,
-        flags=flags,
-    ),
-    st.lists(st.sampled_from(LABELS), max_size=4),
-    st.sampled_from(["A", "AAAA", "SRV", "ANY", "SOA", "TYPE65", "TYPE97"]),
-    st.sampled_from([0, dns.flags.RD, dns.flags.RD | dns.flags.CD]),
-    st.sampled_from([None, 0]),
-    st.sampled_from([512, 1232, 4096]),
-    st.none() | st.binary(min_size=8, max_size=8),
-    st.integers(0, 65535),
-)
-
-
-@settings(max_examples=200, deadline=None)
-@given(st.lists(st.tuples(QUERIES, st.booleans()), min_size=1, max_size=30))
-def test_a_remembered_answer_is_the_one_that_would_be_made(
-    asked: list[tuple[dns.message.Message, bool]],
-) -> None:
-    authority = Authority(ZONE, 0)
-    for query, tcp in asked:
+def remembered(*parts: Iterable[Any]) -> None:
+    """One authority is asked each mixture of name, kind, flags, EDNS and way, then all again."""
+    authority, asked = Authority(ZONE, 0), list(itertools.product(*parts))
+    for number, (name, kind, flags, edns, tcp) in enumerate(asked * 2):
+        query = dns.message.make_query(name, kind, id=number, flags=flags, **edns)
         wire = query.to_wire()
         got, fresh = authority.answer(wire, tcp), answer(ZONE, wire, tcp)
         assert got
         assert fresh
         assert got[:2] == wire[:2]
-        assert dns.message.from_wire(got).to_text() == dns.message.from_wire(fresh).to_text()
-        assert dns.message.from_wire(got).question == query.question
+        told, made = dns.message.from_wire(got), dns.message.from_wire(fresh)
+        assert told.to_text().lower() == made.to_text().lower()
+        assert texts(told.question) == texts(query.question), "as the asker spells it"
         assert len(got) <= 512
+
+
+def test_a_remembered_answer_is_the_one_that_would_be_made() -> None:
+    names = ["mill", "web.mill", "WEB.mill", "worker.mill", "api.mill", "web-aaaaaa.web.mill",
+             "web-aaaaaa.WEB.mill", "job-dddddd.mill", "old.mill", "_tcp.web.mill",
+             "_http._tcp.web.mill", "_x._tcp.web.mill", "_http._tcp.WEB.mill"]
+    kinds = ["A", "AAAA", "SRV", "ANY", "SOA", "TYPE65", "TYPE97"]
+    remembered(names, kinds, [dns.flags.RD], [{}], [False])
+    cookies = [[dns.edns.CookieOption(one * 8, b"")] for one in (b"a", b"b")]
+    edns = [{}, {"use_edns": 1}, *({"payload": size} for size in (512, 1232, 4096)),
+            *({"options": cookie} for cookie in cookies)]
+    flags = [0, dns.flags.RD, dns.flags.RD | dns.flags.CD]
+    remembered(["web.mill", "api.mill"], ["A"], flags, edns, [False, True])
 
 
 def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:

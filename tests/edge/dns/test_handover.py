@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import socket
-import subprocess
 import sys
-from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
+import dns.asyncquery
 import dns.message
 import dns.rcode
 import pytest
@@ -18,19 +17,12 @@ from structlog.testing import capture_logs
 from reconciler.companion.launch import outdated
 from reconciler.edge.dns_feed import DnsProcess, Listener
 from reconciler.edge.dns_messages import home
-from tests.edge.dns.test_process import (
-    FEEDER,
-    HOST,
-    Upstream,
-    folder,
-    processes,
-    short,
-    until,
-    upstream,
-    zone,
-)
+from tests.edge.backends import until
+from tests.edge.companions import killed_after_a_line, processes, tree_of
+from tests.edge.dns.test_process import FEEDER, HOST, Upstream, folder, short, upstream, zone
+from tests.edge.nodes import Load
 from tests.ports import free_port
-from tests.upgrade.versions import environment, following, released
+from tests.upgrade.versions import following, released
 
 __all__ = ["folder", "upstream"]
 PATIENCE_S = 30.0
@@ -38,73 +30,38 @@ PATIENCE_S = 30.0
 
 async def fed_by(tree: Path, served: Path, port: int, upstream: str) -> None:
     """A feeder of that version starts the process, publishes a zone, and is killed."""
-    feeder = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", FEEDER, str(served), str(port), upstream, stdout=subprocess.PIPE,
-        env=environment(tree), cwd=tree,
-    )  # fmt: skip
-    assert feeder.stdout is not None
-    assert await feeder.stdout.readline() == b"fed\n"
-    feeder.kill()
-    await feeder.wait()
+    assert await killed_after_a_line(FEEDER, served, port, upstream, tree=tree) == "fed"
 
 
-class Asker:
-    """Asks one question after the other, each once, with patience; what was answered."""
-
-    def __init__(self, port: int, name: str) -> None:
-        self.answers: Counter[str] = Counter()
-        self._enough = asyncio.Event()
-        self._asking = asyncio.create_task(self._ask(port, name))
-
-    async def _ask(self, port: int, name: str) -> None:
-        loop = asyncio.get_running_loop()
-        while not self._enough.is_set():
-            with socket.socket(type=socket.SOCK_DGRAM) as asked:
-                asked.setblocking(False)
-                asked.connect((HOST, port))
-                asked.send(dns.message.make_query(name, "A").to_wire())
-                try:
-                    async with asyncio.timeout(PATIENCE_S):
-                        answer = dns.message.from_wire(await loop.sock_recv(asked, 1000))
-                except TimeoutError:
-                    self.answers["none"] += 1
-                    continue
-            text = answer.answer[0][0].to_text() if answer.answer else ""
-            self.answers[text or dns.rcode.to_text(answer.rcode())] += 1
-
-    async def asked(self, more: int) -> None:
-        """Until so many more were answered."""
-        target = self.answers.total() + more
-        await until(lambda: self.answers.total() >= target)
-
-    async def end(self) -> Counter[str]:
-        self._enough.set()
-        await self._asking
-        return self.answers
+async def answered(port: int, name: str) -> list[str]:
+    """What one question gets, asked once and with patience."""
+    query = dns.message.make_query(name, "A")
+    async with asyncio.timeout(PATIENCE_S):
+        answer = await dns.asyncquery.udp(query, HOST, port=port)
+    return [answer.answer[0][0].to_text() if answer.answer else dns.rcode.to_text(answer.rcode())]
 
 
 @pytest.mark.parametrize("version", [released, following])
 async def test_every_question_is_answered_while_a_newer_version_takes_over(
-    folder: Path, upstream: tuple[str, Upstream], tmp_path: Path,
+    folder: Path, upstream: tuple[str, Upstream], tmp_path_factory: pytest.TempPathFactory,
     version: Callable[[Path], Path],
 ) -> None:
     port = free_port()
-    await fed_by(version(tmp_path), folder, port, upstream[0])
+    await fed_by(tree_of(version, tmp_path_factory), folder, port, upstream[0])
     before = processes(folder)
-    askers = [Asker(port, "web.mill") for _ in range(4)]
+    load = Load(*[partial(answered, port, "web.mill")] * 4)
     process = DnsProcess(folder, (Listener(HOST, port),), (upstream[0],))
     try:
         with capture_logs() as told:
             await process.ensure_running()
-            await askers[0].asked(50)
+            await load.more(50)
             assert processes(folder) == before
             await process.publish(2, zone("10.97.0.9"))
             await until(lambda: len(found := processes(folder)) == 1 and found != before)
-            await askers[0].asked(50)
+            await load.more(50)
             await process.publish(2, zone("10.97.0.9"))  # by the one that took over
         assert [row["event"] for row in told] == ["dns_process_renewed"]
-        for asker in askers:
-            assert set(await asker.end()) == {"10.97.0.9"}
+        assert set(await load.end()) == {"10.97.0.9"}
         assert process.outdated == ""
         await process.publish(3, zone("10.97.0.3"))
         assert await short(port, "+tcp", "web.mill") == "10.97.0.3"
@@ -114,28 +71,31 @@ async def test_every_question_is_answered_while_a_newer_version_takes_over(
 
 
 async def test_what_was_passed_on_is_still_answered_by_the_former_process(
-    folder: Path, upstream: tuple[str, Upstream], tmp_path: Path
+    folder: Path, upstream: tuple[str, Upstream], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     port = free_port()
-    await fed_by(following(tmp_path), folder, port, upstream[0])
+    await fed_by(tree_of(following, tmp_path_factory), folder, port, upstream[0])
     before = processes(folder)
     process = DnsProcess(folder, (Listener(HOST, port),), (upstream[0],))
-    askers = [Asker(port, "www.example.com"), Asker(port, "silent.example.com")]
+    load = Load(partial(answered, port, "www.example.com"), every_s=0.05)
+    waiting = asyncio.create_task(answered(port, "silent.example.com"))
     try:
+        await until(lambda: "silent.example.com." in dict(upstream[1].asked))
         await process.ensure_running()
         await process.publish(2, zone("10.97.0.9"))
         await until(lambda: len(found := processes(folder)) == 1 and found != before)
-        assert set(await askers[0].end()) == {"192.0.2.1"}
-        assert set(await askers[1].end()) == {"SERVFAIL"}
+        assert set(await load.end()) == {"192.0.2.1"}
+        assert await waiting == ["SERVFAIL"]
     finally:
         await process.stop()
 
 
 async def test_a_successor_that_does_not_start_leaves_the_former_one_and_is_told(
-    folder: Path, upstream: tuple[str, Upstream], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    folder: Path, upstream: tuple[str, Upstream], tmp_path_factory: pytest.TempPathFactory,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     port = free_port()
-    await fed_by(following(tmp_path), folder, port, upstream[0])
+    await fed_by(tree_of(following, tmp_path_factory), folder, port, upstream[0])
     before = processes(folder)
     process = DnsProcess(folder, (Listener(HOST, port),), (upstream[0],))
     try:

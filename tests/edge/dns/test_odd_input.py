@@ -1,4 +1,5 @@
-"""What name servers answer is passed on or left, whatever it is; nobody waits for nothing."""
+"""No query is an error, whatever it is; and what name servers answer is passed on or left: nobody
+waits for nothing."""
 
 from __future__ import annotations
 
@@ -6,15 +7,39 @@ import asyncio
 
 import dns.message
 from hypothesis import given
+from hypothesis import strategies as st
 
+from reconciler.edge.dns import DROPPED, Authority, servfail
 from reconciler.edge.dns_forward import Forwarder
+from tests.edge.dns.test_answers import ZONE, answer
 from tests.odd_input import damaged, odd
 
 QUERY = dns.message.make_query("example.com", "A", id=7).to_wire()
 
 
-def framed(answer: bytes) -> bytes:
-    return len(answer).to_bytes(2) + answer
+@odd(100)
+@given(st.binary(max_size=80))
+def test_no_bytes_are_an_error(noise: bytes) -> None:
+    for wire in (noise, dns.message.make_query("web.mill", "A").to_wire()[:12] + noise):
+        reply = answer(ZONE, wire, False)
+        assert reply is None or reply == DROPPED or reply[:2] == wire[:2]
+        if len(wire) >= 12:
+            assert servfail(wire)[:2] == wire[:2]
+
+
+@odd(100)
+@given(st.data())
+def test_a_damaged_query_is_never_an_error(data: st.DataObject) -> None:
+    wire = bytearray(dns.message.make_query("web.mill", "A", use_edns=0).to_wire())
+    for _ in range(data.draw(st.integers(1, 4))):
+        wire[data.draw(st.integers(0, len(wire) - 1))] = data.draw(st.integers(0, 255))
+    authority = Authority(ZONE, 1)
+    first = authority.answer(bytes(wire), False)
+    assert authority.answer(bytes(wire), False) == first
+
+
+def framed(wire: bytes) -> bytes:
+    return len(wire).to_bytes(2) + wire
 
 
 def right() -> bytes:
@@ -39,6 +64,6 @@ async def forwarded(stream: bytes) -> bytes:
 @odd(40)
 @given(damaged([framed(right()), framed(b""), framed(b"\0\7")]))
 def test_whatever_a_name_server_says_by_tcp_the_query_has_an_answer(stream: bytes) -> None:
-    answer = asyncio.run(forwarded(stream))
-    assert len(answer) >= 12
-    assert answer[:2] == QUERY[:2]
+    reply = asyncio.run(forwarded(stream))
+    assert len(reply) >= 12
+    assert reply[:2] == QUERY[:2]

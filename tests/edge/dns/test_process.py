@@ -1,22 +1,25 @@
 """The DNS process, asked by `dig`: from the host, from a namespace, over UDP and TCP."""
 
 import asyncio
+import contextlib
 import os
 import re
 import signal
 import socket
 import subprocess
-import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import cast
+from typing import NamedTuple, cast
 
+import dns.asyncquery
 import dns.flags
 import dns.message
 import pytest
 
 from reconciler.edge.dns_feed import DnsFailed, DnsNotBound, DnsProcess, DnsSilent, Listener
 from reconciler.edge.dns_messages import Allocation, Service, Zone
+from tests.edge.backends import until
+from tests.edge.companions import command_line, deep, killed_after_a_line, processes
 from tests.ports import free_port
 
 DEADLINE_S = 30.0
@@ -42,23 +45,6 @@ def zone(vip: str) -> Zone:
     return Zone({"web": Service(vip, 8080)}, {"web-aaaaaa": Allocation("10.77.1.5", "web")})
 
 
-def processes(served: Path) -> list[int]:
-    """The DNS processes of a folder: each has it as its working directory."""
-    found = []
-    for entry in Path("/proc").glob("[0-9]*"):
-        try:
-            words = (entry / "cmdline").read_bytes().split(b"\0")
-            if b"reconciler.edge.dnsserver" in words:
-                found += [int(entry.name)] if os.readlink(entry / "cwd") == str(served) else []
-        except OSError:
-            continue
-    return found
-
-
-def command_line(pid: int) -> str:
-    return Path(f"/proc/{pid}/cmdline").read_bytes().decode()
-
-
 async def dig(port: int, *question: str, at: str = HOST, netns: str = "") -> str:
     """dig's output; each question once, with patience."""
     inside = ["nsenter", f"--net=/run/netns/{netns}"] if netns else []
@@ -78,23 +64,18 @@ def status(answer: str) -> str:
     return found[1] if found else ""
 
 
-async def until(fact: Callable[[], object]) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while not fact():  # a fact about another process sets no event
-            await asyncio.sleep(0.005)
-
-
 class Upstream(asyncio.DatagramProtocol):
     """Somebody else's name server: any A is 192.0.2.1, `big.*` needs TCP, `silent.*` nothing."""
 
     def __init__(self) -> None:
-        self.sources: list[int] = []
+        self.asked: list[tuple[str, int]] = []
+        """Over UDP: each name, and from which port."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.DatagramTransport", transport)
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        self.sources.append(addr[1])
+        self.asked.append((str(dns.message.from_wire(data).question[0].name), addr[1]))
         reply = self.reply(data, truncate=True)
         if reply:
             forged = reply.replace(bytes((192, 0, 2, 1)), bytes((203, 0, 113, 6)))
@@ -121,41 +102,59 @@ class Upstream(asyncio.DatagramProtocol):
         return response.to_wire()
 
 
-@pytest.fixture
-async def upstream() -> AsyncIterator[tuple[str, Upstream]]:
-    port = free_port()
+@contextlib.asynccontextmanager
+async def upstream_at(port: int) -> AsyncIterator[Upstream]:
     server = Upstream()
     loop = asyncio.get_running_loop()
     transport, _ = await loop.create_datagram_endpoint(lambda: server, local_addr=(HOST, port))
     streams = await asyncio.start_server(server.stream, HOST, port)
-    yield f"{HOST}:{port}", server
+    yield server
     transport.close()
     streams.close()
     await streams.wait_closed()
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    """Longer than the 107 bytes that a unix socket's path may have."""
-    return tmp_path / ("deep" * 30) / "node-1"
+async def upstream() -> AsyncIterator[tuple[str, Upstream]]:
+    port = free_port()
+    async with upstream_at(port) as server:
+        yield f"{HOST}:{port}", server
 
 
 @pytest.fixture
-async def served(
-    folder: Path, upstream: tuple[str, Upstream]
-) -> AsyncIterator[tuple[DnsProcess, int]]:
-    port = free_port()
-    process = DnsProcess(folder, (Listener(HOST, port),), (upstream[0],))
-    await process.ensure_running()
-    yield process, port
-    await process.stop()
+def folder(tmp_path: Path) -> Path:
+    return deep(tmp_path)
+
+
+@pytest.fixture(scope="module")
+def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, int, int]]:
+    """Of the process that tests share: its folder, its port, that of its upstream."""
+    folder = deep(tmp_path_factory.mktemp("dns"))
+    yield folder, free_port(), free_port()
+    asyncio.run(DnsProcess(folder, ()).stop())
     assert processes(folder) == []
 
 
-async def test_dig_gets_every_kind_of_answer_over_udp_and_tcp(
-    served: tuple[DnsProcess, int],
-) -> None:
-    process, port = served
+class Served(NamedTuple):
+    process: DnsProcess
+    port: int
+    folder: Path
+    upstream: Upstream
+
+
+@pytest.fixture
+async def served(place: tuple[Path, int, int]) -> AsyncIterator[Served]:
+    """It may have the zone of another test, until this one publishes."""
+    folder, port, beyond = place
+    process = DnsProcess(folder, (Listener(HOST, port),), (f"{HOST}:{beyond}",))
+    async with upstream_at(beyond) as upstream:
+        await process.ensure_running()
+        yield Served(process, port, folder, upstream)
+        await process.close()
+
+
+async def test_dig_gets_every_kind_of_answer_over_udp_and_tcp(served: Served) -> None:
+    process, port = served.process, served.port
     await process.publish(7, zone("10.97.0.1"))
     for way in ("+notcp", "+tcp"):
         assert await short(port, way, "web.mill") == "10.97.0.1"
@@ -167,25 +166,21 @@ async def test_dig_gets_every_kind_of_answer_over_udp_and_tcp(
         assert await short(port, way, "www.example.com") == "192.0.2.1"
 
 
-async def test_the_command_line_names_the_program_but_no_node(
-    served: tuple[DnsProcess, int], folder: Path
-) -> None:
-    (pid,) = processes(folder)
+async def test_the_command_line_names_the_program_but_no_node(served: Served) -> None:
+    (pid,) = processes(served.folder)
     assert "node-1" not in command_line(pid)
 
 
-async def test_before_the_first_zone_mill_fails_and_the_world_is_forwarded(
-    served: tuple[DnsProcess, int],
-) -> None:
-    _, port = served
+async def test_before_the_first_zone_mill_fails_and_the_world_is_forwarded(served: Served) -> None:
+    process, port = served.process, served.port
+    await process.stop()
+    await process.ensure_running()
     assert status(await dig(port, "web.mill")) == "SERVFAIL"
     assert await short(port, "www.example.com") == "192.0.2.1"
 
 
-async def test_an_acknowledged_zone_answers_the_very_next_query(
-    served: tuple[DnsProcess, int],
-) -> None:
-    process, port = served
+async def test_an_acknowledged_zone_answers_the_very_next_query(served: Served) -> None:
+    process, port = served.process, served.port
     for index in range(1, 6):
         await process.publish(index, zone(f"10.97.0.{index}"))
         assert await short(port, "web.mill") == f"10.97.0.{index}"
@@ -193,30 +188,28 @@ async def test_an_acknowledged_zone_answers_the_very_next_query(
     assert await short(port, "web.mill") == "10.97.0.5"
 
 
-async def test_a_forwarded_answer_that_is_too_long_comes_over_tcp(
-    served: tuple[DnsProcess, int],
-) -> None:
-    answer = await dig(served[1], "big.example.com")
+async def test_a_forwarded_answer_that_is_too_long_comes_over_tcp(served: Served) -> None:
+    answer = await dig(served.port, "big.example.com")
     assert "retrying in TCP mode" in answer
     assert "192.0.2.1" in answer
 
 
-async def test_each_forwarded_query_leaves_from_another_port(
-    served: tuple[DnsProcess, int], upstream: tuple[str, Upstream]
-) -> None:
-    await asyncio.gather(*(dig(served[1], f"n{number}.example.com") for number in range(5)))
-    assert len(set(upstream[1].sources)) > 1
+async def test_each_forwarded_query_leaves_from_another_port(served: Served) -> None:
+    await asyncio.gather(*(dig(served.port, f"n{number}.example.com") for number in range(5)))
+    assert len({port for name, port in served.upstream.asked if name.startswith("n")}) > 1
 
 
-async def test_a_silent_upstream_is_a_server_failure_and_blocks_nobody(
-    served: tuple[DnsProcess, int],
-) -> None:
-    process, port = served
+async def test_a_silent_upstream_blocks_nobody(served: Served) -> None:
+    """That it ends as a server failure is seen in `test_handover.py`."""
+    process, port = served.process, served.port
     await process.publish(1, zone("10.97.0.1"))
-    waiting = asyncio.create_task(dig(port, "silent.example.com"))
+    silent = dns.message.make_query("silent.example.com", "A")
+    waiting = asyncio.create_task(dns.asyncquery.udp(silent, HOST, port=port))
+    await until(lambda: served.upstream.asked)
     assert await short(port, "web.mill") == "10.97.0.1"
     assert not waiting.done()
-    assert status(await waiting) == "SERVFAIL"
+    waiting.cancel()
+    await asyncio.wait([waiting])
 
 
 async def test_the_next_upstream_answers_where_the_first_refuses(
@@ -236,17 +229,10 @@ async def test_names_go_on_while_nobody_feeds_and_a_new_feeder_takes_over(
     folder: Path, upstream: tuple[str, Upstream]
 ) -> None:
     port = free_port()
-    feeder = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", FEEDER, str(folder), str(port), upstream[0],
-        stdout=subprocess.PIPE,
-    )  # fmt: skip
     following = DnsProcess(folder, (Listener(HOST, port),), (upstream[0],))
     try:
-        assert feeder.stdout is not None
-        assert (await feeder.stdout.readline()) == b"fed\n"
+        assert await killed_after_a_line(FEEDER, folder, port, upstream[0]) == "fed"
         before = processes(folder)
-        feeder.kill()
-        await feeder.wait()
         assert await short(port, "web.mill") == "10.97.0.9"
         await following.ensure_running()
         assert await short(port, "web.mill") == "10.97.0.9"
@@ -257,10 +243,8 @@ async def test_names_go_on_while_nobody_feeds_and_a_new_feeder_takes_over(
         await following.stop()
 
 
-async def test_a_killed_process_comes_back_with_the_newest_zone(
-    served: tuple[DnsProcess, int], folder: Path
-) -> None:
-    process, port = served
+async def test_a_killed_process_comes_back_with_the_newest_zone(served: Served) -> None:
+    process, port, folder, _ = served
     await process.publish(1, zone("10.97.0.1"))
     (pid,) = processes(folder)
     os.kill(pid, signal.SIGKILL)

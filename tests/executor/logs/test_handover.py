@@ -3,94 +3,67 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent.logfile import decoded
 from reconciler.executor.agent.logs import LogStore
-from tests.executor.logs.test_logs import (
-    AGENT,
-    ALLOC,
-    folder,
-    processes,
-    until,
-    until_logged,
-    write,
-)
-from tests.upgrade.versions import environment, following, released
-
-# Says numbered lines, some of them in two pieces, until its standard input ends; then how many.
-SPEAKER = """
-import os, select, sys
-fifo, said = os.open(sys.argv[1], os.O_WRONLY), 0
-while not select.select([0], [], [], 0.0005)[0]:
-    head, tail = b"line %d" % said, b" is whole\\n"
-    pieces = [head, tail] if said % 7 == 0 and sys.argv[2] == "torn" else [head + tail]
-    for piece in pieces:
-        os.write(fifo, piece)
-    said += 1
-print(said)
-"""
+from tests.edge.backends import until
+from tests.edge.companions import deep, killed_after_a_line, processes, tree_of
+from tests.executor.logs.test_logs import AGENT, ALLOC, said, silenced, speaker, until_logged, write
+from tests.upgrade.versions import following, released
 
 
 @pytest.fixture
-async def logs(tmp_path: Path) -> AsyncIterator[LogStore]:
-    store = LogStore(folder(tmp_path))
+def folder(tmp_path: Path) -> Path:
+    return deep(tmp_path) / "logs"
+
+
+@pytest.fixture
+async def logs(folder: Path) -> AsyncIterator[LogStore]:
+    store = LogStore(folder)
     yield store
     await store.stop()
-    assert processes(folder(tmp_path)) == []
+    assert processes(folder) == []
 
 
 async def attached_by(tree: Path, served: Path) -> str:
     """An agent of that version starts the log process, attaches, and is killed: its stdout."""
-    agent = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", AGENT, str(served), ALLOC, stdout=subprocess.PIPE,
-        env=environment(tree), cwd=tree,
-    )  # fmt: skip
-    assert agent.stdout is not None
-    stdout = (await agent.stdout.readline()).decode().split()[0]
-    agent.kill()
-    await agent.wait()
-    return stdout
+    return (await killed_after_a_line(AGENT, served, ALLOC, tree=tree)).split()[0]
 
 
 @pytest.mark.parametrize(("version", "lines"), [(released, "whole"), (following, "torn")])
 async def test_no_line_is_lost_while_a_newer_version_takes_over(
-    logs: LogStore, tmp_path: Path, version: Callable[[Path], Path], lines: str
+    logs: LogStore, folder: Path, tmp_path_factory: pytest.TempPathFactory,
+    version: Callable[[Path], Path], lines: str
 ) -> None:
-    stdout = await attached_by(version(tmp_path), folder(tmp_path))
-    speaker = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", SPEAKER, stdout, lines, stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    )
+    stdout = await attached_by(tree_of(version, tmp_path_factory), folder)
+    speaking = await speaker(stdout, lines)
     async with asyncio.timeout(60):
         while len(await logs.tail(ALLOC, 100)) < 100:
             await asyncio.sleep(0.01)
-    before = processes(folder(tmp_path))
+    before = processes(folder)
     await logs.ensure_running()
-    assert processes(folder(tmp_path)) == before
+    assert processes(folder) == before
     await logs.renew()
     assert logs.outdated == ""
-    after = processes(folder(tmp_path))
+    after = processes(folder)
     assert len(after) == 1
     assert after != before
     await logs.renew()  # the same version replaces nothing
-    assert processes(folder(tmp_path)) == after
-    told, _ = await speaker.communicate(b"enough\n")
+    assert processes(folder) == after
+    count = await silenced(speaking)
     await logs.attach(ALLOC)
     await logs.detach(ALLOC)
-    said = [line.line async for block in logs.read(ALLOC)
-            for line in decoded(block)]
-    assert said == [f"line {number} is whole" for number in range(int(told))]
+    assert await said(logs) == [f"line {number} is whole" for number in range(count)]
 
 
 async def test_a_line_that_has_begun_is_finished_by_the_next_version(
-    logs: LogStore, tmp_path: Path
+    logs: LogStore, folder: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    stdout = await attached_by(following(tmp_path), folder(tmp_path))
+    stdout = await attached_by(tree_of(following, tmp_path_factory), folder)
     await logs.attach(ALLOC)
     write(stdout, b"first\nbegun by the one")
     await until_logged(logs, ALLOC, "first")
@@ -101,17 +74,18 @@ async def test_a_line_that_has_begun_is_finished_by_the_next_version(
 
 
 async def test_a_successor_that_does_not_start_leaves_the_former_one_and_is_told(
-    logs: LogStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    logs: LogStore, folder: Path, tmp_path_factory: pytest.TempPathFactory,
+    monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stdout = await attached_by(following(tmp_path), folder(tmp_path))
-    before = processes(folder(tmp_path))
+    stdout = await attached_by(tree_of(following, tmp_path_factory), folder)
+    before = processes(folder)
     with monkeypatch.context() as broken:
         broken.setattr(sys, "executable", "/bin/false")
         await logs.renew()
     assert "does not start" in logs.outdated
-    assert processes(folder(tmp_path)) == before
+    assert processes(folder) == before
     write(stdout, b"still heard\n")
     await until_logged(logs, ALLOC, "still heard")
     await logs.renew()
     assert logs.outdated == ""
-    await until(lambda: processes(folder(tmp_path)) != before)
+    await until(lambda: processes(folder) != before)

@@ -5,7 +5,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing
 from pathlib import Path
 
@@ -13,6 +13,9 @@ import pytest
 
 from reconciler.executor.agent.logfile import LogLine, decoded
 from reconciler.executor.agent.logs import LogsFailed, LogStore
+from reconciler.executor.agent.logwriter import PIPE_BYTES
+from tests.edge.backends import until
+from tests.edge.companions import command_line, deep, killed_after_a_line, processes
 
 DEADLINE_S = 60.0
 ALLOC = "web-aaaaaa"
@@ -20,11 +23,24 @@ ALLOC = "web-aaaaaa"
 # Writes COUNT numbered lines to the fifo, in uneven chunks; a broken pipe is its end, exit 1.
 WRITER = """
 import os, sys
-path, first, count = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
-data = memoryview(b"".join(b"line %d\\n" % number for number in range(first, first + count)))
+path, first, count, dots = sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), sys.argv[4].encode()
+data = memoryview(b"".join(b"line %d%s\\n" % (n, dots) for n in range(first, first + count)))
 fifo = os.open(path, os.O_WRONLY)
 while data:
     data = data[os.write(fifo, data[:4099]):]
+"""
+
+# Says numbered lines, some of them in two pieces, until its standard input ends; then how many.
+SPEAKER = """
+import os, select, sys
+fifo, said = os.open(sys.argv[1], os.O_WRONLY), 0
+while not select.select([0], [], [], 0.0005)[0]:
+    head, tail = b"line %d" % said, b" is whole\\n"
+    pieces = [head, tail] if said % 7 == 0 and sys.argv[2] == "torn" else [head + tail]
+    for piece in pieces:
+        os.write(fifo, piece)
+    said += 1
+print(said)
 """
 
 # An agent that attaches, says so, and holds on until it is killed.
@@ -41,34 +57,29 @@ asyncio.run(main())
 """
 
 
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Its log process serves test after test; where one ends it, the next request starts it."""
+    folder = deep(tmp_path_factory.mktemp("logs")) / "logs"
+    yield folder
+    asyncio.run(LogStore(folder).stop())
+    assert processes(folder) == []
+
+
 @pytest.fixture
-async def logs(tmp_path: Path) -> AsyncIterator[LogStore]:
-    store = LogStore(folder(tmp_path))
+async def logs(folder: Path) -> AsyncIterator[LogStore]:
+    store = LogStore(folder)
     yield store
-    await store.stop()
-    assert processes(folder(tmp_path)) == []
+    for left in list(folder.glob("[a-z]*/")):
+        await store.remove(left.name)
 
 
-def folder(tmp_path: Path) -> Path:
-    """Longer than the 107 bytes that a unix socket's path may have."""
-    return tmp_path / ("deep" * 30) / "node-1" / "logs"
+async def all_lines(logs: LogStore, after: str = "", *, on: bool = True) -> list[LogLine]:
+    return [line async for block in logs.read(ALLOC, after, on=on) for line in decoded(block)]
 
 
-def processes(served: Path) -> list[int]:
-    """The log processes of a folder: each has it as its working directory."""
-    found = []
-    for entry in Path("/proc").glob("[0-9]*"):
-        try:
-            words = (entry / "cmdline").read_bytes().split(b"\0")
-            if b"reconciler.executor.agent.logwriter" in words:
-                found += [int(entry.name)] if os.readlink(entry / "cwd") == str(served) else []
-        except OSError:
-            continue
-    return found
-
-
-def command_line(pid: int) -> str:
-    return Path(f"/proc/{pid}/cmdline").read_bytes().decode()
+async def said(logs: LogStore, after: str = "", *, on: bool = True) -> list[str]:
+    return [line.line for line in await all_lines(logs, after, on=on)]
 
 
 def write(path: str, data: bytes) -> None:
@@ -76,24 +87,27 @@ def write(path: str, data: bytes) -> None:
         fifo.write(data)
 
 
-async def writer(path: str, first: int, count: int) -> asyncio.subprocess.Process:
-    arguments = (path, str(first), str(count))
-    return await asyncio.create_subprocess_exec(sys.executable, "-c", WRITER, *arguments)
+async def writer(path: str, first: int, count: int, dots: str = "") -> asyncio.subprocess.Process:
+    arguments = (path, str(first), str(count), dots)
+    return await asyncio.create_subprocess_exec(sys.executable, "-IS", "-c", WRITER, *arguments)
 
 
-async def until(fact: Callable[[], object]) -> None:
+async def speaker(path: str, lines: str) -> asyncio.subprocess.Process:
+    return await asyncio.create_subprocess_exec(
+        sys.executable, "-IS", "-c", SPEAKER, path, lines,
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+
+async def silenced(speaking: asyncio.subprocess.Process) -> int:
+    """How many lines it has said."""
+    return int((await speaking.communicate(b"enough\n"))[0])
+
+
+async def until_logged(logs: LogStore, alloc: str, last: str, most: int = 1000) -> list[LogLine]:
     async with asyncio.timeout(DEADLINE_S):
-        while not fact():  # a fact about another process sets no event
+        while [line.line for line in await logs.tail(alloc, 1)] != [last]:
             await asyncio.sleep(0.005)
-
-
-async def until_logged(logs: LogStore, alloc: str, last: str) -> list[LogLine]:
-    async with asyncio.timeout(DEADLINE_S):
-        while True:
-            lines = await logs.tail(alloc, 100_000)
-            if lines and lines[-1].line == last:
-                return lines
-            await asyncio.sleep(0.005)
+    return await logs.tail(alloc, most)
 
 
 async def test_streams_are_told_apart(logs: LogStore) -> None:
@@ -108,74 +122,68 @@ async def test_streams_are_told_apart(logs: LogStore) -> None:
     ]
 
 
-async def test_starting_twice_at_once_gives_one_process(logs: LogStore, tmp_path: Path) -> None:
-    others = [LogStore(folder(tmp_path)) for _ in range(4)]
+async def test_starting_twice_at_once_gives_one_process(logs: LogStore, folder: Path) -> None:
+    await logs.stop()
+    others = [LogStore(folder) for _ in range(4)]
     await asyncio.gather(*(store.ensure_running() for store in (logs, *others)))
     await logs.ensure_running()
-    (pid,) = processes(folder(tmp_path))
+    (pid,) = processes(folder)
     assert "node-1" not in command_line(pid)
 
 
 async def test_ps_tells_whose_log_process_it_is(tmp_path: Path) -> None:
-    store = LogStore(folder(tmp_path), "mill-0a1b2c3d-n1")
+    folder = deep(tmp_path)
+    store = LogStore(folder, "mill-0a1b2c3d-n1")
     try:
         await store.ensure_running()
-        (pid,) = processes(folder(tmp_path))
+        (pid,) = processes(folder)
         assert command_line(pid).split("\0")[-2] == "mill-0a1b2c3d-n1"
     finally:
         await store.stop()
 
 
-async def test_no_line_is_lost_while_agents_are_killed(logs: LogStore, tmp_path: Path) -> None:
-    count = 200_000
-    writing = None
-    for _ in range(4):
-        agent = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", AGENT, str(folder(tmp_path)), ALLOC, stdout=subprocess.PIPE
-        )
-        assert agent.stdout is not None
-        stdout = (await agent.stdout.readline()).decode().split()[0]
-        writing = writing or await writer(stdout, 0, count)
-        agent.kill()
-        await agent.wait()
-    assert writing is not None
-    assert await writing.wait() == 0
+async def test_no_line_is_lost_while_agents_are_killed(logs: LogStore, folder: Path) -> None:
+    await logs.stop()  # it is to be the child of an agent that dies
+    stdout, _ = (await killed_after_a_line(AGENT, folder, ALLOC)).split()
+    speaking = await speaker(stdout, "torn")
+    for _ in range(2):
+        await killed_after_a_line(AGENT, folder, ALLOC)
+    count = await silenced(speaking)
     await logs.detach(ALLOC)
-    seen = [line.line async for block in logs.read(ALLOC)
-            for line in decoded(block)]
-    assert seen == [f"line {number}" for number in range(count)]
+    assert await said(logs) == [f"line {number} is whole" for number in range(count)]
 
 
-async def test_a_killed_log_process_comes_back_and_goes_on(logs: LogStore, tmp_path: Path) -> None:
+async def test_a_killed_log_process_comes_back_and_goes_on(logs: LogStore, folder: Path) -> None:
     stdout, stderr = await logs.attach(ALLOC)
     await logs.attach("api-bbbbbb")
-    await (await writer(stdout, 0, 1000)).wait()
-    await until_logged(logs, ALLOC, "line 999")
-    (pid,) = processes(folder(tmp_path))
+    dots = "." * 200
+    await (await writer(stdout, 0, 1000, dots)).wait()
+    await until_logged(logs, ALLOC, f"line 999{dots}")
+    (pid,) = processes(folder)
     os.kill(pid, signal.SIGKILL)
-    await until(lambda: not processes(folder(tmp_path)))
+    await until(lambda: not processes(folder))
     # More than a pipe holds, written while nobody reads: it waits, it does not break.
-    writing = await writer(stdout, 1000, 300_000)
+    count = 3 * PIPE_BYTES // len(dots)
+    writing = await writer(stdout, 1000, count, dots)
     await logs.ensure_running()
     assert await writing.wait() == 0
     write(stderr, b"and on\n")
     await logs.detach(ALLOC)
-    lines = [line async for block in logs.read(ALLOC)
-            for line in decoded(block)]
+    lines = await all_lines(logs)
     out = [line.line for line in lines if line.stream == "stdout"]
-    assert out == [f"line {number}" for number in range(301_000)]
+    assert out == [f"line {number}{dots}" for number in range(1000 + count)]
     assert "and on" in [line.line for line in lines if line.stream == "stderr"]
     stamps = [line.ts for line in lines]
     assert stamps == sorted(set(stamps))
 
 
 async def test_last_words_said_while_the_log_process_is_dead_are_kept(
-    logs: LogStore, tmp_path: Path
+    logs: LogStore, folder: Path
 ) -> None:
     stdout, _ = await logs.attach(ALLOC)
-    (pid,) = processes(folder(tmp_path))
+    (pid,) = processes(folder)
     os.kill(pid, signal.SIGKILL)
-    await until(lambda: not processes(folder(tmp_path)))
+    await until(lambda: not processes(folder))
     assert await (await writer(stdout, 0, 10)).wait() == 0  # it is gone, its words in the pipe
     await logs.detach(ALLOC)
     assert [line.line for line in await logs.tail(ALLOC, 100)] == [f"line {n}" for n in range(10)]
@@ -196,13 +204,13 @@ async def test_detach_reads_to_the_end_and_finishes_a_torn_line(logs: LogStore) 
 
 
 async def test_stopping_finishes_torn_lines_and_leaves_the_logs(
-    logs: LogStore, tmp_path: Path
+    logs: LogStore, folder: Path
 ) -> None:
     stdout, _ = await logs.attach(ALLOC)
     write(stdout, b"whole\ntorn")
     await until_logged(logs, ALLOC, "whole")
     await logs.stop()
-    assert processes(folder(tmp_path)) == []
+    assert processes(folder) == []
     assert [line.line for line in await logs.tail(ALLOC, 9)] == ["whole", "torn"]
     await logs.stop()
 
@@ -216,23 +224,14 @@ async def test_attach_works_again_after_stop(logs: LogStore) -> None:
 
 
 async def test_follow_ends_with_the_allocation_across_rotation(logs: LogStore) -> None:
-    count, wide = 25_000, 900  # 24 MB in the files: two rotations
+    count, dots = 25_000, "." * 900  # 24 MB in the files: two rotations
     stdout, _ = await logs.attach(ALLOC)
-
-    async def follow() -> list[str]:
-        return [line.line async for block in logs.read(ALLOC)
-            for line in decoded(block)]
-
-    following = asyncio.create_task(follow())
-    code = WRITER.replace("line %d", "line %d " + "." * wide)
-    writing = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", code, stdout, "0", str(count)
-    )
-    assert await writing.wait() == 0
+    following = asyncio.create_task(said(logs))
+    assert await (await writer(stdout, 0, count, dots)).wait() == 0
     assert not following.done()
     await logs.detach(ALLOC)
     seen = await asyncio.wait_for(following, DEADLINE_S)
-    assert seen == [f"line {number} " + "." * wide for number in range(count)]
+    assert seen == [f"line {number}{dots}" for number in range(count)]
 
 
 async def test_follow_begins_after_a_line(logs: LogStore) -> None:
@@ -240,20 +239,18 @@ async def test_follow_begins_after_a_line(logs: LogStore) -> None:
     write(stdout, b"one\ntwo\nthree\n")
     lines = await until_logged(logs, ALLOC, "three")
     await logs.detach(ALLOC)
-    assert [line.line async for block in logs.read(ALLOC, lines[0].ts)
-            for line in decoded(block)] == ["two", "three"]
+    assert await said(logs, lines[0].ts) == ["two", "three"]
 
 
-async def test_a_removed_log_is_gone(logs: LogStore, tmp_path: Path) -> None:
+async def test_a_removed_log_is_gone(logs: LogStore, folder: Path) -> None:
     stdout, _ = await logs.attach(ALLOC)
     write(stdout, b"hello\n")
     await until_logged(logs, ALLOC, "hello")
     await logs.remove(ALLOC)
     await logs.remove(ALLOC)
     assert await logs.tail(ALLOC, 5) == []
-    assert [line async for block in logs.read(ALLOC)
-            for line in decoded(block)] == []
-    assert ALLOC not in os.listdir(folder(tmp_path))
+    assert await said(logs) == []
+    assert ALLOC not in os.listdir(folder)
 
 
 async def test_one_loud_allocation_does_not_hold_up_another(logs: LogStore) -> None:
@@ -272,11 +269,11 @@ async def test_one_loud_allocation_does_not_hold_up_another(logs: LogStore) -> N
         await writing.wait()
 
 
-async def test_files_are_for_root_alone(logs: LogStore, tmp_path: Path) -> None:
+async def test_files_are_for_root_alone(logs: LogStore, folder: Path) -> None:
     stdout, _ = await logs.attach(ALLOC)
     write(stdout, b"hello\n")
     await until_logged(logs, ALLOC, "hello")
-    assert open_to_others(folder(tmp_path)) == []
+    assert open_to_others(folder) == []
 
 
 def open_to_others(top: Path) -> list[Path]:
@@ -327,9 +324,8 @@ async def test_runs_are_told_apart_with_their_last_words(logs: LogStore) -> None
 async def test_all_lines_since_a_time_are_read_however_many(logs: LogStore) -> None:
     stdout, _ = await logs.attach(ALLOC)
     assert await (await writer(stdout, 0, 30_000)).wait() == 0
-    lines = await until_logged(logs, ALLOC, "line 29999")
-    found = [line.line async for block in logs.read(ALLOC, lines[9_999].ts, on=False)
-            for line in decoded(block)]
+    lines = await until_logged(logs, ALLOC, "line 29999", 30_000)
+    found = await said(logs, lines[9_999].ts, on=False)
     assert found == [f"line {n}" for n in range(10_000, 30_000)]
 
 
@@ -337,7 +333,7 @@ async def test_who_reads_along_gets_every_byte_and_sets_the_pace(
     logs: LogStore, tmp_path: Path
 ) -> None:
     stdout, _ = await logs.attach(ALLOC)
-    said = os.urandom(3_000_000)  # more than the pipes on the way hold
+    noise = os.urandom(3_000_000)  # more than the pipes on the way hold
     fifos = [tmp_path / name for name in ("out", "err")]
     for fifo in fifos:
         os.mkfifo(fifo)
@@ -345,7 +341,7 @@ async def test_who_reads_along_gets_every_byte_and_sets_the_pace(
     await logs.tap(ALLOC, *fifos)
     for pipe in pipes:
         os.set_blocking(pipe, True)
-    writing = asyncio.create_task(asyncio.to_thread(write, stdout, said))
+    writing = asyncio.create_task(asyncio.to_thread(write, stdout, noise))
 
     def read(pipe: int, count: int) -> bytes:
         found = bytearray()
@@ -353,10 +349,10 @@ async def test_who_reads_along_gets_every_byte_and_sets_the_pace(
             found += data
         return bytes(found)
 
-    assert await asyncio.to_thread(read, pipes[0], len(said) - 5) == said[:-5]
+    assert await asyncio.to_thread(read, pipes[0], len(noise) - 5) == noise[:-5]
     await writing
     await logs.flush(ALLOC)
-    assert await asyncio.to_thread(read, pipes[0], 100) == said[-5:]
+    assert await asyncio.to_thread(read, pipes[0], 100) == noise[-5:]
     assert await asyncio.to_thread(read, pipes[1], 100) == b""
 
     pipes += [os.open(fifo, os.O_RDONLY | os.O_NONBLOCK) for fifo in fifos]

@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent.logfile import decoded
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.containerd.cgroups import remove_cgroup
-from tests.executor.logs.test_logs import ALLOC, DEADLINE_S, processes, until, until_logged
+from tests.edge.backends import until
+from tests.edge.companions import processes
+from tests.executor.logs.test_logs import ALLOC, DEADLINE_S, said, until_logged
 
 pytestmark = pytest.mark.containers
 
@@ -74,10 +75,6 @@ class Runtime:
     def state(self, name: str) -> str:
         return (self.task(name) or ["", "", ""])[2]
 
-    def waits_for_a_reader(self, name: str) -> bool:
-        """Whether the container sleeps in a write to its full pipe."""
-        return "pipe_write" in Path(f"/proc/{self.task(name)[1]}/wchan").read_text()
-
     def close(self) -> None:
         for name in self.ctr("containers", "ls", "-q").split():
             if self.state(name) == "RUNNING":
@@ -108,26 +105,23 @@ async def test_a_container_outlives_the_log_process_and_loses_no_line(
     try:
         stdout, _ = await logs.attach(ALLOC)
         await until((runtime.folder / "containerd.sock").exists)
-        await asyncio.to_thread(
-            runtime.run,
-            "one",
-            stdout,
-            f"echo up; while ! [ -e /go ]; do :; done\n{SCRIPT}",
-        )
+        os.mkfifo(runtime.root / "go")
+        await asyncio.to_thread(runtime.run, "one", stdout, f"echo up; read -r _ < /go\n{SCRIPT}")
         await until_logged(logs, ALLOC, "up")
         (pid,) = processes(tmp_path / "logs")
         os.kill(pid, signal.SIGKILL)
         await until(lambda: not processes(tmp_path / "logs"))
         logs._let_go(ALLOC)  # the agent is gone as well: the shim alone holds the fifo
-        (runtime.root / "go").touch()
-        await until(lambda: runtime.waits_for_a_reader("one"))
+        await asyncio.to_thread((runtime.root / "go").write_text, "\n")
+        inside = Path("/proc", runtime.task("one")[1])
+        await until(lambda: "pipe_write" in (inside / "wchan").read_text())  # its pipe is full
         await logs.ensure_running()
+        await until(lambda: not inside.exists())
         await until(lambda: runtime.state("one") == "STOPPED")
         deleted = await asyncio.to_thread(runtime.ctr, "tasks", "delete", "one")
         assert "exited with non-zero" not in deleted
         await logs.detach(ALLOC)
-        lines = [line.line.split(" .")[0] async for block in logs.read(ALLOC)
-            for line in decoded(block)]
+        lines = [line.split(" .")[0] for line in await said(logs)]
         assert lines == ["up", *(f"line {number}" for number in range(40_000))]
     finally:
         await logs.stop()
