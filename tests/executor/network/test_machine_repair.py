@@ -7,6 +7,7 @@ import os
 import secrets
 import shutil
 import signal
+import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -18,6 +19,7 @@ from reconciler.executor.containerd import network
 from reconciler.executor.containerd import network_namespace as namespace
 from reconciler.executor.containerd.network_namespace import Layout, NetworkFailed, Underlay
 from reconciler.node.looks import Overlaps
+from tests.executor.network.conftest import Pair
 from tests.executor.network.world import World, arrives_as, bound, connection
 from tests.machines.lab import OUTSIDE
 
@@ -137,17 +139,42 @@ def test_a_node_that_gets_another_number_is_told_to_leave_and_then_comes_up(worl
         "ip -n {node} route del default",
     ],
 )
-def test_what_is_lost_comes_back_with_the_next_ensure(world: World, loss: str) -> None:
-    world.up(1, 2)
-    web, api = world.container(1), world.container(2)
+def test_what_is_lost_comes_back_with_the_next_ensure(pair: Pair, loss: str) -> None:
+    world, web, api = pair
     layout = world.nodes[1]
     done = world.lab.run(1, loss.format(uplink=layout.uplink, node=layout.node_name).split())
     assert done.returncode == 0, done.stderr
-    world.up(1, 2)
+    world.on(1, network.ensure_node(layout))
+    world.peers(1, 2)
     hub, machine = world.lab.machine(0).netns, world.lab.machine(1).netns
     assert arrives_as(web, api, "10.77.2.10") == "10.77.1.10"
     assert arrives_as(web, hub, OUTSIDE) == world.hosts[1]
     assert arrives_as(machine, api, "10.77.2.10") == "172.31.78.1"
+
+
+# For each line that it reads, a process that brings a node up with the line as LAST; its exit code.
+AGENTS = """
+import asyncio, os, sys
+from reconciler.addresses import Addresses
+from reconciler.executor.containerd import network
+from reconciler.executor.containerd.network_namespace import Layout, Underlay
+async def main():
+    await network.ensure_node({layout!r})
+    await network.ensure_peers({layout!r}, {peers!r})
+for line in sys.stdin:
+    os.environ["LAST"] = line.strip()
+    if not os.fork():
+        asyncio.run(main())
+        sys.exit()
+    print(os.waitstatus_to_exitcode(os.wait()[1]), flush=True)
+"""
+# In the place of a program: of the calls that change something, the LAST kills who makes it.
+DEADLY = """#!/bin/sh
+case " $* " in *" -json "*) exec {real} "$@" ;; esac
+echo x >> "$COUNT-$LAST"
+[ $(wc -l < "$COUNT-$LAST") = "$LAST" ] && kill -9 $PPID && exit
+exec {real} "$@"
+"""
 
 
 def test_a_kill_before_each_command_is_mended_by_the_next_run(world: World, tmp_path: Path) -> None:
@@ -155,37 +182,26 @@ def test_a_kill_before_each_command_is_mended_by_the_next_run(world: World, tmp_
     world.peers(2, 1)
     api, hub = world.container(2), world.lab.machine(0).netns
     layout = world.nodes[1]
-    script = (
-        "import asyncio, sys\n"
-        "from reconciler.addresses import Addresses\n"
-        "from reconciler.executor.containerd import network\n"
-        "async def main():\n"
-        f"    layout = network.{layout!r}\n".replace("overlay=", "overlay=network.")
-        + "    await network.ensure_node(layout)\n"
-        f"    await network.ensure_peers(layout, {{2: {world.hosts[2]!r}}})\n"
-        "asyncio.run(main())\n"
-    )
     for program in ("ip", "nft", "bridge"):
-        real = shutil.which(program)
-        (tmp_path / program).write_text(
-            f'#!/bin/sh\necho x >> "$COUNT"\n[ $(wc -l < "$COUNT") = "$LAST" ] && kill -9 $PPID\n'
-            f'exec {real} "$@"\n'
-        )
+        (tmp_path / program).write_text(DEADLY.format(real=shutil.which(program)))
         (tmp_path / program).chmod(0o755)
-    killed, last = True, 0
-    while killed:
-        last += 1
-        assert last < 50, "the process came to no end"
-        count = tmp_path / f"count-{last}"
-        argv = ["env", f"PATH={tmp_path}:{os.environ['PATH']}", f"COUNT={count}", f"LAST={last}",
-                sys.executable, "-c", script]  # fmt: skip
-        done = world.lab.run(1, argv)
-        killed = done.returncode == -signal.SIGKILL
-        assert killed or done.returncode == 0, done.stderr
-        world.on(1, network.ensure_node(layout))
-        world.peers(1, 2)
-        web = world.container(1)
-        assert arrives_as(web, api, "10.77.2.10") == "10.77.1.10"
-        assert arrives_as(web, hub, OUTSIDE) == world.hosts[1]
-        world.on(1, network.remove_node(layout))
+    argv = ["env", f"PATH={tmp_path}:{os.environ['PATH']}", f"COUNT={tmp_path}/count",
+            sys.executable, "-c", AGENTS.format(layout=layout, peers={2: world.hosts[2]})]
+    with subprocess.Popen(world.lab.machine(1).command(argv), stdin=subprocess.PIPE,
+                          stdout=subprocess.PIPE, text=True) as agents:
+        assert agents.stdout is not None
+        killed, last = True, 0
+        while killed:
+            last += 1
+            assert last < 50, "the process came to no end"
+            print(last, file=agents.stdin, flush=True)
+            code = int(agents.stdout.readline())
+            killed = code == -signal.SIGKILL
+            assert killed or code == 0
+            world.on(1, network.ensure_node(layout))
+            world.peers(1, 2)
+            web = world.container(1)
+            assert arrives_as(web, api, "10.77.2.10") == "10.77.1.10"
+            assert arrives_as(web, hub, OUTSIDE) == world.hosts[1]
+            world.on(1, network.remove_node(layout))
     assert last > 8

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from reconciler.executor.containerd import network
 from reconciler.executor.containerd import network_namespace as namespace
 from reconciler.executor.containerd.network_namespace import Underlay
+from tests.executor.network.conftest import Pair
 from tests.executor.network.world import CUT_S, World, arrives_as, connection, gets_through
 from tests.machines.lab import OUTSIDE
 
@@ -20,9 +21,8 @@ pytestmark = pytest.mark.containers
 BODY = os.urandom(1_000_000)
 
 
-def test_a_megabyte_passes_between_containers_of_two_machines_unmasked(world: World) -> None:
-    world.up(1, 2)
-    web, api = world.container(1), world.container(2)
+def test_a_megabyte_passes_between_containers_of_two_machines_unmasked(pair: Pair) -> None:
+    _, web, api = pair
     assert arrives_as(web, api, "10.77.2.10") == "10.77.1.10"
     for from_, to, address in ((web, api, "10.77.2.10"), (api, web, "10.77.1.10")):
         with connection(from_, to, address) as carry:
@@ -51,18 +51,16 @@ def test_what_fills_a_link_fits_the_tunnel_whole_and_a_smaller_underlay_is_follo
             world.on(number, network.remove_container(world.nodes[number], alloc))
 
 
-def test_the_tunnels_socket_stays_in_the_machines_own_namespace(world: World) -> None:
-    world.up(1)
+def test_the_tunnels_socket_stays_in_the_machines_own_namespace(pair: Pair) -> None:
+    world = pair.world
     in_node = ["nsenter", f"--net={world.nodes[1].node_path}", "cat", "/proc/net/udp"]
     assert ":12B5 " in world.lab.run(1, ["cat", "/proc/net/udp"]).stdout
     assert ":12B5 " not in world.lab.run(1, in_node).stdout
 
 
-def test_a_machine_reaches_containers_of_all_nodes_names_and_virtual_addresses(
-    world: World,
-) -> None:
-    world.up(1, 2)
-    web, machine = world.container(2), world.lab.machine(1).netns
+def test_a_machine_reaches_containers_of_all_nodes_names_and_virtual_addresses(pair: Pair) -> None:
+    world, _, web = pair
+    machine = world.lab.machine(1).netns
     one, two = world.nodes[1].node_path, world.nodes[2].node_path
     assert arrives_as(machine, web, "10.77.2.10") == "172.31.78.1"
     assert arrives_as(machine, one, "10.77.1.1", 53) == "172.31.78.1"
@@ -151,8 +149,8 @@ def test_a_partition_of_the_machines_cuts_the_overlay_until_it_heals(world: Worl
     assert arrives_as(third, web, "10.77.1.10") == "10.77.3.10"
 
 
-def test_a_packet_to_a_node_that_is_not_there_does_not_go_round(world: World) -> None:
-    world.up(1)
+def test_a_packet_to_a_node_that_is_not_there_does_not_go_round(pair: Pair) -> None:
+    world = pair.world
     for address in ("10.77.9.9", "172.31.78.9"):
         asked = ["ip", "-n", world.nodes[1].node_name, "route", "get", address]
         assert "No route to host" in world.lab.run(1, asked).stderr

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 import subprocess
@@ -16,6 +17,7 @@ from reconciler.executor.containerd import network, network_wireguard
 from reconciler.executor.containerd.network_namespace import socket_in
 from reconciler.executor.containerd.network_wireguard import Keys, remove_clear
 from reconciler.identity.pasted import TunnelKey, TunnelKeys
+from reconciler.processes import until_exit
 from tests.executor.network.world import World, connection
 
 pytestmark = pytest.mark.containers
@@ -149,8 +151,7 @@ def test_tunnels_whose_process_was_killed_are_made_again(
     if pid is None:
         pytest.skip("this kernel has WireGuard itself")
     os.kill(pid, 9)
-    while network_wireguard.process_of(world.nodes[1], 1) == pid:
-        pass
+    asyncio.run(until_exit(pid))
     encrypted.met(1)
     encrypted.send_by(1, 1)
     with connection(web, api, "10.77.2.10") as carry:

@@ -37,9 +37,11 @@ class World:
             for machine in lab.machines
         }
         self.hosts = {machine.number: machine.address for machine in lab.machines}
+        self._used: set[int] = set()
 
     def on(self, number: int, work: Coroutine[Any, Any, Any]) -> None:
         """Run to its end as an agent on that machine would."""
+        self._used.add(number)
         namespace.inside(Path(self.lab.machine(number).netns), lambda: asyncio.run(work))
 
     def up(self, *numbers: int) -> None:
@@ -57,8 +59,8 @@ class World:
         return self.nodes[number].container_path(alloc)
 
     def sweep(self) -> None:
-        for number, layout in self.nodes.items():
-            self.on(number, network.sweep(layout.tag))
+        for number in sorted(self._used):
+            self.on(number, network.sweep(self.nodes[number].tag))
 
 
 def bound(netns: str, address: str, kind: int = socket.SOCK_STREAM, port: int = 0) -> socket.socket:
