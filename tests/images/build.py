@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import functools
 import gzip
 import hashlib
 import io
@@ -68,8 +69,13 @@ def layer(files: list[File]) -> tuple[bytes, str]:
             entry.type = tarfile.DIRTYPE if file.folder else tarfile.REGTYPE
             entry.size = len(file.data)
             tar.addfile(entry, io.BytesIO(file.data))
-    tarred = raw.getvalue()
-    return gzip.compress(tarred, mtime=0), digest_of(tarred)
+    return _packed(raw.getvalue())
+
+
+@functools.lru_cache(maxsize=8)
+def _packed(tarred: bytes) -> tuple[bytes, str]:
+    """Many images share a layer; packed as tightly as can be, a shell would take half a second."""
+    return gzip.compress(tarred, 1, mtime=0), digest_of(tarred)
 
 
 def image(layers: list[tuple[bytes, str]], run: dict[str, object], arch: str = HERE) -> Image:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import contextlib
 import json
@@ -154,6 +155,23 @@ class ServedRegistry:
         )
 
 
+class _Server(Server):
+    """Ends at once, where uvicorn's own takes two looks, a tenth of a second apart."""
+
+    def __init__(self, config: Config) -> None:
+        super().__init__(config)
+        self.ended = threading.Event()
+
+    async def main_loop(self) -> None:
+        await asyncio.to_thread(self.ended.wait)
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        for server in self.servers:
+            server.close()
+        for connection in list(self.server_state.connections):
+            connection.transport.abort()
+
+
 @contextlib.contextmanager
 def served_registry(**settings: object) -> Iterator[ServedRegistry]:
     """Serve a registry on a free port of 127.0.0.1, in a thread, until the block ends."""
@@ -169,14 +187,14 @@ def served_registry(**settings: object) -> Iterator[ServedRegistry]:
         listener.bind(("127.0.0.1", 0))
         registry.url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         config = Config(Starlette(routes=routes), log_config=None, lifespan="off")
-        server = Server(config)
+        server = _Server(config)
         listener.listen()  # a request that comes before the server accepts waits here
         thread = threading.Thread(target=server.run, kwargs={"sockets": [listener]})
         thread.start()
         try:
             yield registry
         finally:
-            server.should_exit = True
+            server.ended.set()
             thread.join(_READY_S)
 
 

@@ -14,14 +14,16 @@ import pytest
 from tests.images import compile as compiling
 from tests.images.build import DEMO_NAMES, DEMO_TAGS, publish_demo_images, server_image
 from tests.images.registry import PASSWORD, USER, local_registry
+from tests.points import ALL
 from tests.ports import free_port
 
 DEADLINE_S = 30.0
+COMPILERS = [compiling.with_tcc, compiling.with_gcc] if ALL else [compiling.compile_server]
 
 
-@pytest.fixture(scope="module", params=[compiling.with_tcc, compiling.with_gcc])
+@pytest.fixture(scope="module", params=COMPILERS)
 def program(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The server, as each of the two compilers makes it."""
+    """The server that the tests here use; in `make soak`, as each of the two compilers makes it."""
     try:
         code = request.param()
     except (OSError, subprocess.SubprocessError) as error:
@@ -44,7 +46,7 @@ def serving(program: Path, **env: str) -> Iterator[tuple[subprocess.Popen[str], 
         text=True,
     )
     url = f"http://127.0.0.1:{port}"
-    with httpx.Client(base_url=url, trust_env=False, timeout=DEADLINE_S) as client:
+    with httpx.Client(base_url=url, trust_env=False, verify=False, timeout=DEADLINE_S) as client:
         try:
             yield process, client
         finally:
@@ -144,7 +146,8 @@ def test_images_are_the_same_bytes_each_time_and_share_their_base() -> None:
 
 
 def test_the_demos_images_are_published_by_tag(tmp_path: Path) -> None:
-    with local_registry(tmp_path) as url:
+    client = httpx.Client(trust_env=False, verify=False)
+    with client, local_registry(tmp_path) as url:
         published = publish_demo_images(url)
         assert published == publish_demo_images(url)
         assert set(published) == {f"{name}:{tag}" for name in DEMO_NAMES for tag in DEMO_TAGS}
@@ -152,14 +155,14 @@ def test_the_demos_images_are_published_by_tag(tmp_path: Path) -> None:
         for name_and_tag, digest in published.items():
             name, tag = name_and_tag.split(":")
             headers = {"Accept": "application/vnd.oci.image.manifest.v1+json"}
-            found = httpx.head(f"{url}/v2/{name}/manifests/{tag}", headers=headers, trust_env=False)
+            found = client.head(f"{url}/v2/{name}/manifests/{tag}", headers=headers)
             assert found.headers["Docker-Content-Digest"] == digest
     with pytest.raises(httpx.ConnectError):
-        httpx.get(url, trust_env=False)
+        httpx.get(url, trust_env=False, verify=False)
 
 
 def test_a_registry_behind_a_password_takes_only_that(tmp_path: Path) -> None:
-    with local_registry(tmp_path, password=True) as url:
-        assert httpx.get(f"{url}/v2/", trust_env=False).status_code == 401
-        right = httpx.get(f"{url}/v2/", auth=(USER, PASSWORD), trust_env=False)
-        assert right.status_code == 200
+    client = httpx.Client(trust_env=False, verify=False)
+    with client, local_registry(tmp_path, password=True) as url:
+        assert client.get(f"{url}/v2/").status_code == 401
+        assert client.get(f"{url}/v2/", auth=(USER, PASSWORD)).status_code == 200

@@ -36,7 +36,7 @@ ANSWERS = [json.dumps(one).encode() for one in (
 PIECES = [b"null", b"[]", b"{}", b'""', b"-1", b"1e999", b'"', b",", b"[" * 3_000, b"\xff", b"0.5"]
 
 
-@odd(400)
+@odd(120)
 @given(damaged(ANSWERS, PIECES))
 def test_a_damaged_answer_is_an_image_or_unusable(body: bytes) -> None:
     for read in (lambda body: kind_of("", body), read_index, read_manifest, read_config):
@@ -48,7 +48,7 @@ LINES = [b'Bearer realm="https://a.example/token",service="a",scope="repository:
          b'Basic realm="a \\"b\\"", Negotiate, Digest qop = auth , nonce=""', b"NTLM TlRMTVNT=="]
 
 
-@odd(400)
+@odd(120)
 @given(damaged(LINES, [b",", b'"', b"=", b" ", b"\\", b"Basic", b"realm="]))
 def test_a_damaged_challenge_never_fails(line: bytes) -> None:
     found = read_challenges([line.decode("latin-1")] * 2)
@@ -56,7 +56,7 @@ def test_a_damaged_challenge_never_fails(line: bytes) -> None:
     assert all(one.scheme == one.scheme.lower() for one in found)
 
 
-@odd(400)
+@odd(120)
 @given(damaged([b"registry.example.com:5000/org/web:v1@" + DIGEST.encode(), b"web", b"[::1]:1/a"],
                [b":", b"/", b"@", b".", b"-", b"//", b"[", b"]"])
        | st.binary(max_size=30))

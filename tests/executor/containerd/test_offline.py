@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
-from pathlib import Path
+from collections.abc import Callable, Iterator
 
 import pytest
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="makes namespaces")
 
 ASKING = """\
-import asyncio, socket, sys, threading
+import asyncio, json, socket, sys, threading
 from reconciler.executor.containerd.registry import resolve
 from reconciler.executor.containerd.registry_session import PullFailed
 
-image, code, address = sys.argv[1:]
 server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 server.bind(("127.0.0.1", 53))
 
@@ -30,26 +30,34 @@ def serve():
         server.sendto(head + query[12:end] + record * bool(found), caller)
 
 threading.Thread(target=serve, daemon=True).start()
-try:
-    asyncio.run(resolve(image, None))
-except PullFailed as error:
-    print(error.reason, error.hint, sep="\\n")
+for line in sys.stdin:
+    image, code, address = line.strip().split(",")
+    try:
+        sys.exit(f"found: {asyncio.run(resolve(image, None))}")
+    except PullFailed as error:
+        print(json.dumps([error.reason, error.hint]), flush=True)
 """
 """A name server that answers so to all questions (RFC 1035, 4.1.1), and whoever asks it."""
 NXDOMAIN, SERVFAIL = 3, 2
+Told = Callable[[str, int, str], list[str]]
 
 
-def told(tmp_path: Path, image: str, code: int, address: str = "") -> tuple[str, str]:
+@pytest.fixture(scope="module")
+def told(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Told]:
     """Reason and hint on a machine with no network but its own, whose name server says that."""
-    servers = tmp_path / "resolv.conf"
+    servers = tmp_path_factory.mktemp("offline") / "resolv.conf"
     servers.write_text("nameserver 127.0.0.1\n")
     ready = f"ip link set lo up && mount --bind {servers} /etc/resolv.conf && exec \"$@\""
-    ran = subprocess.run(
-        ["unshare", "-n", "-m", "sh", "-c", ready, "sh", sys.executable, "-c", ASKING,
-         image, str(code), address],
-        env={"PATH": os.environ["PATH"]}, capture_output=True, text=True, timeout=60, check=True)
-    reason, hint = ran.stdout.splitlines()
-    return reason, hint
+    with subprocess.Popen(
+        ["unshare", "-n", "-m", "sh", "-c", ready, "sh", sys.executable, "-c", ASKING],
+        env={"PATH": os.environ["PATH"]}, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+    ) as machine:
+        def ask(image: str, code: int, address: str) -> list[str]:
+            assert machine.stdout is not None
+            print(image, code, address, sep=",", file=machine.stdin, flush=True)
+            return list(json.loads(machine.stdout.readline()))
+
+        yield ask
 
 
 @pytest.mark.parametrize(("image", "code", "address", "reason"), [
@@ -59,16 +67,16 @@ def told(tmp_path: Path, image: str, code: int, address: str = "") -> tuple[str,
     ("python:3.12", 0, "192.0.2.1", "registry-1.docker.io does not answer: "),
 ])
 def test_of_a_registry_that_surely_exists_the_way_out_is_doubted_and_not_its_name(
-    tmp_path: Path, image: str, code: int, address: str, reason: str
+    told: Told, image: str, code: int, address: str, reason: str
 ) -> None:
-    what, hint = told(tmp_path, image, code, address)
+    what, hint = told(image, code, address)
     assert what.startswith(reason)
     assert "https_proxy" in hint
     assert "mill push" in hint
     assert "check the name" not in hint
 
 
-def test_of_any_other_registry_the_name_may_be_wrong(tmp_path: Path) -> None:
-    what, hint = told(tmp_path, "registry.acme.example/web:v1", NXDOMAIN)
+def test_of_any_other_registry_the_name_may_be_wrong(told: Told) -> None:
+    what, hint = told("registry.acme.example/web:v1", NXDOMAIN, "")
     assert what == "this machine's name servers know no registry.acme.example"
     assert hint.startswith("check the name of the registry")

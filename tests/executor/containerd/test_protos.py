@@ -1,9 +1,11 @@
 """Our messages against containerd's own: generated code is current, each number is the wire's."""
 
+import hashlib
 import importlib
 import re
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from grpc_tools import protoc
 
 from reconciler.executor.containerd import generated, rpc
 from reconciler.executor.containerd.rpc import Method
+from tests.images.compile import KEPT
 
 ROOT = Path(__file__).parents[3]
 GENERATED = Path(generated.__file__).parent
@@ -40,8 +43,18 @@ def ours() -> list[FileDescriptorProto]:
 
 
 @pytest.fixture(scope="module")
-def originals(tmp_path_factory: pytest.TempPathFactory) -> list[FileDescriptorProto]:
-    folder = tmp_path_factory.mktemp("debs")
+def originals() -> list[FileDescriptorProto]:
+    """Kept below `.venv` once they are made, as the images are."""
+    kept = KEPT / f"protos-{hashlib.sha256(Path(__file__).read_bytes()).hexdigest()[:16]}"
+    if not kept.exists():
+        KEPT.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=KEPT) as folder:
+            from_debian(Path(folder)).replace(kept)
+    return list(FileDescriptorSet.FromString(kept.read_bytes()).file)
+
+
+def from_debian(folder: Path) -> Path:
+    """A file with the descriptors of ORIGINALS."""
     command = ["apt-get", "download", "-q", *DEBS]
     got = subprocess.run(command, cwd=folder, capture_output=True, timeout=120, check=False)
     if got.returncode:
@@ -62,7 +75,7 @@ def originals(tmp_path_factory: pytest.TempPathFactory) -> list[FileDescriptorPr
     out = folder / "set"
     where = [f"-I{clean}", f"-I{google}"]
     assert protoc.main(["protoc", *where, f"--descriptor_set_out={out}", *names]) == 0
-    return list(FileDescriptorSet.FromString(out.read_bytes()).file)
+    return out
 
 
 def without_go_options(text: str) -> str:

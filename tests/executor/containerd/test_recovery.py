@@ -18,7 +18,9 @@ from reconciler.executor.containerd.containers import create_and_start, list_all
 from reconciler.executor.containerd.generated import containers_pb2
 from reconciler.executor.containerd.pull import list_snapshots
 from reconciler.executor.containerd.rpc import CONTAINER_DELETE
+from reconciler.processes import command_lines
 from tests.executor.containerd.conftest import Desk, lives, text, there, unseen, until
+from tests.points import some
 
 pytestmark = pytest.mark.containers
 DEADLINE_S = 60.0
@@ -203,7 +205,7 @@ async def test_nothing_remains_of_an_agent_killed_at_any_point(
 ) -> None:
     spec = msgspec.json.encode(desk.spec("churn")).decode()
     words = [str(paths.socket), client.namespace, str(paths.runc_root), spec]
-    for kill in range(8):
+    for kill in some(range(8), 2):
         child = await asyncio.create_subprocess_exec(
             sys.executable, "-c", CHURN, *words, stdout=subprocess.PIPE
         )
@@ -229,12 +231,5 @@ async def test_nothing_remains_of_an_agent_killed_at_any_point(
 
 
 def _shims(namespace: str) -> list[int]:
-    found = []
-    for entry in Path("/proc").glob("[0-9]*/cmdline"):
-        try:
-            words = entry.read_text().split("\0")
-        except OSError:
-            continue
-        if "containerd-shim" in words[0] and namespace in words:
-            found.append(int(entry.parent.name))
-    return found
+    return [pid for pid, words in command_lines()
+            if "containerd-shim" in words[0] and namespace in words]

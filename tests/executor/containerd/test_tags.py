@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from reconciler.executor.containerd import registry
-from tests.images.build import publish_demo_images
+from tests.images.build import push, server_image
 from tests.images.registry import PASSWORD, USER, local_registry
 
 pytestmark = pytest.mark.containers
@@ -18,6 +18,7 @@ async def test_tags_come_page_by_page_with_the_credentials(
 ) -> None:
     monkeypatch.setattr(registry, "PAGE_TAGS", 1)
     with local_registry(tmp_path, password=True) as url:
-        publish_demo_images(url, (USER, PASSWORD))
+        for tag in ("v1", "v2", "vbad"):
+            push(url, "web", tag, server_image("v1"), (USER, PASSWORD))
         image = f"{url.removeprefix('http://')}/web:v1"
         assert sorted(await registry.list_tags(image, f"{USER}:{PASSWORD}")) == ["v1", "v2", "vbad"]
