@@ -117,6 +117,12 @@ async def visits(
     assert not list((tmp_path / "exec").glob("*")), "no fifo is left"
 
 
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With what does not mind that its person has hung up."""
+    monkeypatch.setattr("reconciler.executor.agent.exec.HANG_UP_S", 0.3)
+
+
 def sh(script: str, **wishes: object) -> Exec:
     return Exec(alloc="one", command=("sh", "-c", script), **wishes)  # type: ignore[arg-type]  # its fields
 
@@ -178,6 +184,7 @@ async def test_a_terminal_has_its_size_and_its_keys(visits: Visits) -> None:
     assert await who.ends() == Exit(0)
 
 
+@pytest.mark.usefixtures("impatient")
 async def test_a_container_that_waits_for_a_person_is_theirs_alone(
     visits: Visits, client: Containerd, tmp_path: Path, pulled_box: PulledImage
 ) -> None:
@@ -222,6 +229,7 @@ async def test_what_cannot_be_run_says_why_with_the_code_of_a_shell(visits: Visi
         assert (end.code, end.reason[:len(reason)]) == (code, reason)
 
 
+@pytest.mark.usefixtures("impatient")
 async def test_who_leaves_takes_along_even_what_does_not_mind(visits: Visits) -> None:
     who = Person(visits, sh("trap '' HUP; busybox sleep 4711; true"))
     await begins("sleep 4711")
