@@ -28,8 +28,8 @@ HOST = "127.0.0.1"
 FEEDER = """
 import asyncio, sys
 from pathlib import Path
-from reconciler.edge.dns_feed import DnsProcess, Listener
-from reconciler.edge.table import dns  # so in every version
+from reconciler.edge.dns_feed import DnsProcess, Listener, Zone
+dns = sys.modules[Zone.__module__]  # wherever this version has it
 async def main():
     listener = Listener("127.0.0.1", int(sys.argv[2]))
     process = DnsProcess(Path(sys.argv[1]), (listener,), (sys.argv[3],))
