@@ -34,8 +34,7 @@ def released(folder: Path) -> Path:
 def following(folder: Path) -> Path:
     """The version after this one: it differs by a comment, and starts Envoy otherwise."""
     tree = folder / "following"
-    shutil.copytree(ROOT / "reconciler", tree / "reconciler",
-                    ignore=shutil.ignore_patterns("__pycache__"))  # fmt: skip
+    shutil.copytree(ROOT / "reconciler", tree / "reconciler")  # with its compiled code
     with (tree / "reconciler" / "__init__.py").open("a") as file:
         file.write("# one line more\n")
     envoy = tree / "reconciler" / "edge" / "envoy.py"
