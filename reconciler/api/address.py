@@ -13,6 +13,10 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from io import BufferedReader
 
+API_PORT = 4400
+"""Of a machine's node (contracts: Ports and files)."""
+Params = Sequence[tuple[str, str]]
+
 
 def base_url(address: str) -> str:
     """`http://127.0.0.1:4400` or `https://10.0.0.1:4400` of host:port; one that names its scheme
@@ -43,11 +47,11 @@ def host_of(address: str) -> str:
     return plain if plain.count(":") > 1 else plain.partition(":")[0]
 
 
-# One read over one connection, without what a client for everything needs: half of what a person
-# waits for after `mill status` would be the imports of an HTTP library.
+# -- one read over one connection ------------------------------------------------------------------
 #
-# Whatever is not a whole 200 within a second is left to `Client`, which finds out why.
-
+# Without what a client for everything needs: half of what a person waits for after `mill status`
+# would be the imports of an HTTP library. Whatever is not a whole 200 within a second is left to
+# `Client`, which finds out why.
 
 PATIENCE_S = 1.0
 MAX_HEAD_BYTES = 64 * 1024
@@ -56,7 +60,7 @@ _PLAIN = re.compile(r"[A-Za-z0-9-]+")
 _PORTS = {"http": 80, "https": 443}
 
 
-def target(path: Sequence[str], params: Sequence[tuple[str, str]] = ()) -> str:
+def target(path: Sequence[str], params: Params = ()) -> str:
     """The path below /v1 of these pieces, with a query."""
     if all(map(_PLAIN.fullmatch, (*path, *(text for pair in params for text in pair)))):
         query = "&".join(f"{name}={value}" for name, value in params)

@@ -33,7 +33,7 @@ from reconciler.executor import peers
 from reconciler.fsm.records import Token
 from reconciler.stored import UNREADABLE
 
-log = structlog.get_logger("mill.api")
+log = structlog.get_logger()
 
 FILE_BYTES, FILES = 4 << 20, 16
 KEPT_DAYS = 90
@@ -169,8 +169,7 @@ def _fits(row: AuditRow, wanted: Wanted) -> bool:
         and wanted.name in ("", row.name, *row.services)
 
 
-# What becomes of a request.
-
+# -- what becomes of a request ---------------------------------------------------------------------
 
 Deed = tuple[str, str]
 """What somebody does, in words, and to which thing."""
@@ -254,7 +253,7 @@ def _thing(request: Request, answer: Response | None) -> str:
     return " ".join(named)
 
 
-# Asking for it.
+# -- asking for it ---------------------------------------------------------------------------------
 
 
 async def show(asked: Asked) -> Response:

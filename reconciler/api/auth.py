@@ -81,17 +81,17 @@ class Known:
     """Tokens that callers may have: those of the log, and root's on every node."""
 
     def __init__(self, cluster_key: bytes) -> None:
-        self._root = Token(id=TOKEN_ID, sha256=_digest(local_token(cluster_key)))
+        self._root = Token(id=TOKEN_ID, sha256=digest(local_token(cluster_key)))
 
     def find(self, tokens: Iterable[Token], sent: str) -> Token | None:
         """The token that was sent, found in a time that does not tell how near a guess came.
 
         What machines join with is no token of the API.
         """
-        digest = _digest(sent)
-        found = self._root if hmac.compare_digest(self._root.sha256, digest) else None
+        hashed = digest(sent)
+        found = self._root if hmac.compare_digest(self._root.sha256, hashed) else None
         for token in tokens:
-            if hmac.compare_digest(token.sha256, digest) and token.role != "join":
+            if hmac.compare_digest(token.sha256, hashed) and token.role != "join":
                 found = token
         return found
 
@@ -127,7 +127,8 @@ async def until_ended(backend: Backend, token: Token | None, sent: str = "") -> 
         await asyncio.sleep(LOOK_S)
 
 
-def _digest(text: str) -> str:
+def digest(text: str) -> str:
+    """What the log keeps of a token."""
     return hashlib.sha256(text.encode(errors="replace")).hexdigest()
 
 

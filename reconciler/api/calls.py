@@ -65,6 +65,8 @@ class Query(msgspec.Struct, frozen=True):
 
 
 STALE = Query("stale", "answer from what this node knows, without a majority", values=("ok",))
+AS_KNOWN = Query("stale", "answer from what this node knows", values=("ok",))
+"""The same of calls that each node answers by itself."""
 
 
 class TakenForLeader:
@@ -185,6 +187,13 @@ class Asked(msgspec.Struct, frozen=True):
 Handler = Callable[[Asked], Awaitable[Response]]
 
 
+def leading(part: T | None) -> T:
+    """A part that only a leader has; Unavailable where this node has just begun to lead."""
+    if part is None:
+        raise Unavailable("this node does not lead yet", hint="try again")
+    return part
+
+
 class Call(msgspec.Struct, frozen=True):
     """A method on a path. `answer` is the struct of its JSON, `streams` the struct of `data:`.
 
@@ -258,23 +267,25 @@ def _known(call: Call) -> str:
 
 
 def _value(query: Query, text: str) -> object:
+    def refused(hint: str) -> BadQuery:
+        return BadQuery(f"{query.name} cannot be {text[:40]!r}", hint=hint)
+
     if query.values and text not in query.values:
-        raise BadQuery(f"{query.name} cannot be {text[:40]!r}",
-                       hint=f"one of {', '.join(query.values)}")
+        raise refused(f"one of {', '.join(query.values)}")
     match query.kind:
         case "flag":
-            return _flag(query, text)
+            if text not in ("true", "false", "1", "0"):
+                raise refused("true or false")
+            return text in ("true", "1")
         case "integer":
             if not re.fullmatch(r"\d{1,18}", text, re.ASCII) \
                     or not query.low <= int(text) <= query.high:
-                raise BadQuery(f"{query.name} cannot be {text[:40]!r}",
-                               hint=f"a whole number from {query.low} to {query.high}")
+                raise refused(f"a whole number from {query.low} to {query.high}")
             return int(text)
         case "duration":
             duration = parse_duration_ms(text)
             if duration is None:
-                raise BadQuery(f"{query.name} cannot be {text[:40]!r}",
-                               hint="a duration such as 30s, 5m or 1h30m, at most 30d")
+                raise refused("a duration such as 30s, 5m or 1h30m, at most 30d")
             return duration
         case "text" | "list":
             return text
@@ -282,14 +293,7 @@ def _value(query: Query, text: str) -> object:
             assert_never(query.kind)
 
 
-def _flag(query: Query, text: str) -> bool:
-    if text not in ("true", "false", "1", "0"):
-        raise BadQuery(f"{query.name} cannot be {text[:40]!r}", hint="true or false")
-    return text in ("true", "1")
-
-
-# `Idempotency-Key`: a write that is asked for again, also of another leader, happens once.
-
+# -- `Idempotency-Key`: a write that is asked for again, also of another leader, happens once ------
 
 _WAITING = frozenset({"detach", "timeout", "wait"})
 """Parameters that say how the caller waits, not what for."""
@@ -343,14 +347,7 @@ def _meant(body: bytes) -> object:
         return body
 
 
-def leading(part: T | None) -> T:
-    """A part that only a leader has; Unavailable where this node has just begun to lead."""
-    if part is None:
-        raise Unavailable("this node does not lead yet", hint="try again")
-    return part
-
-
-# A caller who hangs up takes along what only they waited for.
+# -- a caller who hangs up takes along what only they waited for -----------------------------------
 
 
 async def while_asked(request: Request, work: Coroutine[Any, Any, T]) -> T:
@@ -376,8 +373,7 @@ async def _hung_up(request: Request) -> None:
         pass
 
 
-# Bodies on their way in: read within a bound, then manifests or JSON out of bytes.
-
+# -- bodies on their way in: read within a bound, then manifests or JSON out of bytes --------------
 
 MAX_FILES = 1_000
 MAX_FILE_NAME_CHARS = 255

@@ -26,7 +26,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from reconciler.api.address import base_url
+from reconciler.api.address import API_PORT, Params, base_url, target
 from reconciler.api.stream import Decoder, DeployEvent, Message, Step, StreamGarbled
 from reconciler.api.tls import client_context, why_unverified
 from reconciler.api.types.answers import Problem
@@ -39,6 +39,7 @@ from reconciler.without import TERMINAL, without
 if TYPE_CHECKING:
     import httpx
 
+    from reconciler.api.visit import Visit
 
 with without(*TERMINAL):
     import httpx
@@ -55,15 +56,8 @@ MAX_PROBLEM_BYTES = 1024 * 1024
 PAUSES_S = (0.1, 0.2, 0.5, 1.0)
 """Between attempts; the last one repeats."""
 
-API_PORT = 4400
-"""Of a machine's node (contracts: Ports and files)."""
-
-if TYPE_CHECKING:
-    from reconciler.api.visit import Visit
-
 IS_IT_A_NODE = f"is that the API of a node (port {API_PORT}, or as mill dev printed it)"
 
-Params = Sequence[tuple[str, str]]
 WAIT = ("wait", "true")
 """Stand in line where others have what a deploy needs, and hear for whom."""
 Lost = Callable[[], Awaitable[MillError | None]]
@@ -432,8 +426,7 @@ def _shown(url: httpx.URL) -> str:
     return f"{url.scheme}://{url.netloc.decode()}"
 
 
-# What every call of a client needs: answers as types, and streams that survive a failover.
-
+# -- what every call of a client needs: answers as types, and streams that survive a failover ------
 
 A = TypeVar("A", bound=msgspec.Struct)
 
@@ -449,16 +442,11 @@ class Exchange:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
-    async def get(self, path: str, kind: type[A], params: Params = ()) -> A:
-        """A read."""
-        return msgspec.json.decode(await self._connection.ask("GET", path, params=params),
-                                   type=kind)
-
     async def send(
         self, method: str, path: str, kind: type[A], body: msgspec.Struct | None = None,
         params: Params = (),
     ) -> A:
-        """A write, offered once."""
+        """A read, or a write that is offered once."""
         content, headers = _json(body)
         answer = await self._connection.ask(method, path, params=params, body=content,
                                             headers=headers)
@@ -591,7 +579,7 @@ def _knows_no_line(error: Refused) -> bool:
 
 def path_of(*pieces: str) -> str:
     """The path of a call, of what follows /v1 in pieces."""
-    return "/v1/" + "/".join(quote(piece, safe="") for piece in pieces)
+    return target(pieces)
 
 
 def event_of(message: Message) -> DeployEvent:

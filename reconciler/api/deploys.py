@@ -15,6 +15,7 @@ from starlette.responses import Response
 
 from reconciler.api import replies
 from reconciler.api.calls import (
+    AS_KNOWN,
     Asked,
     BadQuery,
     Call,
@@ -54,137 +55,6 @@ from reconciler.language.container import reaches_machine
 from reconciler.language.rules import MAX_REPLICAS
 from reconciler.language.spec import Strategy, Workload
 from reconciler.plan.explain import AlarmPlan, PlanView, ServicePlan, TaskPlan
-
-# What a `deploy` token that is bound to some services may touch: those, and nothing else.
-
-
-def must_reach(asked: Asked, services: Iterable[str]) -> None:
-    """Forbidden, naming the services that the token's scope leaves out."""
-    allowed = scope(asked)
-    outside = sorted(set(services) - set(allowed)) if allowed else []
-    if outside:
-        more = f" and {len(outside) - 3} more" if len(outside) > 3 else ""
-        raise Forbidden(f"this token may not touch {', '.join(outside[:3])}{more}",
-                        hint=f"it is for {', '.join(allowed)}")
-
-
-def must_reach_all(asked: Asked, what: str) -> None:
-    """Forbidden for every token that is bound to services: `what` goes beyond any of them."""
-    allowed = scope(asked)
-    if allowed:
-        raise Forbidden(f"this token may not {what}", hint=f"it is for {', '.join(allowed)}")
-
-
-def must_be_trusted_with(asked: Asked, spec: Workload | None, name: str) -> None:
-    """Forbidden where what runs with this spec reaches its machine, and the token is no admin's:
-    whoever says what is run there is root of the machine."""
-    field = reaches_machine(spec) if spec is not None else ""
-    if field and asked.token and asked.token.role != "admin":
-        raise Forbidden(f"{name} has `{field}`, which reaches its machine: a token of role "
-                        f"{asked.token.role} may not run anything in it",
-                        hint="use a token of role admin")
-
-
-def scope(asked: Asked) -> tuple[str, ...]:
-    """The services that the token is bound to; () for all."""
-    return asked.token.services if asked.token else ()
-
-
-def known_service(asked: Asked, name: str) -> str:
-    """The name of a service that is there and within the token's scope."""
-    must_reach(asked, (name,))
-    if name not in asked.state.services:
-        raise NotFound(f"no service {name}", hint="list them with: mill services")
-    return name
-
-
-# What a commit of a source would do, before it is merged; on demand its forge shows it there.
-
-
-PLANNED = "/plan"
-"""Behind the name under which a forge shows deploys: both stand there side by side."""
-_COMMIT = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
-
-
-async def plan_source(asked: Asked) -> Response:
-    """What a commit would do, merged or not. Its author may be a stranger: for it no credentials
-    leave the cluster but those that read the repository."""
-    source = known(asked.state, asked.path("name"))
-    branch, commit = asked.text("branch"), asked.text("commit")
-    commit = _whole(commit) if commit else ""
-    forge = _forge_token(asked, source) if asked.flag("post") else ""
-    found = await asked.backend.sources.read(
-        source.name, check_branch(branch) if branch else "", commit)
-    request = DeployRequest(
-        files=found.files, variables=dict(source.variables), prune=True, owner=source.name,
-        guest=True, privileged=source.privileged,
-        origin=Origin(kind="git", source=source.name, commit=found.sha))
-    try:
-        view = await asked.backend.deploys.plan(request)
-    except MillError as error:
-        if forge:
-            await tell_once(source, Told(found.sha, "failing", str(error), PLANNED), forge)
-        raise
-    unsaid = forge and await tell_once(source, Told(
-        found.sha, "synced", await _foretold(asked, request) + _summary(view), PLANNED), forge)
-    if unsaid:
-        view = replace(view, warnings=(*view.warnings, f"the commit has no status: {unsaid}"))
-    return replies.json(PlanAnswer(index=asked.state.index, **msgspec.structs.asdict(view)))
-
-
-def _whole(commit: str) -> str:
-    if not _COMMIT.fullmatch(commit.lower()):
-        raise Unprocessable(f"{commit[:80]!r} is no whole commit id",
-                            hint="40 digits, as git rev-parse prints them")
-    return commit.lower()
-
-
-def _forge_token(asked: Asked, source: Source) -> str:
-    """With which its forge takes statuses."""
-    kept = asked.state.secrets.get(source.forge_secret)
-    if not source.forge_kind or kept is None:
-        raise Unprocessable(f"source {source.name} has no token for its forge",
-                            hint="mill git add takes one with --forge-token SECRET")
-    return open_secret(asked.backend.cluster_key, kept)
-
-
-async def _foretold(asked: Asked, request: DeployRequest) -> str:
-    """How it would go where nothing goes wrong; "" where nobody can tell now."""
-    try:
-        async with aclosing(asked.backend.deploys.rehearse(request)) as worlds:
-            calm = await anext(worlds)
-    except MillError:
-        return ""
-    return f"{calm.verdict}: {calm.lines[0]}; "
-
-
-def _summary(plan: PlanView) -> str:
-    """"update web, create api"; what stays is not told."""
-    planned: tuple[ServicePlan | TaskPlan | AlarmPlan, ...] = (
-        *plan.services, *plan.tasks, *(plan.alarms or ()))
-    found = [f"{one.action} {one.name}" for one in planned if one.action != "unchanged"]
-    return ", ".join(found) or "changes nothing"
-
-
-async def try_commit(asked: Asked) -> Response:
-    """A preview of one commit. Its stream goes on after the deploy's end, and the preview goes with
-    it: so nothing is left of a caller who is gone."""
-    sources = asked.backend.sources
-    source = known(asked.state, asked.path("name"))
-    commit = await sources.read(source.name, "", _whole(asked.text("commit")))
-    name, deploy_id = await while_asked(asked.request, sources.enter(source, commit))
-
-    async def frames() -> AsyncGenerator[bytes, None]:
-        async with aclosing(_frames(asked, deploy_id, 0)) as told:
-            async for frame in told:
-                yield frame
-        await asked.backend.ledger.until(lambda now: any(  # what ends it, as where room is needed
-            one.origin.source == name and _number(one) > int(deploy_id[2:])
-            for one in now.deploys.values()))
-
-    return replies.events(asked, frames(), {DEPLOY_HEADER: deploy_id},
-                          release=partial(sources.leave, name))
-
 
 DEPLOY_HEADER = "mill-deploy"
 DEFAULT_DEPLOYS, MAX_DEPLOYS = 100, 1_000
@@ -327,7 +197,7 @@ async def list_deploys(asked: Asked) -> Response:
     """Newest first."""
     state = await asked.confirmed()
     now_ms = asked.backend.clock.wall_ms()
-    newest = sorted(state.deploys.values(), key=_number, reverse=True)
+    newest = sorted(state.deploys.values(), key=number_of, reverse=True)
     shown = newest[: asked.integer("limit", DEFAULT_DEPLOYS)]
     return replies.json(DeployList(
         index=state.index, deploys=tuple(record(deploy, now_ms) for deploy in shown),
@@ -498,7 +368,7 @@ async def _frames(asked: Asked, deploy_id: str, after: int) -> AsyncGenerator[by
         elif isinstance(item, BuildOutput):
             yield encode("progress", item)
         elif pulling:  # bytes make sense between `pulling` and the last `pulled` alone
-            known = msgspec.structs.replace(item, total=max(item.total, 0)) \
+            known = replace(item, total=max(item.total, 0)) \
                 if isinstance(item, Pulling) else item
             yield encode("progress", known)
 
@@ -513,19 +383,156 @@ def _pulling(event: Event, before: bool) -> bool:
             return before and event.kind == "progress"
 
 
-def _number(deploy: Deploy) -> int:
+def number_of(deploy: Deploy) -> int:
+    """The index of the log at which it began."""
     return int(deploy.id.removeprefix("d-"))
 
 
+# -- what a `deploy` token that is bound to some services may touch: those, and nothing else -------
+
+
+def must_reach(asked: Asked, services: Iterable[str]) -> None:
+    """Forbidden, naming the services that the token's scope leaves out."""
+    allowed = scope(asked)
+    outside = sorted(set(services) - set(allowed)) if allowed else []
+    if outside:
+        more = f" and {len(outside) - 3} more" if len(outside) > 3 else ""
+        raise Forbidden(f"this token may not touch {', '.join(outside[:3])}{more}",
+                        hint=f"it is for {', '.join(allowed)}")
+
+
+def must_reach_all(asked: Asked, what: str) -> None:
+    """Forbidden for every token that is bound to services: `what` goes beyond any of them."""
+    allowed = scope(asked)
+    if allowed:
+        raise Forbidden(f"this token may not {what}", hint=f"it is for {', '.join(allowed)}")
+
+
+def must_be_trusted_with(asked: Asked, spec: Workload | None, name: str) -> None:
+    """Forbidden where what runs with this spec reaches its machine, and the token is no admin's:
+    whoever says what is run there is root of the machine."""
+    field = reaches_machine(spec) if spec is not None else ""
+    if field and asked.token and asked.token.role != "admin":
+        raise Forbidden(f"{name} has `{field}`, which reaches its machine: a token of role "
+                        f"{asked.token.role} may not run anything in it",
+                        hint="use a token of role admin")
+
+
+def scope(asked: Asked) -> tuple[str, ...]:
+    """The services that the token is bound to; () for all."""
+    return asked.token.services if asked.token else ()
+
+
+def known_service(asked: Asked, name: str) -> str:
+    """The name of a service that is there and within the token's scope."""
+    must_reach(asked, (name,))
+    if name not in asked.state.services:
+        raise NotFound(f"no service {name}", hint="list them with: mill services")
+    return name
+
+
+# -- a commit of a source before it is merged: what it would do, and a preview of it ---------------
+
+
+PLANNED = "/plan"
+"""Behind the name under which a forge shows deploys: both stand there side by side."""
+_COMMIT = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
+
+
+async def plan_source(asked: Asked) -> Response:
+    """What a commit would do, merged or not. Its author may be a stranger: for it no credentials
+    leave the cluster but those that read the repository."""
+    source = known(asked.state, asked.path("name"))
+    branch, commit = asked.text("branch"), asked.text("commit")
+    commit = _whole(commit) if commit else ""
+    forge = _forge_token(asked, source) if asked.flag("post") else ""
+    found = await asked.backend.sources.read(
+        source.name, check_branch(branch) if branch else "", commit)
+    request = DeployRequest(
+        files=found.files, variables=dict(source.variables), prune=True, owner=source.name,
+        guest=True, privileged=source.privileged,
+        origin=Origin(kind="git", source=source.name, commit=found.sha))
+    try:
+        view = await asked.backend.deploys.plan(request)
+    except MillError as error:
+        if forge:
+            await tell_once(source, Told(found.sha, "failing", str(error), PLANNED), forge)
+        raise
+    unsaid = forge and await tell_once(source, Told(
+        found.sha, "synced", await _foretold(asked, request) + _summary(view), PLANNED), forge)
+    if unsaid:
+        view = replace(view, warnings=(*view.warnings, f"the commit has no status: {unsaid}"))
+    return replies.json(PlanAnswer(index=asked.state.index, **msgspec.structs.asdict(view)))
+
+
+def _whole(commit: str) -> str:
+    if not _COMMIT.fullmatch(commit.lower()):
+        raise Unprocessable(f"{commit[:80]!r} is no whole commit id",
+                            hint="40 digits, as git rev-parse prints them")
+    return commit.lower()
+
+
+def _forge_token(asked: Asked, source: Source) -> str:
+    """With which its forge takes statuses."""
+    kept = asked.state.secrets.get(source.forge_secret)
+    if not source.forge_kind or kept is None:
+        raise Unprocessable(f"source {source.name} has no token for its forge",
+                            hint="mill git add takes one with --forge-token SECRET")
+    return open_secret(asked.backend.cluster_key, kept)
+
+
+async def _foretold(asked: Asked, request: DeployRequest) -> str:
+    """How it would go where nothing goes wrong; "" where nobody can tell now."""
+    try:
+        async with aclosing(asked.backend.deploys.rehearse(request)) as worlds:
+            calm = await anext(worlds)
+    except MillError:
+        return ""
+    return f"{calm.verdict}: {calm.lines[0]}; "
+
+
+def _summary(plan: PlanView) -> str:
+    """"update web, create api"; what stays is not told."""
+    planned: tuple[ServicePlan | TaskPlan | AlarmPlan, ...] = (
+        *plan.services, *plan.tasks, *(plan.alarms or ()))
+    found = [f"{one.action} {one.name}" for one in planned if one.action != "unchanged"]
+    return ", ".join(found) or "changes nothing"
+
+
+async def try_commit(asked: Asked) -> Response:
+    """A preview of one commit. Its stream goes on after the deploy's end, and the preview goes with
+    it: so nothing is left of a caller who is gone."""
+    sources = asked.backend.sources
+    source = known(asked.state, asked.path("name"))
+    commit = await sources.read(source.name, "", _whole(asked.text("commit")))
+    name, deploy_id = await while_asked(asked.request, sources.enter(source, commit))
+
+    async def frames() -> AsyncGenerator[bytes, None]:
+        async with aclosing(_frames(asked, deploy_id, 0)) as told:
+            async for frame in told:
+                yield frame
+        await asked.backend.ledger.until(lambda now: any(  # what ends it, as where room is needed
+            one.origin.source == name and number_of(one) > int(deploy_id[2:])
+            for one in now.deploys.values()))
+
+    return replies.events(asked, frames(), {DEPLOY_HEADER: deploy_id},
+                          release=partial(sources.leave, name))
+
+
 _ALSO = Query("also", "another one, in the same deploy; may repeat", "list")
-_DETACH = Query("detach", "answer 202 as soon as it begins, with where the stream is", "flag")
-_WAIT = Query("wait", "stand in line where others have what it needs, and tell for whom", "flag")
+_HOW = (
+    Query("detach", "answer 202 as soon as it begins, with where the stream is", "flag"),
+    Query("wait", "stand in line where others have what it needs, and tell for whom", "flag"),
+)
 _MANIFEST = (
     Query("prune", "remove the owner's services that the manifest does not name", "flag"),
     Query("strategy", "for every service, instead of its own", values=tuple(_STRATEGIES)),
     Query("timeout", "the time for pulls, such as 5m", "duration"),
     Query("var", "NAME=VALUE, for ${var.NAME}; may repeat", "list"),
 )
+_begins = partial(Call, role="deploy", serve="lead", scoped=True, answer=Detached, status=202,
+                  streams="deploy", query=_HOW)
+"""A call that starts a deploy."""
 
 CALLS = (
     Call("POST", "/v1/sources/{name}/plan", plan_source, "What a commit of its repository would do",
@@ -536,10 +543,8 @@ CALLS = (
     Call("POST", "/v1/sources/{name}/try", try_commit, "A preview of one commit, for as long as "
          "the stream of its deploy is read", role="deploy", serve="lead", streams="deploy",
          query=(Query("commit", "which one"),)),
-    Call("POST", "/v1/deploy", start, "Deploy a manifest", role="deploy", serve="lead",
-         scoped=True,
-         answer=Detached, status=202, streams="deploy", manifest=True,
-         query=(*_MANIFEST, _DETACH, _WAIT)),
+    _begins("POST", "/v1/deploy", start, "Deploy a manifest", manifest=True,
+            query=(*_MANIFEST, *_HOW)),
     Call("POST", "/v1/plan", plan, "What a deploy of this manifest would do", role="read",
          serve="lead", answer=PlanAnswer, manifest=True, query=_MANIFEST, harmless=True),
     Call("POST", "/v1/rehearse", rehearse, "How a deploy of this manifest would go", role="read",
@@ -556,23 +561,16 @@ CALLS = (
          answer=DeployAnswer),
     Call("GET", "/v1/deploys/{id}/events", follow,
          "A deploy's stream, from the start or after Last-Event-ID", role="read", serve="here",
-         streams="deploy",
-         query=(Query("stale", "answer from what this node knows", values=("ok",)),)),
+         streams="deploy", query=(AS_KNOWN,)),
     Call("POST", "/v1/deploys/{id}/cancel", cancel, "Roll a running deploy back", role="deploy",
          serve="lead", scoped=True, answer=DeployAnswer, status=202),
-    Call("POST", "/v1/services/{name}/restart", restart, "New containers of the live spec",
-         role="deploy", serve="lead", scoped=True, answer=Detached, status=202, streams="deploy",
-         query=(_ALSO, _DETACH, _WAIT)),
-    Call("POST", "/v1/restart/{name}", restart, "The same as /v1/services/{name}/restart",
-         role="deploy", serve="lead", scoped=True, answer=Detached, status=202, streams="deploy",
-         query=(_ALSO, _DETACH, _WAIT)),
-    Call("POST", "/v1/services/{name}/rollback", rollback, "Deploy an earlier revision",
-         role="deploy", serve="lead", scoped=True, answer=Detached, status=202, streams="deploy",
-         body=RollbackBody, query=(_DETACH, _WAIT)),
-    Call("POST", "/v1/services/{name}/scale", scale, "Another number of replicas",
-         role="deploy", serve="lead", scoped=True, answer=Detached, status=202, streams="deploy",
-         body=ScaleBody, query=(_DETACH, _WAIT)),
-    Call("DELETE", "/v1/services/{name}", remove, "Remove a service", role="deploy",
-         serve="lead", scoped=True, answer=Detached, status=202, streams="deploy",
-         query=(_ALSO, _DETACH, _WAIT)),
+    _begins("POST", "/v1/services/{name}/restart", restart, "New containers of the live spec",
+            query=(_ALSO, *_HOW)),
+    _begins("POST", "/v1/restart/{name}", restart, "The same as /v1/services/{name}/restart",
+            query=(_ALSO, *_HOW)),
+    _begins("POST", "/v1/services/{name}/rollback", rollback, "Deploy an earlier revision",
+            body=RollbackBody),
+    _begins("POST", "/v1/services/{name}/scale", scale, "Another number of replicas",
+            body=ScaleBody),
+    _begins("DELETE", "/v1/services/{name}", remove, "Remove a service", query=(_ALSO, *_HOW)),
 )

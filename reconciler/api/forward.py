@@ -20,7 +20,7 @@ from reconciler.api.replies import EVENT_STREAM, Streamed
 from reconciler.api.stream import kept_open
 from reconciler.api.tls import client_context
 
-log = structlog.get_logger("mill.api")
+log = structlog.get_logger()
 T = TypeVar("T")
 
 HOP = "mill-forwarded"

@@ -25,7 +25,7 @@ from reconciler.fsm.codec import HERE
 from reconciler.language.texts import lasting
 from reconciler.stored import UNREADABLE
 
-# The text of a join token: where the cluster is, how to know it, and the right to come in.
+# -- a join token: where the cluster is, how to know it, and the right to come in ------------------
 #
 # `mill-join.BODY.CHECK`: BODY is base64url (RFC 4648, unpadded) of JSON, CHECK the first 8 hex
 # digits of its SHA-256, so that a token that lost a piece on its way is told from one that was
@@ -90,15 +90,14 @@ def _check(body: str) -> str:
     return hashlib.sha256(body.encode()).hexdigest()[:8]
 
 
-# The text after `mill login`: where a cluster is, how to know it, and one person's token.
+# -- the text after `mill login`: where a cluster is, how to know it, and one person's token -------
 #
-# `mill-login.BODY.CHECK`: BODY is base32 of JSON, in small letters. Chats make dashes, italics and
-# links of other alphabets. CHECK is the first 8 hex digits of its SHA-256, so that a line that lost
-# a piece on its way is told from one that was refused.
+# `mill-login.BODY.CHECK`, checked likewise. BODY is base32 of JSON, in small letters: chats make
+# dashes, italics and links of other alphabets.
 
 
-LOGIN_LINE_PREFIX = "mill-login."
-LOGIN_LINE_MAX_CHARS = 8 * 1024
+LOGIN_PREFIX = "mill-login."
+MAX_LOGIN_CHARS = 8 * 1024
 MAX_ADDRESSES = 5
 """One of them answers; a line for a chat need not hold twenty."""
 _BROUGHT = re.compile("[\\s'\"`*<>\u200b-\u200f\u2018-\u201f\u2060\ufeff]+")
@@ -122,20 +121,20 @@ class Login(msgspec.Struct, frozen=True):
 def format_login(login: Login) -> str:
     """What a person sends to another."""
     body = base64.b32encode(msgspec.json.encode(login)).rstrip(b"=").decode().lower()
-    return f"{LOGIN_LINE_PREFIX}{body}.{_login_line_check(body)}"
+    return f"{LOGIN_PREFIX}{body}.{_check(body)}"
 
 
 def parse_login(text: str) -> Login:
     """What somebody pasted, with what came along; Malformed says what is wrong, and never shows
     it."""
-    joined = _BROUGHT.sub("", text[: 4 * LOGIN_LINE_MAX_CHARS]).lower()
-    start = joined.find(LOGIN_LINE_PREFIX)
+    joined = _BROUGHT.sub("", text[: 4 * MAX_LOGIN_CHARS]).lower()
+    start = joined.find(LOGIN_PREFIX)
     if start < 0:
         what = "this is a token for machines" if "mill-join." in joined else "this is no login"
         raise Malformed(f"{what}: one begins with mill-login.",
                         hint="make one with: mill token create --name WHO")
-    body, _, check = joined[start:].removeprefix(LOGIN_LINE_PREFIX).partition(".")
-    if len(body) > LOGIN_LINE_MAX_CHARS or check != _login_line_check(body):
+    body, _, check = joined[start:].removeprefix(LOGIN_PREFIX).partition(".")
+    if len(body) > MAX_LOGIN_CHARS or check != _check(body):
         raise Malformed("the login is incomplete, or was changed on its way",
                         hint="copy it whole, and put it in quotes where it has line breaks: "
                              "mill login 'LINE'")
@@ -151,11 +150,7 @@ def parse_login(text: str) -> Login:
     return login
 
 
-def _login_line_check(body: str) -> str:
-    return hashlib.sha256(body.encode()).hexdigest()[:8]
-
-
-# The token of root on a node: made of the cluster's key, which every node has, kept nowhere.
+# -- the token of root on a node: made of the cluster's key, which every node has, kept nowhere ----
 #
 # Whoever can read a node's `cluster.key` can open every secret and the CA's key with it, so that
 # this token gives nothing that was not theirs. With it the CLI works on every node, and a node can
@@ -171,13 +166,7 @@ def local_token(cluster_key: bytes) -> str:
     return hmac.new(cluster_key, _PURPOSE, hashlib.sha256).hexdigest()
 
 
-# The first contact of a machine with its cluster-to-be, checked by what the join token carries.
-
-
-class WrongCluster(MillError):
-    """Who answered there is not who the token names."""
-
-    status = 403
+# -- a machine's first contact with its cluster-to-be, checked by what the join token carries ------
 
 
 TIMEOUT_S = 20.0
@@ -186,6 +175,12 @@ FORMAT, VERSION = "mill-format", "mill-version"
 MAX_CA_BYTES = 64 << 10
 CLOCK_S = 10.0
 """So far apart the clocks of nodes may not be."""
+
+
+class WrongCluster(MillError):
+    """Who answered there is not who the token names."""
+
+    status = 403
 
 
 async def fetch_ca(

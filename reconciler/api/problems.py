@@ -20,7 +20,7 @@ from reconciler.clock import Clock
 from reconciler.errors import MillError, NotFound, Unavailable
 from reconciler.language.source import InvalidManifest
 
-log = structlog.get_logger("mill.api")
+log = structlog.get_logger()
 
 MEDIA_TYPE = "application/problem+json"
 RETRY_AFTER_S = 1
@@ -139,7 +139,7 @@ def _kebab(name: str) -> str:
     return re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "-", name).lower()
 
 
-# How many wrong tokens one address may send: a token bucket each (429 past it).
+# -- how many wrong tokens one address may send: a token bucket each (429 past it) -----------------
 #
 # It keeps guessers from filling the log and the loop. It never stands in the way of a right token:
 # those have 192 bits and more, so that slowing down guesses is not what protects them.
@@ -196,6 +196,11 @@ class Failures:
     def _left(self, bucket: _Bucket) -> float:
         passed_s = self._clock.monotonic() - bucket.at_s
         return min(float(BURST), bucket.left + passed_s * PER_S)
+
+
+def caller_of(request: Request) -> str:
+    """The address whose wrong tokens are counted."""
+    return request.client.host if request.client is not None else ""
 
 
 def _site(host: str) -> str:

@@ -25,7 +25,7 @@ from starlette.responses import Response
 
 from reconciler.api.auth import Known, check_time, may_come
 from reconciler.api.calls import Site
-from reconciler.api.problems import Forbidden, Unauthorized
+from reconciler.api.problems import Forbidden, Unauthorized, caller_of
 from reconciler.api.replies import Streamed
 from reconciler.building import FOLDERS
 from reconciler.errors import Malformed, MillError, NotFound
@@ -49,96 +49,7 @@ from reconciler.executor.images.pushing import Images
 from reconciler.fsm.images import HOST, find, subject_tag, tags
 from reconciler.fsm.records import Token
 
-# Programs of others at the API, such as Docker and git: how they log in, and how their bytes pass.
-#
-# They know HTTP Basic (RFC 7617) and no bearer tokens, and send and take more than fits in memory.
-
-
-SILENCE_S = 60.0
-"""A client that sends nothing for so long in the middle of a body is gone."""
-HEARD_S = 1.0
-"""How long a node that follows may not know of a new token yet."""
-CHALLENGE = 'Basic realm="mill"'
-
-
-class Guests:
-    """Of one node."""
-
-    def __init__(self, site: Site) -> None:
-        self._site = site
-        self._known = Known(site.backend.cluster_key)
-
-    async def let_in(self, request: Request) -> Token:
-        """The caller's token: the password of whatever user, or a bearer's."""
-        sent_token = _password(request.headers)
-        if not sent_token:
-            raise _no_login("no token was sent")
-        ledger = self._site.backend.ledger
-        token = self._known.find(ledger.state.tokens.values(), sent_token)
-        host = request.client.host if request.client is not None else ""
-        if token is None:
-            refused = self._site.failures.exhausted(host)
-            if refused is not None:
-                raise refused
-            if not ledger.is_leader:
-                await ledger.within(HEARD_S, lambda state: self._known.find(
-                    state.tokens.values(), sent_token) is not None)
-                token = self._known.find(ledger.state.tokens.values(), sent_token)
-        if token is None:
-            self._site.failures.count(host)
-            raise _no_login("the password is no token of this cluster")
-        check_time(token, self._site.backend.clock.wall_ms())
-        self._site.backend.token_uses.saw(token.id)
-        request.scope["mill.token"] = token
-        return token
-
-
-async def chunks(request: Request) -> AsyncIterator[bytes]:
-    """The body as it comes; a client that falls silent is as gone as one that hangs up."""
-    coming = aiter(request.stream())
-    while True:
-        try:
-            async with asyncio.timeout(SILENCE_S):
-                chunk = await anext(coming, None)
-        except TimeoutError as error:
-            raise Declined(f"nothing came for {SILENCE_S:g} s", hint="push again") from error
-        if chunk is None:
-            return
-        yield chunk
-
-
-async def begun(chunks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
-    """The same, once the first of it is there: what cannot be had is refused before the answer."""
-    first = await anext(chunks, b"")
-
-    async def whole() -> AsyncGenerator[bytes, None]:
-        async with contextlib.aclosing(chunks):
-            yield first
-            async for chunk in chunks:
-                yield chunk
-
-    return whole()
-
-
-def _no_login(what: str) -> Unauthorized:
-    error = Unauthorized(what, challenge=CHALLENGE)
-    error.hint = "log in with any user name, and a token of this cluster as the password"
-    return error
-
-
-def _password(headers: Headers) -> str:
-    scheme, _, value = headers.get("authorization", "").partition(" ")
-    if scheme.lower() == "bearer":
-        return value.strip()
-    if scheme.lower() != "basic":
-        return ""
-    try:
-        return base64.b64decode(value.strip(), validate=True).decode().partition(":")[2].strip()
-    except (binascii.Error, UnicodeDecodeError):
-        return ""
-
-
-log = structlog.get_logger("mill.images")
+log = structlog.get_logger()
 
 ROOT = "/v2"
 _VERSION = {"docker-distribution-api-version": "registry/2.0"}
@@ -154,70 +65,6 @@ _UNKNOWN = {"manifests": "MANIFEST_UNKNOWN", "blobs": "BLOB_UNKNOWN",
 
 MAX_SENT, MAX_KNOWN = 10_000, 1_000
 """Blobs that wait for their manifest, and images whose parts are remembered."""
-
-
-class _Own:
-    """Which blobs are a repository's: all parts of the images that the log names there, and what
-    was just sent there. Containerd keeps those of all repositories, and of what runs, together."""
-
-    def __init__(self) -> None:
-        self._sent: OrderedDict[tuple[str, str], None] = OrderedDict()
-        self._parts: OrderedDict[str, frozenset[str]] = OrderedDict()
-
-    def came(self, repository: str, digest: str) -> None:
-        """Whoever sends a blob has it."""
-        self._sent[repository, digest] = None
-        if len(self._sent) > MAX_SENT:
-            self._sent.popitem(last=False)
-
-    async def has(self, images: Images, repository: str, digest: str) -> bool:
-        """Whether who may reach this repository alone may have the blob."""
-        if (repository, digest) in self._sent:
-            return True
-        for image in list(images.ledger.state.images.values()):
-            if any(name.repository == repository for name in image.names) \
-                    and digest in await self._of(images, repository, image.digest):
-                return True
-        return False
-
-    async def _of(self, images: Images, repository: str, top: str) -> frozenset[str]:
-        known = self._parts.get(top)
-        if known is not None:
-            return known
-        found, inner = {top}, [top]
-        try:
-            async with images.near(f"{HOST}/{repository}@{top}", top) as near:
-                while inner:
-                    parts = parts_of(await near.manifest(inner.pop()))
-                    inner += [one.digest for one in parts.manifests]
-                    found |= {one.digest for one in (*parts.manifests, *parts.blobs)}
-        except MillError:
-            return frozenset(found)  # its nodes are away: it is looked at again
-        self._parts[top] = frozenset(found)
-        if len(self._parts) > MAX_KNOWN:
-            self._parts.popitem(last=False)
-        return self._parts[top]
-
-
-class _Asked(msgspec.Struct, frozen=True):
-    """One request of a client that may make it. `reference`: a tag or digest, or an upload."""
-
-    request: Request
-    token: Token
-    images: Images
-    repository: str
-    reference: str
-    own: _Own
-
-    async def may_have(self, digest: str, *, another: bool = False) -> bool:
-        """One that is bound to services has what is in this repository alone; so has everybody of
-        what the log names in `another`."""
-        return not (self.token.services or another) \
-            or await self.own.has(self.images, self.repository, digest)
-
-    def query(self, name: str) -> str:
-        """A parameter, or ""."""
-        return self.request.query_params.get(name, "")
 
 
 class Registry:
@@ -295,7 +142,75 @@ def pushed_image(request: Request) -> tuple[str, str] | None:
     return what, f"{found['name']}{'@' if ':' in found['what'] else ':'}{found['what']}"
 
 
-# -- what clients ask --------------------------------------------------------------------------
+class _Own:
+    """Which blobs are a repository's: all parts of the images that the log names there, and what
+    was just sent there. Containerd keeps those of all repositories, and of what runs, together."""
+
+    def __init__(self) -> None:
+        self._sent: OrderedDict[tuple[str, str], None] = OrderedDict()
+        self._parts: OrderedDict[str, frozenset[str]] = OrderedDict()
+
+    def came(self, repository: str, digest: str) -> None:
+        """Whoever sends a blob has it."""
+        self._sent[repository, digest] = None
+        if len(self._sent) > MAX_SENT:
+            self._sent.popitem(last=False)
+
+    async def has(self, images: Images, repository: str, digest: str) -> bool:
+        """Whether who may reach this repository alone may have the blob."""
+        if (repository, digest) in self._sent:
+            return True
+        for image in list(images.ledger.state.images.values()):
+            if any(name.repository == repository for name in image.names) \
+                    and digest in await self._of(images, repository, image.digest):
+                return True
+        return False
+
+    async def _of(self, images: Images, repository: str, top: str) -> frozenset[str]:
+        known = self._parts.get(top)
+        if known is not None:
+            return known
+        found, inner = {top}, [top]
+        try:
+            async with images.near(f"{HOST}/{repository}@{top}", top) as near:
+                while inner:
+                    parts = parts_of(await near.manifest(inner.pop()))
+                    inner += [one.digest for one in parts.manifests]
+                    found |= {one.digest for one in (*parts.manifests, *parts.blobs)}
+        except MillError:
+            return frozenset(found)  # its nodes are away: it is looked at again
+        self._parts[top] = frozenset(found)
+        if len(self._parts) > MAX_KNOWN:
+            self._parts.popitem(last=False)
+        return self._parts[top]
+
+
+class _Asked(msgspec.Struct, frozen=True):
+    """One request of a client that may make it. `reference`: a tag or digest, or an upload."""
+
+    request: Request
+    token: Token
+    images: Images
+    repository: str
+    reference: str
+    own: _Own
+
+    async def may_have(self, digest: str, *, another: bool = False) -> bool:
+        """One that is bound to services has what is in this repository alone; so has everybody of
+        what the log names in `another`."""
+        return not (self.token.services or another) \
+            or await self.own.has(self.images, self.repository, digest)
+
+    @property
+    def by(self) -> str:
+        return self.token.name or self.token.id
+
+    def query(self, name: str) -> str:
+        """A parameter, or ""."""
+        return self.request.query_params.get(name, "")
+
+
+# -- what clients ask ------------------------------------------------------------------------------
 
 
 async def _tags(asked: _Asked) -> Response:
@@ -393,8 +308,7 @@ async def _put_manifest(asked: _Asked) -> Response:
     for part in (*parts.blobs, *parts.manifests):
         if not await asked.may_have(part.digest):
             raise Declined(f"the layer {part.digest} of the image has not come", hint="push again")
-    await asked.images.accept(asked.repository, reference, manifest, asked.token.name
-                              or asked.token.id)
+    await asked.images.accept(asked.repository, reference, manifest, asked.by)
     made = _created(f"{ROOT}/{asked.repository}/manifests/{manifest.digest}", manifest.digest)
     subject = about(manifest.body).subject_digest
     if subject and asked.images.lists_attached:
@@ -406,8 +320,7 @@ async def _unname(asked: _Asked) -> Response:
     """Done, not refused: regctl puts an empty image in the place of a tag that it cannot delete."""
     if find(asked.images.ledger.state.images, asked.repository, asked.reference) is None:
         raise NotFound(f"no image {asked.repository}:{asked.reference}")
-    await asked.images.unname(asked.repository, asked.reference, asked.token.name
-                              or asked.token.id)
+    await asked.images.unname(asked.repository, asked.reference, asked.by)
     return Response(None, HTTPStatus.ACCEPTED, _VERSION)
 
 
@@ -493,7 +406,7 @@ _WORK: Mapping[tuple[str, str], Callable[[_Asked], Awaitable[Response]]] = {
 }
 
 
-# -- pieces ------------------------------------------------------------------------------------
+# -- pieces ----------------------------------------------------------------------------------------
 
 
 def _check_name(token: Token, repository: str) -> None:
@@ -581,3 +494,92 @@ def _refusal(
     body = msgspec.json.encode({"errors": [{"code": code, "message": told}]})
     return Response(body, status, {"content-type": "application/json", **_VERSION,
                                    **(headers or {})})
+
+
+# -- programs of others at the API, such as Docker and git: how they log in, how their bytes pass --
+#
+# They know HTTP Basic (RFC 7617) and no bearer tokens, and send and take more than fits in memory.
+
+
+SILENCE_S = 60.0
+"""A client that sends nothing for so long in the middle of a body is gone."""
+HEARD_S = 1.0
+"""How long a node that follows may not know of a new token yet."""
+CHALLENGE = 'Basic realm="mill"'
+
+
+class Guests:
+    """Of one node."""
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self._known = Known(site.backend.cluster_key)
+
+    async def let_in(self, request: Request) -> Token:
+        """The caller's token: the password of whatever user, or a bearer's."""
+        sent_token = _password(request.headers)
+        if not sent_token:
+            raise _no_login("no token was sent")
+        ledger = self._site.backend.ledger
+        token = self._known.find(ledger.state.tokens.values(), sent_token)
+        host = caller_of(request)
+        if token is None:
+            refused = self._site.failures.exhausted(host)
+            if refused is not None:
+                raise refused
+            if not ledger.is_leader:
+                await ledger.within(HEARD_S, lambda state: self._known.find(
+                    state.tokens.values(), sent_token) is not None)
+                token = self._known.find(ledger.state.tokens.values(), sent_token)
+        if token is None:
+            self._site.failures.count(host)
+            raise _no_login("the password is no token of this cluster")
+        check_time(token, self._site.backend.clock.wall_ms())
+        self._site.backend.token_uses.saw(token.id)
+        request.scope["mill.token"] = token
+        return token
+
+
+async def chunks(request: Request) -> AsyncIterator[bytes]:
+    """The body as it comes; a client that falls silent is as gone as one that hangs up."""
+    coming = aiter(request.stream())
+    while True:
+        try:
+            async with asyncio.timeout(SILENCE_S):
+                chunk = await anext(coming, None)
+        except TimeoutError as error:
+            raise Declined(f"nothing came for {SILENCE_S:g} s", hint="push again") from error
+        if chunk is None:
+            return
+        yield chunk
+
+
+async def begun(chunks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+    """The same, once the first of it is there: what cannot be had is refused before the answer."""
+    first = await anext(chunks, b"")
+
+    async def whole() -> AsyncGenerator[bytes, None]:
+        async with contextlib.aclosing(chunks):
+            yield first
+            async for chunk in chunks:
+                yield chunk
+
+    return whole()
+
+
+def _no_login(what: str) -> Unauthorized:
+    error = Unauthorized(what, challenge=CHALLENGE)
+    error.hint = "log in with any user name, and a token of this cluster as the password"
+    return error
+
+
+def _password(headers: Headers) -> str:
+    scheme, _, value = headers.get("authorization", "").partition(" ")
+    if scheme.lower() == "bearer":
+        return value.strip()
+    if scheme.lower() != "basic":
+        return ""
+    try:
+        return base64.b64decode(value.strip(), validate=True).decode().partition(":")[2].strip()
+    except (binascii.Error, UnicodeDecodeError):
+        return ""

@@ -1,8 +1,7 @@
-"""Routes: which host and path lead to which service, and where that answers."""
+"""Routes: which host and path lead to which service, and where that answers; the certificates of
+those hosts."""
 
 from __future__ import annotations
-
-from collections.abc import Iterable
 
 from msgspec import UNSET
 from starlette.responses import Response
@@ -10,13 +9,16 @@ from starlette.responses import Response
 from reconciler.api import replies
 from reconciler.api.calls import Asked, Call
 from reconciler.api.services import Backend
-from reconciler.api.types.rows import PortRow, RouteList, RouteRow
-from reconciler.executor.certificates.desk import called
+from reconciler.api.types.answers import Removed
+from reconciler.api.types.rows import CertificatesAnswer, CertifiedRow, PortRow, RouteList, RouteRow
+from reconciler.executor.certificates.desk import CertificateDesk, called
 from reconciler.executor.certificates.loop import said
-from reconciler.fsm.records import Certified
+from reconciler.executor.requests import CertificatesBody
+from reconciler.fsm import commands as c
+from reconciler.fsm.records import AUTHORITY, Certified
 from reconciler.fsm.state import State
+from reconciler.fsm.step import hosts_to_certify
 from reconciler.language.spec import Route, ServiceSpec
-from reconciler.ledger.host_certificates import Site
 
 HTTP_PORT, HTTPS_PORT = 80, 443
 
@@ -33,14 +35,7 @@ async def list_routes(asked: Asked) -> Response:
 def shown_routes(state: State, backend: Backend, service: str = "") -> tuple[RouteRow, ...]:
     """The routes of the live services, or of one, as this node serves them."""
     sites = backend.certificates.sites(state) if backend.certificates else ()
-    return route_rows(state, backend.ingress, service, sites, backend.https_port)
-
-
-def route_rows(
-    state: State, ingress: str, service: str = "", sites: Iterable[Site] = (),
-    https_port: int = HTTPS_PORT,
-) -> tuple[RouteRow, ...]:
-    """`ingress`: host:port of a node that serves them; `sites`: what has its own certificate."""
+    ingress, https_port = backend.ingress, backend.https_port
     port = ingress.rpartition(":")[2]
     http = "" if port == str(HTTP_PORT) else f":{port}"
     https = "" if https_port == HTTPS_PORT else f":{https_port}"
@@ -83,7 +78,73 @@ def _live(state: State, service: str) -> list[tuple[str, ServiceSpec]]:
     return [(name, spec) for name in names if (spec := state.live_spec(name)) is not None]
 
 
+# -- certificates that the cluster orders for its hosts: from whom, and how far each is ------------
+
+
+async def show_certificates(asked: Asked) -> Response:
+    """The authority, and every host that it is asked for."""
+    return replies.json(_answer(asked, await asked.confirmed()))
+
+
+async def set_authority(asked: Asked) -> Response:
+    """Order certificates there from now on; what is not said stays as it is."""
+    backend = asked.backend
+    desk = CertificateDesk(backend.ledger, backend.cluster_key, backend.random_bytes)
+    await desk.set(asked.said(CertificatesBody))
+    return replies.json(_answer(asked, asked.state))
+
+
+async def forget_authority(asked: Asked) -> Response:
+    """Order none any more; those that are there are shown until they end."""
+    index = await asked.backend.ledger.propose(c.SetAccount(None))
+    return replies.json(Removed(index=index, name="authority"))
+
+
+async def renew(asked: Asked) -> Response:
+    """Another one for a host, now."""
+    host = asked.path("host").lower()
+    await asked.backend.ledger.propose(c.RenewCertificate(host))
+    return replies.json(_answer(asked, asked.state))
+
+
+def _row(host: str, known: Certified) -> CertifiedRow:
+    return CertifiedRow(
+        host=host, ordering=known.order is not None,
+        authority=called(known.directory) if known.pair else UNSET,
+        since=replies.rfc3339(known.begins_ms) if known.pair else UNSET,
+        ends=replies.rfc3339(known.ends_ms) if known.pair else UNSET,
+        error=said(host, known) or UNSET,
+        next_try=replies.rfc3339(known.retry_ms)
+        if known.error and known.retry_ms > known.failed_ms else UNSET)
+
+
+def _answer(asked: Asked, state: State) -> CertificatesAnswer:
+    account, away = state.acme, state.certificates.get(AUTHORITY)
+    return CertificatesAnswer(
+        index=state.index, stale=replies.stale(asked),
+        authority=called(account.directory) if account else "",
+        directory=account.directory if account else "",
+        account=account.url if account else "",
+        contact=account.contact if account else (),
+        profile=account.profile if account else "",
+        addresses=account.addresses if account else (),
+        dns_task=account.dns_task if account else "",
+        error=away.error if away else "",
+        hosts=tuple(_row(host, state.certificates.get(host, Certified()))
+                    for host in hosts_to_certify(state)))
+
+
 CALLS = (
     Call("GET", "/v1/routes", list_routes, "Hosts, paths and raw ports, and where they answer",
          role="read", serve="read", answer=RouteList),
+    Call("GET", "/v1/certificates", show_certificates,
+         "Who certifies the hosts of routes, and how far each is", role="read", serve="read",
+         answer=CertificatesAnswer),
+    Call("PUT", "/v1/certificates", set_authority,
+         "Order certificates for all hosts from now on", role="admin", serve="lead",
+         body=CertificatesBody, answer=CertificatesAnswer),
+    Call("DELETE", "/v1/certificates", forget_authority, "Order no certificates any more",
+         role="admin", serve="lead", answer=Removed),
+    Call("POST", "/v1/certificates/{host}/renew", renew, "Another certificate for a host, now",
+         role="admin", serve="lead", answer=CertificatesAnswer),
 )

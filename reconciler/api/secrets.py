@@ -8,27 +8,15 @@ from starlette.responses import Response
 from reconciler.api import replies
 from reconciler.api.calls import Asked, Call, done_before, request_of
 from reconciler.api.types.answers import Removed
-from reconciler.api.types.rows import (
-    CertificatesAnswer,
-    CertifiedRow,
-    SecretAnswer,
-    SecretBody,
-    SecretList,
-    SecretName,
-    SecretSet,
-)
+from reconciler.api.types.rows import SecretAnswer, SecretBody, SecretList, SecretName, SecretSet
 from reconciler.errors import Conflict, Malformed, NotFound, Unprocessable
-from reconciler.executor.certificates.desk import CertificateDesk, called
-from reconciler.executor.certificates.loop import said
 from reconciler.executor.containerd.images import ImageRef
-from reconciler.executor.requests import CertificatesBody
-from reconciler.fsm import commands as c
 from reconciler.fsm.apply_cluster import asked_for
 from reconciler.fsm.codec import check_all_know
 from reconciler.fsm.commands import BindSecret, DeleteSecret, SetSecret
-from reconciler.fsm.records import AUTHORITY, Certified, Secret
+from reconciler.fsm.records import Secret
 from reconciler.fsm.state import State
-from reconciler.fsm.step import NONCE_BYTES, hosts_to_certify, open_secret, own_keys, seal
+from reconciler.fsm.step import NONCE_BYTES, open_secret, own_keys, seal
 from reconciler.language.rules import SECRET_NAME
 from reconciler.stored import needed
 
@@ -148,66 +136,6 @@ def _utf8(value: str) -> bytes:
                             hint="encode binary values, as base64 does") from None
 
 
-# Certificates that the cluster orders for its hosts: from whom, and how far each is.
-
-
-async def show_certificates(asked: Asked) -> Response:
-    """The authority, and every host that it is asked for."""
-    return replies.json(_answer(asked, await asked.confirmed()))
-
-
-async def set_authority(asked: Asked) -> Response:
-    """Order certificates there from now on; what is not said stays as it is."""
-    backend = asked.backend
-    desk = CertificateDesk(backend.ledger, backend.cluster_key, backend.random_bytes)
-    await desk.set(asked.said(CertificatesBody))
-    return replies.json(_answer(asked, asked.state))
-
-
-async def forget_authority(asked: Asked) -> Response:
-    """Order none any more; those that are there are shown until they end."""
-    index = await asked.backend.ledger.propose(c.SetAccount(None))
-    return replies.json(Removed(index=index, name="authority"))
-
-
-async def renew(asked: Asked) -> Response:
-    """Another one for a host, now."""
-    host = asked.path("host").lower()
-    await asked.backend.ledger.propose(c.RenewCertificate(host))
-    return replies.json(_answer(asked, asked.state))
-
-
-def certified_rows(state: State) -> tuple[CertifiedRow, ...]:
-    """A row a host, sorted."""
-    return tuple(_row(host, state.certificates.get(host, Certified()))
-                 for host in hosts_to_certify(state))
-
-
-def _row(host: str, known: Certified) -> CertifiedRow:
-    return CertifiedRow(
-        host=host, ordering=known.order is not None,
-        authority=called(known.directory) if known.pair else UNSET,
-        since=replies.rfc3339(known.begins_ms) if known.pair else UNSET,
-        ends=replies.rfc3339(known.ends_ms) if known.pair else UNSET,
-        error=said(host, known) or UNSET,
-        next_try=replies.rfc3339(known.retry_ms)
-        if known.error and known.retry_ms > known.failed_ms else UNSET)
-
-
-def _answer(asked: Asked, state: State) -> CertificatesAnswer:
-    account, away = state.acme, state.certificates.get(AUTHORITY)
-    return CertificatesAnswer(
-        index=state.index, stale=replies.stale(asked),
-        authority=called(account.directory) if account else "",
-        directory=account.directory if account else "",
-        account=account.url if account else "",
-        contact=account.contact if account else (),
-        profile=account.profile if account else "",
-        addresses=account.addresses if account else (),
-        dns_task=account.dns_task if account else "",
-        error=away.error if away else "",
-        hosts=certified_rows(state))
-
 CALLS = (
     Call("GET", "/v1/secrets", list_secrets, "The names of all secrets", role="read",
          serve="read", answer=SecretList),
@@ -217,14 +145,4 @@ CALLS = (
          right="secrets", serve="read", answer=SecretAnswer),
     Call("DELETE", "/v1/secrets/{name}", delete_secret, "Forget a secret that nothing needs",
          role="admin", serve="lead", answer=Removed),
-    Call("GET", "/v1/certificates", show_certificates,
-         "Who certifies the hosts of routes, and how far each is", role="read", serve="read",
-         answer=CertificatesAnswer),
-    Call("PUT", "/v1/certificates", set_authority,
-         "Order certificates for all hosts from now on", role="admin", serve="lead",
-         body=CertificatesBody, answer=CertificatesAnswer),
-    Call("DELETE", "/v1/certificates", forget_authority, "Order no certificates any more",
-         role="admin", serve="lead", answer=Removed),
-    Call("POST", "/v1/certificates/{host}/renew", renew, "Another certificate for a host, now",
-         role="admin", serve="lead", answer=CertificatesAnswer),
 )

@@ -1,4 +1,5 @@
-"""Sources: the repositories that the cluster follows."""
+"""Sources: the repositories that the cluster follows; their webhooks, the previews of their
+branches, and what was deployed by hand over them."""
 
 from __future__ import annotations
 
@@ -57,92 +58,6 @@ from reconciler.language.routes import host
 from reconciler.language.rules import NAME, SECRET_NAME
 from reconciler.language.texts import duration
 from reconciler.plan.diff import Specs, changed_fields
-
-# How the API shows previews: on the source that gives them, and on each of them.
-
-
-def previews_row(source: Source, state: State, backend: Backend) -> PreviewsRow | UnsetType:
-    """What a source gives its branches, and which have it."""
-    kept = state.previews.get(source.name)
-    if kept is None:
-        return UNSET
-    waiting, reason = backend.sources.branches(source.name)
-    return PreviewsRow(
-        host=f"*.{kept.host}", branches=kept.branches, most=kept.most,
-        lifetime=duration(kept.lifetime_ms), secrets=kept.secrets, room=kept.room_percent,
-        volumes="backup" if kept.filled else "empty", tls_secret=kept.tls_secret,
-        running=tuple(sorted(name for name, one in state.previewed.items()
-                             if one.of == source.name)),
-        waiting=waiting, reason=reason)
-
-
-def preview_row(source: Source, state: State, backend: Backend) -> PreviewRow | UnsetType:
-    """Of what a source is a preview, and where it answers."""
-    preview = state.previewed.get(source.name)
-    if preview is None:
-        return UNSET
-    urls = {row.host: row.url for one in owned(state, source.name)
-            for row in reversed(shown_routes(state, backend, one.name))}
-    return PreviewRow(of=preview.of, branch=shown_ref(preview.ref),
-                      urls=tuple(urls[one] for one in sorted(urls)))
-
-
-# Webhooks of forges: a push is looked at now instead of at the next poll.
-
-
-MAX_BODY_BYTES = 4 * 1024 * 1024
-"""A push of 2,000 commits, which is the most that a forge lists, fits."""
-SECRET_BYTES = 32
-
-
-class Unsigned(MillError):
-    """A hook that whoever sent it could not sign: 401."""
-
-    status = 401
-
-
-async def put_secret(asked: Asked, name: str, value: str) -> None:
-    """Seal it and put it in the log, as a secret like any other."""
-    backend = asked.backend
-    nonce = backend.random_bytes(NONCE_BYTES)
-    await backend.ledger.propose(
-        SetSecret(name, nonce, seal(backend.cluster_key, nonce, name, value)))
-
-
-async def new_hook(asked: Asked, source: str) -> str:
-    """A new secret for the source's webhook, in clear; the former one is good no more."""
-    secret = new_secret(asked.backend.random_bytes(SECRET_BYTES))
-    await put_secret(asked, webhook_secret(source), secret)
-    return secret
-
-
-async def take_hook(asked: Asked) -> Response:
-    """Whoever knows the secret of a source's hook has it looked at. Whatever else a forge tells,
-    it is thanked for: one that is refused a few times stops calling. To strangers a source that
-    there is looks as one that there is not."""
-    name = asked.path("name")
-    source, kept = asked.state.sources.get(name), asked.state.secrets.get(webhook_secret(name))
-    headers = {name.lower(): value for name, value in asked.request.headers.items()}
-    secret = open_secret(asked.backend.cluster_key, kept) if kept \
-        else new_secret(asked.backend.random_bytes(SECRET_BYTES))
-    signed = is_signed(headers, asked.body, secret, asked.backend.clock.wall_ms() / 1000)
-    if source is None or not signed:
-        raise Unsigned(f"this is not signed with the secret of a source {name[:64]}",
-                       hint=f"a new one is made, and shown, by: mill git webhook {name[:64]}")
-    branch = pushed_branch(headers, asked.body)
-    every = source.branch == "HEAD" or source.name in asked.state.previews
-    looks = every or (branch is not None and branch in ("", source.branch))
-    if looks and source.status != "suspended":
-        asked.backend.sources.hinted(source.name)
-    return replies.json(Taken(looks=looks), 202)
-
-
-async def make_hook(asked: Asked) -> Response:
-    """A new secret for a source's webhook; the former one is good no more."""
-    source = known(asked.state, asked.path("name"))
-    return replies.json(HookMade(name=source.name, path=f"/v1/hooks/{source.name}",
-                                 webhook_secret=await new_hook(asked, source.name)), 201)
-
 
 MIN_POLL_MS = 1_000
 MAX_KNOWN_HOSTS_CHARS = 16_384
@@ -321,7 +236,64 @@ def _public_key(asked: Asked, source: str) -> str:
         else ""
 
 
-# Previews: what a source gives its branches, and a person's word on what strangers push.
+# -- webhooks of forges: a push is looked at now instead of at the next poll -----------------------
+
+
+MAX_BODY_BYTES = 4 * 1024 * 1024
+"""A push of 2,000 commits, which is the most that a forge lists, fits."""
+SECRET_BYTES = 32
+
+
+class Unsigned(MillError):
+    """A hook that whoever sent it could not sign: 401."""
+
+    status = 401
+
+
+async def put_secret(asked: Asked, name: str, value: str) -> None:
+    """Seal it and put it in the log, as a secret like any other."""
+    backend = asked.backend
+    nonce = backend.random_bytes(NONCE_BYTES)
+    await backend.ledger.propose(
+        SetSecret(name, nonce, seal(backend.cluster_key, nonce, name, value)))
+
+
+async def new_hook(asked: Asked, source: str) -> str:
+    """A new secret for the source's webhook, in clear; the former one is good no more."""
+    secret = new_secret(asked.backend.random_bytes(SECRET_BYTES))
+    await put_secret(asked, webhook_secret(source), secret)
+    return secret
+
+
+async def take_hook(asked: Asked) -> Response:
+    """Whoever knows the secret of a source's hook has it looked at. Whatever else a forge tells,
+    it is thanked for: one that is refused a few times stops calling. To strangers a source that
+    there is looks as one that there is not."""
+    name = asked.path("name")
+    source, kept = asked.state.sources.get(name), asked.state.secrets.get(webhook_secret(name))
+    headers = {name.lower(): value for name, value in asked.request.headers.items()}
+    secret = open_secret(asked.backend.cluster_key, kept) if kept \
+        else new_secret(asked.backend.random_bytes(SECRET_BYTES))
+    signed = is_signed(headers, asked.body, secret, asked.backend.clock.wall_ms() / 1000)
+    if source is None or not signed:
+        raise Unsigned(f"this is not signed with the secret of a source {name[:64]}",
+                       hint=f"a new one is made, and shown, by: mill git webhook {name[:64]}")
+    branch = pushed_branch(headers, asked.body)
+    every = source.branch == "HEAD" or source.name in asked.state.previews
+    looks = every or (branch is not None and branch in ("", source.branch))
+    if looks and source.status != "suspended":
+        asked.backend.sources.hinted(source.name)
+    return replies.json(Taken(looks=looks), 202)
+
+
+async def make_hook(asked: Asked) -> Response:
+    """A new secret for a source's webhook; the former one is good no more."""
+    source = known(asked.state, asked.path("name"))
+    return replies.json(HookMade(name=source.name, path=f"/v1/hooks/{source.name}",
+                                 webhook_secret=await new_hook(asked, source.name)), 201)
+
+
+# -- previews: what a source gives its branches, and a person's word on what strangers push --------
 
 
 MAX_MOST = 100
@@ -414,7 +386,33 @@ def _checked_preview(body: PreviewsBody) -> Previews:
         room_percent=body.room, filled=body.volumes == "backup", tls_secret=body.tls_secret)
 
 
-# Hotfixes: what a person has deployed over what a source asks for.
+def previews_row(source: Source, state: State, backend: Backend) -> PreviewsRow | UnsetType:
+    """What a source gives its branches, and which have it."""
+    kept = state.previews.get(source.name)
+    if kept is None:
+        return UNSET
+    waiting, reason = backend.sources.branches(source.name)
+    return PreviewsRow(
+        host=f"*.{kept.host}", branches=kept.branches, most=kept.most,
+        lifetime=duration(kept.lifetime_ms), secrets=kept.secrets, room=kept.room_percent,
+        volumes="backup" if kept.filled else "empty", tls_secret=kept.tls_secret,
+        running=tuple(sorted(name for name, one in state.previewed.items()
+                             if one.of == source.name)),
+        waiting=waiting, reason=reason)
+
+
+def preview_row(source: Source, state: State, backend: Backend) -> PreviewRow | UnsetType:
+    """Of what a source is a preview, and where it answers."""
+    preview = state.previewed.get(source.name)
+    if preview is None:
+        return UNSET
+    urls = {row.host: row.url for one in owned(state, source.name)
+            for row in reversed(shown_routes(state, backend, one.name))}
+    return PreviewRow(of=preview.of, branch=shown_ref(preview.ref),
+                      urls=tuple(urls[one] for one in sorted(urls)))
+
+
+# -- hotfixes: what a person has deployed over what a source asks for ------------------------------
 
 
 async def list_hotfixes(asked: Asked) -> Response:
@@ -464,6 +462,7 @@ def _changes(asked_for: Specs | None, runs: Specs | None) -> tuple[FieldChange, 
     image = () if asked_for.image == runs.image else (
         FieldChange("image", asked_for.image, runs.image),)
     return (*image, *changed_fields(asked_for, runs))
+
 
 CALLS = (
     Call("POST", "/v1/hooks/{name}", take_hook, "A forge tells of a push; signed, without a token",

@@ -14,7 +14,7 @@ from starlette.responses import Response
 
 from reconciler.api import replies
 from reconciler.api.address import base_url
-from reconciler.api.auth import bearer
+from reconciler.api.auth import bearer, digest
 from reconciler.api.calls import Asked, Call, done_before, parse_duration_ms, request_of
 from reconciler.api.invitations import (
     MAX_ADDRESSES,
@@ -73,7 +73,7 @@ async def create_token(asked: Asked) -> Response:
                             hint="services are for tokens of role deploy")
     secret = PREFIX + _text(asked, SECRET_BYTES)
     token = Token(
-        id=_new_id(asked), sha256=_sha256(secret), role=body.role, services=_services(body),
+        id=_new_id(asked), sha256=digest(secret), role=body.role, services=_services(body),
         expires_ms=_end(asked, body.expires, 0), name=_name(body.name or ""),
         without=without, issuer=_issuer(body),
     )
@@ -113,7 +113,7 @@ async def _create_join(asked: Asked, body: TokenBody) -> Response:
     if here is None:
         raise Unavailable("this node does not know its own address yet", hint="try again")
     secret = _text(asked, SECRET_BYTES)
-    token = Token(id=_new_id(asked), sha256=_sha256(secret), role="join", uses=uses,
+    token = Token(id=_new_id(asked), sha256=digest(secret), role="join", uses=uses,
                   expires_ms=_end(asked, body.expires, JOIN_MS))
     text = format_join_token(JoinToken(
         address=here.api.partition("://")[2] or here.api,
@@ -125,7 +125,7 @@ async def _create_join(asked: Asked, body: TokenBody) -> Response:
 async def list_tokens(asked: Asked) -> Response:
     """All tokens, by age; none of their texts is known to anybody here."""
     state = await asked.confirmed()
-    rows = sorted(state.tokens.values(), key=_age)
+    rows = sorted(state.tokens.values(), key=lambda token: (token.at_ms, token.id))
     return replies.json(TokenList(
         index=state.index, tokens=tuple(map(_row, rows)), stale=replies.stale(asked)))
 
@@ -227,14 +227,6 @@ def _new_id(asked: Asked) -> str:
     return "t-" + base64.b32encode(asked.backend.random_bytes(ID_BYTES)).decode().lower()
 
 
-def _sha256(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()
-
-
-def _age(token: Token) -> tuple[int, str]:
-    return token.at_ms, token.id
-
-
 async def show_token(asked: Asked) -> Response:
     """Who asks, and what they may."""
     token = asked.token
@@ -255,9 +247,7 @@ async def begin_session(asked: Asked) -> Response:
                               expires_at=replies.rfc3339(until_ms)), 201)
 
 
-# How people come to the pages, beside a node's address and a token: a host of their own, and an
-# OpenID provider by which they sign in.
-
+# -- other ways to the pages: a host of their own, and an OpenID provider to sign in by ------------
 
 BACK = "/signed-in"
 """Where a provider sends people back to."""

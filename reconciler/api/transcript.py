@@ -8,7 +8,7 @@ with the CLI, so nothing here imports a server.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from reconciler.api.address import host_of, is_loopback
@@ -32,7 +32,6 @@ class Transcript:
         self.deploy = ""
         self.before = ""
         self.actions: Mapping[str, str] = {}
-        self.failing = ""
         self._replaced = False
         self._built: deque[str] = deque(maxlen=_REMEMBERED)
 
@@ -46,6 +45,18 @@ class Transcript:
                 return self._failed(step)
             case _:
                 return self._progress(step)
+
+    @property
+    def changed(self) -> set[str]:
+        """The services that came, or are others now."""
+        return {name for name, action in self.actions.items() if action in ("create", "update")}
+
+    def addresses(self, routes: Iterable[RouteRow], ports: Iterable[PortRow]) -> list[str]:
+        """Where those are to be seen."""
+        found = [(route.service, where(route)) for route in routes]
+        found += [(port.service, port_where(port)) for port in ports]
+        changed = self.changed
+        return [f"  {shown(service)}: {shown(at)}" for service, at in found if service in changed]
 
     def _progress(self, step: Step) -> list[str]:
         match step.phase:
@@ -76,8 +87,6 @@ class Transcript:
                 self._replaced = True
                 if self.actions.get(step.service) != "remove":
                     return [f"  {shown(step.service)}: old instance stopped"]
-            case "rolling_back":
-                self.failing = step.reason
             case "warning":
                 return [f"  warning: {shown(step.message)}"]
             case _:  # phases of newer versions too

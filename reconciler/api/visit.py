@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 from urllib.parse import urlencode
@@ -14,6 +14,7 @@ import msgspec
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
 
+from reconciler.api.address import Params
 from reconciler.api.types.answers import Problem
 from reconciler.errors import Malformed, MillError
 from reconciler.frames import MAX_FRAME_BYTES, read
@@ -72,7 +73,7 @@ class _Heard(ClientConnection):
 
 @asynccontextmanager
 async def opened(
-    base: str, path: str, params: Sequence[tuple[str, str]], headers: dict[str, str],
+    base: str, path: str, params: Params, headers: dict[str, str],
     tls: ssl.SSLContext | None,
 ) -> AsyncIterator[Visit]:
     """A visit by way of one address. Raises httpx's errors of connections, and Declined."""
@@ -98,7 +99,7 @@ async def opened(
         await socket.close()
 
 
-def _query(params: Sequence[tuple[str, str]]) -> str:
+def _query(params: Params) -> str:
     try:
         query = urlencode(params)
     except UnicodeEncodeError as error:

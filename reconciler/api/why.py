@@ -208,8 +208,7 @@ def _place(reading: Reading, service: str, field: str) -> Position:
     return reading.at(service, field if written else "env_file")
 
 
-# Receipts: what ran when, who asked for it and who changed it by hand; all of them as a file.
-
+# -- receipts: what ran when, who asked for it and who changed it by hand; all as a file -----------
 
 JSON_LINES = "application/jsonl"
 

@@ -4,21 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
+import socket
 import sys
 import time
-from collections.abc import Coroutine
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
 from reconciler.api.address import base_url
 from reconciler.cli import contexts, output
-from reconciler.cli import settings as proxies
-from reconciler.cli.contexts import ask, change, watch
+from reconciler.cli.contexts import MACHINE, ask, change, watch
 from reconciler.cli.doctor import warn_of_machine
-from reconciler.cli.output import document, seconds, shown, warn, warnings_only
-from reconciler.cli.settings import Command, Settings, pass_settings
+from reconciler.cli.output import (
+    counted,
+    document,
+    remark,
+    report,
+    seconds,
+    shown,
+    warn,
+    warnings_only,
+)
+from reconciler.cli.settings import Command, Settings, pass_settings, trusted_proxies
 from reconciler.errors import Malformed, MillError
 
 if TYPE_CHECKING:
@@ -31,12 +40,10 @@ if TYPE_CHECKING:
     from reconciler.node.config import NodeConfig
 
 
-DATA = "/var/lib/mill"
 ANSWERS_S = 60.0
 """For a new agent; most take 5."""
-T = TypeVar("T")
 
-_data = click.option("--data", type=click.Path(path_type=Path), default=DATA, show_default=True,
+_data = click.option("--data", type=click.Path(path_type=Path), default=MACHINE, show_default=True,
                      metavar="DIR", help="where this node keeps its state")
 _advertise = click.option("--advertise", default="", metavar="IP",
                           help="where the other nodes reach this one; by default the address of "
@@ -75,9 +82,9 @@ def init(
     place = Installation(data)
     place.must_be_empty()
     addresses = chosen(prefix) if prefix else Addresses()
-    _run(refuse_taken(addresses, place.tag, founding=True))
+    asyncio.run(refuse_taken(addresses, place.tag, founding=True))
     if not clear:
-        _run(check_encrypts(OR_CLEAR))
+        asyncio.run(check_encrypts(OR_CLEAR))
     warn_of_machine(settings, place)
     founded = found(
         place, _named(name), advertised(advertise),
@@ -88,11 +95,10 @@ def init(
         document({"cluster": founded.cluster, "node": founded.node, "address": founded.address,
                   "token": founded.token})
         return
-    _say(settings,
-         f"  founded {founded.cluster} with this machine as {founded.node}",
-         f"  context {founded.cluster} written to {contexts.path()}")
-    _say(settings, *_begin(settings, data),
-         "        mill token create --join     for each further machine, once the agent runs")
+    remark(settings, f"  founded {founded.cluster} with this machine as {founded.node}",
+           f"  context {founded.cluster} written to {contexts.path()}")
+    remark(settings, *_begin(settings, data),
+           "        mill token create --join     for each further machine, once the agent runs")
 
 
 @click.command(cls=Command)
@@ -116,19 +122,18 @@ def join(settings: Settings, at: str, data: Path, advertise: str, name: str) -> 
     place = Installation(data)
     place.must_be_empty()
     warn_of_machine(settings, place)
-    joined = _run(joining.join(
+    joined = asyncio.run(joining.join(
         place, at, settings.token, _named(name), advertised(advertise),
-        lambda text: _say(settings, f"  {text}"),
+        lambda text: remark(settings, f"  {text}"),
         lambda it: contexts.select(it.cluster, contexts.Cluster(
             it.addresses, it.token, it.ca_pem.decode(), str(place.folder)))))
     if settings.json:
         document({"cluster": joined.cluster, "node": joined.node, "number": joined.number,
                   "address": joined.addresses[0]})
         return
-    _say(settings,
-         f"  joined {joined.cluster} as {joined.node}",
-         f"  context {joined.cluster} written to {contexts.path()}")
-    _say(settings, *_begin(settings, data))
+    remark(settings, f"  joined {joined.cluster} as {joined.node}",
+           f"  context {joined.cluster} written to {contexts.path()}")
+    remark(settings, *_begin(settings, data))
 
 
 @click.command(cls=Command)
@@ -138,8 +143,7 @@ def join(settings: Settings, at: str, data: Path, advertise: str, name: str) -> 
 @click.option("--rejoin", is_flag=True,
               help="this node's log is lost or damaged: bring it back from the others")
 @click.option("--unit", is_flag=True, help="only print the systemd unit that would run it")
-@click.option("--trusted-proxy", "trusted", multiple=True, callback=proxies.networks,
-              envvar="MILL_TRUSTED_PROXIES", metavar="IP[/N]", help=proxies.HELP)
+@trusted_proxies(envvar="MILL_TRUSTED_PROXIES")
 @pass_settings
 def agent(
     settings: Settings, data: Path, recover: bool, rejoin: bool, unit: bool,
@@ -184,7 +188,6 @@ def agent(
 @pass_settings
 def leave(settings: Settings, data: Path, timeout: str, force: bool, yes: bool) -> int:
     """Take this machine out of its cluster, and remove all that mill made on it."""
-    from reconciler.cli.agent import drain_lines
     from reconciler.machine import joining as leaving
     from reconciler.machine.installation import Installation, check_machine
 
@@ -195,27 +198,27 @@ def leave(settings: Settings, data: Path, timeout: str, force: bool, yes: bool) 
     hinted: list[str] = []
 
     def told(text: str) -> None:
-        _say(settings, f"  {text}")
+        remark(settings, f"  {text}")
 
     def show(step: Step) -> None:
-        _say(settings, *drain_lines(step))
+        remark(settings, *drain_lines(step))
         if step.phase == "warning" and not hinted:
             hinted.append(step.phase)
-            _say(settings, f"  waiting for that, {timeout} at most; to leave all the same: "
-                           "Ctrl-C, then mill leave --force")
+            remark(settings, f"  waiting for that, {timeout} at most; to leave all the same: "
+                             "Ctrl-C, then mill leave --force")
 
     def confirm(what: str) -> None:
         if not yes:
             output.confirm(what, "node", config.name)
 
     warnings_only()
-    left = _run(leaving.leave(place, config, timeout, force, told, show, confirm))
+    left = asyncio.run(leaving.leave(place, config, timeout, force, told, show, confirm))
     # Whoever administers several machines from here goes on with the rest.
     kept = contexts.forget_node(config.cluster, f"https://{config.me.api}")
-    _say(settings, f"  {config.name} has left; nothing of mill is on this machine any more",
-         *(f"  but for the data of a volume: {folder}" for folder in left),
-         *([f"  but for the context {config.cluster} in {contexts.path()}, which asks its other "
-            "nodes"] if kept else []))
+    remark(settings, f"  {config.name} has left; nothing of mill is on this machine any more",
+           *(f"  but for the data of a volume: {folder}" for folder in left),
+           *([f"  but for the context {config.cluster} in {contexts.path()}, which asks its other "
+              "nodes"] if kept else []))
     return 0
 
 
@@ -224,7 +227,7 @@ def stopped_here(cluster: contexts.Cluster) -> MillError | None:
     cannot be looked at by this user."""
     from reconciler.machine.installation import Installation, agent_pid, installed, not_mounted
 
-    place = Installation(Path(cluster.data or DATA))
+    place = Installation(Path(cluster.data or MACHINE))
     try:
         if cluster.data and not place.config_path.exists() and (missing := not_mounted(place)):
             return missing
@@ -242,7 +245,7 @@ def stopped_here(cluster: contexts.Cluster) -> MillError | None:
                          at=str(place.folder), hint="is it starting? its log says: journalctl -u "
                          "mill, or the terminal that it runs in")
     start = "systemctl start mill; where it does not stay, its log has the reason: " \
-            "journalctl -u mill" if installed() and str(place.folder) == DATA \
+            "journalctl -u mill" if installed() and place.folder == MACHINE \
         else _agent(place.folder)
     return MillError(f"no agent runs on this machine, which is {config.name} of {config.cluster}",
                      at=str(place.folder), hint=f"start it with: {start}")
@@ -260,7 +263,7 @@ def restarts(place: Installation, *, again: bool) -> MillError | None:
     times = last.begun - again
     often = f"does not stay: it has ended {times} times, last" if times > 1 else "has ended"
     hint = f"{last.hint}; " if last.hint else ""
-    log = "journalctl -u mill" if str(place.folder) == DATA else "the terminal that it runs in"
+    log = "journalctl -u mill" if place.folder == MACHINE else "the terminal that it runs in"
     return MillError(
         f"the agent of {place.config().name} {often} at {rfc3339(last.ended_ms)}: {last.reason}",
         at=str(place.folder), hint=f"{hint}more is in its log: {log}")
@@ -270,7 +273,7 @@ def _confirm_recovery(place: Installation, config: NodeConfig) -> None:
     """Only what is lost is recovered: not beside an agent that runs, or a majority that lives."""
     from reconciler.machine.joining import last_held, refuse_while_it_lives
 
-    _run(refuse_while_it_lives(place, config))
+    asyncio.run(refuse_while_it_lives(place, config))
     output.confirm(
         f"{last_held(config)}.\nOf several nodes that are left, recover the one with the greatest "
         "term, then the greatest index.\n"
@@ -300,8 +303,6 @@ def _leave_private_mounts() -> None:
 
 def _with_cgroups(pid: int) -> int:
     """The nearest of a process and its ancestors that sees a mounted cgroup; 0 for none."""
-    import re
-
     while pid > 0:
         try:
             mounts = Path(f"/proc/{pid}/mountinfo").read_text()
@@ -315,9 +316,6 @@ def _with_cgroups(pid: int) -> int:
 
 
 def _named(name: str) -> str:
-    import re
-    import socket
-
     found = name or socket.gethostname().partition(".")[0].lower()
     if not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", found):
         raise Malformed(f"a node cannot be named {found[:80]!r}",
@@ -326,19 +324,19 @@ def _named(name: str) -> str:
 
 
 def _agent(data: Path) -> str:
-    return "mill agent" if str(data) == DATA else f"mill agent --data {data}"
+    return "mill agent" if data == MACHINE else f"mill agent --data {data}"
 
 
 def _begin(settings: Settings, data: Path) -> tuple[str, ...]:
     """How the new node's agent is started; on a terminal it is, if that is wanted."""
     from reconciler.machine import installation as unit
 
-    if not unit.has_systemd() or str(data) != DATA:
+    if not unit.has_systemd() or data != MACHINE:
         return (f"  next: {_agent(data)}",)
     if settings.live and sys.stdin.isatty() and click.confirm(
             "  start it now, and at every boot?", default=True):
         unit.start()
-        late = "" if _run(_answers()) else ", and does not answer yet"
+        late = "" if asyncio.run(_answers()) else ", and does not answer yet"
         return (f"  started{late}: systemctl status mill",)
     write = "" if unit.installed() else f"mill agent --unit >{unit.FOLDERS[0] / unit.NAME} && "
     return (f"  next: {_agent(data)}   (or as a service: {write}{unit.START})",)
@@ -356,18 +354,7 @@ async def _answers() -> bool:
     return False
 
 
-def _run(work: Coroutine[Any, Any, T]) -> T:
-
-    return asyncio.run(work)
-
-
-def _say(settings: Settings, *lines: str) -> None:
-    if lines and not settings.quiet and not settings.json:
-        click.echo("\n".join(map(shown, lines)))
-
-
-# `mill drain`, `undrain`, `remove`: nodes out of service, back into it, out of the cluster.
-
+# -- any node: out of service, back into it, out of the cluster ------------------------------------
 
 KEYS_LOOK_S, KEYS_TRIES = 0.5, 60
 """Nodes that reach each other change over within seconds."""
@@ -400,8 +387,6 @@ def undrain(settings: Settings, node: str) -> None:
 @pass_settings
 def encrypt(settings: Settings, off: bool) -> int:
     """Give all nodes new keys for what their containers send each other."""
-    import asyncio
-
     async def work(client: Client) -> EncryptionRow:
         answer: EncryptionRow = await client.encrypt(off=off)
         for _ in range(KEYS_TRIES):
@@ -413,13 +398,11 @@ def encrypt(settings: Settings, off: bool) -> int:
 
     answer = ask(settings, work)
     done = answer.generation == answer.next_generation
-    if settings.json:
-        document(answer)
-    elif not done:
+    report(settings, answer, lambda: [
+        "  in clear, on purpose" if off else "  encrypted with new keys"] if done else [])
+    if not done and not settings.json:
         warn("the new keys are not in use yet: every node has to hear every other by them first; "
              "mill status says what is in the way", settings)
-    elif not settings.quiet:
-        click.echo("  in clear, on purpose" if off else "  encrypted with new keys")
     return 0 if done else 1
 
 
@@ -433,10 +416,7 @@ def remove(settings: Settings, node: str) -> None:
         return answer, [one for one in (await client.volumes()).volumes if one.node == node]
 
     answer, left = ask(settings, work)
-    if settings.json:
-        document(answer)
-    elif not settings.quiet:
-        click.echo(f"  {shown(answer.name)}: removed")
+    report(settings, answer, lambda: [f"  {shown(answer.name)}: removed"])
     for one in left:
         warn(f"the data of volume {one.name} stays on that machine, in volumes/{one.folder}: let "
              "it join again under its name, or give it up with: mill volume forget --lost "
@@ -450,8 +430,7 @@ def drain_lines(step: Step) -> list[str]:
         service = f"volume {shown(step.volume)}"
     match step.phase:
         case "draining":
-            count = step.left or 0
-            return [f"  draining {node} ({count} allocation{'s' * (count != 1)})..."]
+            return [f"  draining {node} ({counted(step.left or 0, 'allocation')})..."]
         case "leader":
             return [f"  leadership moved to {node}"]
         case "moving":

@@ -17,7 +17,7 @@ import click
 
 from reconciler.cli import contexts
 from reconciler.cli.contexts import ask
-from reconciler.cli.output import document, memory, shown, warn
+from reconciler.cli.output import counted, memory, report, shown, warn
 from reconciler.cli.settings import Command, Settings, pass_settings
 from reconciler.errors import Conflict, Malformed, NotFound
 
@@ -53,11 +53,8 @@ def backup(settings: Settings, file: Path, passphrase_file: Path | None, stale: 
     data = ask(settings, lambda client: client.backup(passphrase, stale=stale))
     cluster, index, without, imageless = _about(data)
     _write(file, data)
-    if settings.json:
-        document({"file": str(file), "bytes": len(data), "cluster": cluster, "index": index})
-    elif not settings.quiet:
-        click.echo(f"  {shown(cluster)} at index {index}: {shown(str(file))} "
-                   f"({len(data):,} bytes)")
+    report(settings, {"file": str(file), "bytes": len(data), "cluster": cluster, "index": index},
+           lambda: [shown(f"  {cluster} at index {index}: {file} ({len(data):,} bytes)")])
     if without:
         warn(f"the git repositories {', '.join(without)} are not in it, which are too large or "
              "cannot be read now: keep a clone of each", settings)
@@ -102,25 +99,18 @@ def restore(settings: Settings, file: Path | None, store: bool, cluster: str, sn
 
 
 def _tell(settings: Settings, answer: Restored) -> None:
-    if settings.json:
-        document(answer)
-    elif not settings.quiet:
-        found = ", ".join(_count(names, noun) for names, noun in (
-            (answer.services, "service"), (answer.secrets, "secret"), (answer.sources, "source")))
-        click.echo(f"  {shown(answer.cluster)} restored as of index {answer.backup_index}, "
-                   f"{answer.taken_at}: {found}")
-        for name in answer.sources:
-            click.echo(f"  source {shown(name)} is suspended")
-        if answer.images_of:
-            click.echo(f"  images come back from the store for {', '.join(answer.images_of)}: "
-                       "mill status tells of them")
+    found = ", ".join(counted(len(names), noun) for names, noun in (
+        (answer.services, "service"), (answer.secrets, "secret"), (answer.sources, "source")))
+    told = [f"  {shown(answer.cluster)} restored as of index {answer.backup_index}, "
+            f"{answer.taken_at}: {found}",
+            *(f"  source {shown(name)} is suspended" for name in answer.sources)]
+    if answer.images_of:
+        told.append(f"  images come back from the store for {', '.join(answer.images_of)}: "
+                    "mill status tells of them")
+    report(settings, answer, lambda: told)
     if not settings.json:
         for warning in answer.warnings:
             warn(warning, settings)
-
-
-def _count(names: tuple[str, ...], noun: str) -> str:
-    return f"{len(names)} {noun}{'' if len(names) == 1 else 's'}"
 
 
 def _about(data: bytes) -> tuple[str, int, tuple[str, ...], tuple[str, ...]]:

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from reconciler.cli.contexts import ask, read
-from reconciler.cli.deploys import SHORT
-from reconciler.cli.output import document, lines, shown
+from reconciler.cli.output import SHORT, document, lines, remark, shown
 from reconciler.cli.settings import Command, Settings, pass_settings
 from reconciler.cli.sources import run_git
 from reconciler.errors import Conflict, MillError, NotFound
@@ -81,7 +80,7 @@ async def _search(
     at: int | None = 0
     while at is not None:
         commit = line.commits[at]
-        _say(settings, run_git("log", "-1", "--format=%h %s", commit))
+        remark(settings, "  " + run_git("log", "-1", "--format=%h %s", commit))
         output = sys.stderr if settings.json else None
         code, reason = await _tried(client, line, commit, output) \
             or await _tried(client, line, commit, output) or (SKIP, "its preview went, twice")
@@ -97,15 +96,10 @@ async def _search(
                            f"the check passes with {commit[:SHORT]}, and has to fail",
                            hint="begin with a commit that fails: --bad COMMIT")
         at = following(bad, good, len(line.commits), skipped)
-        _say(settings, f"  {verdict}")
+        remark(settings, f"    {verdict}")
     if good is None:
         raise MillError("the check fails with every commit that can be tried")
     return line.commits[bad], [line.commits[one] for one in sorted(skipped) if one > bad]
-
-
-def _say(settings: Settings, text: str) -> None:
-    if not settings.json and not settings.quiet:
-        click.echo(f"  {shown(text)}")
 
 
 def following(bad: int, good: int | None, count: int, skipped: Collection[int]) -> int | None:

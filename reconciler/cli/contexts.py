@@ -9,34 +9,27 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-import click
-
 from reconciler import files
 from reconciler.api import address as quick
-from reconciler.api.address import base_url
-from reconciler.cli.output import document, lines, say, shown, step_line, warn
-from reconciler.cli.settings import Command, Settings, pass_settings
+from reconciler.api.address import API_PORT, Params, base_url
+from reconciler.cli.output import lines, report, step_line, warn
+from reconciler.cli.settings import INTERRUPTED, Settings
 from reconciler.errors import Malformed, MillError, NotFound, Unavailable
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
-    from reconciler.api.invitations import Login
     from reconciler.api.stream import Step
-    from reconciler.api.types.rows import StatusAnswer
-    from reconciler.cli.settings import Settings
 
 _PEM = "-----BEGIN "
 _AN_ADDRESS = "write it as 10.0.0.1:4400 or http://127.0.0.1:4400; several with a comma between"
 MACHINE = Path("/var/lib/mill")
 """Where a machine's node keeps its state, unless told otherwise."""
-API_PORT = 4400
 
 
 @dataclass(frozen=True)
@@ -223,8 +216,6 @@ def _toml(known: Contexts) -> str:
 
 def _quoted(text: str) -> str:
     """A basic string of TOML; but for DEL and surrogates, JSON's are the same."""
-    import json
-
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
@@ -278,91 +269,9 @@ def _token(typed: str) -> str:
     return token
 
 
-# `mill login`: the line that `mill token create --name` prints becomes a context here.
-
-
-MAX_INPUT = 64 * 1024
-
-
-@click.command(cls=Command)
-@click.argument("line", nargs=-1)
-@pass_settings
-def login(settings: Settings, line: tuple[str, ...]) -> None:
-    """Ask a cluster from this computer: LINE is what mill token create --name WHO printed.
-
-    Without LINE it is read from standard input.
-    """
-    from reconciler.api.invitations import parse_login
-
-    found = parse_login(" ".join(line) or _from_input())
-    cluster = Cluster(found.addresses, found.token, _ca(found))
-    name = _free_name(found)
-    _tried(cluster)
-    select(name, cluster)
-    if settings.json:
-        document({"context": name, "cluster": found.cluster, "addresses": found.addresses})
-    elif not settings.quiet:
-        who = f" as {shown(found.name)}" if found.name else ""
-        click.echo(f"  logged in to {shown(found.cluster)}{who}; context {shown(name)} written to "
-                   f"{path()}\n  look with: mill status")
-
-
-def _from_input() -> str:
-    if sys.stdin.isatty():
-        typed = click.prompt("paste the line", hide_input=True, err=True)
-        assert isinstance(typed, str)
-        return typed
-    return sys.stdin.read(MAX_INPUT)
-
-
-def _ca(found: Login) -> str:
-    """The cluster's CA, from the first node that answers with the one that the line names."""
-    if not found.fingerprint:
-        return ""
-    import asyncio
-
-    from reconciler.api.invitations import WrongCluster, fetch_ca
-
-    failure: MillError | None = None
-    for address in found.addresses:
-        try:
-            at = address.removeprefix("https://")
-            return asyncio.run(fetch_ca(at, found.fingerprint)).decode("ascii")
-        except WrongCluster:
-            raise
-        except MillError as error:
-            failure = failure or error
-    assert failure is not None
-    failure.hint = "is this computer in the cluster's network, or its VPN?"
-    raise failure
-
-
-def _tried(cluster: Cluster) -> None:
-    """A token that is not good writes no context."""
-    import asyncio
-
-    from reconciler.api.client import Client
-
-    async def look() -> StatusAnswer:
-        async with Client(cluster.addresses, cluster.token, cluster.ca_pem()) as client:
-            return await client.status(stale=True)
-
-    asyncio.run(look())
-
-
-def _free_name(found: Login) -> str:
-    """The cluster's own, unless somebody else's token is kept here under it."""
-    kept = load().clusters.get(found.cluster)
-    if kept is None or kept.token == found.token:
-        return found.cluster
-    return f"{found.cluster}-{found.name or 'login'}"
-
-
 # -- what a command asks once ---------------------------------------------------------------------
 
 T = TypeVar("T")
-Params = Sequence[tuple[str, str]]
-INTERRUPTED = 130
 
 
 class Row(dict[str, object]):
@@ -385,8 +294,7 @@ def change(
 ) -> T:
     """Have it done; `told` says in a line what that means."""
     answer = ask(settings, work)
-    if settings.json or not settings.quiet:
-        say(settings, answer, lambda: [f"  {told(answer)}"])
+    report(settings, answer, lambda: [f"  {told(answer)}"])
     return answer
 
 

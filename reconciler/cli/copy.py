@@ -1,4 +1,5 @@
-"""`mill cp`: files and folders into a container and out of it, whether its image has tar or not."""
+"""`mill exec`: a command, or a shell, in a container that runs. `mill cp`: files and folders into
+one and out of it, whether its image has tar or not."""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ import click
 
 from reconciler.cli.contexts import ask
 from reconciler.cli.output import shown, written
-from reconciler.cli.settings import Command, Settings, pass_settings
+from reconciler.cli.settings import INTERRUPTED, Command, Settings, pass_settings
 from reconciler.errors import Conflict, MillError, NotFound
 from reconciler.frames import (
     CONTROL,
@@ -41,12 +42,11 @@ if TYPE_CHECKING:
     from reconciler.api.visit import Visit
 
 
-# `mill exec`: a command, or a shell, in a container that runs.
-
-
-NOT_FOUND = 404
+PIECE_BYTES = 64 * 1024
 _READY = ("healthy", "running", "starting")
 """Where a command may go, the best first."""
+_node = click.option("--node", default="", help="of a service, the allocation on this node")
+_alloc = click.option("--alloc", default="", help="of a service, this allocation")
 
 
 class Apart(Command):
@@ -86,8 +86,8 @@ def beginning(args: Sequence[str], valued: frozenset[str]) -> int:
 @click.option("-e", "--env", multiple=True, metavar="NAME=VALUE", help="one more variable")
 @click.option("-u", "--user", default="", help="another than the container's: a name, or UID:GID")
 @click.option("-w", "--workdir", default="", metavar="PATH", help="the folder to begin in")
-@click.option("--node", default="", help="of a service, the allocation on this node")
-@click.option("--alloc", default="", help="of a service, this allocation")
+@_node
+@_alloc
 @click.option("-T", "--no-tty", is_flag=True, help="clean pipes, at a terminal too")
 @click.option("-i", "--interactive", is_flag=True, hidden=True, expose_value=False)
 @click.option("-t", "--tty", is_flag=True, hidden=True, expose_value=False)
@@ -116,9 +116,7 @@ def exec_(
         place = await find(settings, client, name, alloc=alloc, node=node)
         async with client.visit(place, params) as visit:
             end = await attend(visit, settings, terminal=terminal)
-        if end.reason:
-            click.echo(f"error: {shown(end.reason)}", err=True)
-        return end.code
+        return _code(end)
 
     return ask(settings, work)
 
@@ -131,7 +129,7 @@ async def find(
     try:
         service = await client.service(name)
     except MillError as error:
-        if error.status != NOT_FOUND:
+        if error.status != NotFound.status:
             raise
         if alloc or node:
             raise NotFound(f"no service {name}", hint="list them with: mill services") from None
@@ -158,7 +156,14 @@ def choose(service: ServiceRow, *, alloc: str = "", node: str = "") -> Allocatio
     return min(there, key=lambda row: _READY.index(row.status))
 
 
-PIECE_BYTES = 64 * 1024
+def _code(end: Exit) -> int:
+    if end.reason:
+        click.echo(f"error: {shown(end.reason)}", err=True)
+    return end.code
+
+
+# -- files -----------------------------------------------------------------------------------------
+
 
 STREAM = "-"
 _INSIDE = re.compile(r" *([A-Za-z][A-Za-z0-9-]*):(?!\\)(.*)", re.DOTALL)
@@ -184,8 +189,8 @@ def place(text: str) -> Inside | str:
 @click.command("cp", cls=Command)
 @click.argument("source", metavar="FROM")
 @click.argument("target", metavar="TO")
-@click.option("--node", default="", help="of a service, the allocation on this node")
-@click.option("--alloc", default="", help="of a service, this allocation")
+@_node
+@_alloc
 @pass_settings
 def copy(settings: Settings, source: str, target: str, node: str, alloc: str) -> int:
     """Copy files or folders into a container, or out of it.
@@ -211,9 +216,7 @@ def copy(settings: Settings, source: str, target: str, node: str, alloc: str) ->
         params = [("copy", way), ("path", path)]
         async with client.visit(inside, params) as visit:
             end = await (_send if way == "in" else _fetch)(visit, local)
-        if end.reason:
-            click.echo(f"error: {shown(end.reason)}", err=True)
-        return end.code
+        return _code(end)
 
     return ask(settings, work)
 
@@ -282,12 +285,12 @@ class _Work:
             self._error = error
 
 
-# This computer's end of a command in a container: a real terminal, or clean pipes.
+# -- this computer's end of a command in a container: a real terminal, or clean pipes --------------
 
 
 BROKEN = "the way to it broke; whatever ran there has been ended"
 MAX_SIDE = 1_000
-INTERRUPTED, TERMINATED = 130, 143
+TERMINATED = 143
 _BEGUN = re.compile(r"(\x1b(\[[0-9;:]{0,30})?)?$")
 
 

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
 
 from reconciler.api.transcript import Transcript
-from reconciler.cli import offline as folders
-from reconciler.cli import offline as manifests
+from reconciler.cli import offline
 from reconciler.cli.contexts import ask
-from reconciler.cli.output import about, document, json_line, lines, plan_lines, shown, warn
-from reconciler.cli.settings import Command, Settings, pass_settings
+from reconciler.cli.output import about, json_line, plan_lines, say, shown, warn
+from reconciler.cli.settings import INTERRUPTED, Command, F, Settings, pass_settings
 from reconciler.errors import MillError
 
 if TYPE_CHECKING:
@@ -24,20 +23,201 @@ if TYPE_CHECKING:
 
     from reconciler.api.client import Client, DeployOptions
     from reconciler.api.stream import DeployEvent
-    from reconciler.api.types.rows import PlanAnswer
     from reconciler.executor.rehearsal.verdict import Rehearsal
-
-
-# A deploy's stream on the output, whoever started it, to its end and exit code.
-
-
-if TYPE_CHECKING:
-    from reconciler.api.client import Client
-    from reconciler.api.stream import DeployEvent
 
     Stream = AsyncGenerator[DeployEvent, None]
 
-INTERRUPTED = 130
+
+OVER = "\r\x1b[K"
+"""What follows stands in the place of the last line."""
+
+
+def _manifest_options(command: F) -> F:
+    for option in reversed((
+        offline.paths,
+        click.option("--prune", is_flag=True,
+                     help="remove services that the manifests do not name"),
+        click.option("--strategy", type=click.Choice(["auto", "surge", "rolling", "recreate"]),
+                     help="for every service, instead of its own"),
+        click.option("--timeout", metavar="5m", help="the time for pulls"),
+        click.option("--var", "pairs", multiple=True, metavar="NAME=VALUE",
+                     help="for ${var.NAME}; may repeat"),
+    )):
+        command = option(command)
+    return command
+
+
+@click.command(cls=Command)
+@_manifest_options
+@click.option("--allow-empty", is_flag=True,
+              help="ask nothing where --prune removes most of what runs")
+@click.option("--detach", is_flag=True, help="come back as soon as it has begun")
+@click.option("--no-wait", is_flag=True,
+              help="fail at once where another deploy has what this one needs")
+@pass_settings
+def deploy(
+    settings: Settings, given: tuple[str, ...], paths: tuple[str, ...], prune: bool,
+    strategy: str | None, timeout: str | None, pairs: tuple[str, ...], allow_empty: bool,
+    detach: bool, no_wait: bool,
+) -> int:
+    """Make the cluster what the manifests say, all of it or nothing.
+
+    PATH is a file or a folder; mill.mill by default, else every *.mill here.
+    """
+    texts, options = _sent((*given, *paths), prune, strategy, timeout, pairs, wait=not no_wait)
+    with about(texts):
+        if prune and not allow_empty and settings.live and sys.stdin.isatty():
+            _confirm_prune(settings, texts, options)
+        offline.send(settings, texts)
+        if detach:
+            return _detached(settings, texts, options)
+        return follow(settings, lambda client: client.deploy(texts, options))
+
+
+@click.command(cls=Command)
+@_manifest_options
+@click.option("--source", default="", metavar="NAME",
+              help="what the repository of this source would do")
+@click.option("--branch", default="", help="of that repository, merged or not")
+@click.option("--commit", default="", help="of that repository, by its whole id")
+@click.option("--post", is_flag=True, help="show it beside that commit, at its forge")
+@pass_settings
+def plan(
+    settings: Settings, given: tuple[str, ...], paths: tuple[str, ...], prune: bool,
+    strategy: str | None, timeout: str | None, pairs: tuple[str, ...], source: str, branch: str,
+    commit: str, post: bool,
+) -> None:
+    """What a deploy would do, service by service; changes nothing.
+
+    PATH is a file or a folder; mill.mill by default, else every *.mill here. With --source, what a
+    commit of that repository would do, merged or not.
+    """
+    if source:
+        if given or paths or prune or strategy or timeout or pairs:
+            raise click.UsageError("--source takes all from the repository: no paths or options")
+        answer = ask(settings, lambda client: client.plan_source(
+            source, branch=branch, commit=commit, post=post))
+    elif branch or commit or post:
+        raise click.UsageError("--branch, --commit and --post go with a --source")
+    else:
+        texts, options = _sent((*given, *paths), prune, strategy, timeout, pairs)
+        with about(texts):
+            answer = ask(settings, lambda client: client.plan(texts, options))
+    say(settings, answer, lambda: plan_lines(answer))
+
+
+@click.command(cls=Command)
+@_manifest_options
+@pass_settings
+def rehearse(
+    settings: Settings, given: tuple[str, ...], paths: tuple[str, ...], prune: bool,
+    strategy: str | None, timeout: str | None, pairs: tuple[str, ...],
+) -> int:
+    """How a deploy would go, and the worst that may come of it; changes nothing.
+
+    PATH is a file or a folder; mill.mill by default, else every *.mill here. Exit code 1 where it
+    would fail, or visitors would get no answer.
+    """
+    texts, options = _sent((*given, *paths), prune, strategy, timeout, pairs)
+
+    def told(so_far: Rehearsal) -> None:
+        if settings.live:
+            click.echo(f"{OVER}  {so_far.verdict}, after {so_far.played} of {so_far.of} worlds",
+                       nl=False)
+
+    try:
+        with about(texts):
+            answer = ask(settings, lambda client: client.rehearse(texts, options, told))
+    finally:
+        if settings.live:
+            click.echo(OVER, nl=False)
+    say(settings, answer, lambda: [f"  {answer.verdict}: {shown(answer.lines[0])}",
+                                   *(f"  {shown(line)}" for line in answer.lines[1:])])
+    return int(answer.verdict in ("fails", "gap"))
+
+
+@click.command(cls=Command)
+@click.argument("service")
+@click.option("--to", type=click.IntRange(min=1), metavar="REVISION",
+              help="by default the last one that ran something else, with the replicas of today")
+@pass_settings
+def rollback(settings: Settings, service: str, to: int | None) -> int:
+    """Deploy the version before, with the newest secrets. A scale is not undone."""
+    return follow(settings, lambda client: client.rollback(service, to))
+
+
+@click.command(cls=Command)
+@click.argument("service", metavar="SERVICE...")
+@click.argument("also", nargs=-1, metavar="")
+@pass_settings
+def restart(settings: Settings, service: str, also: tuple[str, ...]) -> int:
+    """New containers for services, together and without a gap: as after a new password."""
+    return follow(settings, lambda client: client.restart(service, *also))
+
+
+@click.command(cls=Command)
+@click.argument("target", metavar="SERVICE=N")
+@pass_settings
+def scale(settings: Settings, target: str) -> int:
+    """Another number of replicas for a service."""
+    service, equals, count = target.partition("=")
+    if not service or not equals or not (count.isascii() and count.isdigit()):
+        raise click.UsageError(f"not SERVICE=N: {target}")
+    return follow(settings, lambda client: client.scale(service, int(count)))
+
+
+@click.command(cls=Command)
+@click.argument("services", nargs=-1, required=True, metavar="NAME...")
+@pass_settings
+def delete(settings: Settings, services: tuple[str, ...]) -> int:
+    """Remove services, tasks and alarms, together. Their secrets and volumes stay.
+
+    One that another service needs stays, unless both are named; so does one of a git source.
+    """
+    return follow(settings, lambda client: client.remove(services))
+
+
+def _sent(
+    paths: Sequence[str], prune: bool, strategy: str | None, timeout: str | None,
+    pairs: Sequence[str], *, wait: bool = False,
+) -> tuple[dict[str, str | bytes], DeployOptions]:
+    from reconciler.api.client import DeployOptions
+
+    variables = offline.variables(pairs)
+    return offline.sent(paths, variables), DeployOptions(
+        prune=prune, strategy=strategy or "", timeout=timeout or "", variables=variables, wait=wait)
+
+
+def _confirm_prune(
+    settings: Settings, texts: dict[str, str | bytes], options: DeployOptions
+) -> None:
+    """Whoever forgot half of their files is asked before the other half goes. Programs are not:
+    they mean what they say."""
+    planned = ask(settings, lambda client: client.plan(texts, options)).services
+    gone = [shown(service.name) for service in planned if service.action == "remove"]
+    stay = sum(service.action in ("update", "unchanged") for service in planned)
+    if len(gone) > stay:
+        click.echo(f"  this removes {', '.join(gone)}; of what runs {stay or 'nothing'} "
+                   f"stay{'s' * (stay < 2)}")
+        click.confirm("  go on?", abort=True)
+
+
+def _detached(settings: Settings, texts: dict[str, str | bytes], options: DeployOptions) -> int:
+    transcript = Transcript()
+
+    def told(event: DeployEvent) -> None:
+        for line in () if settings.quiet else transcript.lines(event):
+            click.echo(line, err=True)
+
+    answer = ask(settings, lambda client: client.deploy_detached(texts, options, told=told))
+    begun = f"  {answer.id} has begun; follow it with: mill deploy-show {answer.id} -f"
+    say(settings, answer, lambda: [answer.id if settings.quiet else begun])
+    return 0
+
+
+# -- a deploy's stream on the output, whoever started it, to its end and exit code -----------------
+
+
 RECORD_TRIES = 3
 """A new leader may just be elected; without the record only `removed` is not told apart."""
 
@@ -46,12 +226,8 @@ def follow(settings: Settings, start: Callable[[Client], Stream]) -> int:
     """Show the deploy that `start` starts: 0 when it is deployed, 1 when it failed, 130 when the
     reader went away; the deploy goes on then."""
     transcript = Transcript()
-
-    async def work(client: Client) -> int:
-        return await _watch(settings, client, start(client), transcript)
-
     try:
-        return ask(settings, work)
+        return ask(settings, lambda client: _watch(settings, client, start(client), transcript))
     except KeyboardInterrupt:
         if transcript.deploy:
             name = transcript.deploy
@@ -75,7 +251,7 @@ async def _watch(
                 if settings.live and event.step.phase == "started":
                     lines += await _way_back(client, event.step.deploy)
                 if settings.live and event.event == "done":
-                    lines += await _answers(client, transcript.actions)
+                    lines += await _answers(client, transcript)
                 if settings.json:
                     json_line(_flat(event))
                 elif not settings.quiet or event.event == "failed":
@@ -108,20 +284,15 @@ async def _way_back(client: Client, deploy_id: str) -> list[str]:
             for service in record.services]
 
 
-async def _answers(client: Client, actions: Mapping[str, str]) -> list[str]:
+async def _answers(client: Client, transcript: Transcript) -> list[str]:
     """Where the services that came or changed are to be seen, for a person who watches."""
-    from reconciler.api.transcript import port_where, where
-
-    changed = {name for name, action in actions.items() if action in ("create", "update")}
-    if not changed:
+    if not transcript.changed:
         return []
     try:
         answer = await client.routes()
     except MillError:
         return []  # a node of an older version; the deploy is done all the same
-    found = [(route.service, where(route)) for route in answer.routes]
-    found += [(port.service, port_where(port)) for port in answer.ports or ()]
-    return [f"  {shown(service)}: {shown(at)}" for service, at in found if service in changed]
+    return transcript.addresses(answer.routes, answer.ports or ())
 
 
 def _needs_record(event: DeployEvent) -> bool:
@@ -147,7 +318,7 @@ def _flat(event: DeployEvent) -> dict[str, object]:
     return {"id": event.id, "event": event.event, **data}
 
 
-# A deploy on a terminal: the transcript's lines above, what is under way below, drawn over.
+# -- on a terminal: the transcript's lines above, what is under way below, drawn over --------------
 
 
 Draw = Callable[["DeployEvent", list[str]], None]
@@ -250,210 +421,3 @@ def _style(line: str) -> str:
     if line.startswith(("  warning:", "  rolling back", "  rolled back", "  cancelled")):
         return "yellow"
     return "green" if line.startswith("  deployed") else ""
-
-
-F = TypeVar("F", bound=Callable[..., Any])
-OVER = "\r\x1b[K"
-"""What follows stands in the place of the last line."""
-
-
-def _manifest_options(command: F) -> F:
-    for option in reversed((
-        manifests.paths,
-        click.option("--prune", is_flag=True,
-                     help="remove services that the manifests do not name"),
-        click.option("--strategy", type=click.Choice(["auto", "surge", "rolling", "recreate"]),
-                     help="for every service, instead of its own"),
-        click.option("--timeout", metavar="5m", help="the time for pulls"),
-        click.option("--var", "pairs", multiple=True, metavar="NAME=VALUE",
-                     help="for ${var.NAME}; may repeat"),
-    )):
-        command = option(command)
-    return command
-
-
-@click.command(cls=Command)
-@_manifest_options
-@click.option("--allow-empty", is_flag=True,
-              help="ask nothing where --prune removes most of what runs")
-@click.option("--detach", is_flag=True, help="come back as soon as it has begun")
-@click.option("--no-wait", is_flag=True,
-              help="fail at once where another deploy has what this one needs")
-@pass_settings
-def deploy(
-    settings: Settings, given: tuple[str, ...], paths: tuple[str, ...], prune: bool,
-    strategy: str | None, timeout: str | None, pairs: tuple[str, ...], allow_empty: bool,
-    detach: bool, no_wait: bool,
-) -> int:
-    """Make the cluster what the manifests say, all of it or nothing.
-
-    PATH is a file or a folder; mill.mill by default, else every *.mill here.
-    """
-    texts = manifests.sent((*given, *paths), manifests.variables(pairs))
-    options = _options(prune, strategy, timeout, pairs, wait=not no_wait)
-    with about(texts):
-        if prune and not allow_empty and settings.live and sys.stdin.isatty():
-            _confirm_prune(settings, texts, options)
-        folders.send(settings, texts)
-        if detach:
-            return _detached(settings, texts, options)
-        return follow(settings, lambda client: client.deploy(texts, options))
-
-
-@click.command(cls=Command)
-@_manifest_options
-@click.option("--source", default="", metavar="NAME",
-              help="what the repository of this source would do")
-@click.option("--branch", default="", help="of that repository, merged or not")
-@click.option("--commit", default="", help="of that repository, by its whole id")
-@click.option("--post", is_flag=True, help="show it beside that commit, at its forge")
-@pass_settings
-def plan(
-    settings: Settings, given: tuple[str, ...], paths: tuple[str, ...], prune: bool,
-    strategy: str | None, timeout: str | None, pairs: tuple[str, ...], source: str, branch: str,
-    commit: str, post: bool,
-) -> None:
-    """What a deploy would do, service by service; changes nothing.
-
-    PATH is a file or a folder; mill.mill by default, else every *.mill here. With --source, what a
-    commit of that repository would do, merged or not.
-    """
-    if source:
-        if given or paths or prune or strategy or timeout or pairs:
-            raise click.UsageError("--source takes all from the repository: no paths or options")
-        _show_plan(settings, ask(settings, lambda client: client.plan_source(
-            source, branch=branch, commit=commit, post=post)))
-        return
-    if branch or commit or post:
-        raise click.UsageError("--branch, --commit and --post go with a --source")
-    texts = manifests.sent((*given, *paths), manifests.variables(pairs))
-    options = _options(prune, strategy, timeout, pairs)
-    with about(texts):
-        answer = ask(settings, lambda client: client.plan(texts, options))
-    _show_plan(settings, answer)
-
-
-@click.command(cls=Command)
-@_manifest_options
-@pass_settings
-def rehearse(
-    settings: Settings, given: tuple[str, ...], paths: tuple[str, ...], prune: bool,
-    strategy: str | None, timeout: str | None, pairs: tuple[str, ...],
-) -> int:
-    """How a deploy would go, and the worst that may come of it; changes nothing.
-
-    PATH is a file or a folder; mill.mill by default, else every *.mill here. Exit code 1 where it
-    would fail, or visitors would get no answer.
-    """
-    texts = manifests.sent((*given, *paths), manifests.variables(pairs))
-    options = _options(prune, strategy, timeout, pairs)
-
-    def told(so_far: Rehearsal) -> None:
-        if settings.live:
-            click.echo(f"{OVER}  {so_far.verdict}, after {so_far.played} of {so_far.of} worlds",
-                       nl=False)
-
-    async def work(client: Client) -> Rehearsal:
-        return await client.rehearse(texts, options, told)
-
-    try:
-        with about(texts):
-            answer = ask(settings, work)
-    finally:
-        if settings.live:
-            click.echo(OVER, nl=False)
-    if settings.json:
-        document(answer)
-    else:
-        lines([f"  {answer.verdict}: {shown(answer.lines[0])}",
-               *(f"  {shown(line)}" for line in answer.lines[1:])])
-    return int(answer.verdict in ("fails", "gap"))
-
-
-def _show_plan(settings: Settings, answer: PlanAnswer) -> None:
-    if settings.json:
-        document(answer)
-    else:
-        lines(plan_lines(answer))
-
-
-@click.command(cls=Command)
-@click.argument("service")
-@click.option("--to", type=click.IntRange(min=1), metavar="REVISION",
-              help="by default the last one that ran something else, with the replicas of today")
-@pass_settings
-def rollback(settings: Settings, service: str, to: int | None) -> int:
-    """Deploy the version before, with the newest secrets. A scale is not undone."""
-    return follow(settings, lambda client: client.rollback(service, to))
-
-
-@click.command(cls=Command)
-@click.argument("service", metavar="SERVICE...")
-@click.argument("also", nargs=-1, metavar="")
-@pass_settings
-def restart(settings: Settings, service: str, also: tuple[str, ...]) -> int:
-    """New containers for services, together and without a gap: as after a new password."""
-    return follow(settings, lambda client: client.restart(service, *also))
-
-
-@click.command(cls=Command)
-@click.argument("target", metavar="SERVICE=N")
-@pass_settings
-def scale(settings: Settings, target: str) -> int:
-    """Another number of replicas for a service."""
-    service, equals, count = target.partition("=")
-    if not service or not equals or not (count.isascii() and count.isdigit()):
-        raise click.UsageError(f"not SERVICE=N: {target}")
-    return follow(settings, lambda client: client.scale(service, int(count)))
-
-
-@click.command(cls=Command)
-@click.argument("services", nargs=-1, required=True, metavar="NAME...")
-@pass_settings
-def delete(settings: Settings, services: tuple[str, ...]) -> int:
-    """Remove services, tasks and alarms, together. Their secrets and volumes stay.
-
-    One that another service needs stays, unless both are named; so does one of a git source.
-    """
-    return follow(settings, lambda client: client.remove(services))
-
-
-def _options(
-    prune: bool, strategy: str | None, timeout: str | None, pairs: tuple[str, ...], *,
-    wait: bool = False,
-) -> DeployOptions:
-    from reconciler.api.client import DeployOptions
-
-    return DeployOptions(prune=prune, strategy=strategy or "", timeout=timeout or "",
-                         variables=manifests.variables(pairs), wait=wait)
-
-
-def _confirm_prune(
-    settings: Settings, texts: dict[str, str | bytes], options: DeployOptions
-) -> None:
-    """Whoever forgot half of their files is asked before the other half goes. Programs are not:
-    they mean what they say."""
-    planned = ask(settings, lambda client: client.plan(texts, options)).services
-    gone = [shown(service.name) for service in planned if service.action == "remove"]
-    stay = sum(service.action in ("update", "unchanged") for service in planned)
-    if len(gone) > stay:
-        click.echo(f"  this removes {', '.join(gone)}; of what runs {stay or 'nothing'} "
-                   f"stay{'s' * (stay < 2)}")
-        click.confirm("  go on?", abort=True)
-
-
-def _detached(settings: Settings, texts: dict[str, str | bytes], options: DeployOptions) -> int:
-    transcript = Transcript()
-
-    def told(event: DeployEvent) -> None:
-        for line in () if settings.quiet else transcript.lines(event):
-            click.echo(line, err=True)
-
-    answer = ask(settings, lambda client: client.deploy_detached(texts, options, told=told))
-    if settings.json:
-        document(answer)
-    elif settings.quiet:
-        click.echo(answer.id)
-    else:
-        click.echo(f"  {answer.id} has begun; follow it with: mill deploy-show {answer.id} -f")
-    return 0

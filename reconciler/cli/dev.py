@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+import signal
 import socket
+import sys
 from collections.abc import Callable
 from contextlib import aclosing
 from decimal import Decimal
@@ -19,173 +21,14 @@ from reconciler.api.transcript import Transcript
 from reconciler.api.types.rows import DeployRecord
 from reconciler.api.types.sources import SourceAnswer, SourceBody
 from reconciler.cli import contexts
-from reconciler.cli import settings as proxies
 from reconciler.cli.contexts import Cluster
-from reconciler.cli.output import shown, warnings_only
-from reconciler.cli.settings import Group, Settings, pass_settings
+from reconciler.cli.output import SHORT, counted, shown, warnings_only
+from reconciler.cli.settings import Group, Settings, pass_settings, trusted_proxies
 from reconciler.errors import Conflict, Malformed, MillError
 
 if TYPE_CHECKING:
     from reconciler.dev.cluster import Dev, Options
     from reconciler.dev.example_image import Images
-
-
-# `mill dev --example`: something to deploy that is there without the internet.
-
-
-NAME = "hello"
-IMAGE = f"images.mill/{NAME}"
-FILE = Path("hello.mill")
-MANIFEST = """\
-# Change v1 to v2, then: mill deploy {file}. And back: mill rollback hello
-service "hello" {{
-  image    = "{image}:v1"
-  port     = 3000
-  replicas = 2
-  cpu      = 0.1
-  memory   = "64M"
-
-  health {{
-    path     = "/health"
-    interval = "5s"
-  }}
-
-  # Any host; give yours a name, such as "app.example.com".
-  route "*" {{
-    path = "/"
-  }}
-}}
-"""
-
-
-async def deploy_example(
-    cluster: Cluster, former_port: int, ingress: str, say: Callable[[str], None]
-) -> None:
-    """Push its images to the cluster, and deploy it. What goes wrong is said; the cluster goes on.
-
-    `former_port`: where 0.4.0 served them, which a manifest of that time still names.
-    """
-    from reconciler.dev.example_image import build
-
-    say("building an image of this machine's Python...")
-    images = await asyncio.to_thread(build)
-    text = written(f"127.0.0.1:{former_port}/{NAME}:", say)
-    transcript, done = Transcript(), False
-    try:
-        async with Client(cluster.addresses, cluster.token) as client:
-            await _push(client, images)
-            async with aclosing(client.deploy({FILE.name: text})) as events:
-                async for event in events:
-                    for line in transcript.lines(event):
-                        say(line)
-                    done = event.event == "done"
-    except MillError as error:
-        say(f"the example was not deployed: {error}" + (f"; {error.hint}" if error.hint else ""))
-    if done:
-        say(f"it answers at http://{ingress}/")
-
-
-async def _push(client: Client, images: Images) -> None:
-    """All versions, as `mill push` would."""
-    from reconciler.dev.example_image import MANIFEST
-
-    way = client.pushing(NAME, lambda _: None)
-    for digest, data in images.blobs.items():
-        if not await way.has(digest):
-            await way.blob(partial(iter, [data]))
-    for version, manifest in images.tags.items():
-        await way.manifest(version, MANIFEST, manifest)
-
-
-def written(former: str, say: Callable[[str], None]) -> str:
-    """The manifest, for whoever wants to change it; one that is there already is somebody's, but
-    for the place of the images."""
-    if FILE.exists():
-        say(f"{FILE} is there already: mill deploy {FILE}")
-        text = FILE.read_text()
-        if former in text:
-            text = text.replace(former, f"{IMAGE}:")
-            FILE.write_text(text)
-            say(f"its images are in the cluster now, and {FILE} says so")
-        return text
-    text = MANIFEST.format(file=FILE, image=IMAGE)
-    FILE.write_text(text)
-    say(f"wrote {FILE}: mill deploy {FILE}")
-    return text
-
-
-# `mill dev --repo` and `--folder`: the cluster follows a checked-out branch, or what is saved, and
-# says what became of it.
-
-
-REPOSITORY_NAME = "repo"
-BRANCH = "HEAD"
-"""What is checked out, whatever its name."""
-POLL = "1s"
-LOOK_S = 0.5
-MAX_SAME_S = 5.0
-"""While the cluster does not answer, it is asked less and less often, up to this."""
-SHORT = 7
-
-
-async def follow(cluster: Cluster, folder: str, say: Callable[[str], None]) -> None:
-    """Add or re-use the source, then tell of its commits until cancelled."""
-    async with Client(cluster.addresses, cluster.token) as client:
-        await _added(client, folder, say)
-        told, wait_s = "", LOOK_S
-        while True:
-            try:
-                line = await _look(client)
-                wait_s = LOOK_S
-            except MillError:
-                # A node is down, or nobody leads: what happens meanwhile is told after it.
-                line, wait_s = "", min(MAX_SAME_S, wait_s * 2)
-            if line and line != told:
-                say(line)
-                told = line
-            await asyncio.sleep(wait_s)
-
-
-async def _added(client: Client, folder: str, say: Callable[[str], None]) -> None:
-    found = next((s for s in (await client.sources()).sources if s.name == REPOSITORY_NAME), None)
-    if found is not None and (found.url, found.branch) != (folder, BRANCH):
-        say(f"the source {REPOSITORY_NAME} followed {found.url}; it follows {folder} from now on")
-        await client.remove_source(REPOSITORY_NAME)
-        found = None
-    if found is None:
-        # Whoever runs `mill dev` on a folder of his own is root on this machine already.
-        await client.add_source(
-            SourceBody(name=REPOSITORY_NAME, url=folder, branch=BRANCH, poll=POLL, privileged=True))
-    say(f"following {folder}")
-
-
-async def _look(client: Client) -> str:
-    source = await client.source(REPOSITORY_NAME)
-    deploys: tuple[DeployRecord, ...] = ()
-    if source.status == "failing":
-        deploys = (await client.deploys(limit=20)).deploys
-    return outcome(source, deploys)
-
-
-def outcome(source: SourceAnswer, deploys: tuple[DeployRecord, ...]) -> str:
-    """What there is to say of a source's newest commit; "" while that is not decided."""
-    commit = source.head[:SHORT] or REPOSITORY_NAME
-    match source.status:
-        case "deploying":
-            return f"{commit} deploying"
-        case "synced":
-            why = f" ({source.reason})" if source.reason else ""
-            return f"{commit} deployed{why}" if source.head else ""
-        case "failing":
-            failed = next((d for d in deploys if d.origin.source == REPOSITORY_NAME
-                           and source.head and d.origin.commit == source.head), None)
-            if failed is None:
-                return f"{commit} failing: {source.reason}"
-            return f"{commit} {failed.outcome.replace('_', ' ')}: {failed.reason}"
-        case "waiting" if not source.reason:
-            return ""
-        case status:
-            return f"{commit} {status}: {source.reason}"
 
 
 DATA = ".mill-dev"
@@ -213,8 +56,7 @@ Say = Callable[[str], None]
 @click.option("--memory", metavar="SIZE", help="of each node, such as 4G; likewise")
 @click.option("--dns-upstream", "upstreams", multiple=True, metavar="IP",
               help="who is asked for names outside .mill; as /etc/resolv.conf by default")
-@click.option("--trusted-proxy", "trusted", multiple=True, callback=proxies.networks,
-              default=("127.0.0.0/8",), show_default=True, metavar="IP[/N]", help=proxies.HELP)
+@trusted_proxies(default=("127.0.0.0/8",), show_default=True)
 @click.option("--example", is_flag=True,
               help="deploy a small service too, and print where it answers; needs no internet")
 @click.option("--reset", is_flag=True,
@@ -225,8 +67,7 @@ Say = Callable[[str], None]
 def dev(
     context: click.Context, settings: Settings, nodes: int, repo: Path | None, folder: Path | None,
     data: Path, base_port: int, cpu: float | None, memory: str | None, upstreams: tuple[str, ...],
-    trusted: tuple[str, ...], example: bool, reset: bool,
-    volumes: bool,
+    trusted: tuple[str, ...], example: bool, reset: bool, volumes: bool,
 ) -> int:
     """A real cluster on this machine: real log, real containers, real edge.
 
@@ -254,7 +95,8 @@ def dev(
         # Where it does, a run was killed whose Envoy and DNS go on, and are taken up.
         _check_ports(options)
     followed = f"dir://{folder.resolve()}" if folder else str(repo.resolve()) if repo else ""
-    return _run(options, followed, say, example)
+    warnings_only()
+    return asyncio.run(_serve(options, followed, say, example))
 
 
 @dev.command("kill")
@@ -303,16 +145,8 @@ def _known(parent: click.Context) -> Path:
     return Path(current.data) if current is not None and current.data else given
 
 
-def _run(options: Options, followed: str, say: Say, example: bool) -> int:
-    """Until a signal or an error; 0 where a signal asked for the end."""
-    warnings_only()
-
-    return asyncio.run(_serve(options, followed, say, example))
-
-
 async def _serve(options: Options, followed: str, say: Say, example: bool) -> int:
-    import signal
-
+    """Until a signal or an error; 0 where a signal asked for the end."""
     from reconciler.dev.cluster import Dev
 
     loop = asyncio.get_running_loop()
@@ -340,10 +174,8 @@ async def _serve(options: Options, followed: str, say: Say, example: bool) -> in
 
 
 async def _cluster(dev: Dev, followed: str, say: Say, example: bool) -> None:
-    import sys
-
     options = dev.options
-    say(f"starting {options.nodes} node{'' if options.nodes == 1 else 's'} in {options.data}...")
+    say(f"starting {counted(options.nodes, 'node')} in {options.data}...")
     async with dev.up() as founding:
         addresses = tuple(dev.address(name) for name in dev.names)
         cluster = contexts.Cluster(addresses, founding.token, data=str(options.data.resolve()))
@@ -353,7 +185,7 @@ async def _cluster(dev: Dev, followed: str, say: Say, example: bool) -> None:
         say(f"ready  context {founding.cluster} (in {contexts.path()}); Ctrl-C stops it")
         if example:
             await deploy_example(cluster, options.base_port + EXAMPLE_PORT,
-                           f"127.0.0.1:{options.base_port + 4}", say)
+                                 f"127.0.0.1:{options.base_port + 4}", say)
         elif not followed and sys.stdout.isatty():
             say("deploy from another terminal: mill deploy FILE; with nothing at hand, stop "
                 "this and start it with --example")
@@ -433,3 +265,157 @@ def _sayer(settings: Settings) -> Say:
             click.echo("\n".join(map(shown, text.split("\n"))))
 
     return say
+
+
+# -- --example: something to deploy that is there without the internet -----------------------------
+
+
+NAME = "hello"
+IMAGE = f"images.mill/{NAME}"
+FILE = Path("hello.mill")
+MANIFEST = """\
+# Change v1 to v2, then: mill deploy {file}. And back: mill rollback hello
+service "hello" {{
+  image    = "{image}:v1"
+  port     = 3000
+  replicas = 2
+  cpu      = 0.1
+  memory   = "64M"
+
+  health {{
+    path     = "/health"
+    interval = "5s"
+  }}
+
+  # Any host; give yours a name, such as "app.example.com".
+  route "*" {{
+    path = "/"
+  }}
+}}
+"""
+
+
+async def deploy_example(cluster: Cluster, former_port: int, ingress: str, say: Say) -> None:
+    """Push its images to the cluster, and deploy it. What goes wrong is said; the cluster goes on.
+
+    `former_port`: where 0.4.0 served them, which a manifest of that time still names.
+    """
+    from reconciler.dev.example_image import build
+
+    say("building an image of this machine's Python...")
+    images = await asyncio.to_thread(build)
+    text = written(f"127.0.0.1:{former_port}/{NAME}:", say)
+    transcript, done = Transcript(), False
+    try:
+        async with Client(cluster.addresses, cluster.token) as client:
+            await _push(client, images)
+            async with aclosing(client.deploy({FILE.name: text})) as events:
+                async for event in events:
+                    for line in transcript.lines(event):
+                        say(line)
+                    done = event.event == "done"
+    except MillError as error:
+        say(f"the example was not deployed: {error}" + (f"; {error.hint}" if error.hint else ""))
+    if done:
+        say(f"it answers at http://{ingress}/")
+
+
+async def _push(client: Client, images: Images) -> None:
+    """All versions, as `mill push` would."""
+    from reconciler.dev.example_image import MANIFEST
+
+    way = client.pushing(NAME, lambda _: None)
+    for digest, data in images.blobs.items():
+        if not await way.has(digest):
+            await way.blob(partial(iter, [data]))
+    for version, manifest in images.tags.items():
+        await way.manifest(version, MANIFEST, manifest)
+
+
+def written(former: str, say: Say) -> str:
+    """The manifest, for whoever wants to change it; one that is there already is somebody's, but
+    for the place of the images."""
+    if FILE.exists():
+        say(f"{FILE} is there already: mill deploy {FILE}")
+        text = FILE.read_text()
+        if former in text:
+            text = text.replace(former, f"{IMAGE}:")
+            FILE.write_text(text)
+            say(f"its images are in the cluster now, and {FILE} says so")
+        return text
+    text = MANIFEST.format(file=FILE, image=IMAGE)
+    FILE.write_text(text)
+    say(f"wrote {FILE}: mill deploy {FILE}")
+    return text
+
+
+# -- --repo and --folder: a checked-out branch, or what is saved, and what became of it ------------
+
+
+REPOSITORY_NAME = "repo"
+BRANCH = "HEAD"
+"""What is checked out, whatever its name."""
+POLL = "1s"
+LOOK_S = 0.5
+MAX_SAME_S = 5.0
+"""While the cluster does not answer, it is asked less and less often, up to this."""
+
+
+async def follow(cluster: Cluster, folder: str, say: Say) -> None:
+    """Add or re-use the source, then tell of its commits until cancelled."""
+    async with Client(cluster.addresses, cluster.token) as client:
+        await _added(client, folder, say)
+        told, wait_s = "", LOOK_S
+        while True:
+            try:
+                line = await _look(client)
+                wait_s = LOOK_S
+            except MillError:
+                # A node is down, or nobody leads: what happens meanwhile is told after it.
+                line, wait_s = "", min(MAX_SAME_S, wait_s * 2)
+            if line and line != told:
+                say(line)
+                told = line
+            await asyncio.sleep(wait_s)
+
+
+async def _added(client: Client, folder: str, say: Say) -> None:
+    found = next((s for s in (await client.sources()).sources if s.name == REPOSITORY_NAME), None)
+    if found is not None and (found.url, found.branch) != (folder, BRANCH):
+        say(f"the source {REPOSITORY_NAME} followed {found.url}; it follows {folder} from now on")
+        await client.remove_source(REPOSITORY_NAME)
+        found = None
+    if found is None:
+        # Whoever runs `mill dev` on a folder of his own is root on this machine already.
+        await client.add_source(
+            SourceBody(name=REPOSITORY_NAME, url=folder, branch=BRANCH, poll=POLL, privileged=True))
+    say(f"following {folder}")
+
+
+async def _look(client: Client) -> str:
+    source = await client.source(REPOSITORY_NAME)
+    deploys: tuple[DeployRecord, ...] = ()
+    if source.status == "failing":
+        deploys = (await client.deploys(limit=20)).deploys
+    return outcome(source, deploys)
+
+
+def outcome(source: SourceAnswer, deploys: tuple[DeployRecord, ...]) -> str:
+    """What there is to say of a source's newest commit; "" while that is not decided."""
+    commit = source.head[:SHORT] or REPOSITORY_NAME
+    match source.status:
+        case "deploying":
+            return f"{commit} deploying"
+        case "synced":
+            why = f" ({source.reason})" if source.reason else ""
+            return f"{commit} deployed{why}" if source.head else ""
+        case "failing":
+            failed = next((d for d in deploys if d.origin.source == REPOSITORY_NAME
+                           and source.head and d.origin.commit == source.head), None)
+            if failed is None:
+                return f"{commit} failing: {source.reason}"
+            return f"{commit} {failed.outcome.replace('_', ' ')}: {failed.reason}"
+        case "waiting" if not source.reason:
+            return ""
+        case status:
+            return f"{commit} {status}: {source.reason}"

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from reconciler.cli import contexts
-from reconciler.cli.contexts import read
-from reconciler.cli.output import document, lines, shown, warn
+from reconciler.cli.contexts import MACHINE, read
+from reconciler.cli.output import say, shown, warn
 from reconciler.cli.settings import Command, Settings, pass_settings
 from reconciler.errors import MillError, Unavailable
 
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from reconciler.executor.agent.orders import Fault
     from reconciler.machine.installation import Installation
 
-DATA = "/var/lib/mill"
 KINDS = frozenset({"node", "log", "runtime", "machine", "disk", "memory", "edge"})
 """Of alarms: those that a machine's administrator can do something about."""
 
@@ -45,7 +44,7 @@ def doctor(settings: Settings) -> int:
     from reconciler.machine.installation import Installation
 
     if _names_one(settings):
-        place = Installation(Path(contexts.find(settings).data or DATA))
+        place = Installation(Path(contexts.find(settings).data or MACHINE))
         try:
             found = _of_cluster(settings)
             found += _of_this_node(place, found)
@@ -53,12 +52,11 @@ def doctor(settings: Settings) -> int:
             found = _of_stopped(place, error)
     else:
         found = _of_this_machine(Installation())
-    if settings.json:
-        document({"found": [one._asdict() for one in found]})
-    else:
-        lines([line for one in found for line in (
-            f"  {shown(one.node)}: {shown(one.what)}",
-            *([f"      {shown(one.line)}"] if one.line else []))] or ["  nothing is in the way"])
+    told = [line for one in found for line in (
+        f"  {shown(one.node)}: {shown(one.what)}",
+        *([f"      {shown(one.line)}"] if one.line else []))]
+    say(settings, {"found": [one._asdict() for one in found]},
+        lambda: told or ["  nothing is in the way"])
     return 1 if found else 0
 
 
@@ -73,7 +71,7 @@ def warn_of_closed_door(settings: Settings) -> None:
     from reconciler.machine.installation import Installation
     from reconciler.node.looks import PEERS, firewall
 
-    place = Installation(Path(contexts.find(settings).data or DATA))
+    place = Installation(Path(contexts.find(settings).data or MACHINE))
     if os.geteuid() == 0 and place.config_path.exists():
         for fault in asyncio.run(firewall(f"m{place.tag}up")):
             if fault.name == PEERS:
@@ -85,7 +83,7 @@ def _names_one(settings: Settings) -> bool:
     try:
         contexts.find(settings)
     except Unavailable:
-        if contexts.load().clusters or contexts.MACHINE.joinpath("node.json").exists():
+        if contexts.load().clusters or MACHINE.joinpath("node.json").exists():
             raise
         return False
     return True

@@ -1,4 +1,5 @@
-"""`import`: other tools' files to `.mill` text, without a cluster."""
+"""`mill import`: other tools' files to `.mill` text. `mill new`: from a folder with a program to a
+manifest, and a Dockerfile where there is none. Neither needs a cluster."""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from reconciler.cli.offline import COMPOSE
-from reconciler.cli.output import shown, warn
+from reconciler.cli.output import counted, shown, warn
 from reconciler.cli.settings import Command, Settings, pass_settings
 from reconciler.errors import Conflict, Malformed, NotFound
 from reconciler.files import decoded
@@ -40,7 +41,7 @@ class Folder:
         """A text file's content."""
         file = self._inside(path)
         try:
-            if file is None or not file.is_file() or file.stat().st_size > self._most:
+            if file is None or not self.has(path):
                 return None
             text = decoded(file.read_bytes())
         except (OSError, UnicodeDecodeError):
@@ -84,8 +85,7 @@ class Folder:
 @pass_settings
 def import_(
     settings: Settings, files: tuple[str, ...], output: str | None, force: bool,
-    secrets: str | None, domain: str,
-    profiles: tuple[str, ...], prefix: str,
+    secrets: str | None, domain: str, profiles: tuple[str, ...], prefix: str,
 ) -> int:
     """Make a .mill file of a compose file, or of Kamal's deploy.yml.
 
@@ -169,8 +169,8 @@ def _write(path: Path, text: str, *, force: bool, mode: int = 0o666) -> None:
 
 def _tell(found: Imported, output: str | None, settings: Settings) -> None:
     """On standard error, for standard output may be the file."""
-    parts = [f"{found.services} service{'s' * (found.services != 1)}"]
-    parts += [f"{found.tasks} task{'s' * (found.tasks != 1)}"] if found.tasks else []
+    parts = [counted(found.services, "service")]
+    parts += [counted(found.tasks, "task")] if found.tasks else []
     parts += [f"{found.todos} TODO"] if found.todos else []
     where = f" in {shown(output)}" if output and output != os.devnull else ""
     click.echo(f"  imported: {', '.join(parts)}{where}", err=True)
@@ -178,9 +178,6 @@ def _tell(found: Imported, output: str | None, settings: Settings) -> None:
         warn(f"{shown(name)} is left out: the file says why", settings)
     for secret in found.secrets:
         click.echo(f"  {shown(secret.line)}", err=True)
-
-
-# `mill new`: from a folder with a program to a manifest, and a Dockerfile where there is none.
 
 
 @click.command(cls=Command)
@@ -223,10 +220,10 @@ def new(
     for name, text in found.files.items():
         (folder / name).write_text(text, encoding="utf-8", newline="\n")
     if not settings.quiet:
-        _new_tell(found, folder)
+        _tell_new(found, folder)
 
 
-def _new_tell(found: New, folder: Path) -> None:
+def _tell_new(found: New, folder: Path) -> None:
     from reconciler.importing.new import secrets
 
     click.echo(f"  {shown(found.name)}: {found.app.what}")

@@ -12,7 +12,7 @@ import click
 from reconciler.cli.contexts import ask
 from reconciler.cli.output import hint, json_text, shown, warn, written
 from reconciler.cli.settings import Command, Settings, pass_settings
-from reconciler.errors import MillError
+from reconciler.errors import MillError, NotFound, Unavailable, Unprocessable
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
@@ -22,15 +22,16 @@ DEFAULT_TAIL = 100
 MAX_TAIL = 10_000
 """As many as the API gives of one allocation, but where it is asked for all since a time."""
 EVER = "1970-01-01T00:00:00Z"
-NOT_FOUND, UNPROCESSABLE, UNAVAILABLE = 404, 422, 503
 RESUMES, RESUME_PAUSE_S = 60, 1.0
 RESUME_TAIL = 1_000
 """Lines of each allocation that may be written while no node gives them."""
+BREAKS = (NotFound.status, Unavailable.status)
+"""What a stream may be answered that is asked for again."""
 REMARK = "mill"
 """The stream of a line that no container wrote."""
 
 
-def moment(_context: click.Context, _option: click.Parameter, given: str | None) -> str:
+def _moment(_context: click.Context, _option: click.Parameter, given: str | None) -> str:
     """The time as the API takes it: `10m` as it is, what has no zone in that of this computer."""
     if given is None:
         return ""
@@ -56,14 +57,17 @@ def _written(text: str) -> datetime:
         return at if at <= now else at - timedelta(days=1)
 
 
+since_option = click.option("--since", callback=_moment, metavar="10m",
+                            help="only what is newer: 10m, 03:10, or 2026-01-31T08:15")
+
+
 @click.command(cls=Command)
 @click.argument("name", required=False)
 @click.option("-f", "--follow", is_flag=True, help="go on with each new line")
 @click.option("-n", "--tail", type=click.IntRange(0, MAX_TAIL),
               help=f"lines of each allocation to begin with  [default: {DEFAULT_TAIL}]")
 @click.option("-t", "--timestamps", is_flag=True, help="each line after its time")
-@click.option("--since", callback=moment, metavar="10m",
-              help="only what is newer: 10m, 03:10, or 2026-01-31T08:15")
+@since_option
 @click.option("--previous", is_flag=True,
               help="of the run that crashed, or of the allocations that ended last")
 @click.option("--all", "everything", is_flag=True, help="from the first line that is kept")
@@ -151,7 +155,7 @@ async def _now(
                 yield rows
         return
     except MillError as error:
-        if not since or error.status != UNPROCESSABLE:
+        if not since or error.status != Unprocessable.status:
             raise
     ago_ms = duration_ms(since)
     least = since if ago_ms is None else \
@@ -166,7 +170,7 @@ async def _several(client: Client, name: str, previous: bool) -> bool:
     try:
         service = await client.service(name)
     except MillError as error:
-        if error.status != NOT_FOUND:
+        if error.status != NotFound.status:
             raise
         return False  # an allocation, or nothing, which the logs themselves will say
     if previous or not service.allocations:
@@ -198,9 +202,9 @@ async def resumed(
             if not new:
                 return  # asked again after the end there was nothing more: it is the end
         except MillError as error:
-            if not last or error.status not in (NOT_FOUND, UNAVAILABLE) or tries == RESUMES:
+            if not last or error.status not in BREAKS or tries == RESUMES:
                 raise  # before the first line it is no break but an answer
-            if error.status == NOT_FOUND:
+            if error.status == NotFound.status:
                 return  # it was removed meanwhile
         tries = 0 if new else tries + 1
         tail, since = RESUME_TAIL, ""

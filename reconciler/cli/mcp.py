@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing
 from itertools import count
 from typing import TYPE_CHECKING, Annotated, Any
@@ -19,6 +19,7 @@ import click
 import msgspec
 from msgspec import Meta
 
+from reconciler.api.client import Client, DeployOptions
 from reconciler.api.transcript import Transcript
 from reconciler.cli.contexts import find
 from reconciler.cli.deploy import narrated
@@ -34,10 +35,8 @@ if TYPE_CHECKING:
     from mcp_types import CallToolRequestParams, CallToolResult, ListToolsResult
     from mcp_types import Tool as Described
 
-    from reconciler.api.client import Client
-    from reconciler.api.stream import DeployEvent
+    from reconciler.cli.deploy import Stream
 
-    Stream = AsyncGenerator[DeployEvent, None]
     Tell = Callable[[str], Awaitable[None]]
 
 PACKAGE = "mcp==2.4.1"
@@ -48,7 +47,6 @@ OLDEST_FIRST = ("events", "lines", "revisions")
 INSTRUCTIONS = (
     "A mill cluster: services in containers on a team's own machines. `alarms` has what is off. "
     "Call `plan` before `deploy`, and show the person what it would do.")
-
 
 
 class Tool(msgspec.Struct, frozen=True):
@@ -64,29 +62,29 @@ class Tool(msgspec.Struct, frozen=True):
 Name = Annotated[str, Meta(description="the name of a service", min_length=1)]
 
 
-class Nothing(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """No arguments."""
+class Arguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Of a tool; of this class itself none."""
 
 
-class Newest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Newest(Arguments, frozen=True):
     """Of a list that grows."""
 
     limit: Annotated[int, Meta(description="how many, the newest", ge=1, le=1000)] = 50
 
 
-class Service(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Service(Arguments, frozen=True):
     """One of them."""
 
     service: Name
 
 
-class Record(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Record(Arguments, frozen=True):
     """A deploy."""
 
     deploy: Annotated[str, Meta(description="its id, such as d-12", min_length=1)]
 
 
-class Wrote(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Wrote(Arguments, frozen=True):
     """Whose lines, and which."""
 
     name: Annotated[str, Meta(
@@ -96,7 +94,7 @@ class Wrote(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     previous: Annotated[bool, Meta(description="of the run before, which crashed")] = False
 
 
-class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Manifest(Arguments, frozen=True):
     """What is planned or deployed."""
 
     manifest: Annotated[str, Meta(
@@ -108,8 +106,12 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """As the API takes them."""
         return {"mill.mill": self.manifest}
 
+    @property
+    def options(self) -> DeployOptions:
+        return DeployOptions(variables=self.variables, wait=True)
 
-class Back(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+
+class Back(Arguments, frozen=True):
     """Which service, and to what."""
 
     service: Name
@@ -117,7 +119,7 @@ class Back(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         description="by default the last one that ran something else")] = None
 
 
-class Replicas(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Replicas(Arguments, frozen=True):
     """How many of a service."""
 
     service: Name
@@ -136,38 +138,21 @@ async def _logs(client: Client, of: Wrote) -> dict[str, Any]:
         return {"lines": [msgspec.to_builtins(row) async for row in rows]}
 
 
-async def _plan(client: Client, of: Manifest) -> dict[str, Any]:
-    from reconciler.api.client import DeployOptions
-
-    found: dict[str, Any] = msgspec.to_builtins(
-        await client.plan(of.files, DeployOptions(variables=of.variables)))
+async def _fields(asked: Awaitable[msgspec.Struct]) -> dict[str, Any]:
+    found: dict[str, Any] = msgspec.to_builtins(await asked)
     return found
-
-
-async def _rehearse(client: Client, of: Manifest) -> dict[str, Any]:
-    from reconciler.api.client import DeployOptions
-
-    found: dict[str, Any] = msgspec.to_builtins(
-        await client.rehearse(of.files, DeployOptions(variables=of.variables)))
-    return found
-
-
-def _deploy(client: Client, of: Manifest) -> Stream:
-    from reconciler.api.client import DeployOptions
-
-    return client.deploy(of.files, DeployOptions(variables=of.variables, wait=True))
 
 
 TOOLS = {
     "status": Tool(
         "The cluster at a glance: nodes, services, sources, the deploy that runs, warnings.",
-        Nothing, lambda client, _: _read(client, "status")),
+        Arguments, lambda client, _: _read(client, "status")),
     "alarms": Tool(
         "What is off, since when, whom it hits and what to do, the worst first.",
-        Nothing, lambda client, _: _read(client, "alarms")),
+        Arguments, lambda client, _: _read(client, "alarms")),
     "services": Tool(
         "All services: image, how many replicas should run and are healthy, allocations.",
-        Nothing, lambda client, _: _read(client, "services")),
+        Arguments, lambda client, _: _read(client, "services")),
     "service": Tool(
         "One service: its routes, revisions, allocations, and those that ended lately.",
         Service, lambda client, of: _read(client, "services", of.service)),
@@ -177,7 +162,7 @@ TOOLS = {
         Newest, lambda client, of: _read(client, "events", limit=of.limit)),
     "nodes": Tool(
         "The machines, and what is reserved of them.",
-        Nothing, lambda client, _: _read(client, "nodes")),
+        Arguments, lambda client, _: _read(client, "nodes")),
     "deploys": Tool(
         "What was deployed, by whom, and how it ended, newest first.",
         Newest, lambda client, of: _read(client, "deploys", limit=of.limit)),
@@ -186,15 +171,16 @@ TOOLS = {
         Record, lambda client, of: _read(client, "deploys", of.deploy)),
     "plan": Tool(
         "What a deploy of a manifest would do, service by service. Changes nothing.",
-        Manifest, _plan),
+        Manifest, lambda client, of: _fields(client.plan(of.files, of.options))),
     "rehearse": Tool(
         "How a deploy of a manifest would go: how long it takes, what visitors notice, and the "
         "worst that may come of it. Played on a copy, in some seconds. Changes nothing.",
-        Manifest, _rehearse),
+        Manifest, lambda client, of: _fields(client.rehearse(of.files, of.options))),
     "deploy": Tool(
         "Make the services of a manifest what it says, all of them or none; others stay as they "
         "are. Answers once it is deployed or rolled back. It goes on where nobody waits for that: "
-        "deploys has it.", Manifest, change=_deploy),
+        "deploys has it.",
+        Manifest, change=lambda client, of: client.deploy(of.files, of.options)),
     "rollback": Tool(
         "Deploy an earlier revision of a service, with the replicas and secrets of today.",
         Back, change=lambda client, of: client.rollback(of.service, of.revision)),

@@ -1,21 +1,20 @@
-"""`validate` and `fmt`: what needs no cluster."""
+"""Manifests on this computer: `validate` and `fmt`, which need no cluster, and what is read for the
+commands that send them."""
 
 from __future__ import annotations
 
 import os
 import posixpath
 import tempfile
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
 from reconciler.cli.contexts import ask
-from reconciler.cli.output import INVALID, Rejected, document
-from reconciler.cli.output import show as show_error
-from reconciler.cli.output import shown as offline_shown
-from reconciler.cli.settings import Command, Settings, pass_settings
+from reconciler.cli.output import INVALID, Rejected, counted, document, show, shown
+from reconciler.cli.settings import Command, F, Settings, pass_settings
 from reconciler.errors import Malformed, Unprocessable
 from reconciler.language.source import (
     MAX_FILE_BYTES,
@@ -33,7 +32,185 @@ if TYPE_CHECKING:
     from reconciler.language.env_file import Lack
 
 
-# The files that manifests name beside themselves, read for a command.
+DEFAULT = "mill.mill"
+COMPOSE = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
+_YAML = (".yml", ".yaml")
+
+
+def paths(command: F) -> F:
+    """The files and folders of a command, as arguments (`given`) or each with -f (`paths`)."""
+    command = click.option("-f", "--file", "paths", multiple=True, metavar="PATH",
+                           help="a file or a folder, as without -f")(command)
+    return click.argument("given", nargs=-1, metavar="[PATH]...")(command)
+
+
+@click.command(cls=Command)
+@paths
+@click.option("--var", "pairs", multiple=True, metavar="NAME=VALUE", help="for ${var.NAME}")
+@pass_settings
+def validate(
+    settings: Settings, given: tuple[str, ...], paths: tuple[str, ...], pairs: tuple[str, ...]
+) -> int:
+    """Check manifests: all mistakes at once, each with its place.
+
+    PATH is a file or a folder; mill.mill by default, else every *.mill here.
+    """
+    from reconciler.language.read import read_manifest
+    from reconciler.language.spec import ServiceSpec, spec_hash
+
+    collected, values = collect((*given, *paths)), variables(pairs)
+    files, lacks = read_named(collected, values)
+    reading = read_manifest(files, values, lacks=lacks)
+    if settings.json:
+        rows = [(isinstance(spec, ServiceSpec), {"name": spec.name, "hash": spec_hash(spec)})
+                for spec in reading.in_order()]
+        document({
+            "errors": reading.problems,
+            "services": [row for service, row in rows if service],
+            "tasks": [row for service, row in rows if not service],
+        })
+        return INVALID if reading.problems else 0
+    if reading.problems:
+        raise Rejected(reading.problems, _texts(files), reading.omitted)
+    if not settings.quiet:
+        manifest = reading.manifest
+        counts = [counted(len(manifest.services), "service")]
+        counts += [counted(len(manifest.tasks), "task")] if manifest.tasks else []
+        counts += [counted(len(manifest.alarms), "alarm")] if manifest.alarms else []
+        click.echo(f"  valid: {', '.join(counts)} in {counted(len(collected), 'file')}")
+    return 0
+
+
+@click.command(cls=Command)
+@click.option("--check", is_flag=True, help="change nothing; name what is not laid out so, exit 1")
+@click.argument("paths", nargs=-1, metavar="[PATH]...")
+@pass_settings
+def fmt(settings: Settings, paths: tuple[str, ...], check: bool) -> int:
+    """Rewrite manifests in the one layout; comments and meaning stay."""
+    from reconciler.language.format import format_text
+    from reconciler.language.source import InvalidManifest, over_bounds
+
+    files = collect(paths)
+    changed: list[str] = []
+    code = 0
+    for name, data in files.items():
+        # What is no UTF-8 comes through as it is and is refused at its place.
+        text = data.decode(errors="surrogateescape")
+        try:
+            if excess := over_bounds({name: data}):
+                raise InvalidManifest([excess])
+            formatted = format_text(text, name).encode()
+        except InvalidManifest as error:
+            code = show(Rejected(error.problems, _texts({name: data}), error.omitted), settings)
+            continue
+        if formatted != data:
+            changed.append(name)
+            if not check:
+                _rewrite(Path(name), formatted)
+    if not settings.quiet:
+        for name in changed:
+            click.echo(shown(name))
+    return code or (1 if check and changed else 0)
+
+
+def _rewrite(path: Path, data: bytes) -> None:
+    """Whole or not at all, with the mode it had; a link's target is rewritten, not the link."""
+    path = path.resolve()
+    handle, new = tempfile.mkstemp(dir=path.parent, prefix=".mill-fmt-")
+    try:
+        with open(handle, "wb") as file:
+            file.write(data)
+            os.fchmod(file.fileno(), path.stat().st_mode & 0o7777)
+        Path(new).replace(path)
+    except BaseException:
+        Path(new).unlink(missing_ok=True)
+        raise
+
+
+# -- the files of a command ------------------------------------------------------------------------
+
+
+def collect(paths: Sequence[str]) -> dict[str, bytes]:
+    """The files by name: those given, or of a folder every `*.mill`; with none given `mill.mill`,
+    else every `*.mill` here. At most one byte over the bound is read of each."""
+    if not paths:
+        paths = [DEFAULT] if Path(DEFAULT).is_file() else ["."]
+    files: dict[str, bytes] = {}
+    for path in paths:
+        for file in _of(Path(path)):
+            files[str(file)] = _read(file)
+    return files
+
+
+def sent(paths: Sequence[str], variables: Mapping[str, str]) -> dict[str, str | bytes]:
+    """The files for the API, with those that they name; bytes only where such a one is no text.
+    Rejected where a manifest is none, or names what is not there."""
+    manifests = collect(paths)
+    files, lacks = read_named(manifests, variables)
+    if lacks:
+        from reconciler.language.read import read_manifest
+
+        reading = read_manifest(files, variables, lacks=lacks)
+        raise Rejected(reading.problems, _texts(files), reading.omitted)
+    found: dict[str, str | bytes] = {}
+    for name, data in files.items():
+        try:
+            found[name] = data.decode()
+        except UnicodeDecodeError:
+            found[name] = data
+            if name in manifests:
+                try:
+                    read_source(name, data)
+                except Refused as refused:
+                    raise Rejected((refused.source.problem(refused.flaw),), {}) from None
+    return found
+
+
+def _texts(files: dict[str, bytes]) -> dict[str, str]:
+    """The files as text for caret lines, whatever is in them."""
+    return {name: data.decode(errors="replace") for name, data in files.items()}
+
+
+def variables(pairs: Sequence[str]) -> dict[str, str]:
+    """`NAME=VALUE`s as a mapping."""
+    found: dict[str, str] = {}
+    for pair in pairs:
+        name, equals, value = pair.partition("=")
+        if not name or not equals:
+            raise Malformed(f"--var cannot be {pair[:40]!r}", hint="write --var NAME=VALUE")
+        if name in found:
+            raise Malformed(f"the variable {name[:40]} is given twice", hint="give it once")
+        found[name] = value
+    return found
+
+
+def _of(path: Path) -> list[Path]:
+    if not path.is_dir():
+        if path.suffix in _YAML and path.is_file():
+            raise Malformed(f"{path} is no .mill file",
+                            hint=f"of a compose file, one is made by: mill import {path} "
+                                 f"-o {path.stem}.mill")
+        return [path]
+    found = sorted(file for file in path.glob("*.mill") if file.is_file())
+    if not found:
+        where = "here" if str(path) == "." else f"in {path}"
+        theirs = next((one for one in COMPOSE if (path / one).is_file()), None)
+        raise Malformed(f"there is no .mill file {where}", hint="name one with -f PATH"
+                        if theirs is None else f"make one of {theirs}: mill import -o app.mill "
+                                               f"{path / theirs}")
+    return found
+
+
+def _read(path: Path) -> bytes:
+    try:
+        with path.open("rb") as file:
+            return as_utf8(file.read(MAX_MANIFEST_BYTES + 1))
+    except OSError as error:
+        raise Malformed(f"{path} cannot be read: {error.strerror}",
+                        hint="name a .mill file or a folder of them") from error
+
+
+# -- the files that manifests name beside themselves -----------------------------------------------
 #
 # Nothing outside of a manifest's folder is read, by no path and by no link: what is deployed is
 # what whoever looks at the folder sees, and a repository would send the same.
@@ -54,12 +231,12 @@ def read_named(
     from reconciler.language.documents import named_files
 
     named = named_files(files, variables)
-    built, lacks = names(named)
+    built, lacks = _folders(named)
     found |= built
     for one in named:
         if one.path in found or one.dockerfile:
             continue
-        got = _read(Path(one.file).parent, one.path)
+        got = _read_beside(Path(one.file).parent, one.path)
         if isinstance(got, bytes):
             found[one.path] = got
         else:
@@ -67,7 +244,7 @@ def read_named(
     return found, lacks
 
 
-def _read(folder: Path, name: str) -> bytes | Lack:
+def _read_beside(folder: Path, name: str) -> bytes | Lack:
     from reconciler.language.env_file import Lack, no_file
     from reconciler.language.source import quoted
 
@@ -95,14 +272,14 @@ def _beside(path: Path, name: str) -> list[str]:
     return [posixpath.join(posixpath.dirname(name), entry) for entry in there[:MAX_NEAR]]
 
 
-# Folders that a manifest builds images of: what is in them, and their way to the cluster.
+# -- folders that a manifest builds images of: what is in them, and their way to the cluster -------
 
 
 _scanned: dict[str, OnDisk] = {}
 """By the name under which each is handed over: it is looked at once a command."""
 
 
-def names(named: Iterable[Named]) -> tuple[dict[str, bytes], dict[str, Lack]]:
+def _folders(named: Iterable[Named]) -> tuple[dict[str, bytes], dict[str, Lack]]:
     """What is handed over for each folder, and why one cannot be had."""
     from reconciler.language.env_file import Lack
 
@@ -158,184 +335,3 @@ async def _send(settings: Settings, client: Client, folders: Iterable[OnDisk]) -
             name, body = manifest_of(digest, size)
             told.doing = "the cluster takes it in"
             await way.manifest(name, MANIFEST, body)
-
-
-DEFAULT = "mill.mill"
-COMPOSE = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
-_YAML = (".yml", ".yaml")
-F = TypeVar("F", bound=Callable[..., Any])
-
-
-def paths(command: F) -> F:
-    """The files and folders of a command, as arguments (`given`) or each with -f (`paths`)."""
-    command = click.option("-f", "--file", "paths", multiple=True, metavar="PATH",
-                           help="a file or a folder, as without -f")(command)
-    return click.argument("given", nargs=-1, metavar="[PATH]...")(command)
-
-
-def collect(paths: Sequence[str]) -> dict[str, bytes]:
-    """The files by name: those given, or of a folder every `*.mill`; with none given `mill.mill`,
-    else every `*.mill` here. At most one byte over the bound is read of each."""
-    if not paths:
-        paths = [DEFAULT] if Path(DEFAULT).is_file() else ["."]
-    files: dict[str, bytes] = {}
-    for path in paths:
-        for file in _of(Path(path)):
-            files[str(file)] = _offline_read(file)
-    return files
-
-
-def sent(paths: Sequence[str], variables: Mapping[str, str]) -> dict[str, str | bytes]:
-    """The files for the API, with those that they name; bytes only where such a one is no text.
-    Rejected where a manifest is none, or names what is not there."""
-    manifests = collect(paths)
-    files, lacks = read_named(manifests, variables)
-    if lacks:
-        from reconciler.language.read import read_manifest
-
-        reading = read_manifest(files, variables, lacks=lacks)
-        raise Rejected(reading.problems, shown(files), reading.omitted)
-    found: dict[str, str | bytes] = {}
-    for name, data in files.items():
-        try:
-            found[name] = data.decode()
-        except UnicodeDecodeError:
-            found[name] = data
-            if name in manifests:
-                try:
-                    read_source(name, data)
-                except Refused as refused:
-                    raise Rejected((refused.source.problem(refused.flaw),), {}) from None
-    return found
-
-
-def shown(files: dict[str, bytes]) -> dict[str, str]:
-    """The files as text for caret lines, whatever is in them."""
-    return {name: data.decode(errors="replace") for name, data in files.items()}
-
-
-def variables(pairs: Sequence[str]) -> dict[str, str]:
-    """`NAME=VALUE`s as a mapping."""
-    found: dict[str, str] = {}
-    for pair in pairs:
-        name, equals, value = pair.partition("=")
-        if not name or not equals:
-            raise Malformed(f"--var cannot be {pair[:40]!r}", hint="write --var NAME=VALUE")
-        if name in found:
-            raise Malformed(f"the variable {name[:40]} is given twice", hint="give it once")
-        found[name] = value
-    return found
-
-
-def _of(path: Path) -> list[Path]:
-    if not path.is_dir():
-        if path.suffix in _YAML and path.is_file():
-            raise Malformed(f"{path} is no .mill file",
-                            hint=f"of a compose file, one is made by: mill import {path} "
-                                 f"-o {path.stem}.mill")
-        return [path]
-    found = sorted(file for file in path.glob("*.mill") if file.is_file())
-    if not found:
-        where = "here" if str(path) == "." else f"in {path}"
-        theirs = next((one for one in COMPOSE if (path / one).is_file()), None)
-        raise Malformed(f"there is no .mill file {where}", hint="name one with -f PATH"
-                        if theirs is None else f"make one of {theirs}: mill import -o app.mill "
-                                               f"{path / theirs}")
-    return found
-
-
-def _offline_read(path: Path) -> bytes:
-    try:
-        with path.open("rb") as file:
-            return as_utf8(file.read(MAX_MANIFEST_BYTES + 1))
-    except OSError as error:
-        raise Malformed(f"{path} cannot be read: {error.strerror}",
-                        hint="name a .mill file or a folder of them") from error
-
-
-@click.command(cls=Command)
-@paths
-@click.option("--var", "pairs", multiple=True, metavar="NAME=VALUE", help="for ${var.NAME}")
-@pass_settings
-def validate(
-    settings: Settings, given: tuple[str, ...], paths: tuple[str, ...], pairs: tuple[str, ...]
-) -> int:
-    """Check manifests: all mistakes at once, each with its place.
-
-    PATH is a file or a folder; mill.mill by default, else every *.mill here.
-    """
-    from reconciler.language.read import read_manifest
-    from reconciler.language.spec import ServiceSpec, spec_hash
-
-    collected, values = collect((*given, *paths)), variables(pairs)
-    files, lacks = read_named(collected, values)
-    reading = read_manifest(files, values, lacks=lacks)
-    if settings.json:
-        rows = [(isinstance(spec, ServiceSpec), {"name": spec.name, "hash": spec_hash(spec)})
-                for spec in reading.in_order()]
-        document({
-            "errors": reading.problems,
-            "services": [row for service, row in rows if service],
-            "tasks": [row for service, row in rows if not service],
-        })
-        return INVALID if reading.problems else 0
-    if reading.problems:
-        raise Rejected(reading.problems, shown(files), reading.omitted)
-    if not settings.quiet:
-        manifest = reading.manifest
-        counts = [_counted(len(manifest.services), "service")]
-        counts += [_counted(len(manifest.tasks), "task")] if manifest.tasks else []
-        counts += [_counted(len(manifest.alarms), "alarm")] if manifest.alarms else []
-        click.echo(f"  valid: {', '.join(counts)} in {_counted(len(collected), 'file')}")
-    return 0
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
-
-
-@click.command(cls=Command)
-@click.option("--check", is_flag=True, help="change nothing; name what is not laid out so, exit 1")
-@click.argument("paths", nargs=-1, metavar="[PATH]...")
-@pass_settings
-def fmt(settings: Settings, paths: tuple[str, ...], check: bool) -> int:
-    """Rewrite manifests in the one layout; comments and meaning stay."""
-    from reconciler.language.format import format_text
-    from reconciler.language.source import InvalidManifest, over_bounds
-
-    files = collect(paths)
-    changed: list[str] = []
-    code = 0
-    for name, data in files.items():
-        # What is no UTF-8 comes through as it is and is refused at its place.
-        text = data.decode(errors="surrogateescape")
-        try:
-            if excess := over_bounds({name: data}):
-                raise InvalidManifest([excess])
-            formatted = format_text(text, name).encode()
-        except InvalidManifest as error:
-            code = show_error(
-                Rejected(error.problems, shown({name: data}), error.omitted), settings)
-            continue
-        if formatted != data:
-            changed.append(name)
-            if not check:
-                _rewrite(Path(name), formatted)
-    if not settings.quiet:
-        for name in changed:
-            click.echo(offline_shown(name))
-    return code or (1 if check and changed else 0)
-
-
-def _rewrite(path: Path, data: bytes) -> None:
-    """Whole or not at all, with the mode it had; a link's target is rewritten, not the link."""
-    path = path.resolve()
-    handle, new = tempfile.mkstemp(dir=path.parent, prefix=".mill-fmt-")
-    try:
-        with open(handle, "wb") as file:
-            file.write(data)
-            os.fchmod(file.fileno(), path.stat().st_mode & 0o7777)
-        Path(new).replace(path)
-    except BaseException:
-        Path(new).unlink(missing_ok=True)
-        raise

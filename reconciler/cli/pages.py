@@ -15,7 +15,7 @@ import click
 
 from reconciler.api.address import base_url
 from reconciler.cli.contexts import Cluster, ask, find, read
-from reconciler.cli.output import say, shown
+from reconciler.cli.output import remark, say, shown
 from reconciler.cli.settings import Command, Group, Settings, pass_settings
 from reconciler.errors import Unavailable
 
@@ -80,8 +80,7 @@ async def _relay(settings: Settings, cluster: Cluster, path: str, printed: bool)
     server = await asyncio.start_server(met, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     _show(settings, f"http://127.0.0.1:{port}{path}", printed)
-    if not settings.json and not settings.quiet:
-        click.echo("  Ctrl-C closes the way to them", err=True)
+    remark(settings, "  Ctrl-C closes the way to them", err=True)
     async with server:
         await server.serve_forever()
 

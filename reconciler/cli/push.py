@@ -1,4 +1,5 @@
-"""`mill push`: an image from this computer to the cluster, without a registry in between."""
+"""`mill push`: an image from this computer to the cluster, without a registry in between; `mill
+images`: those that are there."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ from typing import IO, TYPE_CHECKING, Any
 import click
 
 from reconciler.cli.contexts import ask, read
-from reconciler.cli.output import age, document, memory, rows, seconds, shown
+from reconciler.cli.output import age, document, memory, remark, rows, seconds
 from reconciler.cli.settings import Command, Settings, pass_settings
 from reconciler.errors import Malformed, MillError, NotFound
 
@@ -31,9 +32,248 @@ if TYPE_CHECKING:
     from reconciler.api.types.rows import ImageList, ImageRow
 
 
-# Images as files: what `docker save` and `podman save` write, and the folders and archives of the
-# OCI. Read in place: the largest part is never in memory.
+HEADS = ("IMAGE", "SIZE", "PUSHED", "BY", "USED", "NODES", "DIGEST")
+DIGEST_CHARS = 19
+ENGINES = ("docker", "podman", "nerdctl")
+PATIENCE_S, TELL_S = 1.0, 2.0
+"""When something is first said of work that lasts, and how often then."""
+PACKING = 1
+"""gzip's fastest: twice the speed of its usual one, for a tenth more bytes."""
+_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
+_CONFIG = "application/vnd.oci.image.config.v1+json"
+_LAYER = "application/vnd.oci.image.layer.v1.tar+gzip"
+
+
+@click.command("images", cls=Command)
+@pass_settings
+def images(settings: Settings) -> None:
+    """Images that were pushed to the cluster, newest first."""
+    answer: ImageList = read(settings, "images")
+    rows(settings, answer, HEADS, [_row(row) for row in answer.images if row.tag or row.used],
+         spare=("DIGEST", "BY"), empty="no images yet: mill push web:v1 pushes one")
+
+
+def _row(row: ImageRow) -> tuple[str, ...]:
+    name = f"{row.name}:{row.tag}" if row.tag else f"{row.name}@{row.digest}"
+    return (name, memory(row.bytes), f"{age(row.at)} ago", row.by or "-",
+            "yes" if row.used else "no", ", ".join(row.nodes), row.digest[:DIGEST_CHARS])
+
+
+@click.command("push", cls=Command)
+@click.argument("image")
+@click.argument("name", required=False)
+@pass_settings
+def push(settings: Settings, image: str, name: str | None) -> None:
+    """Push an image to the cluster, which keeps it on two nodes.
+
+    IMAGE is one that docker or podman has here, a file of `docker save`, or an OCI folder. NAME
+    (or NAME:TAG) is what it is called there; without it, as here. Manifests then say
+    images.mill/NAME:TAG.
+    """
+    with contextlib.ExitStack() as stack:
+        path = Path(image)
+        wanted = "" if is_file(image) else image
+        if wanted:
+            path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mill-push-"))) \
+                / "image.tar"
+            _save(settings, image, path)
+        files = stack.enter_context(contextlib.closing(Files(path)))
+        saved = read_saved(files, wanted)
+        repository, tag = called(name or wanted or saved.name, str(path))
+        row = ask(settings, lambda client: _push(settings, client, files, saved, repository, tag))
+    if settings.json:
+        document(row)
+
+
+def is_file(image: str) -> bool:
+    """Whether a saved image is meant. A project's folder or program often has its image's name."""
+    path = Path(image)
+    if not path.exists():
+        return False
+    if image.startswith((".", "/", "~")) or path.suffix:
+        return True
+    return any((path / name).is_file() for name in (DOCKERS, OCIS)) if path.is_dir() \
+        else tarfile.is_tarfile(path)
+
+
+def called(written: str, path: str) -> tuple[str, str]:
+    """Repository and tag in the cluster: without the registry that the name may begin with."""
+    from reconciler.language.build import name_and_tag
+
+    if not written:
+        raise Malformed(f"the image in {path} has no name", hint=f"give it one: mill push {path} "
+                        "web:v1")
+    found = name_and_tag(written)
+    if found is None:
+        raise Malformed(f"{written[:80]!r} is not NAME[:TAG]",
+                        hint="lower case letters, digits, and . _ - / between them, such as web:v1")
+    return found
+
+
+def _save(settings: Settings, image: str, path: Path) -> None:
+    """From whichever engine has it."""
+    engines = [one for one in ENGINES if shutil.which(one)]
+    if not engines:
+        raise NotFound(f"there is no file {image}, and neither docker nor podman on this computer",
+                       hint=f"where the image is: docker save {image} -o image.tar; then here: "
+                            "mill push image.tar")
+    said: list[str] = []
+    for engine in engines:
+        saving = subprocess.Popen([engine, "save", "-o", str(path), "--", image],
+                                  stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+        try:
+            errors = _watched(settings, saving, f"{engine} saves {image}")
+        finally:
+            if saving.poll() is None:
+                saving.kill()
+                saving.wait()
+        if saving.returncode == 0:
+            return
+        last = errors.strip().splitlines() or [f"exit code {saving.returncode}"]
+        said.append(f"{engine}: {last[-1]}")
+    raise NoImage(f"{image} cannot be saved: {'; '.join(said)}",
+                  hint=f"see what there is with: {engines[0]} images")
+
+
+def _watched(settings: Settings, saving: subprocess.Popen[str], what: str) -> str:
+    wait_s = PATIENCE_S
+    while True:
+        try:
+            return saving.communicate(timeout=wait_s)[1]
+        except subprocess.TimeoutExpired:
+            if wait_s == PATIENCE_S:
+                remark(settings, f"  {what}...", err=True)
+            wait_s = 3600.0
+
+
+@dataclass
+class Told:
+    """How far a push is, for who waits longer than a second."""
+
+    settings: Settings
+    name: str
+    began_s: float = field(default_factory=time.monotonic)
+    sent_bytes: int = 0
+    doing: str = "looks for what is there"
+
+    def sent(self, count: int) -> None:
+        """So much more has arrived."""
+        self.sent_bytes += count
+
+    def layer(self, number: int, of: int) -> None:
+        """This one is next."""
+        self.doing = f"layer {number} of {of}"
+
+    @contextlib.asynccontextmanager
+    async def telling(self) -> AsyncIterator[None]:
+        """While the block lasts."""
+        task = asyncio.create_task(self._tell())
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.wait({task})
+
+    async def _tell(self) -> None:
+        await asyncio.sleep(PATIENCE_S)
+        said = ""
+        while True:
+            line = f"{self.doing}, {memory(self.sent_bytes)} sent"
+            if line != said:
+                remark(self.settings, f"  {self.name}: {line}", err=True)
+            said = line
+            await asyncio.sleep(TELL_S)
+
+
+async def _push(
+    settings: Settings, client: Client, files: Files, saved: Saved, repository: str, tag: str
+) -> ImageRow:
+    told = Told(settings, f"{repository}:{tag}")
+    way = client.pushing(repository, told.sent)
+    async with told.telling():
+        if saved.config:
+            manifests = [await _packed(client, way, files, saved, told)]
+        else:
+            for number, blob in enumerate(saved.blobs, 1):
+                told.layer(number, len(saved.blobs))
+                if not await way.has(blob.digest):
+                    await way.blob(_plain(files, blob))
+            manifests = list(saved.manifests)
+        *inner, (_, media_type, body) = manifests
+        for other, its_type, its_body in inner:
+            await way.manifest(other, its_type, its_body)
+        told.doing = "the cluster takes it in"
+        await way.manifest(tag, media_type, body)
+    row = next(one for one in (await client.images()).images
+               if (one.name, one.tag) == (repository, tag))
+    took = seconds(time.monotonic() - told.began_s)
+    remark(settings, f"  {told.name}: on {' and '.join(row.nodes)}, {memory(told.sent_bytes)} of "
+           f"{memory(row.bytes)} sent ({took})",
+           f'  in a manifest: image = "images.mill/{told.name}"')
+    return row
+
+
+async def _packed(
+    client: Client, way: ImagePush, files: Files, saved: Saved, told: Told
+) -> tuple[str, str, bytes]:
+    """The manifest of an image that was saved without one: its layers are packed on the way, and
+    what earlier images have is taken from them."""
+    from reconciler.api.push import Descriptor
+
+    there = await way.layers_there((await client.images()).images)
+    layers: list[Descriptor] = []
+    for number, blob in enumerate(saved.blobs, 1):
+        told.layer(number, len(saved.blobs))
+        known = there.get(blob.diff_id)
+        if known is not None and await way.has(known.digest):
+            layers.append(known)
+        elif blob.digest:
+            if not await way.has(blob.digest):
+                await way.blob(_plain(files, blob))
+            layers.append(Descriptor(blob.media_type, blob.digest, blob.size))
+        else:
+            layers.append(Descriptor(_LAYER, *await way.blob(_gzipped(files, blob))))
+    config = Descriptor(_CONFIG, f"sha256:{hashlib.sha256(saved.config).hexdigest()}",
+                        len(saved.config))
+    if not await way.has(config.digest):
+        await way.blob(lambda: iter([saved.config]))
+    return _manifest(config, layers)
+
+
+def _manifest(config: Descriptor, layers: list[Descriptor]) -> tuple[str, str, bytes]:
+    from msgspec import to_builtins
+
+    body = json.dumps({"schemaVersion": 2, "mediaType": _MANIFEST, "config": to_builtins(config),
+                       "layers": to_builtins(layers)}).encode()
+    return f"sha256:{hashlib.sha256(body).hexdigest()}", _MANIFEST, body
+
+
+def _plain(files: Files, blob: Blob) -> Pieces:
+    def pieces() -> Iterator[bytes]:
+        with files.open(blob.file) as opened:
+            while piece := opened.read(1 << 20):
+                yield piece
+    return pieces
+
+
+def _gzipped(files: Files, blob: Blob) -> Pieces:
+    """The same bytes at every push, without a name or time in them."""
+    def pieces() -> Iterator[bytes]:
+        packing, found = zlib.compressobj(PACKING, wbits=31), hashlib.sha256()
+        for piece in _plain(files, blob)():
+            found.update(piece)
+            yield packing.compress(piece)
+        if f"sha256:{found.hexdigest()}" != blob.diff_id:
+            raise NoImage(f"{blob.file} in {files.path} is not the layer that the image names",
+                          hint="save the image again")
+        yield packing.flush()
+    return pieces
+
+
+# -- images as files -------------------------------------------------------------------------------
 #
+# What `docker save` and `podman save` write, and the folders and archives of the OCI. Read in
+# place: the largest part is never in memory.
 # https://github.com/opencontainers/image-spec/blob/main/image-layout.md; Docker's own layout is
 # told by `manifest.json`, which its newer versions write beside the OCI's `index.json`.
 
@@ -224,249 +464,3 @@ def _json(files: Files, name: str) -> Any:
         return json.loads(files.small(name))
     except ValueError as error:
         raise NoImage(f"{name} in {files.path} cannot be read: {error}") from error
-
-
-HEADS = ("IMAGE", "SIZE", "PUSHED", "BY", "USED", "NODES", "DIGEST")
-DIGEST_CHARS = 19
-
-
-@click.command("images", cls=Command)
-@pass_settings
-def images(settings: Settings) -> None:
-    """Images that were pushed to the cluster, newest first."""
-    answer: ImageList = read(settings, "images")
-    rows(settings, answer, HEADS, [_row(row) for row in answer.images if row.tag or row.used],
-         spare=("DIGEST", "BY"), empty="no images yet: mill push web:v1 pushes one")
-
-
-def _row(row: ImageRow) -> tuple[str, ...]:
-    name = f"{row.name}:{row.tag}" if row.tag else f"{row.name}@{row.digest}"
-    return (name, memory(row.bytes), f"{age(row.at)} ago", row.by or "-",
-            "yes" if row.used else "no", ", ".join(row.nodes), row.digest[:DIGEST_CHARS])
-
-
-ENGINES = ("docker", "podman", "nerdctl")
-PATIENCE_S, TELL_S = 1.0, 2.0
-"""When something is first said of work that lasts, and how often then."""
-PACKING = 1
-"""gzip's fastest: twice the speed of its usual one, for a tenth more bytes."""
-_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
-_CONFIG = "application/vnd.oci.image.config.v1+json"
-_LAYER = "application/vnd.oci.image.layer.v1.tar+gzip"
-
-
-@click.command("push", cls=Command)
-@click.argument("image")
-@click.argument("name", required=False)
-@pass_settings
-def push(settings: Settings, image: str, name: str | None) -> None:
-    """Push an image to the cluster, which keeps it on two nodes.
-
-    IMAGE is one that docker or podman has here, a file of `docker save`, or an OCI folder. NAME
-    (or NAME:TAG) is what it is called there; without it, as here. Manifests then say
-    images.mill/NAME:TAG.
-    """
-    with contextlib.ExitStack() as stack:
-        path = Path(image)
-        wanted = "" if is_file(image) else image
-        if wanted:
-            path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mill-push-"))) \
-                / "image.tar"
-            _save(settings, image, path)
-        files = stack.enter_context(contextlib.closing(Files(path)))
-        saved = read_saved(files, wanted)
-        repository, tag = called(name or wanted or saved.name, str(path))
-        row = ask(settings, lambda client: _push(settings, client, files, saved, repository, tag))
-    if settings.json:
-        document(row)
-
-
-def is_file(image: str) -> bool:
-    """Whether a saved image is meant. A project's folder or program often has its image's name."""
-    path = Path(image)
-    if not path.exists():
-        return False
-    if image.startswith((".", "/", "~")) or path.suffix:
-        return True
-    return any((path / name).is_file() for name in (DOCKERS, OCIS)) if path.is_dir() \
-        else tarfile.is_tarfile(path)
-
-
-def called(written: str, path: str) -> tuple[str, str]:
-    """Repository and tag in the cluster: without the registry that the name may begin with."""
-    from reconciler.language.build import name_and_tag
-
-    if not written:
-        raise Malformed(f"the image in {path} has no name", hint=f"give it one: mill push {path} "
-                        "web:v1")
-    found = name_and_tag(written)
-    if found is None:
-        raise Malformed(f"{written[:80]!r} is not NAME[:TAG]",
-                        hint="lower case letters, digits, and . _ - / between them, such as web:v1")
-    return found
-
-
-def _save(settings: Settings, image: str, path: Path) -> None:
-    """From whichever engine has it."""
-    engines = [one for one in ENGINES if shutil.which(one)]
-    if not engines:
-        raise NotFound(f"there is no file {image}, and neither docker nor podman on this computer",
-                       hint=f"where the image is: docker save {image} -o image.tar; then here: "
-                            "mill push image.tar")
-    said: list[str] = []
-    for engine in engines:
-        saving = subprocess.Popen([engine, "save", "-o", str(path), "--", image],
-                                  stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
-        try:
-            errors = _watched(settings, saving, f"{engine} saves {image}")
-        finally:
-            if saving.poll() is None:
-                saving.kill()
-                saving.wait()
-        if saving.returncode == 0:
-            return
-        last = errors.strip().splitlines() or [f"exit code {saving.returncode}"]
-        said.append(f"{engine}: {last[-1]}")
-    raise NoImage(f"{image} cannot be saved: {'; '.join(said)}",
-                  hint=f"see what there is with: {engines[0]} images")
-
-
-def _watched(settings: Settings, saving: subprocess.Popen[str], what: str) -> str:
-    wait_s = PATIENCE_S
-    while True:
-        try:
-            return saving.communicate(timeout=wait_s)[1]
-        except subprocess.TimeoutExpired:
-            if wait_s == PATIENCE_S:
-                _say(settings, f"{what}...")
-            wait_s = 3600.0
-
-
-@dataclass
-class Told:
-    """How far a push is, for who waits longer than a second."""
-
-    settings: Settings
-    name: str
-    began_s: float = field(default_factory=time.monotonic)
-    sent_bytes: int = 0
-    doing: str = "looks for what is there"
-
-    def sent(self, count: int) -> None:
-        """So much more has arrived."""
-        self.sent_bytes += count
-
-    def layer(self, number: int, of: int) -> None:
-        """This one is next."""
-        self.doing = f"layer {number} of {of}"
-
-    @contextlib.asynccontextmanager
-    async def telling(self) -> AsyncIterator[None]:
-        """While the block lasts."""
-        task = asyncio.create_task(self._tell())
-        try:
-            yield
-        finally:
-            task.cancel()
-            await asyncio.wait({task})
-
-    async def _tell(self) -> None:
-        await asyncio.sleep(PATIENCE_S)
-        said = ""
-        while True:
-            line = f"{self.doing}, {memory(self.sent_bytes)} sent"
-            if line != said:
-                _say(self.settings, f"{self.name}: {line}")
-            said = line
-            await asyncio.sleep(TELL_S)
-
-
-async def _push(
-    settings: Settings, client: Client, files: Files, saved: Saved, repository: str, tag: str
-) -> ImageRow:
-    told = Told(settings, f"{repository}:{tag}")
-    way = client.pushing(repository, told.sent)
-    async with told.telling():
-        if saved.config:
-            manifests = [await _packed(client, way, files, saved, told)]
-        else:
-            for number, blob in enumerate(saved.blobs, 1):
-                told.layer(number, len(saved.blobs))
-                if not await way.has(blob.digest):
-                    await way.blob(_plain(files, blob))
-            manifests = list(saved.manifests)
-        *inner, (_, media_type, body) = manifests
-        for other, its_type, its_body in inner:
-            await way.manifest(other, its_type, its_body)
-        told.doing = "the cluster takes it in"
-        await way.manifest(tag, media_type, body)
-    row = next(one for one in (await client.images()).images
-               if (one.name, one.tag) == (repository, tag))
-    if not settings.json and not settings.quiet:
-        took = seconds(time.monotonic() - told.began_s)
-        click.echo(f"  {told.name}: on {' and '.join(row.nodes)}, {memory(told.sent_bytes)} of "
-                   f"{memory(row.bytes)} sent ({took})")
-        click.echo(f'  in a manifest: image = "images.mill/{told.name}"')
-    return row
-
-
-async def _packed(
-    client: Client, way: ImagePush, files: Files, saved: Saved, told: Told
-) -> tuple[str, str, bytes]:
-    """The manifest of an image that was saved without one: its layers are packed on the way, and
-    what earlier images have is taken from them."""
-    from reconciler.api.push import Descriptor
-
-    there = await way.layers_there((await client.images()).images)
-    layers: list[Descriptor] = []
-    for number, blob in enumerate(saved.blobs, 1):
-        told.layer(number, len(saved.blobs))
-        known = there.get(blob.diff_id)
-        if known is not None and await way.has(known.digest):
-            layers.append(known)
-        elif blob.digest:
-            if not await way.has(blob.digest):
-                await way.blob(_plain(files, blob))
-            layers.append(Descriptor(blob.media_type, blob.digest, blob.size))
-        else:
-            layers.append(Descriptor(_LAYER, *await way.blob(_gzipped(files, blob))))
-    config = Descriptor(_CONFIG, f"sha256:{hashlib.sha256(saved.config).hexdigest()}",
-                        len(saved.config))
-    if not await way.has(config.digest):
-        await way.blob(lambda: iter([saved.config]))
-    return _manifest(config, layers)
-
-
-def _manifest(config: Descriptor, layers: list[Descriptor]) -> tuple[str, str, bytes]:
-    from msgspec import to_builtins
-
-    body = json.dumps({"schemaVersion": 2, "mediaType": _MANIFEST, "config": to_builtins(config),
-                       "layers": to_builtins(layers)}).encode()
-    return f"sha256:{hashlib.sha256(body).hexdigest()}", _MANIFEST, body
-
-
-def _plain(files: Files, blob: Blob) -> Pieces:
-    def pieces() -> Iterator[bytes]:
-        with files.open(blob.file) as opened:
-            while piece := opened.read(1 << 20):
-                yield piece
-    return pieces
-
-
-def _gzipped(files: Files, blob: Blob) -> Pieces:
-    """The same bytes at every push, without a name or time in them."""
-    def pieces() -> Iterator[bytes]:
-        packing, found = zlib.compressobj(PACKING, wbits=31), hashlib.sha256()
-        for piece in _plain(files, blob)():
-            found.update(piece)
-            yield packing.compress(piece)
-        if f"sha256:{found.hexdigest()}" != blob.diff_id:
-            raise NoImage(f"{blob.file} in {files.path} is not the layer that the image names",
-                          hint="save the image again")
-        yield packing.flush()
-    return pieces
-
-
-def _say(settings: Settings, text: str) -> None:
-    if not settings.quiet and not settings.json:
-        click.echo(f"  {shown(text)}", err=True)

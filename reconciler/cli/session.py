@@ -90,9 +90,7 @@ async def _explained(error: MillError, cluster: Cluster) -> MillError:
     if error.status == HTTPStatus.UNAUTHORIZED:
         error.hint = "name another with --token or MILL_TOKEN, or a context with --context" \
             if cluster.token else "name one with --token or MILL_TOKEN, or a context with --context"
-    if isinstance(error, Lost):
-        return error
-    if error.status != HTTPStatus.SERVICE_UNAVAILABLE:
+    if isinstance(error, Lost) or error.status != HTTPStatus.SERVICE_UNAVAILABLE:
         return error
     return explained(error, cluster, await look(cluster))
 
@@ -107,7 +105,7 @@ async def _client(settings: Settings, cluster: Cluster) -> AsyncIterator[Client]
 
     async with Client(cluster.addresses, cluster.token, cluster.ca_pem(), lost,
                       settings.why) as client:
-        watched = sys.stderr.isatty() and not settings.json and not settings.quiet
+        watched = sys.stderr.isatty() and settings.chatty
         watch = asyncio.ensure_future(_watch(client, cluster)) if watched else None
         try:
             yield client
@@ -131,8 +129,7 @@ async def _watch(client: Client, cluster: Cluster) -> None:
         await asyncio.sleep(PATIENCE_S)
 
 
-# Nobody answers, or nobody leads: which nodes are silent, and what a person can type about it.
-
+# -- nobody answers, or nobody leads: which nodes are silent, and what to type about it ------------
 
 LOOK_S = 1.0
 KNOWN_S = 2.0
@@ -213,15 +210,11 @@ async def _told_by(asked: Cluster) -> tuple[Cluster, tuple[NodeRow, ...]] | None
 
 async def _probed(asked: Cluster, rows: tuple[NodeRow, ...]) -> View:
     here = base_url(asked.addresses[0])
-    alive = await asyncio.gather(*(
-        _true() if base_url(row.address) == here else lives(row.address, LOOK_S) for row in rows))
+    others = [row for row in rows if base_url(row.address) != here]
+    alive = await asyncio.gather(*(lives(row.address, LOOK_S) for row in others))
     name = next((row.name for row in rows if base_url(row.address) == here), "")
     return View(asked, name, rows, frozenset(
-        row.name for row, lives_ in zip(rows, alive, strict=True) if not lives_))
-
-
-async def _true() -> bool:
-    return True
+        row.name for row, lives_ in zip(others, alive, strict=True) if not lives_))
 
 
 def waiting_for(cluster: Cluster, view: View | None) -> str:

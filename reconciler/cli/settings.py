@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 
 from reconciler.errors import Malformed
+
+F = TypeVar("F", bound=Callable[..., Any])
+INTERRUPTED = 130
+"""The exit code after Ctrl-C (contracts: CLI)."""
 
 
 @dataclass
@@ -30,11 +35,15 @@ class Settings:
         return not self.no_color and not os.environ.get("NO_COLOR")
 
     @property
+    def chatty(self) -> bool:
+        """Whether a person is told how it goes, and that it went well."""
+        return not self.json and not self.quiet
+
+    @property
     def live(self) -> bool:
         """Whether a person watches, so that lines may be drawn over."""
-        return not self.json and not self.quiet and sys.stdout.isatty() \
+        return self.chatty and sys.stdout.isatty() \
             and os.environ.get("TERM", "") not in ("", "dumb")
-
 
     @property
     def width(self) -> int:
@@ -93,13 +102,14 @@ def _keep(context: click.Context, parameter: click.Parameter, value: str | bool 
         setattr(context.ensure_object(Settings), parameter.name, value)
 
 
-# `--trusted-proxy`: whose word on a visitor a node's ingress takes.
+def trusted_proxies(**more: Any) -> Callable[[F], F]:
+    """`--trusted-proxy`: whose word on a visitor a node's ingress takes."""
+    return click.option(
+        "--trusted-proxy", "trusted", multiple=True, callback=_networks, metavar="IP[/N]", **more,
+        help="a proxy in front whose X-Forwarded-* headers are kept; may be given several times")
 
 
-HELP = "a proxy in front whose X-Forwarded-* headers are kept; may be given several times"
-
-
-def networks(
+def _networks(
     _context: click.Context, _option: click.Parameter, given: tuple[str, ...]
 ) -> tuple[str, ...]:
     """Addresses and networks, separated by commas or blanks too, as `10.0.0.0/8`; sorted."""

@@ -5,14 +5,28 @@ from __future__ import annotations
 import asyncio
 import os
 from contextlib import aclosing, suppress
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 import click
 
 from reconciler.cli.contexts import ask, read
-from reconciler.cli.output import age, document, lines, shown, table, warn, written
+from reconciler.cli.logs import BREAKS, MAX_TAIL
+from reconciler.cli.output import (
+    age,
+    document,
+    lines,
+    owner,
+    report,
+    say,
+    shown,
+    table,
+    until,
+    warn,
+    written,
+)
 from reconciler.cli.settings import Command, Settings, pass_settings
-from reconciler.errors import MillError
+from reconciler.errors import MillError, Unprocessable
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
@@ -22,8 +36,6 @@ if TYPE_CHECKING:
 TASK_HEADS = ("TASK", "RUNS", "NEXT", "LAST", "RESULT", "MISSED", "OWNER")
 RUN_HEADS = ("RUN", "STATUS", "NODE", "AGE", "TOOK", "EXIT", "WHY", "COMMAND", "REASON")
 WAIT = "30s"
-MAX_LINES = 10_000
-NOT_FOUND, UNPROCESSABLE, UNAVAILABLE = 404, 422, 503
 AGAIN_S = 0.5
 FAILED = 1
 WAITING = ("pending", "pulling", "starting")
@@ -125,7 +137,7 @@ def spawn(
     """Start a run of a task, or of any image, and say what it is called."""
     from reconciler.executor.requests import RunBody
 
-    if bool(task) == bool(image) and not (image and task):
+    if not task and not image:
         raise click.UsageError("name a task, or an image with --image")
     if image and task:  # what stands there is the first word of the command
         command, task = (task, *command), None
@@ -143,10 +155,8 @@ def kill(settings: Settings, runs: tuple[str, ...]) -> None:
         return [await client.kill(name) for name in runs]
 
     found = ask(settings, work)
-    if settings.json:
-        document(found if len(found) > 1 else found[0])
-    elif not settings.quiet:
-        lines([f"  {shown(one.id)}: {one.status}" for one in found])
+    report(settings, found if len(found) > 1 else found[0],
+           lambda: [f"  {shown(one.id)}: {one.status}" for one in found])
 
 
 @click.command(cls=Command)
@@ -175,10 +185,8 @@ def _one(settings: Settings, name: str) -> None:
     everything: TaskList = read(settings, "tasks")
     runs = [row for row in everything.runs if name in (row.name, row.id)]
     if not any(row.name == name for row in everything.tasks) and runs:
-        if settings.json:
-            document({"index": everything.index, "runs": runs})
-        else:
-            lines([*_runs(settings, runs), *_last_lines(runs)])
+        say(settings, {"index": everything.index, "runs": runs},
+            lambda: [*_runs(settings, runs), *_last_lines(runs)])
         return
     answer: TaskAnswer = read(settings, "tasks", name)
     if settings.json:
@@ -194,7 +202,7 @@ def _one(settings: Settings, name: str) -> None:
     if answer.missed:
         found.append(f"  missed       {answer.missed}, the last {age(answer.missed_at)} ago: "
                      f"{shown(answer.missed_reason)}")
-    found.append(f"  owner        {shown(_owner(answer))}")
+    found.append(f"  owner        {shown(owner(answer))}")
     lines([*found, "", *_runs(settings, list(answer.runs)), *_last_lines(list(answer.runs))])
 
 
@@ -242,7 +250,7 @@ def _piped(settings: Settings, body: RunBody) -> int:
         try:
             begun = await client.spawn(msgspec.structs.replace(body, piped=True))
         except MillError as error:
-            if error.status != UNPROCESSABLE:
+            if error.status != Unprocessable.status:
                 raise
             begun = await client.spawn(body)  # what is wrong is said again, unless it was `piped`
         try:
@@ -297,11 +305,8 @@ def _attended(settings: Settings, body: RunBody) -> int:
 
 
 def _say(settings: Settings, begun: RunAnswer) -> None:
-    if settings.json:
-        document(begun)
-    else:
-        click.echo(shown(begun.id) if settings.quiet else
-                   f"  {shown(begun.id)}: on {shown(begun.node)}")
+    say(settings, begun, lambda: [
+        shown(begun.id) if settings.quiet else f"  {shown(begun.id)}: on {shown(begun.node)}"])
 
 
 async def _ended(client: Client, run_id: str) -> RunAnswer:
@@ -315,13 +320,13 @@ async def _followed(settings: Settings, client: Client, run_id: str) -> RunAnswe
     last = ""
     while True:
         try:
-            async with aclosing(client.logs(run_id, follow=True, tail=MAX_LINES)) as rows:
+            async with aclosing(client.logs(run_id, follow=True, tail=MAX_TAIL)) as rows:
                 async for row in rows:
                     if row.ts > last:
                         last = row.ts
                         click.echo(written(row.line, settings), err=row.stream != "stdout")
         except MillError as error:
-            if error.status not in (NOT_FOUND, UNAVAILABLE):
+            if error.status not in BREAKS:
                 raise
         found = await client.run(run_id, wait="1s")
         if found.status in ENDED:
@@ -342,8 +347,8 @@ def _code(settings: Settings, ended: RunAnswer) -> int:
 
 def _task(row: TaskRow) -> tuple[str, ...]:
     last = row.last
-    return (row.name, _when(row), _until(row.next_due), age(last.started_at) if last else "-",
-            _result(last) if last else "-", str(row.missed or "-"), _owner(row))
+    return (row.name, _when(row), until(row.next_due), age(last.started_at) if last else "-",
+            _result(last) if last else "-", str(row.missed or "-"), owner(row))
 
 
 def _when(row: TaskRow) -> str:
@@ -353,28 +358,10 @@ def _when(row: TaskRow) -> str:
     return when or "on demand"
 
 
-def _owner(row: TaskRow) -> str:
-    return row.owner + (" (diverged)" if row.diverged else "")
-
-
 def _result(run: RunRow) -> str:
     if run.status not in ENDED:
-        return "running" if run.status == "running" else run.status
+        return run.status
     return "ok" if run.exit_code == 0 and run.status == "stopped" else run.reason or run.status
-
-
-def _until(at: str | None) -> str:
-    """`in 5m`, `in 3h`."""
-    import time
-    from datetime import datetime
-
-    if at is None:
-        return "-"
-    left_s = int(datetime.fromisoformat(at).timestamp() - time.time())
-    for unit, size in (("d", 86_400), ("h", 3_600), ("m", 60)):
-        if left_s >= size:
-            return f"in {left_s // size}{unit}"
-    return f"in {max(0, left_s)}s"
 
 
 def _runs(settings: Settings, runs: list[RunRow]) -> list[str]:
@@ -386,8 +373,6 @@ def _runs(settings: Settings, runs: list[RunRow]) -> list[str]:
 
 
 def _took(row: RunRow) -> str:
-    from datetime import datetime
-
     if not row.started_at or not row.ended_at:
         return "-"
     took = datetime.fromisoformat(row.ended_at) - datetime.fromisoformat(row.started_at)

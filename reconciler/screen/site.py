@@ -25,9 +25,11 @@ from starlette.types import ASGIApp
 
 from reconciler.api.audit import address_of
 from reconciler.api.invitations import local_token
+from reconciler.api.replies import EVENT_STREAM, Streamed
 from reconciler.api.services import Backend
 from reconciler.api.stream import kept_open
 from reconciler.api.tokens import BACK
+from reconciler.clock import rfc3339
 from reconciler.errors import MillError
 from reconciler.fsm.records import SignIn
 from reconciler.fsm.state import State
@@ -98,7 +100,7 @@ class Screen:
         if path[1:] in FILES:
             return Response(content(path[1:])[0], 200, {
                 **HEADERS, **headers(path[1:], request.url.query)})
-        visit = _Visit(request, self._name)
+        visit = _Visit(request)
         if request.method in ("GET", "HEAD"):
             return await self._shown(visit, path)
         if request.method != "POST" or not _is_own(request, host):
@@ -110,8 +112,7 @@ class Screen:
         host = request.headers.get("host", "")
         if not self._is_ours(host) or not _is_own(request, host):
             return ""
-        found = self.sessions.opened(_Visit(request, self._name).cookies.get(self._name, ""),
-                                     self._backend.clock.wall_ms())
+        found = self._session(_Visit(request))
         return found.token if found else ""
 
     @property
@@ -133,9 +134,12 @@ class Screen:
             return request.url.scheme
         return "http" if request.headers.get("x-forwarded-proto") == "http" else "https"
 
+    def _session(self, visit: _Visit) -> Session | None:
+        return self.sessions.opened(visit.cookies.get(self._name, ""),
+                                    self._backend.clock.wall_ms())
+
     def _ask(self, visit: _Visit) -> Ask | None:
-        found = self.sessions.opened(visit.cookies.get(self._name, ""),
-                                     self._backend.clock.wall_ms())
+        found = self._session(visit)
         return self._as(visit, found.token) if found else None
 
     def _as(self, visit: _Visit, token: str) -> Ask:
@@ -208,8 +212,6 @@ class Screen:
     # -- a page that is looked at ------------------------------------------------------------
 
     def _stream(self, frames: AsyncGenerator[bytes, None]) -> Response:
-        from reconciler.api.replies import EVENT_STREAM, Streamed
-
         return Streamed(
             kept_open(frames, self._closing, self._heartbeat_s), 200,
             {**HEADERS, "content-type": EVENT_STREAM, "x-accel-buffering": "no"})
@@ -277,8 +279,7 @@ class Screen:
         return self._with(_see("/"), found.token, own=False)
 
     async def _logged_out(self, visit: _Visit) -> Response:
-        found = self.sessions.opened(visit.cookies.get(self._name, ""),
-                                     self._backend.clock.wall_ms())
+        found = self._session(visit)
         if found is not None and found.own:
             with contextlib.suppress(Refused):  # it is gone already
                 own = await self._as(visit, found.token).get("/v1/token")
@@ -304,8 +305,7 @@ class Screen:
                 return await self._came_back(visit, wanted, back)
             return await self._sent_there(wanted, back)
         except MillError as error:
-            hint = f" {sentence(error.hint)}" if error.hint else ""
-            return self._login(visit, f"{sentence(error.what)}{hint}", error.status)
+            return self._login(visit, _sentences(error), error.status)
 
     async def _sent_there(self, wanted: SignIn, back: str) -> Response:
         from reconciler.screen.oidc import address, begun
@@ -396,9 +396,8 @@ class Screen:
 class _Visit:
     """One request's cookies."""
 
-    def __init__(self, request: Request, name: str) -> None:
+    def __init__(self, request: Request) -> None:
         self.request = request
-        self._name = name
         kept: SimpleCookie = SimpleCookie()
         with contextlib.suppress(CookieError):
             kept.load(request.headers.get("cookie", ""))
@@ -412,8 +411,6 @@ class _Visit:
     @property
     def seen(self) -> str:
         """When somebody looked the time before this one."""
-        from reconciler.clock import rfc3339
-
         return rfc3339(self._times[0]) if 0 < self._times[0] < 1 << 42 else ""
 
     def looked(self, answer: Response, now_ms: int) -> None:
@@ -435,8 +432,11 @@ class _Visit:
 def _failed(cluster: str, error: MillError, theme: str) -> str:
     from reconciler.screen.pages import alone
 
-    hint = f" {sentence(error.hint)}" if error.hint else ""
-    return alone("Not now", cluster, f"{sentence(error.what)}{hint}", theme=theme, again_s=5)
+    return alone("Not now", cluster, _sentences(error), theme=theme, again_s=5)
+
+
+def _sentences(error: MillError) -> str:
+    return sentence(error.what) + (f" {sentence(error.hint)}" if error.hint else "")
 
 
 def _hostname(host: str) -> str:
