@@ -3,6 +3,8 @@ those hosts."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec import UNSET
 from starlette.responses import Response
 
@@ -19,6 +21,7 @@ from reconciler.fsm.records import AUTHORITY, Certified
 from reconciler.fsm.state import State
 from reconciler.fsm.step import hosts_to_certify
 from reconciler.language.spec import Route, ServiceSpec
+from reconciler.ledger.host_certificates import Site
 
 HTTP_PORT, HTTPS_PORT = 80, 443
 
@@ -35,7 +38,14 @@ async def list_routes(asked: Asked) -> Response:
 def shown_routes(state: State, backend: Backend, service: str = "") -> tuple[RouteRow, ...]:
     """The routes of the live services, or of one, as this node serves them."""
     sites = backend.certificates.sites(state) if backend.certificates else ()
-    ingress, https_port = backend.ingress, backend.https_port
+    return route_rows(state, backend.ingress, service, sites, backend.https_port)
+
+
+def route_rows(
+    state: State, ingress: str, service: str = "", sites: Iterable[Site] = (),
+    https_port: int = HTTPS_PORT,
+) -> tuple[RouteRow, ...]:
+    """`ingress`: host:port of a node that serves them; `sites`: what has its own certificate."""
     port = ingress.rpartition(":")[2]
     http = "" if port == str(HTTP_PORT) else f":{port}"
     https = "" if https_port == HTTPS_PORT else f":{https_port}"
