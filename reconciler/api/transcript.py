@@ -33,6 +33,7 @@ class Transcript:
         self.before = ""
         self.actions: Mapping[str, str] = {}
         self._replaced = False
+        self._ahead_s = 0.0
         self._built: deque[str] = deque(maxlen=_REMEMBERED)
 
     def lines(self, event: DeployEvent) -> list[str]:
@@ -72,6 +73,8 @@ class Transcript:
                 self._built.append(step.message)
                 return [f"    {shown(step.message)}"]
             case "built":
+                if not self.deploy:  # side by side, before the deploy's own time begins
+                    self._ahead_s = max(self._ahead_s, step.elapsed or 0.0)
                 return [f"  {shown(step.service)}: built ({seconds(step.elapsed)})"]
             case "pulling" if not step.image:
                 return ["  pulling images..."]
@@ -93,12 +96,15 @@ class Transcript:
                 pass
         return []
 
+    def _took(self, end: Step) -> str:
+        return seconds(self._ahead_s + (end.elapsed or 0.0))
+
     def _done(self, step: Step) -> list[str]:
         if step.changed == 0:
             return ["  no changes"]
         removed = sorted(name for name, action in self.actions.items() if action == "remove")
         return [*(f"  {shown(name)}: removed" for name in removed),
-                f"  deployed ({seconds(step.elapsed)})"]
+                f"  deployed ({self._took(step)})"]
 
     def _failed(self, step: Step) -> list[str]:
         who = f"{shown(step.service)}: " if step.service else ""
@@ -109,7 +115,7 @@ class Transcript:
             found += [f"    {shown(line)}" for line in step.logs if line not in self._built]
         found.append("  rolling back...")
         left = "previous revisions restored" if self._replaced else "nothing changed"
-        took = seconds(step.elapsed)
+        took = self._took(step)
         match step.outcome:
             case "rollback_failed":
                 found.append(f"  rollback failed ({took}): not everything new has stopped; "

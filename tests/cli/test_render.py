@@ -78,6 +78,16 @@ def test_lines_of_a_build_are_told_once() -> None:
     ]
 
 
+def test_what_was_built_before_the_deploy_began_is_part_of_its_time() -> None:
+    """Side by side, so the longest counts; a build within the deploy is in its time already."""
+    built = [event(phase="built", service="web", elapsed=4.1),
+             event(phase="built", service="api", elapsed=2.0)]
+    started, done = event(phase="started", deploy="d-12"), event("done", elapsed=5.0, changed=2)
+    assert told(*built, started, done)[-1] == "  deployed (9.1s)"
+    assert told(*built, started, failed())[-1] == "  rolled back (10.2s): nothing changed"
+    assert told(started, *built, done)[-1] == "  deployed (5.0s)"
+
+
 def test_update_names_each_old_instance_and_a_removed_service_once() -> None:
     assert told(
         event(phase="stopped", service="web", alloc="web-aaaaaa", node="node-1"),
