@@ -46,13 +46,12 @@ Samples = Iterator[tuple[Labels, float]]
 
 async def _counted(asked: Asked, *, curves: bool = False) -> dict[str, Counted]:
     """What each node that answers has counted."""
-    peers, names = asked.backend.peers, sorted(asked.state.nodes)
+    peers = asked.backend.peers
     if peers is None:
         return {}
-    found = await asyncio.gather(*(
-        peers.ask(name, COUNTED, Ask(curves), WITHIN_S) for name in names
-        if asked.state.nodes[name].status != "down"), return_exceptions=True)
-    up = [name for name in names if asked.state.nodes[name].status != "down"]
+    up = [name for name, node in sorted(asked.state.nodes.items()) if node.status != "down"]
+    found = await asyncio.gather(*(peers.ask(name, COUNTED, Ask(curves), WITHIN_S) for name in up),
+                                 return_exceptions=True)
     for error in found:
         if isinstance(error, BaseException) and not isinstance(error, MillError):
             raise error

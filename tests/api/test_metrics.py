@@ -6,6 +6,7 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from reconciler.errors import Unavailable
 from reconciler.fsm import commands as c
 from reconciler.language.spec import Route
 from tests.api.cluster import Cluster, deployed
@@ -30,3 +31,15 @@ async def test_prometheus_reads_the_metrics(metrics: dict[str, dict[str, float]]
     assert metrics["mill_node_up"] == {"node-1": 1}
     assert metrics["mill_deploys"]["deployed"] == 1
     assert metrics["mill_alarm"] == {"service web now ": 1}
+
+
+async def test_a_node_that_is_found_down_while_it_is_asked_is_left_out(pair: Cluster) -> None:
+    """It is waited for because it is silent, and so the leader gives it up just then."""
+    async def dying(node: str, *_: object) -> object:
+        if node == "node-2":
+            await pair.nodes[0].ledger.propose(c.SetNodeStatus(node, "down"))
+        raise Unavailable(f"{node} does not answer")
+
+    pair.visitor.ask = dying  # type: ignore[method-assign]  # the other nodes
+    answer = await pair.client().get("/v1/top")
+    assert (answer.status_code, answer.json().get("silent")) == (200, ["node-1", "node-2"])
