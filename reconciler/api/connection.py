@@ -8,6 +8,7 @@ import contextlib
 import os
 import secrets
 import ssl
+import sys
 import time
 from collections.abc import (
     AsyncGenerator,
@@ -21,6 +22,7 @@ from collections.abc import (
 )
 from contextlib import aclosing, suppress
 from http import HTTPStatus
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote
 
@@ -43,6 +45,11 @@ if TYPE_CHECKING:
 
 with without(*TERMINAL):
     import httpx
+
+if find_spec("sniffio") is None:
+    # httpcore tries to import it five times a request, and Python searches all its folders each
+    # time: a third of what a request costs. None says at once that it is not there.
+    sys.modules["sniffio"] = None  # type: ignore[assignment]  # Python's reference, 5.3.1
 
 CONNECT_S = 3.0
 READ_ANSWER_S = 20.0
