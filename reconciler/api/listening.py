@@ -104,6 +104,16 @@ class Listening(Server):
         self.started = True
         self.ready.set()
 
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        """uvicorn gives connections a tenth of a second, also where there is none."""
+        if self.server_state.connections or self.server_state.tasks:
+            await super().shutdown(sockets)
+            return
+        for porch in self.servers:
+            porch.close()
+        for porch in self.servers:
+            await porch.wait_closed()
+
     def _connection(self) -> Connection:
         return Connection(self)
 
