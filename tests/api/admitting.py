@@ -12,6 +12,7 @@ from itertools import pairwise
 
 import httpx
 import pytest
+import pytest_asyncio
 from msgspec.structs import force_setattr
 
 from reconciler.executor.admission.admit import Admission
@@ -20,9 +21,10 @@ from reconciler.executor.admission.reading import Reader
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import Secret
 from reconciler.fsm.step import open_secret
-from tests.api.cluster import KEY, Cluster
+from tests.api.cluster import KEY, Cluster, started
 
 TEXT = {"content-type": "text/plain"}
+ONE_LOOP = pytest.mark.asyncio(loop_scope="module")
 
 
 @dataclass
@@ -86,13 +88,22 @@ def opened(secret: Secret) -> str:
     return open_secret(KEY, secret)
 
 
-@pytest.fixture
-async def admits(cluster: Cluster) -> AsyncIterator[Admits]:
-    made, reader = Admits(cluster), Reader()
-    node = cluster.nodes[0]
-    admission = Admission(node.ledger.read, reader, made.resolve, opened,
-                          now_ms=cluster.clock.wall_ms)
-    force_setattr(node.server.api.site.backend, "deploys",
-                  Deploys(node.ledger, admission, lambda: None))
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def reader() -> AsyncIterator[Reader]:
+    """Its process takes longer to start than a test takes, and what it says of a text is the same
+    for all."""
+    made = Reader()
     yield made
-    await reader.close()
+    await made.close()
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def admits(reader: Reader) -> AsyncIterator[Admits]:
+    """For tests that are marked `ONE_LOOP`."""
+    async with started() as cluster:
+        made, node = Admits(cluster), cluster.nodes[0]
+        admission = Admission(node.ledger.read, reader, made.resolve, opened,
+                              now_ms=cluster.clock.wall_ms)
+        force_setattr(node.server.api.site.backend, "deploys",
+                      Deploys(node.ledger, admission, lambda: None))
+        yield made

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 import httpx
 import pytest
 
+from reconciler.executor import backup
 from tests.api.cluster import Cluster, started
 
 
@@ -24,5 +25,18 @@ async def pair() -> AsyncIterator[Cluster]:
 
 
 @pytest.fixture
+async def empty() -> AsyncIterator[Cluster]:
+    """Another one, to restore into."""
+    async with started() as made:
+        yield made
+
+
+@pytest.fixture
 def api(cluster: Cluster) -> httpx.AsyncClient:
     return cluster.client()
+
+
+@pytest.fixture(autouse=True)
+def cheap_passphrases(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each costs a third of a second on purpose, which `tests/executor/test_backup.py` pays."""
+    monkeypatch.setattr(backup, "SCRYPT_N", 16)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from urllib.parse import quote
 
 import httpx
@@ -11,18 +10,12 @@ from msgspec.structs import replace
 
 from reconciler.api.client import Client
 from reconciler.api.connection import Refused
-from tests.api.cluster import TOKENS, Cluster, deployed, started
+from tests.api.cluster import TOKENS, Cluster, deployed
 
 pytestmark = pytest.mark.stored_data
 
 PASSPHRASE = "grüße aus der tiefe"
 SEALED = {"mill-passphrase": quote(PASSPHRASE)}
-
-
-@pytest.fixture
-async def empty() -> AsyncIterator[Cluster]:
-    async with started() as made:
-        yield made
 
 
 async def filled(cluster: Cluster, api: httpx.AsyncClient) -> None:

@@ -8,12 +8,18 @@ import json
 import httpx
 import pytest
 
-from reconciler.api import forward
-from reconciler.api.server import STILL_ASKED_S
+from reconciler.api import forward, server
 from reconciler.fsm import commands as c
 from tests.api.cluster import TOKENS, WAIT_S, Cluster, deployed, read, told
 
 TEXT = {"content-type": "text/plain"}
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No election ends here unless a test says so."""
+    monkeypatch.setattr(server, "AGAIN_S", 0.2)
+    monkeypatch.setattr(forward, "LOOK_S", 0.05)
 
 
 async def test_follower_streams_a_deploy_that_the_leader_runs(pair: Cluster) -> None:
@@ -170,9 +176,10 @@ async def test_token_that_a_follower_has_not_heard_of_is_judged_by_the_leader(
 
 
 async def test_forwarded_stream_of_a_leader_that_sleeps_ends_once_another_leads(
-    pair: Cluster,
+    pair: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It says nothing more, not even goodbye; the reader goes on elsewhere after its last id."""
+    monkeypatch.setattr(forward, "DEPOSED_S", 0.2)
     request = pair.client(1).stream("POST", "/v1/deploy", content="service web", headers=TEXT)
     async with asyncio.timeout(WAIT_S), request as answer:
         deploy_id = answer.headers["mill-deploy"]
@@ -190,7 +197,7 @@ async def test_forwarded_stream_of_a_leader_that_sleeps_ends_once_another_leads(
 async def test_forwarded_stream_ends_where_nobody_leads_any_more(
     pair: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(forward, "LEADERLESS_S", 1.0)
+    monkeypatch.setattr(forward, "LEADERLESS_S", 0.2)
     request = pair.client(1).stream("POST", "/v1/deploy", content="service web", headers=TEXT)
     async with asyncio.timeout(WAIT_S), request as answer:
         stream = told(answer)
@@ -251,7 +258,7 @@ async def test_node_that_stops_answers_those_who_still_take_it_for_the_leader(
     await send()
     stopping = asyncio.create_task(pair.nodes[0].server.stop())
     loop = asyncio.get_running_loop()
-    until = loop.time() + STILL_ASKED_S / 3
+    until = loop.time() + server.STILL_ASKED_S / 3
     while loop.time() < until:
         await send()
     async with asyncio.timeout(WAIT_S):

@@ -7,6 +7,7 @@ import socket
 
 import pytest
 
+from reconciler import acceptor
 from reconciler.api import listening
 from tests.api.cluster import WAIT_S, Cluster, told
 
@@ -17,6 +18,7 @@ async def test_head_that_does_not_come_is_not_waited_for(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listening, "SILENCE_S", 0.2)
+    monkeypatch.setattr(acceptor, "BEGIN_S", 1.0)  # who says nothing at all gets no further
     async with asyncio.timeout(WAIT_S):
         for begun in (b"", HEAD, HEAD + b"\r\n" + HEAD):
             reader, writer = await asyncio.open_connection("127.0.0.1", cluster.nodes[0].port)

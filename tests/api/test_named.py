@@ -16,10 +16,12 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import Origin, Source, Token
 from reconciler.language.source import InvalidManifest
-from tests.api.admitting import TEXT, Admits, admits
+from tests.api.admitting import ONE_LOOP, TEXT, Admits, admits, reader
 from tests.api.cluster import upgrade
 
-__all__ = ["admits"]
+__all__ = ["admits", "reader"]
+pytestmark = ONE_LOOP
+
 YOURS = """service "yours" {
   image = "r.test/yours:1"
   port = 80

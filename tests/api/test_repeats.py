@@ -5,10 +5,12 @@ from __future__ import annotations
 import httpx
 import pytest
 
-from tests.api.admitting import TEXT, Admits, admits
+from tests.api.admitting import ONE_LOOP, TEXT, Admits, admits, reader
 from tests.api.cluster import upgrade
 
-__all__ = ["admits"]
+__all__ = ["admits", "reader"]
+pytestmark = ONE_LOOP
+
 WEB, API = (f'service "{name}" {{ image = "x.test/{name}:1" }}' for name in ("web", "api"))
 KEYED = {"idempotency-key": "run-42"}
 

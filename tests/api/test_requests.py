@@ -239,21 +239,22 @@ async def test_what_can_be_read_can_be_asked_for_its_head(cluster: Cluster) -> N
 
 
 async def test_a_body_may_take_its_time_while_it_comes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calls, "BODY_TIMEOUT_S", 2.0)
+    loop, now_s = asyncio.get_running_loop(), 0.0
+    monkeypatch.setattr(loop, "time", lambda: now_s)
 
-    async def arriving(pieces: int) -> bytes:
+    async def arriving(pieces: int, each_s: float) -> bytes:
         left = pieces
 
         async def receive() -> Message:
-            nonlocal left
-            if not left:
-                await asyncio.sleep(60)
-            left -= 1
-            await asyncio.sleep(0.2)
+            nonlocal left, now_s
+            left, now_s = left - 1, now_s + each_s
+            come = loop.create_future()
+            loop.call_at(now_s, come.set_result, None)  # after a deadline that lies before
+            await asyncio.shield(come)
             return {"type": "http.request", "body": bytes(100_000), "more_body": left > 0}
 
         return await calls.read_body(Request({"type": "http", "headers": []}, receive))
 
-    assert len(await arriving(12)) == 1_200_000
+    assert len(await arriving(12, calls.BODY_TIMEOUT_S / 10)) == 1_200_000
     with pytest.raises(Malformed, match="did not arrive in time: 0 bytes"):
-        await arriving(0)
+        await arriving(1, calls.BODY_TIMEOUT_S + 1)

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 import httpx
 import pytest
 
+from reconciler.api import auth
 from reconciler.api.client import Client
 from reconciler.api.connection import Refused
 from reconciler.frames import CONTROL, LOST, STDIN, STDOUT, Exit, frame
@@ -18,7 +19,8 @@ STREAMS = ("events?follow=true", "logs/web?follow=true", "access?follow=true", "
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Cluster]:
+async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
+    monkeypatch.setattr(auth, "LOOK_S", 0.1)
     async with started(2, format=FORMAT) as made:
         await deployed(made, "service web")
         yield made

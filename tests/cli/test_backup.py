@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.api.cluster import Cluster, deployed, started
+from tests.api.cluster import Cluster, deployed
+from tests.api.conftest import cheap_passphrases, empty
 from tests.cli.conftest import Mill
 
+__all__ = ["cheap_passphrases", "empty"]
 pytestmark = pytest.mark.stored_data
 
 PASSPHRASE = b"correct horse battery\n"
-
-
-@pytest.fixture
-async def empty() -> AsyncIterator[Cluster]:
-    async with started() as made:
-        yield made
 
 
 async def test_a_backup_is_written_and_restored_elsewhere(

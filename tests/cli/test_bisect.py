@@ -8,12 +8,13 @@ import pytest
 
 from reconciler.cli.bisect import following
 from tests.cli.conftest import Mill
+from tests.points import some
 
 
 @pytest.mark.parametrize("known", [True, False])
 def test_the_first_bad_commit_is_found_in_few_steps_whatever_cannot_be_tried(known: bool) -> None:
     chance = random.Random(1)
-    for _ in range(2_000):
+    for _ in some(range(2_000), 10):
         count = chance.randrange(1, 200)
         first = chance.randrange(count)  # counted back: all newer ones are bad too
         untried = {one for one in range(1, count) if chance.random() < chance.choice((0, 0.3))}

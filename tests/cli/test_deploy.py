@@ -231,14 +231,6 @@ async def test_interrupted_deploy_goes_on_and_says_how_to_follow_it(
     assert cluster.nodes[0].state.deploys[deploy_id].outcome == "running"
 
 
-async def test_live_view_ends_in_the_lines_of_the_transcript(mill: Mill, cluster: Cluster) -> None:
-    mill.write("mill.mill", "service web\n")
-    async with watched(mill, "deploy") as lines:
-        await to_the_end(cluster.nodes[0], await begun(cluster))
-    assert lines == ["  pulling images...", "  web: scheduled on node-1", "  web: healthy (1.2s)",
-                     "  deployed (0.0s)"]
-
-
 async def test_a_rollback_says_on_a_terminal_from_what_to_what(
     mill: Mill, cluster: Cluster
 ) -> None:
@@ -248,7 +240,7 @@ async def test_a_rollback_says_on_a_terminal_from_what_to_what(
     assert lines == ["  web: v2 → v1 (revision 2 → 1)", "  no changes"]
 
 
-async def test_a_deploy_ends_on_a_terminal_with_the_addresses_of_its_routes(
+async def test_live_view_ends_in_the_lines_of_the_transcript_and_the_addresses_of_its_routes(
     mill: Mill, cluster: Cluster
 ) -> None:
     mill.write("mill.mill", "service web\nservice api\n")
@@ -256,8 +248,11 @@ async def test_a_deploy_ends_on_a_terminal_with_the_addresses_of_its_routes(
     cluster.nodes[0].deploys.routes["api"] = (Route(host="api.localhost", path="/v1"),)
     async with watched(mill, "deploy") as lines:
         await to_the_end(cluster.nodes[0], await begun(cluster))
-    assert lines[-3:] == ["  deployed (0.0s)", "  api: http://api.localhost:4404/v1",
-                          "  web: curl -H 'Host: app.example.com' http://127.0.0.1:4404/"]
+    assert lines == [
+        "  pulling images...", "  web: scheduled on node-1", "  api: scheduled on node-1",
+        "  api: healthy (1.2s)", "  web: healthy (1.2s)", "  deployed (0.0s)",
+        "  api: http://api.localhost:4404/v1",
+        "  web: curl -H 'Host: app.example.com' http://127.0.0.1:4404/"]
 
 
 async def test_deleted_services_are_told_as_removed(mill: Mill, cluster: Cluster) -> None:

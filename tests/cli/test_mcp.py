@@ -68,7 +68,7 @@ async def test_who_may_only_look_is_offered_no_change_and_refused_one(
             "hint: use a token of role deploy"]
 
 
-async def test_a_deploy_is_told_as_it_goes_and_ends_in_its_outcome(
+async def test_a_deploy_is_told_as_it_goes_and_ends_in_its_outcome_or_the_text_of_an_error(
     mill: Mill, cluster: Cluster
 ) -> None:
     node, said = cluster.nodes[0], list[str]()
@@ -92,9 +92,6 @@ async def test_a_deploy_is_told_as_it_goes_and_ends_in_its_outcome(
         record = await session.call_tool("deploy_record", {"deploy": deploy_id})
         assert json.loads(text(record))["outcome"] == "deployed"
 
-
-async def test_what_went_wrong_is_the_text_of_an_error(mill: Mill, cluster: Cluster) -> None:
-    async with assistant(mill, cluster, "deploy") as session:
         async def error(name: str, **arguments: Any) -> str:
             result = await session.call_tool(name, arguments)
             assert result.is_error
@@ -103,9 +100,9 @@ async def test_what_went_wrong_is_the_text_of_an_error(mill: Mill, cluster: Clus
         assert "hint: remove it" in await error("plan", manifest="wrong")
         assert "no service nosuch" in await error("service", service="nosuch")
         assert "`$.replicas`" in await error("scale", service="web", replicas="two")
-        calling = asyncio.create_task(error("deploy", manifest="service web"))
-        await to_a_failure(cluster.nodes[0], await begun(cluster), FAILURE)
-        assert json.loads(await calling)["reason"] == FAILURE.reason
+        failing = asyncio.create_task(error("deploy", manifest="service web"))
+        await to_a_failure(node, await begun(cluster, 1), FAILURE)
+        assert json.loads(await failing)["reason"] == FAILURE.reason
 
 
 def test_a_long_answer_loses_what_is_old_and_says_how_much() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import json
+import os
 import subprocess
 import sys
 from asyncio.subprocess import PIPE
@@ -42,17 +43,19 @@ async def test_a_look_at_the_cluster_imports_no_more_than_it_needs(
     code = (
         "import sys, json\n"
         "from reconciler.cli.main import run\n"
-        "assert run(sys.argv[1:]) == 0\n"
-        "print(json.dumps(sorted(sys.modules)), file=sys.stderr)"
+        "for command in sys.argv[1:]:\n"
+        "    assert run(command.split()) == 0\n"
+        "    print(json.dumps(sorted(sys.modules)), file=sys.stderr)"
     )
-    for command in (("status",), ("ps",), ("services", "web"), ("deploys",), ("nodes",),
-                    ("git", "list"), ("secret", "list"), ("token", "list"), ("status", "--json")):
-        child = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", code, "--address", mill.address, "--token", TOKENS["admin"],
-            *command, stdout=PIPE, stderr=PIPE)
-        _, told = await child.communicate()
-        assert child.returncode == 0, told
-        loaded = set(json.loads(told))
+    commands = ("status", "ps", "services web", "deploys", "nodes", "git list", "secret list",
+                "token list", "status --json")
+    child = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", code, *commands, stdout=PIPE, stderr=PIPE,
+        env={**os.environ, "MILL_ADDRESS": mill.address, "MILL_TOKEN": TOKENS["admin"]})
+    _, told = await child.communicate()
+    assert child.returncode == 0, told
+    for command, line in zip(commands, told.splitlines(), strict=True):
+        loaded = set(json.loads(line))  # with what those before it needed
         assert not loaded & {*HEAVY, "msgspec", "ssl", "logging", "structlog"}, command
         assert len(loaded) < MOST_MODULES, command
 

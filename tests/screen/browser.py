@@ -21,6 +21,9 @@ WAIT_S = 90.0
 """Chromium takes seconds to start where the machine is busy."""
 LOST_S = 10.0
 """What is asked in the moment in which a page gives way to the next may never be answered."""
+NOT_NEEDED = ("WebUIOmniboxPopup", "WebUIOmniboxAimPopup", "BackForwardCache", "RenderDocument",
+              "SpareRendererForSitePerProcess", "OptimizationHints", "Translate", "MediaRouter")
+"""Pages of Chromium's own that nobody sees, and processes kept ready: a third of its work."""
 
 
 class Page:
@@ -74,6 +77,14 @@ class Page:
             {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}])
         self.call("Emulation.setScriptExecutionDisabled", value=not scripts)
 
+    def forget(self) -> None:
+        """As a new browser is: no page, no cookies, no size of anybody's choice."""
+        self.go("about:blank")
+        for method in ("Network.clearBrowserCookies", "Emulation.clearDeviceMetricsOverride",
+                       "Emulation.setEmulatedMedia"):
+            self.call(method)
+        self.call("Emulation.setFocusEmulationEnabled", enabled=False)
+
     def picture(self, file: Path) -> None:
         """All of the page, as PNG: in a window that high, since what is below is not drawn."""
         width, height, dark = self._sized
@@ -93,6 +104,7 @@ def browser() -> Iterator[Page]:
             program, "--headless", "--disable-gpu", "--disable-quic", "--no-first-run",
             "--disable-background-networking", "--disable-component-update", "--disable-sync",
             "--hide-scrollbars", "--remote-debugging-port=0", "--remote-allow-origins=*",
+            f"--disable-features={','.join(NOT_NEEDED)}",
             f"--user-data-dir={profile}", *(("--no-sandbox",) if os.geteuid() == 0 else ()),
             "about:blank"], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
         try:

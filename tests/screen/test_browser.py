@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from functools import partial
 from importlib import resources
 from typing import Any
@@ -17,6 +17,7 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.screen import pages, site
 from tests.api.cluster import Cluster
+from tests.points import some
 from tests.screen.browser import Page, browser
 from tests.screen.conftest import HOSTILE, beside_others, rolled_back
 
@@ -29,15 +30,29 @@ FAULTS = """axe.run().then(found => found.violations.map(
     one => one.id + ": " + one.nodes.map(node => node.html).join(" ").slice(0, 300)))"""
 
 
-async def test_no_page_shuts_anybody_out_on_any_screen(cluster: Cluster) -> None:
-    deploy = await rolled_back(cluster, HOSTILE)
+@pytest.fixture(scope="module")
+def chromium() -> Iterator[Page]:
+    """One for all: its start costs more than most of these tests."""
+    with browser() as page:
+        yield page
+
+
+@pytest.fixture
+async def page(chromium: Page, cluster: Cluster) -> AsyncIterator[Page]:
+    """Signed in as an admin."""
     entry = (await cluster.client().post("/v1/session")).json()["path"]
+    await asyncio.to_thread(chromium.go, cluster.nodes[0].url + entry)
+    yield chromium
+    await asyncio.to_thread(chromium.forget)
+
+
+async def test_no_page_shuts_anybody_out_on_any_screen(cluster: Cluster, page: Page) -> None:
+    deploy = await rolled_back(cluster, HOSTILE)
     base = cluster.nodes[0].url
     axe = AXE.read_text()
 
-    def look(page: Page) -> dict[str, Any]:
+    def look() -> dict[str, Any]:
         found: dict[str, Any] = {}
-        page.go(base + entry)
         one = f"/deploys/{deploy}"
         for width, dark, paths in ((360, True, (*PATHS, one)), (1280, False, ("/", one))):
             page.size(width, 900, dark=dark)
@@ -49,32 +64,25 @@ async def test_no_page_shuts_anybody_out_on_any_screen(cluster: Cluster) -> None
                                                                   if wide > 0 else [])
         return found
 
-    def all_of_it() -> dict[str, Any]:
-        with browser() as page:
-            return look(page)
-
-    found = await asyncio.to_thread(all_of_it)
+    found = await asyncio.to_thread(look)
     assert {path: faults for path, faults in found.items() if faults} == {}
 
 
 async def test_an_open_page_shows_what_happens_and_keeps_what_is_being_typed(
-    cluster: Cluster
+    cluster: Cluster, page: Page
 ) -> None:
-    entry = (await cluster.client().post("/v1/session")).json()["path"]
     base, loop = cluster.nodes[0].url, asyncio.get_running_loop()
 
     def watch() -> None:
-        with browser() as page:
-            page.go(base + entry)
-            page.go(f"{base}/services?q=")
-            page.call("Emulation.setFocusEmulationEnabled", enabled=True)
-            page.run("document.getElementById('q').focus()")
-            page.call("Input.insertText", text="we")
-            page.until("stream.readyState === 1")
-            asyncio.run_coroutine_threadsafe(rolled_back(cluster, "later"), loop).result(60)
-            page.until("document.querySelector('#pages').textContent.includes('wants you') "
-                       "|| document.querySelector('#pages .sign')")
-            assert page.run("document.getElementById('q').value") == "we"
+        page.go(f"{base}/services?q=")
+        page.call("Emulation.setFocusEmulationEnabled", enabled=True)
+        page.run("document.getElementById('q').focus()")
+        page.call("Input.insertText", text="we")
+        page.until("stream.readyState === 1")
+        asyncio.run_coroutine_threadsafe(rolled_back(cluster, "later"), loop).result(60)
+        page.until("document.querySelector('#pages').textContent.includes('wants you') "
+                   "|| document.querySelector('#pages .sign')")
+        assert page.run("document.getElementById('q').value") == "we"
 
     await asyncio.to_thread(watch)
 
@@ -101,35 +109,34 @@ SHOWN: dict[str, tuple[str, list[str], str]] = {
 }
 
 
-async def test_a_shell_takes_keys_and_shows_what_programs_draw(cluster: Cluster) -> None:
-    entry = (await cluster.client().post("/v1/session")).json()["path"]
+async def test_a_shell_takes_keys_and_shows_what_programs_draw(
+    cluster: Cluster, page: Page
+) -> None:
     base, axe = cluster.nodes[0].url, AXE.read_text()
 
-    def key(page: Page, name: str, code: int) -> None:
+    def key(name: str, code: int) -> None:
         for kind in ("rawKeyDown", "keyUp"):
             page.call("Input.dispatchKeyEvent", type=kind, key=name, code=name,
                       windowsVirtualKeyCode=code)
 
     def work() -> None:
-        with browser() as page:
-            page.go(base + entry)
-            page.go(f"{base}/services/web")
-            page.call("Emulation.setFocusEmulationEnabled", enabled=True)
-            page.run("document.querySelector('[data-shell]').click()")
-            page.call("Input.insertText", text="ls -l")
-            page.until(f"{SAID}.includes('ls -l')")
-            key(page, "Escape", 27)  # the program's: the shell stays
-            page.call("Input.insertText", text="[1;1Hover")
-            page.until(f"{SAID}.startsWith('overl')")
-            page.run(axe)
-            assert page.run(FAULTS) == []
-            for name, (text, lines, answer) in SHOWN.items():
-                found = page.run(SCREEN % json.dumps(text))
-                assert [[one.rstrip() for one in found[0]], found[1]] == [lines, answer], name
-                assert "<b>" not in found[2]
-            page.size(700, 500)
-            while not any(b"resize" in one for one in cluster.visitor.heard):
-                page.until("true")
+        page.go(f"{base}/services/web")
+        page.call("Emulation.setFocusEmulationEnabled", enabled=True)
+        page.run("document.querySelector('[data-shell]').click()")
+        page.call("Input.insertText", text="ls -l")
+        page.until(f"{SAID}.includes('ls -l')")
+        key("Escape", 27)  # the program's: the shell stays
+        page.call("Input.insertText", text="[1;1Hover")
+        page.until(f"{SAID}.startsWith('overl')")
+        page.run(axe)
+        assert page.run(FAULTS) == []
+        for name, (text, lines, answer) in SHOWN.items():
+            found = page.run(SCREEN % json.dumps(text))
+            assert [[one.rstrip() for one in found[0]], found[1]] == [lines, answer], name
+            assert "<b>" not in found[2]
+        page.size(700, 500)
+        while not any(b"resize" in one for one in cluster.visitor.heard):
+            page.until("true")
 
     await asyncio.to_thread(work)
     heard = b"".join(cluster.visitor.heard)
@@ -140,11 +147,10 @@ async def test_a_shell_takes_keys_and_shows_what_programs_draw(cluster: Cluster)
 
 
 async def test_each_situation_of_a_cluster_shuts_nobody_out(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, page: Page, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From well to worst, as the first page tells it."""
     monkeypatch.setattr(site, "AWAY_S", 0.0)
-    entry = (await cluster.client().post("/v1/session")).json()["path"]
     base, axe = cluster.nodes[0].url, AXE.read_text()
     loop, node = asyncio.get_running_loop(), cluster.nodes[0]
 
@@ -168,17 +174,15 @@ async def test_each_situation_of_a_cluster_shuts_nobody_out(
 
     def look() -> dict[str, Any]:
         found: dict[str, Any] = {}
-        with browser() as page:
-            page.go(base + entry)
-            page.size(800, 900)
-            for words, step, other in steps:
-                if step is not None:
-                    asyncio.run_coroutine_threadsafe(step(), loop).result(60)
-                for path in dict.fromkeys(("/", other)):
-                    page.go(base + path)
-                    assert path != "/" or words in page.run("main.textContent"), words
-                    page.run(axe)
-                    found[f"{words} {path}"] = page.run(FAULTS)
+        page.size(800, 900)
+        for words, step, other in steps:
+            if step is not None:
+                asyncio.run_coroutine_threadsafe(step(), loop).result(60)
+            for path in dict.fromkeys(("/", other)):
+                page.go(base + path)
+                assert path != "/" or words in page.run("main.textContent"), words
+                page.run(axe)
+                found[f"{words} {path}"] = page.run(FAULTS)
         return found
 
     found = await asyncio.to_thread(look)
@@ -186,10 +190,9 @@ async def test_each_situation_of_a_cluster_shuts_nobody_out(
 
 
 async def test_a_page_that_stays_open_says_when_it_is_not_live_and_goes_on_by_itself(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, page: Page, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its node dies and is back, then comes with other files; and a week passes."""
-    entry = (await cluster.client().post("/v1/session")).json()["path"]
     node, loop = cluster.nodes[0], asyncio.get_running_loop()
     base, backend, real = node.url, node.server.api.site.backend, site.content
 
@@ -207,49 +210,46 @@ async def test_a_page_that_stays_open_says_when_it_is_not_live_and_goes_on_by_it
         def do(what: Coroutine[Any, Any, None]) -> None:
             asyncio.run_coroutine_threadsafe(what, loop).result(60)
 
-        with browser() as page:
-            page.go(base + entry)
-            page.go(f"{base}/services")
-            page.until("stream.readyState === 1")
-            page.run("window.begun = true")
-            do(die())
-            page.until("live.textContent.startsWith('Not live since')")
-            do(come_back())
-            do(tell("shop"))
-            page.until("main.textContent.includes('shop') && !live.textContent")
-            assert page.run("window.begun")
-            monkeypatch.setattr(pages.templates, "cache", {})
-            monkeypatch.setattr(site, "content", lambda name: (real(name)[0], "another"))
-            do(tell("api"))
-            page.until("!window.begun && main.textContent.includes('api')")
-            page.until("stream.readyState === 1")
-            cluster.clock.advance(7 * 86_400)
-            do(tell("later"))
-            page.until("live.textContent.startsWith('Your session ended')")
+        page.go(f"{base}/services")
+        page.until("stream.readyState === 1")
+        page.run("window.begun = true")
+        do(die())
+        page.until("live.textContent.startsWith('Not live since')")
+        do(come_back())
+        do(tell("shop"))
+        page.until("main.textContent.includes('shop') && !live.textContent")
+        assert page.run("window.begun")
+        monkeypatch.setattr(pages.templates, "cache", {})
+        monkeypatch.setattr(site, "content", lambda name: (real(name)[0], "another"))
+        do(tell("api"))
+        page.until("!window.begun && main.textContent.includes('api')")
+        page.until("stream.readyState === 1")
+        cluster.clock.advance(7 * 86_400)
+        do(tell("later"))
+        page.until("live.textContent.startsWith('Your session ended')")
 
     await asyncio.to_thread(watch)
 
 
-async def test_a_flood_of_lines_leaves_the_last_ones(cluster: Cluster) -> None:
-    entry = (await cluster.client().post("/v1/session")).json()["path"]
+async def test_a_flood_of_lines_leaves_the_last_ones(cluster: Cluster, page: Page) -> None:
     base, loop, logs = cluster.nodes[0].url, asyncio.get_running_loop(), cluster.nodes[0].logs
     alloc = next(iter(cluster.nodes[0].state.allocations))
     logs.lines[alloc] = [LogRow("2026-01-01T00:00:00.000Z", alloc, "stdout", "first")]
 
+    numbers = some(range(10_000), 5)
+
     async def flood() -> None:
-        for number in range(10_000):
+        for number in numbers:
             logs.live[alloc].put_nowait(LogRow(
                 "2026-01-01T00:00:01.000Z", alloc, "stdout", f"line {number}"))
 
     def look() -> int:
-        with browser() as page:
-            page.go(base + entry)
-            page.go(f"{base}/services/web")
-            while alloc not in logs.live:
-                page.until("true")
-            asyncio.run_coroutine_threadsafe(flood(), loop).result(60)
-            page.until("document.querySelector('.lines li:last-child b').textContent === "
-                       "'line 9999'")
-            return int(page.run("document.querySelectorAll('.lines li').length"))
+        page.go(f"{base}/services/web")
+        while alloc not in logs.live:
+            page.until("true")
+        asyncio.run_coroutine_threadsafe(flood(), loop).result(60)
+        page.until("document.querySelector('.lines li:last-child b').textContent === "
+                   f"'line {numbers[-1]}'")
+        return int(page.run("document.querySelectorAll('.lines li').length"))
 
     assert await asyncio.to_thread(look) == 500
