@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
 
 import httpx
 import pytest
@@ -40,3 +42,19 @@ def api(cluster: Cluster) -> httpx.AsyncClient:
 def cheap_passphrases(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each costs a third of a second on purpose, which `tests/executor/test_backup.py` pays."""
     monkeypatch.setattr(backup, "SCRYPT_N", 16)
+
+
+@contextmanager
+def standing_time() -> Iterator[Callable[[float], None]]:
+    """The loop's clock stands still, but for the seconds that are given to what this yields; so
+    nothing is late, however busy the machine is."""
+    loop = asyncio.get_running_loop()
+    now_s = loop.time()
+
+    def passes(seconds: float) -> None:
+        nonlocal now_s
+        now_s += seconds
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(loop, "time", lambda: now_s)
+        yield passes

@@ -29,6 +29,7 @@ from reconciler.screen.asked import Refused as Answered
 from reconciler.stored import FORMAT
 from tests.api.cluster import TOKENS, Cluster, deployed, started
 from tests.executor.world import task
+from tests.points import some
 
 HOLDS: dict[str, dict[str, object]] = {
     "read": {"role": "read"}, "bound": {"role": "deploy", "services": ["mine"]},
@@ -99,15 +100,16 @@ async def test_every_call_opens_to_whom_its_door_lets_in(
 ) -> None:
     held = await tokens(cluster)
     clients = {holds: cluster.client(token=held.get(holds)) for holds in (*NO_KEYS, *HOLDS)}
-    for call in CALLS:
+    for number, call in enumerate(CALLS):
         door = DOORS[door_of(call)]
-        for holds, client in clients.items():
+        # Tokens that open nothing are found out before the path is looked at: they take turns.
+        for holds in ("nothing", *some(NO_KEYS[1:], 3, number), *HOLDS):
             if holds == "bound" and door.own:
                 continue  # see below
             with subtests.test(call=f"{call.method} {call.path}", holds=holds):
                 expected = "in" if holds in door.lets or "nothing" in door.lets \
                     else "no key" if holds in NO_KEYS else "closed"
-                assert await asked(client, call, "nobody", {}) == expected
+                assert await asked(clients[holds], call, "nobody", {}) == expected
                 cluster.clock.advance(2)  # wrong tokens are counted
 
 

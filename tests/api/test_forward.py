@@ -11,6 +11,7 @@ import pytest
 from reconciler.api import forward, server
 from reconciler.fsm import commands as c
 from tests.api.cluster import TOKENS, WAIT_S, Cluster, deployed, read, told
+from tests.api.conftest import standing_time
 
 TEXT = {"content-type": "text/plain"}
 
@@ -255,12 +256,12 @@ async def test_node_that_stops_answers_those_who_still_take_it_for_the_leader(
                                   headers={"mill-forwarded": "node-3"})
         assert answer.json()["type"] == "urn:mill:problem:no-leader"
 
-    await send()
-    stopping = asyncio.create_task(pair.nodes[0].server.stop())
-    loop = asyncio.get_running_loop()
-    until = loop.time() + server.STILL_ASKED_S / 3
-    while loop.time() < until:
+    with standing_time() as passes:
         await send()
+        stopping = asyncio.create_task(pair.nodes[0].server.stop())
+        for _ in range(4):
+            passes(server.QUIET_S / 2)
+            await send()
     async with asyncio.timeout(WAIT_S):
         await stopping
     with pytest.raises(httpx.ConnectError):

@@ -10,6 +10,7 @@ import pytest
 from reconciler import acceptor
 from reconciler.api import listening
 from tests.api.cluster import WAIT_S, Cluster, told
+from tests.api.conftest import standing_time
 
 HEAD = b"GET /healthz HTTP/1.1\r\nHost: x\r\n"
 
@@ -44,10 +45,10 @@ async def test_stream_and_connection_in_use_outlast_any_silence(
     async with asyncio.timeout(WAIT_S), request as answer:
         stream = told(answer)
         await anext(stream)
-        loop = asyncio.get_running_loop()
-        until = loop.time() + 0.5
-        while loop.time() < until:
-            assert (await cluster.client().get("/v1/services")).status_code == 200
+        with standing_time() as passes:
+            for _ in range(10):
+                passes(listening.SILENCE_S)
+                assert (await cluster.client().get("/v1/services")).status_code == 200
         before = node.state.index
         await cluster.client().put("/v1/secrets/a", json={"value": "x"})
         while True:

@@ -16,6 +16,7 @@ from reconciler.api import calls, listening
 from reconciler.api.tls import client_context
 from reconciler.errors import Malformed
 from tests.api.cluster import TOKENS, WAIT_S, Cluster, started
+from tests.api.conftest import standing_time
 
 LINE = b"PUT /v1/secrets/a HTTP/1.1\r\n"
 OWN = b"Host: x\r\nAuthorization: Bearer " + TOKENS["admin"].encode() + b"\r\n"
@@ -238,23 +239,24 @@ async def test_what_can_be_read_can_be_asked_for_its_head(cluster: Cluster) -> N
         assert int((await api.head("/healthz")).headers["content-length"]) > 0
 
 
-async def test_a_body_may_take_its_time_while_it_comes(monkeypatch: pytest.MonkeyPatch) -> None:
-    loop, now_s = asyncio.get_running_loop(), 0.0
-    monkeypatch.setattr(loop, "time", lambda: now_s)
+async def test_a_body_may_take_its_time_while_it_comes() -> None:
+    loop = asyncio.get_running_loop()
 
     async def arriving(pieces: int, each_s: float) -> bytes:
         left = pieces
 
         async def receive() -> Message:
-            nonlocal left, now_s
-            left, now_s = left - 1, now_s + each_s
-            come = loop.create_future()
-            loop.call_at(now_s, come.set_result, None)  # after a deadline that lies before
-            await asyncio.shield(come)
+            nonlocal left
+            left -= 1
+            passes(each_s)
+            come = asyncio.Event()
+            loop.call_later(0, come.set)  # after a deadline that has passed meanwhile
+            await come.wait()
             return {"type": "http.request", "body": bytes(100_000), "more_body": left > 0}
 
         return await calls.read_body(Request({"type": "http", "headers": []}, receive))
 
-    assert len(await arriving(12, calls.BODY_TIMEOUT_S / 10)) == 1_200_000
-    with pytest.raises(Malformed, match="did not arrive in time: 0 bytes"):
-        await arriving(1, calls.BODY_TIMEOUT_S + 1)
+    with standing_time() as passes:
+        assert len(await arriving(12, calls.BODY_TIMEOUT_S / 10)) == 1_200_000
+        with pytest.raises(Malformed, match="did not arrive in time: 0 bytes"):
+            await arriving(1, calls.BODY_TIMEOUT_S + 1)

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
+from reconciler.api import address, connection
 from reconciler.cli import contexts
 from reconciler.machine.installation import Founded, Installation, found, only_agent
 from reconciler.node.attempts import begins, ended
@@ -213,6 +214,8 @@ async def asleep(three: Cluster) -> AsyncIterator[Cluster]:
 async def test_read_does_not_wait_for_a_leader_that_sleeps_without_a_majority(
     offline: Mill, asleep: Cluster
 ) -> None:
+    for module in (address, connection):  # before anybody asks why; nothing depends on how long
+        offline.monkeypatch.setattr(module, "PATIENCE_S", 0.2)
     offline.address = asleep.nodes[0].url
     result = await offline.beside("nodes")
     assert result.code == 0

@@ -21,9 +21,16 @@ WAIT_S = 90.0
 """Chromium takes seconds to start where the machine is busy."""
 LOST_S = 10.0
 """What is asked in the moment in which a page gives way to the next may never be answered."""
-NOT_NEEDED = ("WebUIOmniboxPopup", "WebUIOmniboxAimPopup", "BackForwardCache", "RenderDocument",
-              "SpareRendererForSitePerProcess", "OptimizationHints", "Translate", "MediaRouter")
-"""Pages of Chromium's own that nobody sees, and processes kept ready: a third of its work."""
+THRIFTY = (
+    # Pages of Chromium's own that nobody sees, and processes that are kept ready.
+    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,BackForwardCache,RenderDocument,"
+    "SpareRendererForSitePerProcess,OptimizationHints,Translate,MediaRouter",
+    # No script runs for long enough to be worth optimizing.
+    "--js-flags=--max-optimized-bytecode-size=0 --no-maglev --single-threaded "
+    "--min-semi-space-size=64",
+    "--force-prefers-reduced-motion",  # what turns is drawn sixty times a second
+)
+"""Flags for who measures nothing."""
 
 
 class Page:
@@ -78,8 +85,8 @@ class Page:
         self.call("Emulation.setScriptExecutionDisabled", value=not scripts)
 
     def forget(self) -> None:
-        """As a new browser is: no page, no cookies, no size of anybody's choice."""
-        self.go("about:blank")
+        """As a new browser is: no streams, no cookies, no size of anybody's choice."""
+        self.run("window.stop()")
         for method in ("Network.clearBrowserCookies", "Emulation.clearDeviceMetricsOverride",
                        "Emulation.setEmulatedMedia"):
             self.call(method)
@@ -95,7 +102,7 @@ class Page:
 
 
 @contextmanager
-def browser() -> Iterator[Page]:
+def browser(*flags: str) -> Iterator[Page]:
     """Chromium with an empty profile, gone afterwards."""
     program = shutil.which("chromium")
     assert program, "make install brings chromium"
@@ -104,9 +111,8 @@ def browser() -> Iterator[Page]:
             program, "--headless", "--disable-gpu", "--disable-quic", "--no-first-run",
             "--disable-background-networking", "--disable-component-update", "--disable-sync",
             "--hide-scrollbars", "--remote-debugging-port=0", "--remote-allow-origins=*",
-            f"--disable-features={','.join(NOT_NEEDED)}",
             f"--user-data-dir={profile}", *(("--no-sandbox",) if os.geteuid() == 0 else ()),
-            "about:blank"], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+            *flags, "about:blank"], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
         try:
             assert process.stderr is not None
             address = next(line.split()[-1] for line in process.stderr if "listening on" in line)

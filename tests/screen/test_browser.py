@@ -18,7 +18,7 @@ from reconciler.fsm import commands as c
 from reconciler.screen import pages, site
 from tests.api.cluster import Cluster
 from tests.points import some
-from tests.screen.browser import Page, browser
+from tests.screen.browser import THRIFTY, Page, browser
 from tests.screen.conftest import HOSTILE, beside_others, rolled_back
 
 pytestmark = pytest.mark.containers  # it needs a browser, which `make install` brings
@@ -26,14 +26,14 @@ pytestmark = pytest.mark.containers  # it needs a browser, which `make install` 
 PATHS = ("/", "/services", "/services/web", "/deploys", "/sources", "/nodes", "/volumes", "/tasks",
          "/routes", "/events", "/audit")
 AXE = resources.files("axe_core_python").joinpath("axe.min.js")
-FAULTS = """axe.run().then(found => found.violations.map(
+FAULTS = """axe.run({resultTypes: ["violations"]}).then(found => found.violations.map(
     one => one.id + ": " + one.nodes.map(node => node.html).join(" ").slice(0, 300)))"""
 
 
 @pytest.fixture(scope="module")
 def chromium() -> Iterator[Page]:
     """One for all: its start costs more than most of these tests."""
-    with browser() as page:
+    with browser(*THRIFTY) as page:
         yield page
 
 
