@@ -27,8 +27,7 @@ from reconciler.cli.settings import Command, Settings, pass_settings
 from reconciler.errors import Malformed, MillError, NotFound
 
 if TYPE_CHECKING:
-    from reconciler.api.client import Client
-    from reconciler.api.push import Descriptor, ImagePush, Pieces
+    from reconciler.api.client import Client, Descriptor, ImagePush, Pieces
     from reconciler.api.types.rows import ImageList, ImageRow
 
 
@@ -218,7 +217,7 @@ async def _packed(
 ) -> tuple[str, str, bytes]:
     """The manifest of an image that was saved without one: its layers are packed on the way, and
     what earlier images have is taken from them."""
-    from reconciler.api.push import Descriptor
+    from reconciler.api.client import Descriptor
 
     there = await way.layers_there((await client.images()).images)
     layers: list[Descriptor] = []
