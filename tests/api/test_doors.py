@@ -95,22 +95,22 @@ async def asked(client: httpx.AsyncClient, call: Call, of: str, ids: dict[str, s
     return "closed" if answer.status_code == httpx.codes.FORBIDDEN else "in"
 
 
-async def test_every_call_opens_to_whom_its_door_lets_in(
-    cluster: Cluster, subtests: pytest.Subtests
-) -> None:
+async def test_every_call_opens_to_whom_its_door_lets_in(cluster: Cluster) -> None:
     held = await tokens(cluster)
     clients = {holds: cluster.client(token=held.get(holds)) for holds in (*NO_KEYS, *HOLDS)}
+    found, expected = {}, {}
     for number, call in enumerate(CALLS):
         door = DOORS[door_of(call)]
         # Tokens that open nothing are found out before the path is looked at: they take turns.
         for holds in ("nothing", *some(NO_KEYS[1:], 3, number), *HOLDS):
             if holds == "bound" and door.own:
                 continue  # see below
-            with subtests.test(call=f"{call.method} {call.path}", holds=holds):
-                expected = "in" if holds in door.lets or "nothing" in door.lets \
-                    else "no key" if holds in NO_KEYS else "closed"
-                assert await asked(clients[holds], call, "nobody", {}) == expected
-                cluster.clock.advance(2)  # wrong tokens are counted
+            case = call.method, call.path, holds
+            expected[case] = "in" if holds in door.lets or "nothing" in door.lets \
+                else "no key" if holds in NO_KEYS else "closed"
+            found[case] = await asked(clients[holds], call, "nobody", {})
+            cluster.clock.advance(2)  # wrong tokens are counted
+    assert found == expected
 
 
 LOOKS = {"POST /v1/plan", "POST /v1/rehearse", "POST /v1/services/{name}/rehearse",
@@ -118,19 +118,15 @@ LOOKS = {"POST /v1/plan", "POST /v1/rehearse", "POST /v1/services/{name}/rehears
 """What changes nothing and shows no secret, though it is no GET for everybody."""
 
 
-async def test_every_call_that_is_no_look_is_in_the_audit(
-    cluster: Cluster, subtests: pytest.Subtests
-) -> None:
+async def test_every_call_that_is_no_look_is_in_the_audit(cluster: Cluster) -> None:
     client = cluster.client()
-    for call in CALLS:
-        if call.open:
-            continue  # of strangers, only what succeeds: test_audit.py
-        asks = f"{call.method} {call.path}"
-        with subtests.test(call=asks):
-            await asked(client, call, "nobody", {})
-            last = (await client.get("/v1/audit?limit=1")).json()["calls"]
-            found = bool(last) and f"{last[0]['method']} {last[0]['path']}" == asks
-            assert found == (asks not in LOOKS and (call.method != "GET" or call.role != "read"))
+    closed = [call for call in CALLS if not call.open]  # of strangers: test_audit.py
+    for call in closed:
+        await asked(client, call, "nobody", {})
+    written = (await client.get("/v1/audit")).json()["calls"]
+    assert [f"{one['method']} {one['path']}" for one in written] == [
+        asks for call in closed if (asks := f"{call.method} {call.path}") not in LOOKS
+        and (call.method != "GET" or call.role != "read")]
 
 
 async def test_token_of_a_service_comes_for_that_alone(

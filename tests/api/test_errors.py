@@ -15,16 +15,13 @@ from tests.api.cluster import TOKENS, WAIT_S, Cluster
 CLOSED = sorted({(call.method, call.path) for call in CALLS if not call.open})
 
 
-async def test_every_call_but_health_wants_a_token(
-    cluster: Cluster, subtests: pytest.Subtests
-) -> None:
+async def test_every_call_but_health_wants_a_token(cluster: Cluster) -> None:
     client = cluster.client(token=None)
-    for method, path in CLOSED:
-        with subtests.test(call=f"{method} {path}"):
-            answer = await client.request(method, path)
-            assert answer.status_code == 401
-            assert answer.headers["www-authenticate"] == 'Bearer realm="mill"'
-            assert answer.headers["content-type"] == "application/problem+json"
+    for call in CLOSED:
+        answer = await client.request(*call)
+        assert answer.status_code == 401, call
+        assert answer.headers["www-authenticate"] == 'Bearer realm="mill"', call
+        assert answer.headers["content-type"] == "application/problem+json", call
 
 
 async def test_token_that_is_none_of_the_clusters_is_refused(
