@@ -11,6 +11,7 @@ import base64
 import hashlib
 import hmac
 import os
+from functools import cache
 from typing import TypeVar
 
 import msgspec
@@ -23,8 +24,10 @@ ENTRY_MS = 60_000
 MAX_CHARS = 4_000
 
 
+@cache
 def expected() -> None:
-    """Somebody is about to look: load what pages are made of, which a node does without before."""
+    """Somebody is about to look: load what pages are made of, which a node does without before.
+    Once: of several who come together each would have all templates compiled."""
     def load() -> None:
         from reconciler.screen.pages import prepare
 
