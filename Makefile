@@ -60,7 +60,7 @@ screenshots: $(STAMP)
 	$(BIN)/python -m tests.screen.pictures
 
 soak: $(STAMP)
-	@BENCH_PACKAGES=haproxy bash examples/demo/install.sh
+	@BENCH_PACKAGES="haproxy $(TEST_PACKAGES)" bash examples/demo/install.sh
 	$(BIN)/python -m tests.sim.soak --goal 10000
 	$(BIN)/python -m tests.proof.rounds --rounds 50
 	$(BIN)/python -m tests.proof.pushes
@@ -72,7 +72,7 @@ soak: $(STAMP)
 	$(BIN)/python -m tests.machines.rolling
 	MILL_DEPLOYS=50 MILL_UPDATES=20 $(BIN)/pytest -q --timeout 0 tests/end_to_end/test_nothing_leaks.py tests/end_to_end/test_zero_failed_requests.py
 	MILL_REHEARSALS=20 $(BIN)/pytest -q --timeout 0 tests/end_to_end/test_rehearsals.py
-	MILL_EVERY_POINT=1 $(BIN)/pytest -q --timeout 0 tests/sim tests/log/test_failing_disk.py tests/machines/test_crashes.py tests/end_to_end/test_failures.py tests/executor/test_leader_dies.py tests/executor/test_drain_and_remove.py tests/edge/test_slow_visitors.py tests/executor/containerd/test_recovery.py tests/images/test_images.py
+	MILL_EVERY_POINT=1 $(BIN)/pytest -q --timeout 0 tests/sim $$(grep -rlE --include='test_*.py' --exclude-dir=sim 'tests.points import|tests import points' tests)
 	MILL_FLOOD=10000 $(BIN)/pytest -q --timeout 0 tests/identity/test_floods.py
 	$(MAKE) answers && git diff --exit-code reconciler/edge/answers.*.so
 	MILL_ODD_INPUT=100 $(BIN)/pytest -q --timeout 0 $$(find tests -name test_odd_input.py)

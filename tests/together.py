@@ -28,23 +28,23 @@ from tests.record import FILE
 ROOT = Path(__file__).parent.parent
 REST = "the rest"
 LANES = {
+    "machines": ("machines",),
+    "end_to_end": ("end_to_end",),
+    "faults": tuple(f"machines/test_{name}.py" for name in (
+        "faults", "raw_ports", "splits", "three_machines")),
     "types": ("runner/test_types.py",),
     "executor": ("executor",),
     "data": tuple(f"end_to_end/test_{name}.py" for name in (
         "backup", "builds", "failures", "previews", "pushes", "volume_backups", "volumes")),
-    "end_to_end": ("end_to_end",),
-    "machines": ("machines",),
+    "members": ("machines/test_learner.py", "machines/test_membership.py"),
     REST: (),
     "log": ("log", "proof"),
-    "members": ("machines/test_membership.py", "machines/test_three_machines.py"),
-    "faults": ("machines/test_faults.py", "machines/test_splits.py"),
+    "upgrade": ("machines/test_reach.py", "machines/test_rolling.py", "vm", "upgrade"),
     "edge": ("edge", "identity"),
     "git": ("git",),
-    "cli": ("cli", "building"),
-    "containers": ("executor/containerd",),
-    "simulations": ("executor/test_leader_dies.py", "sim"),
-    "vm": ("vm", "growth"),
-    "logs": ("executor/logs", "executor/network"),
+    "api": ("api", "cli", "screen", "alarms"),
+    "containers": ("executor/containerd", "executor/logs", "executor/network"),
+    "simulations": ("executor/test_leader_dies.py", "sim", "growth"),
 }
 """Folders, and files of such. Each lane forms its clusters once. What others wait for comes first,
 then the longest, and short ones last: so all end together, and no core is idle before."""

@@ -48,7 +48,7 @@ DOORS: dict[str, Door] = {
     "admin": Door("secrets, sources, nodes, tokens, volumes, certificates, backups",
                   frozenset({"admin"})),
 }
-"""All ways in. docs/operations.md prints them, and `tests/api/test_doors.py` walks through each."""
+"""All ways in. docs/security.md prints them, and `tests/api/test_doors.py` walks through each."""
 
 
 def door_of(call: Call) -> str:
