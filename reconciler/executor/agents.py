@@ -115,7 +115,6 @@ class Credentials:
             ],
         )
 
-
     @contextlib.asynccontextmanager
     async def opened(self, address: str, node: str) -> AsyncGenerator[grpc.aio.Channel, None]:
         """A channel for a few words, which stays for those that come soon after. One that breaks
@@ -277,8 +276,19 @@ class Agents:
         """The link to a node, if there is one."""
         return self._links.get(node)
 
+    def answering(self, node: str) -> Agent | None:
+        """The link to a node while its stream stands: what it holds is of now."""
+        link = self._links.get(node)
+        return link if link is not None and link.connected else None
+
     def all(self) -> list[Agent]:
         return [self._links[name] for name in sorted(self._links)]
+
+    def edges(self) -> list[Agent]:
+        """Those whose edge is waited for: they answer, and their nodes are not down."""
+        nodes = self._ledger.state.nodes
+        return [link for link in self.all()
+                if link.connected and link.node in nodes and nodes[link.node].status != "down"]
 
     def time_ms(self) -> int | None:
         """The time of day by most nodes' clocks: one that was set wrong, the leader's own too, says

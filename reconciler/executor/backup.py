@@ -34,7 +34,16 @@ from reconciler.fsm.commands import RestoreState
 from reconciler.fsm.receipts import head
 from reconciler.fsm.records import KEY, PASSWORD, Repository, SealedText, Secret
 from reconciler.fsm.state import State
-from reconciler.fsm.step import KEY_BYTES, NONCE_BYTES, key_of, seal, seal_file, unseal, unseal_file
+from reconciler.fsm.step import (
+    KEY_BYTES,
+    NONCE_BYTES,
+    Held,
+    key_of,
+    seal_anew,
+    seal_file,
+    unseal,
+    unseal_file,
+)
 from reconciler.ledger.ledger import Ledger
 from reconciler.plan.backups import unkept_images
 from reconciler.stored import UNREADABLE, Stored, later, needed
@@ -225,18 +234,13 @@ def _key(passphrase: str, header: Header) -> bytes:
 
 
 def _resealed(carried: Contents, old: bytes, new: bytes, random: Random) -> Contents:
-    def renewed(secret: Secret) -> Secret:
-        versions = []
-        for version in secret.versions:
-            value = unseal(old, secret.name, version)
-            nonce = random(NONCE_BYTES)
-            sealed = seal(new, nonce, secret.name, value)
-            versions.append(replace(version, nonce=nonce, sealed=sealed))
-        return replace(secret, versions=tuple(versions))
+    def again(name: str, held: Held) -> SealedText:
+        return seal_anew(new, random, name, unseal(old, name, held))
 
-    def again(name: str, held: SealedText) -> SealedText:
-        nonce = random(NONCE_BYTES)
-        return SealedText(nonce, seal(new, nonce, name, unseal(old, name, held)))
+    def renewed(secret: Secret) -> Secret:
+        anew = [(one, again(secret.name, one)) for one in secret.versions]
+        return replace(secret, versions=tuple(
+            replace(one, nonce=text.nonce, sealed=text.sealed) for one, text in anew))
 
     store = carried.store
     if store is not None:

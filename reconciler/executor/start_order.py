@@ -70,8 +70,7 @@ def trial_order(state: State, service: str, node: str, term: int, job: str, volu
                 folder: str) -> Start | None:
     """The order for a service of no cluster: with `folder` as its volume, no other data, and no
     network but its own. None where it is not live."""
-    record, spec = state.services.get(service), state.live_spec(service)
-    revision = record.revision(record.live) if record else None
+    revision, spec = state.live_revision(service), state.live_spec(service)
     if spec is None or revision is None:
         return None
     alone = Allocation(

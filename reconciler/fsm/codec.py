@@ -45,7 +45,7 @@ from reconciler.stored import (
     needed,
 )
 from reconciler.version import FIRST
-from reconciler.version import VERSION as FormatsVERSION
+from reconciler.version import VERSION as RELEASE
 
 VERSION = 1
 MAX_COMMAND_BYTES = 512 * 1024
@@ -114,7 +114,7 @@ class Runs(NamedTuple):
     version: str = ""
 
 
-HERE = Runs(FORMAT, FormatsVERSION)
+HERE = Runs(FORMAT, RELEASE)
 
 
 class NotAllKnow(Conflict):

@@ -155,16 +155,11 @@ def pruned(names: Set[str], state: State, owner: str) -> tuple[str, ...]:
     )
 
 
-def newest(spec: ServiceSpec, state: State) -> tuple[SecretPin, ...]:
-    """The newest version of each secret that the spec's containers use."""
+def newest_pins(spec: Workload, state: State) -> tuple[SecretPin, ...]:
+    """The newest version of each secret that the spec names: what starts now gets these."""
     return tuple(
         SecretPin(name, state.secrets[name].versions[-1].version) for name in secret_names(spec)
     )
-
-
-def live_revision(service: Service | None) -> Revision | None:
-    """The committed revision, where there is one."""
-    return service.revision(service.live) if service else None
 
 
 def check_routes(specs: Sequence[ServiceSpec], state: State, gone: Iterable[str] = ()) -> None:
@@ -231,7 +226,7 @@ def _check_owners(wishes: Sequence[Wish], state: State, owner: str) -> None:
 
 
 def _removal(service: Service, state: State) -> ServiceDiff:
-    revision = live_revision(service)
+    revision = state.live_revision(service.name)
     warning = (
         f"{service.name} is removed together with the hotfix that was deployed over it"
         if service.diverged else ""
@@ -244,14 +239,13 @@ def _removal(service: Service, state: State) -> ServiceDiff:
 
 
 def _compare(wish: Wish, state: State, owner: str, discard_hotfix: bool) -> ServiceDiff:
-    service = state.services.get(wish.spec.name)
-    live = live_revision(service)
+    service, live = state.services.get(wish.spec.name), state.live_revision(wish.spec.name)
     if service is None or live is None:
         return ServiceDiff(
             service=wish.spec.name, action="create", spec=wish.spec, old=None,
             spec_hash=spec_hash(wish.spec), digest=wish.digest,
             to_revision=(service.last_revision if service else 0) + 1,
-            secrets=newest(wish.spec, state) if wish.secrets is None else wish.secrets,
+            secrets=newest_pins(wish.spec, state) if wish.secrets is None else wish.secrets,
             owner=owner,
         )
     if not discard_hotfix and _hotfixed(wish, service, owner, state):
@@ -289,7 +283,7 @@ def _pins(
         return wish.secrets
     if same_run and not wish.restart:
         return live.secrets
-    return newest(wish.spec, state)
+    return newest_pins(wish.spec, state)
 
 
 def _unchanged(
@@ -323,7 +317,7 @@ def _hotfixed(wish: Wish, service: Service, owner: str, state: State) -> bool:
     """
     if not service.diverged or owner == MANUAL or service.owner != owner:
         return False
-    live = live_revision(service)
+    live = state.live_revision(service.name)
     if live is not None and asks_alike(wish.spec, state.specs[live.spec_hash]):
         return False
     if service.sourced in state.specs:
@@ -411,8 +405,7 @@ _Spec = TypeVar("_Spec", bound=Workload)
 
 def confined(spec: _Spec, digest: str, state: State) -> _Spec:
     """What is deployed for a manifest that may leave open whether the profile holds."""
-    if spec.seccomp or spec.privileged \
-            or any(node.format < CONFINED_SINCE for node in state.nodes.values()):
+    if spec.seccomp or spec.privileged or not state.all_know(CONFINED_SINCE):
         return spec  # an older node would refuse it, and a deploy must not wait for that
     old, running = _deployed(spec, state)
     if old is not None and not old.seccomp and digest == running and _starts_nothing(spec, old):
@@ -453,8 +446,7 @@ _DOES_WITHOUT = re.compile(r"--no-sandbox")
 def _deployed(spec: Workload, state: State) -> tuple[Workload | None, str]:
     """What goes by that name now, and its image's digest."""
     if isinstance(spec, ServiceSpec):
-        service = state.services.get(spec.name)
-        live = service.revision(service.live) if service else None
+        live = state.live_revision(spec.name)
         return (state.specs[live.spec_hash], live.digest) if live else (None, "")
     task = state.tasks.get(spec.name)
     return (state.task_specs[task.spec_hash], task.digest) if task else (None, "")

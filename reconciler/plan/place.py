@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
 
 from reconciler.fsm.records import ENDED, Allocation, Node, Slot
+from reconciler.language.spec import ServiceSpec
 from reconciler.language.texts import about, cores
 from reconciler.plan.reserved import NODE_ADDRESSES, NOTHING, Held, Reserved, most_of, summed
 from reconciler.plan.strategy import Way
@@ -60,6 +61,13 @@ class Demand(msgspec.Struct, frozen=True):
     per_node: bool = False
 
 
+def as_one(name: str, specs: Collection[ServiceSpec], only: frozenset[str] | None = None) -> Demand:
+    """Services that have to stand on one node: a single container as large as all of them."""
+    return Demand(service=name, replicas=1, only=only,
+                  cpu_milli=sum(spec.cpu_milli * spec.replicas for spec in specs),
+                  memory_bytes=sum(spec.memory_bytes * spec.replicas for spec in specs))
+
+
 class Shortage(msgspec.Struct, frozen=True):
     """A service that does not fit; `missing` of its `replicas`, and the node that came nearest."""
 
@@ -67,6 +75,8 @@ class Shortage(msgspec.Struct, frozen=True):
     missing: int
     replicas: int
     text: str
+
+
 # The nodes while they are filled, most free first.
 #
 # They wait in one heap by free share, so that a replica costs O(log nodes), not a look at every

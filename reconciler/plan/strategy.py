@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from reconciler.fsm.records import ENDED, Allocation, Change, Deploy, Service, Slot
+from reconciler.fsm.apply_deploys import stands_by
+from reconciler.fsm.records import Allocation, Change, Deploy, Service, Slot
 from reconciler.fsm.state import State
 from reconciler.language.spec import ServiceSpec, Strategy
 from reconciler.plan.diff import ServiceDiff
@@ -155,8 +156,7 @@ def fallen(state: State, deploy: Deploy) -> Allocation | None:
 def standbys(state: State, deploy: Deploy) -> list[Allocation]:
     """What `deploy`, which is watched, replaced and may take over again, by id."""
     found = [alloc for alloc in state.allocations.values()
-             if alloc.standby and alloc.status not in ENDED and alloc.status != "stopping"
-             and deploy.change(alloc.service)]
+             if stands_by(alloc) and deploy.change(alloc.service)]
     return sorted(found, key=lambda alloc: alloc.id)
 
 

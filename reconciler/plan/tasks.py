@@ -14,8 +14,15 @@ from reconciler.errors import Conflict
 from reconciler.fsm.records import Action, FieldChange, SecretPin, Task, TaskChange
 from reconciler.fsm.state import State
 from reconciler.language.cron import is_in_a_year
-from reconciler.language.spec import TaskSpec, secret_names, spec_hash
-from reconciler.plan.diff import MANUAL, OwnedElsewhere, asks_alike, changed_fields, whose
+from reconciler.language.spec import TaskSpec, spec_hash
+from reconciler.plan.diff import (
+    MANUAL,
+    OwnedElsewhere,
+    asks_alike,
+    changed_fields,
+    newest_pins,
+    whose,
+)
 from reconciler.plan.explain import TaskPlan, pinned
 from reconciler.plan.place import Demand
 from reconciler.plan.volumes import nodes_for
@@ -32,6 +39,7 @@ from reconciler.without import hollow
 # It asks for its own version, by a MB of modules.
 with hollow("importlib.metadata", version=str):
     from apscheduler.triggers.cron import CronTrigger
+
 
 _HOUR = timedelta(hours=1)
 _AROUND = 3 * _HOUR
@@ -269,12 +277,6 @@ def task_view(one: TaskDiff, node: str) -> TaskPlan:
         run=one.spec.run if one.runs and one.spec else "", node=node,
         schedule=one.spec.schedule if one.spec else "",
     )
-
-
-def newest_pins(spec: TaskSpec, state: State) -> tuple[SecretPin, ...]:
-    """The newest version of each secret: what a run that begins now gets."""
-    return tuple(SecretPin(name, state.secrets[name].versions[-1].version)
-                 for name in secret_names(spec))
 
 
 def _compare(wish: TaskWish, state: State, owner: str, discard_hotfix: bool) -> TaskDiff:

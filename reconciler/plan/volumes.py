@@ -14,7 +14,7 @@ from reconciler.fsm.state import State
 from reconciler.language.rules import NAME, uncovered
 from reconciler.language.spec import ServiceSpec, Volume, Workload
 from reconciler.language.texts import about
-from reconciler.plan.place import Demand, Shortage, place
+from reconciler.plan.place import Shortage, as_one, place
 from reconciler.plan.reserved import for_preview, images, reserved
 
 PROVEN_MS = 3_600_000
@@ -230,10 +230,7 @@ def new_home(
     specs = [spec for service in sorted(state.services)
              if (spec := state.live_spec(service)) and names & {one.name for one in kept(spec)}]
     roomy = frozenset(node for node, bytes_ in free.items() if bytes_ >= needs_bytes) - here
-    demand = Demand(
-        service=min(names), replicas=1, only=roomy,
-        cpu_milli=sum(spec.cpu_milli * spec.replicas for spec in specs),
-        memory_bytes=sum(spec.memory_bytes * spec.replicas for spec in specs))
+    demand = as_one(min(names), specs, roomy)
     others = [node for name, node in sorted(state.nodes.items()) if name not in here]
     held = reserved(state, previews=for_preview(*specs))
     placed = place([demand], others, held, images(state))
@@ -277,11 +274,7 @@ def _groups(specs: Iterable[ServiceSpec]) -> list[list[ServiceSpec]]:
 
 def _roomiest(group: list[ServiceSpec], state: State) -> frozenset[str] | None:
     """The node that a single container as large as all of them would take; None: there is none."""
-    demand = Demand(
-        service=group[0].name, replicas=1,
-        cpu_milli=sum(spec.cpu_milli * spec.replicas for spec in group),
-        memory_bytes=sum(spec.memory_bytes * spec.replicas for spec in group))
-    nodes = [state.nodes[name] for name in sorted(state.nodes)]
+    demand = as_one(group[0].name, group)
     held = reserved(state, previews=for_preview(*group))
-    slots = place([demand], nodes, held, images(state)).slots.get(group[0].name, ())
+    slots = place([demand], state.nodes.values(), held, images(state)).slots.get(demand.service, ())
     return frozenset(slot.node for slot in slots) or None

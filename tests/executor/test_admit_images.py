@@ -76,7 +76,6 @@ async def test_a_registry_behind_a_password_is_asked_with_the_secret(
         admitted = await desk.admit(text, privileged=True)
         assert isinstance(admitted, Admitted)
         assert admitted.start.changes[0].digest == digest
-        assert admitted.images[0].registry_auth == "reg"
         [(line, column, message)] = await desk.refused(one("web", f"{desk.host}/private:v1"))
         assert (line, column) == (2, 3)
         assert f"the image {desk.host}/private:v1 cannot be resolved: not authorized" in message

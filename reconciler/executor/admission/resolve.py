@@ -22,6 +22,7 @@ from reconciler.fsm.records import Secret
 from reconciler.fsm.state import State
 from reconciler.language.spec import ServiceSpec, Workload
 from reconciler.plan.diff import asks_alike
+from reconciler.waits import in_time
 
 if TYPE_CHECKING:
     from reconciler.executor.agents import Agent
@@ -82,8 +83,7 @@ class _Round(msgspec.Struct):
     gate: asyncio.Semaphore = msgspec.field(default_factory=lambda: asyncio.Semaphore(AT_ONCE))
 
     async def ask(self, question: _Question) -> _Answer:
-        secret = self.state.secrets.get(question.auth_secret)
-        auth = self.unseal(secret) if secret is not None and self.unseal else None
+        auth = _login(self.state, question.auth_secret, self.unseal)
         async with self.gate:
             try:
                 return _Answer(digest=await self.resolve(question.image, auth))
@@ -125,16 +125,13 @@ class ImageVolumes(msgspec.Struct, frozen=True):
         gate = asyncio.Semaphore(AT_ONCE)
 
         async def ask(spec: ServiceSpec) -> None:
-            secret = state.secrets.get(spec.registry_auth)
-            auth = unseal(secret) if secret is not None and unseal else None
+            auth = _login(state, spec.registry_auth, unseal)
             async with gate:
                 with contextlib.suppress(MillError):
                     self._known[digests[spec.name]] = await self.read(
                         spec.image, digests[spec.name], auth)
 
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(DECLARED_S):
-                await asyncio.gather(*map(ask, asked))
+        await in_time(DECLARED_S, asyncio.gather(*map(ask, asked)))
         known |= self._known
         while len(self._known) > MOST_KNOWN:
             self._known.pop(next(iter(self._known)))
@@ -234,8 +231,7 @@ def _is_gone(spec: Workload, digest: str, state: State) -> bool:
 
 def live_digest(state: State, service: str) -> str:
     """Of the image that a service runs with; "" where it is not live."""
-    record = state.services.get(service)
-    revision = record.revision(record.live) if record else None
+    revision = state.live_revision(service)
     return revision.digest if revision else ""
 
 
@@ -263,6 +259,11 @@ def last_digests(state: State) -> dict[str, str]:
         seen = (task.at_ms, task.name, task.revision, task.digest)
         found[of_task.image] = max(found.get(of_task.image, seen), seen)
     return {image: seen[3] for image, seen in found.items()}
+
+
+def _login(state: State, name: str, unseal: Unseal | None) -> str | None:
+    secret = state.secrets.get(name)
+    return unseal(secret) if secret is not None and unseal else None
 
 
 async def _ask_all(

@@ -16,7 +16,7 @@ from reconciler.executor.certificates.trouble import AuthorityRefused, in_thread
 from reconciler.executor.requests import CertificatesBody
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import ACCOUNT_KEY, Account, SealedText
-from reconciler.fsm.step import NONCE_BYTES, seal, unseal
+from reconciler.fsm.step import seal_anew, unseal
 from reconciler.ledger.ledger import Ledger
 from reconciler.outbound import trust_only
 
@@ -100,9 +100,8 @@ class CertificateDesk(msgspec.Struct, frozen=True):
                                 hint=f"it has: {', '.join(offers.profiles) or 'none'}")
         customer = (wish.customer, wish.customer_key or "") if wish.customer is not None else None
         url = await in_thread(lambda: authority.register(account.contact, customer))
-        nonce = self.random(NONCE_BYTES)
-        return replace(account, url=url, key=SealedText(
-            nonce, seal(self.cluster_key, nonce, ACCOUNT_KEY, key)))
+        return replace(account, url=url,
+                       key=seal_anew(self.cluster_key, self.random, ACCOUNT_KEY, key))
 
 
 def _checked(wish: CertificatesBody, old: Account | None) -> Account:

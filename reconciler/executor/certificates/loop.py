@@ -31,7 +31,7 @@ from reconciler.executor.certificates.trouble import (
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import ACCOUNT_KEY, AUTHORITY, Account, Certified, HostOrder, SealedText
 from reconciler.fsm.state import State
-from reconciler.fsm.step import NONCE_BYTES, hosts_to_certify, seal, unseal
+from reconciler.fsm.step import hosts_to_certify, seal_anew, unseal
 from reconciler.identity.pasted import read_pasted
 from reconciler.ledger.ledger import CommandRefused, Ledger
 from reconciler.waits import first
@@ -339,13 +339,8 @@ class CertificateLoop(msgspec.Struct):
     async def _served(self, index: int) -> None:
         """Every live edge answers for what the log said at `index`: the authority asks from several
         places, and each may find another node."""
-        def served() -> bool:
-            nodes = self.ledger.state.nodes
-            return all(link.edge_index >= index for link in self.links.all()
-                       if link.connected and link.node in nodes
-                       and nodes[link.node].status != "down")
-
-        if not await self.links.within(CONFIRM_S, served):
+        if not await self.links.within(
+                CONFIRM_S, lambda: all(link.edge_index >= index for link in self.links.edges())):
             log.warning("edges_late", index=index)
 
     async def _finish(self, authority: Authority, host: str, url: str, key: str) -> str:
@@ -444,8 +439,7 @@ class CertificateLoop(msgspec.Struct):
     # -- keys ----------------------------------------------------------------------------------
 
     def _seal(self, name: str, text: str) -> SealedText:
-        nonce = self.random(NONCE_BYTES)
-        return SealedText(nonce, seal(self.cluster_key, nonce, name, text))
+        return seal_anew(self.cluster_key, self.random, name, text)
 
     def _open(self, name: str, held: SealedText) -> str:
         return unseal(self.cluster_key, name, held)

@@ -149,9 +149,7 @@ async def rolling(turn: Turn) -> None:
 async def recreate(turn: Turn) -> None:
     """Until all new ones are healthy."""
     await turn.vacate_all()
-    turn.begin(turn.slots)
-    if turn.slots:
-        await turn.replicas.all_well.wait()
+    await surge(turn)
 
 
 START_S = 60.0
@@ -194,8 +192,8 @@ class _Patience(msgspec.Struct):
                 self._up = now - report.since_start_s
             return self._up + self.deadline_s - now
         self._up = None
-        link = self.stage.links.get(alloc.node)
-        if link is None or not link.connected:
+        link = self.stage.links.answering(alloc.node)
+        if link is None:
             return self._since + self.deadline_s - now
         return max(self._since, link.progress_at) + START_S - now
 
@@ -325,9 +323,7 @@ class BringUp(msgspec.Struct):
         if alloc.status not in ENDED:
             await self.stage.say(c.SetAllocStatus(alloc=alloc.id, status="failed", was=alloc.status,
                                              reason=str(fault)))
-        node = self.stage.elsewhere(
-            self.stage.ledger.state, self.stage.spec(change), change.digest, alloc.node,
-        ) if alloc.attempt == 0 else None
+        node = self.stage.elsewhere(change, alloc.node) if alloc.attempt == 0 else None
         if node is None:
             raise self._node_failed(alloc, fault)
         new = self.stage.new_id(alloc.service)
@@ -395,8 +391,8 @@ class BringUp(msgspec.Struct):
 
     def _ask(self, alloc: Allocation) -> AllocReport | None:
         """What the agent says of the allocation; the order again where its stream is another."""
-        link = self.stage.links.get(alloc.node)
-        if link is None or not link.connected or alloc.status == "stopping":
+        link = self.stage.links.answering(alloc.node)
+        if link is None or alloc.status == "stopping":
             return None
         link.order_start(alloc.id, alloc.restarts, lambda: start_order(
             self.stage.ledger.state, alloc, self.stage.ledger.term))
@@ -404,8 +400,8 @@ class BringUp(msgspec.Struct):
 
     def _vanished(self, alloc: Allocation) -> bool:
         """It ran, and its node, which answers, has never heard of it: power was cut."""
-        link = self.stage.links.get(alloc.node)
-        return (alloc.status in ("running", "healthy") and link is not None and link.connected
+        link = self.stage.links.answering(alloc.node)
+        return (alloc.status in ("running", "healthy") and link is not None
                 and alloc.id not in link.allocs)
 
     async def _not_ready(self, change: Change, alloc: Allocation, report: AllocReport) -> bool:
@@ -473,8 +469,7 @@ class BringUp(msgspec.Struct):
         except TimeoutError:
             if left_s > LOOK_AGAIN_S:
                 return
-            link = self.stage.links.get(alloc.node)
-            if link is None or not link.connected:
+            if not self.stage.links.answering(alloc.node):
                 raise NodeFault(alloc, "the node does not answer") from None
             if report is None or report.phase == "starting":
                 raise NodeFault(alloc, f"its container did not start within {START_S:g} s, nor "

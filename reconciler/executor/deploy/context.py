@@ -20,6 +20,7 @@ from reconciler.fsm.records import ENDED, Allocation, Change, Deploy, Failure
 from reconciler.fsm.state import State
 from reconciler.language.spec import ServiceSpec
 from reconciler.ledger.ledger import CommandRefused, Ledger
+from reconciler.plan.room import another_node
 from reconciler.waits import in_time
 
 
@@ -121,13 +122,8 @@ class NodeFault(Exception):
         self.alloc = alloc
 
 
-async def nothing_to_build(_stage: DeployContext) -> None:
-    """All images come from elsewhere."""
-
-
 class DeployContext(msgspec.Struct, frozen=True):
     """One deploy's way to the log and the agents. `new_id` makes an allocation's id;
-    `elsewhere` names another node for a replica (its spec, its digest) that this one failed;
     `confirm` is the leader's own look at what a node calls healthy. `build` has the images built
     that the deploy needs and nobody has."""
 
@@ -135,9 +131,8 @@ class DeployContext(msgspec.Struct, frozen=True):
     links: Agents
     deploy_id: str
     new_id: Callable[[str], str]
-    elsewhere: Callable[[State, ServiceSpec, str, str], str | None]
-    confirm: Confirm = believe
-    build: Callable[[DeployContext], Awaitable[None]] = nothing_to_build
+    confirm: Confirm
+    build: Callable[[DeployContext], Awaitable[None]]
 
     @property
     def deploy(self) -> Deploy:
@@ -165,6 +160,10 @@ class DeployContext(msgspec.Struct, frozen=True):
 
     def spec(self, change: Change) -> ServiceSpec:
         return self.ledger.state.specs[change.spec_hash]
+
+    def elsewhere(self, change: Change, failed: str) -> str | None:
+        """Another node for a replica that this one failed."""
+        return another_node(self.ledger.state, self.spec(change), change.digest, failed)
 
     def to_start(self) -> list[tuple[Change, int]]:
         """The slots that need a new container, in the order of the manifest's services."""
@@ -214,8 +213,8 @@ class Pulls(msgspec.Struct, frozen=True):
     async def one(self, alloc: Allocation) -> None:
         """The image of one allocation on its node; tried again unless the registry said no."""
         key = (alloc.image, alloc.digest)
-        link = self.stage.links.get(alloc.node)
-        if link is not None and link.connected and key in link.images and self._kept(alloc):
+        link = self.stage.links.answering(alloc.node)
+        if link is not None and key in link.images and self._kept(alloc):
             await self.stage.say(
                 c.RecordPull(self.stage.deploy_id, alloc.image, alloc.node, cached=True))
             return
@@ -256,8 +255,8 @@ class Pulls(msgspec.Struct, frozen=True):
             moved = self.stage.links.moved_of(alloc.image)
             if self.stage.alloc(alloc.id).status in ENDED:
                 return None
-            link = self.stage.links.get(alloc.node)
-            if link is not None and link.connected:
+            link = self.stage.links.answering(alloc.node)
+            if link is not None:
                 report = link.pulls.get(key)
                 if sent_to is link.orders and report and report.state != "pulling":
                     return report

@@ -286,21 +286,12 @@ class Store:
         try:
             ask = images_pb2.GetImageRequest(name=f"{_RECORD}{digest}")
             await self.client.call(rpc.IMAGE_GET, ask)
-        except Absent:
+            top = await self.manifest(digest)
+            if top is not None:
+                await self._there(top)
+        except (Absent, Declined):
             return None
-        top = await self.manifest(digest)
-        return top if top is not None and await self._complete(top) else None
-
-    async def _complete(self, manifest: Manifest) -> bool:
-        parts = parts_of(manifest)
-        for one in parts.blobs:
-            if await content.blob_size(self.client, one.digest) is None:
-                return False
-        for one in parts.manifests:
-            inner = await self.manifest(one.digest)
-            if inner is None or not await self._complete(inner):
-                return False
-        return True
+        return top
 
     async def _record(self, manifest: Manifest) -> bool:
         """What keeps it, young again; whether there was none."""

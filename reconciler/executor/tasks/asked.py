@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError, NotFound, Unprocessable
-from reconciler.executor.admission.admit import Admission, in_pieces
+from reconciler.executor.admission.admit import TASKS_SINCE, Admission, in_pieces
 from reconciler.executor.admission.resolve import resolve_images
 from reconciler.executor.requests import RunBody
 from reconciler.executor.tasks.runs import named_run
@@ -22,13 +22,11 @@ from reconciler.fsm.state import State
 from reconciler.language.source import REFUSED
 from reconciler.language.spec import EnvVar, ServiceSpec, TaskSpec, Text, Workload, spec_hash
 from reconciler.ledger.ledger import CommandRefused, Ledger
-from reconciler.plan.diff import confined
+from reconciler.plan.diff import confined, newest_pins
 from reconciler.plan.plan import DoesNotFit, dangling
 from reconciler.plan.room import room_for_run
-from reconciler.plan.tasks import newest_pins
 from reconciler.stored import Need, needed
 
-TASKS_SINCE = 3
 PIPED_SINCE = 5
 TRIES = 5
 """Proposals of one run: the state may move between the look and the entry."""
@@ -129,12 +127,11 @@ class Tasks(msgspec.Struct, frozen=True):
             digest = resolved.digests[given.name]
             return _Template(confined(given, digest, state), digest)
         name = asked.task or asked.service
-        task, service = state.tasks.get(name), state.services.get(name)
+        task, revision = state.tasks.get(name), state.live_revision(name)
         if task is not None and not asked.service:
             spec = _with(state.task_specs[task.spec_hash], asked, given)
             _check(spec, state)
             return _Template(spec, task.digest)
-        revision = service.revision(service.live) if service else None
         if revision is None:
             raise NotFound(f"no task or service {name[:64]}",
                            hint="mill tasks and mill services list them")

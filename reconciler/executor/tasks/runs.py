@@ -15,9 +15,14 @@ import msgspec
 import structlog
 
 from reconciler.errors import MillError
-from reconciler.executor.agent.orders import AllocReport, PullReport
+from reconciler.executor.agent.orders import AllocReport
 from reconciler.executor.agents import Agent, Agents
-from reconciler.executor.deploy.context import DeployContext, DeployFailed
+from reconciler.executor.deploy.context import (
+    PULL_BACKOFF_S,
+    PULL_TRIES,
+    DeployContext,
+    DeployFailed,
+)
 from reconciler.executor.reports import how_it_ended
 from reconciler.executor.start_order import pull_order, run_order
 from reconciler.fsm import commands as c
@@ -29,8 +34,9 @@ from reconciler.fsm.state import State
 from reconciler.language.spec import TaskSpec
 from reconciler.language.texts import duration
 from reconciler.ledger.ledger import CommandRefused, Ledger
+from reconciler.plan.diff import newest_pins
 from reconciler.plan.room import room_for_run
-from reconciler.plan.tasks import count_due, newest_due, newest_pins, next_due
+from reconciler.plan.tasks import count_due, newest_due, next_due
 
 _LETTERS = string.digits + string.ascii_lowercase
 
@@ -47,8 +53,6 @@ def named_run(name: str, why: str) -> str:
 
 log = structlog.get_logger("mill.tasks")
 
-PULL_TRIES = 4
-PULL_BACKOFF_S = (0.5, 2.0, 5.0)
 LOOK_S = 1.0
 GATHER_S = 0.02
 """Reports come in bursts, as when a thousand schedules are due at once."""
@@ -86,12 +90,11 @@ class Runs(msgspec.Struct):
 
     async def _asked_for(self, state: State) -> None:
         """Wait until there are other runs than in that state."""
-        while self.ledger.state.runs is state.runs:
-            await self.ledger.changed(self.ledger.state)
+        await self.ledger.until(lambda now: now.runs is not state.runs)
 
     async def _one(self, run: Run) -> None:
-        link = self.links.get(run.node)
-        if link is None or not link.connected:
+        link = self.links.answering(run.node)
+        if link is None:
             return  # a node that stays away becomes `down`, and its runs `lost`
         report = link.allocs.get(run.id)
         try:
@@ -171,22 +174,16 @@ class Runs(msgspec.Struct):
         report = link.pulls.get(key)
         if pull.asked is link.orders and report is not None and report.state == "failed":
             if report.final or report.wait_s or pull.failed == PULL_TRIES - 1:
-                await self._end(run, "failed", f"cannot pull {run.image}: {report.error}",
-                                node_fault=False)
+                await self._end(run, "failed", f"cannot pull {run.image}: {report.error}")
                 return False
             pull.again_at = now + PULL_BACKOFF_S[pull.failed]
             pull.failed, pull.asked = pull.failed + 1, None
         if pull.asked is not link.orders and now >= pull.again_at:
             pull.asked = link.orders
-            if not _under_way(report):
+            if report is None or report.state != "pulling":  # else another has asked for it
                 link.pulls.pop(key, None)
                 link.send(pull_order(self.ledger.state, run, self.ledger.term))
         return False
-
-
-def _under_way(report: PullReport | None) -> bool:
-    """Another run, or a deploy, has asked for it already."""
-    return report is not None and report.state == "pulling"
 
 
 # Cron: each due time is started once, over all leaders, or told as missed.

@@ -158,8 +158,8 @@ class Heal(msgspec.Struct):
     # -- allocations -----------------------------------------------------------------------
 
     async def _alloc(self, alloc: Allocation) -> None:
-        link = self.links.get(alloc.node)
-        if link is None or not link.connected:
+        link = self.links.answering(alloc.node)
+        if link is None:
             return
         report = link.allocs.get(alloc.id)
         now = condition(alloc, report)
@@ -235,11 +235,9 @@ class Heal(msgspec.Struct):
             if alloc.live and alloc.status not in ENDED:
                 held_by.setdefault(alloc.service, {})[alloc.slot] = alloc.node
         for name in sorted(state.services):
-            spec = state.live_spec(name)
-            service = state.services.get(name)  # what was proposed meanwhile may have removed it
-            revision = service.revision(service.live) if service else None
+            spec, revision = state.live_spec(name), state.live_revision(name)
             if spec is None or revision is None:
-                continue
+                continue  # what was proposed meanwhile may have removed it
             if comes_back(state, revision.digest):
                 continue
             for slot, allowed in _places(state, spec, held_by.get(name, {})):
@@ -264,8 +262,8 @@ class Heal(msgspec.Struct):
         """What a failed deploy had put in the place of old ones goes once those serve again, or
         where it serves nobody itself."""
         for alloc in [a for a in self.ledger.state.allocations.values() if a.ahead]:
-            link = self.links.get(alloc.node)
-            report = link.allocs.get(alloc.id) if link is not None and link.connected else None
+            link = self.links.answering(alloc.node)
+            report = link.allocs.get(alloc.id) if link else None
             ill = report is not None and condition(alloc, report) in ("sick", "ended")
             if stands_in(self.ledger.state, alloc, ill=ill):
                 continue

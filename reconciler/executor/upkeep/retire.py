@@ -61,8 +61,8 @@ class Retire(msgspec.Struct):
     async def _retire(self, alloc: Holder) -> None:
         now = self.ledger.clock.monotonic()
         since, index = self._since.setdefault(alloc.id, (now, self.ledger.state.index))
-        link = self.links.get(alloc.node)
-        if link is None or not link.connected:
+        link = self.links.answering(alloc.node)
+        if link is None:
             return  # a node that stays away becomes `down`, and its allocations `lost`
         if alloc.id in link.gone:
             link.gone.discard(alloc.id)
@@ -155,12 +155,10 @@ class Watch(msgspec.Struct):
             return self._watched(state, deploy.id) is None or fallen(state, deploy) is not None \
                 or _leaving(state, deploy)
 
-        try:
-            async with asyncio.timeout(max(0, left_ms) / 1000):
-                state = await self.ledger.until(moved)
-        except TimeoutError:
+        if not await self.ledger.within(max(0, left_ms) / 1000, moved):
             await self.ledger.propose(c.EndWatch(deploy.id, "its time is over"))
             return
+        state = self.ledger.state
         if self._watched(state, deploy.id) is None:
             return
         ill = fallen(state, deploy)
@@ -188,10 +186,8 @@ class Watch(msgspec.Struct):
 
     def _well(self, alloc: Allocation) -> bool:
         """Its agent says so; one that says nothing is believed to be as the log has it."""
-        link = self.links.get(alloc.node)
-        if link is None or not link.connected:
-            return True
-        return condition(alloc, link.allocs.get(alloc.id)) == "well"
+        link = self.links.answering(alloc.node)
+        return link is None or condition(alloc, link.allocs.get(alloc.id)) == "well"
 
     def _failure(self, state: State, ill: Allocation) -> Failure:
         link = self.links.get(ill.node)

@@ -30,7 +30,7 @@ from reconciler.executor.agent.orders import (
 from reconciler.executor.peers import JOB, Peers
 from reconciler.executor.requests import BackupStep
 from reconciler.executor.start_order import registry_auth, trial_order
-from reconciler.executor.volumes.images import due_job, image_order, keepers
+from reconciler.executor.volumes.images import DAY_MS, due_job, image_order, keepers
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_cluster import why_not_empty
 from reconciler.fsm.apply_volumes import holders, in_deploy, line_of, older_copy
@@ -47,7 +47,7 @@ from reconciler.fsm.records import (
     Store,
 )
 from reconciler.fsm.state import State
-from reconciler.fsm.step import NONCE_BYTES, seal, unseal
+from reconciler.fsm.step import seal_anew, unseal
 from reconciler.language.cron import WayBack, store_location
 from reconciler.ledger.ledger import CommandRefused, Ledger
 from reconciler.plan.backups import (
@@ -92,11 +92,9 @@ class Jobs(msgspec.Struct, frozen=True):
         data = bytearray()
         async for report in self.follow(node, order):
             data += report.data
-            if report.done:
-                if report.error:
-                    raise JobFailed(report.error)
-                return report, bytes(data)
-        raise Unavailable(f"{node} ended in the middle")
+        if report.error:
+            raise JobFailed(report.error)
+        return report, bytes(data)
 
 
 # From a job in the log to the order that its node's agent takes.
@@ -222,7 +220,6 @@ SERVE_S = 300.0
 AGAIN_S = 1.0
 CLUSTER_MS = 3600 * 1000
 """The cluster's own backup: so often where something changed, and after a failure."""
-DAY_MS = 24 * CLUSTER_MS
 
 
 class BackupLoop(msgspec.Struct):
@@ -550,8 +547,7 @@ class BackupDesk(msgspec.Struct, frozen=True):
                           location=to, secret=secret)
 
     def _sealed(self, name: str, value: str) -> SealedText:
-        nonce = self.random(NONCE_BYTES)
-        return SealedText(nonce, seal(self.cluster_key, nonce, name, value))
+        return seal_anew(self.cluster_key, self.random, name, value)
 
     async def _open(self, store: Store, *, given: bool) -> None:
         """Make or find the store's own repository, by this node."""
@@ -582,7 +578,7 @@ class BackupDesk(msgspec.Struct, frozen=True):
         async def look(node: str) -> str:
             try:
                 await self._reach(node, store, new=False)
-            except (MillError, Unavailable) as error:
+            except MillError as error:
                 return f"{node} cannot use it: {error.what}"
             return ""
 

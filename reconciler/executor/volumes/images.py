@@ -29,8 +29,7 @@ AGAIN_MS = 60 * 1000
 def due_job(state: State, now_ms: int, me: str, new_id: str) -> c.BeginJob | None:
     """What is to be begun now."""
     known = state.backups.get(IMAGES, Backups())
-    if known.job is not None or state.store is None \
-            or any(node.format < SINCE for node in state.nodes.values()):
+    if known.job is not None or state.store is None or not state.all_know(SINCE):
         return None
     digest = _to_fetch(state, known, now_ms)
     if digest:

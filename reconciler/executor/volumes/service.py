@@ -5,7 +5,7 @@ from the state, so that the next leader tells it on.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Collection
 from contextlib import aclosing
 
 import msgspec
@@ -31,6 +31,7 @@ from reconciler.plan.backups import unwell
 from reconciler.plan.room import draining
 from reconciler.plan.volumes import is_needless, moves_with, new_home
 from reconciler.stored import needed
+from reconciler.waits import in_time
 
 # The leader's calls to agents about volumes: a copy to another node, and the end of an old one.
 
@@ -224,16 +225,16 @@ class VolumeLoop(msgspec.Struct):
         """Copies that are needed no more, and the records of those that are not there."""
         for record in state.volumes.values():
             for copy in record.copies:
-                link = self.links.get(copy.node)
+                there = self.folders(copy.node)
                 if copy.node not in state.nodes \
                         and is_needless(state, record, copy, self.ledger.clock.wall_ms()):
                     await self.ledger.propose(c.DropCopy(record.name, copy.folder))
                     continue  # whoever removed that machine has its disk
-                if link is None or not link.connected or link.beat.space is None:
+                if there is None:
                     continue
                 needless = is_needless(state, record, copy, self.ledger.clock.wall_ms()) \
                     and (copy.why != "moved" or self._is_there(record))
-                if not needless and copy.folder in dict(link.beat.space.used):
+                if not needless and copy.folder in there:
                     continue
                 try:
                     if needless:
@@ -258,11 +259,14 @@ class VolumeLoop(msgspec.Struct):
         return {link.node: link.beat.space.free_bytes for link in self.links.all()
                 if link.connected and link.beat.space is not None}
 
+    def folders(self, node: str) -> Collection[str] | None:
+        """Those that a node says it has, right now; None where it says nothing."""
+        link = self.links.answering(node)
+        return dict(link.beat.space.used) if link and link.beat.space is not None else None
+
     def _is_there(self, record: VolumeRecord) -> bool:
-        """Its node says so, right now: before the last other copy goes."""
-        link = self.links.get(record.node)
-        return link is not None and link.connected and link.beat.space is not None \
-            and record.folder in dict(link.beat.space.used)
+        """Asked before the last other copy goes."""
+        return record.folder in (self.folders(record.node) or ())
 
 
 TELL_S = 0.5
@@ -337,9 +341,8 @@ class Volumes(msgspec.Struct, frozen=True):
     async def forget(self, name: str, request: str = "") -> None:
         """Give up what its node has. NotFound; CommandRefused while that node is up and has it."""
         record = self._known(name)
-        link = self.loop.links.get(record.node)
-        missing = record.filled and link is not None and link.connected \
-            and link.beat.space is not None and record.folder not in dict(link.beat.space.used)
+        there = self.loop.folders(record.node)
+        missing = record.filled and there is not None and record.folder not in there
         await self.ledger.propose(c.ForgetVolume(name, missing, request=request))
 
     async def move(self, name: str, to: str) -> AsyncIterator[MoveStep]:
@@ -396,7 +399,7 @@ class Volumes(msgspec.Struct, frozen=True):
             if step != told:
                 told = step
                 yield replace(step, elapsed=clock.monotonic() - began)
-            await self.ledger.within(TELL_S, lambda now, seen=state: now is not seen)  # type: ignore[misc]  # its default binds it
+            await in_time(TELL_S, self.ledger.changed(state))
 
     def _step(self, state: State, name: str, to: str) -> MoveStep:
         """What the move is at now."""
