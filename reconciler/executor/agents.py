@@ -41,7 +41,14 @@ from reconciler.waits import first, in_time
 if TYPE_CHECKING:
     from reconciler.executor.peers import Own
 
-# How patient a leader's loops are.
+log = structlog.get_logger()
+
+QUEUE = 10_000
+"""Orders that may wait for one agent: a whole cluster's allocations, more than any node has."""
+
+CALLED_AGAIN_S = 10.0
+"""A push or a deploy asks a node several things within seconds, and each handshake would take
+longer than the answer."""
 
 
 class Patience(msgspec.Struct, frozen=True):
@@ -59,17 +66,6 @@ class Patience(msgspec.Struct, frozen=True):
     retry_s: float = 0.2
     hand_over_again_s: float = 1.0
     clocks_s: float = 30.0
-
-
-log = structlog.get_logger("mill.links")
-
-QUEUE = 10_000
-"""Orders that may wait for one agent: a whole cluster's allocations, more than any node has."""
-
-
-CALLED_AGAIN_S = 10.0
-"""A push or a deploy asks a node several things within seconds, and each handshake would take
-longer than the answer."""
 
 
 class _Open(msgspec.Struct):

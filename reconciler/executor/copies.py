@@ -37,7 +37,7 @@ SEEN_S = 5.0
 Hold = Callable[[str, list[Holder]], Awaitable[None]]
 """Have it on that node, from those; returns once it is there, whole."""
 
-log = structlog.get_logger("mill.copies")
+log = structlog.get_logger()
 
 
 def holders_up(state: State, nodes: Sequence[str]) -> list[str]:

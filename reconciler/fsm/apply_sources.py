@@ -28,10 +28,85 @@ from reconciler.fsm.records import (
 from reconciler.fsm.state import State
 from reconciler.fsm.step import Refused, emit, put, without
 
-# Commands on git repositories that the cluster keeps itself.
-
-
 SHORT = 7
+
+KEPT_QUARANTINED = 50
+KEPT_FOLLOWED = 200
+
+
+def put_source(state: State, command: c.PutSource) -> State:
+    """Add a source; its name must be free."""
+    source = command.source
+    if source.name in state.sources:
+        raise Refused(f"a source named {source.name} exists already",
+                       f"look at it with: mill git show {source.name}")
+    source = replace(source, since_ms=state.time_ms)
+    state = followed_anew(replace(state, sources=put(state.sources, source.name, source)),
+                          source.url)
+    return emit(state, "", Note(kind="source_added", subject=source.name, message=source.url))
+
+
+def observe_source(state: State, command: c.ObserveSource) -> State:
+    """Record what was found; `since` moves only with the status."""
+    source = _known(state, command.name)
+    back = taken_back(state, source.name, command.applied)
+    if back is not None:
+        raise Refused(f"{back.id} was taken back by {back.reverted_by}")
+    quarantined = source.quarantined
+    if command.quarantine and command.quarantine not in quarantined:
+        quarantined = (*quarantined, command.quarantine)[-KEPT_QUARANTINED:]
+    if command.applied:
+        quarantined = tuple(commit for commit in quarantined if commit != command.applied)
+    seen = replace(
+        source, status=command.status, reason=command.reason,
+        since_ms=source.since_ms if command.status == source.status else state.time_ms,
+        head=command.head or source.head, applied=command.applied or source.applied,
+        quarantined=quarantined,
+    )
+    if command.rewritten:
+        seen = replace(seen, rewritten=command.rewritten, rewritten_ms=state.time_ms)
+        state = replace(state, sources=put(state.sources, seen.name, seen))
+        return emit(state, "", Note(
+            kind="source_rewritten", subject=seen.name,
+            message=f"{seen.branch} does not come from {command.rewritten[:SHORT]} any more"))
+    state = replace(state, sources=put(state.sources, seen.name, seen))
+    return emit(state, "", Note(kind=f"source_{command.status}", subject=seen.name,
+                                message=command.reason or seen.head))
+
+
+def record_followed(state: State, command: c.RecordFollowed) -> State:
+    """Remember the last of them."""
+    source = _known(state, command.source)
+    followed = tuple(dict.fromkeys((*source.followed, *command.images)))[-KEPT_FOLLOWED:]
+    return replace(state, sources=put(
+        state.sources, source.name, replace(source, followed=followed)))
+
+
+def remove_source(state: State, command: c.RemoveSource) -> State:
+    """Follow it no more; its services and tasks stay and are manual from now on."""
+    source = _known(state, command.name)
+    services = {
+        name: replace(s, owner="manual", diverged=False) if s.owner == command.name else s
+        for name, s in state.services.items()
+    }
+    tasks = {
+        name: replace(t, owner="manual", diverged=False) if t.owner == command.name else t
+        for name, t in state.tasks.items()
+    }
+    state = replace(state, sources=without(state.sources, command.name), services=services,
+                    tasks=tasks, previews=without(state.previews, command.name))
+    state = followed_anew(state, source.url)
+    return emit(state, "", Note(kind="source_removed", subject=command.name))
+
+
+def _known(state: State, name: str) -> Source:
+    source = state.sources.get(name)
+    if source is None:
+        raise Refused(f"no source {name}")
+    return source
+
+
+# Commands on git repositories that the cluster keeps itself.
 
 
 def make_repository(state: State, command: c.MakeRepository) -> State:
@@ -119,82 +194,6 @@ def _told(moves: tuple[Move, ...], by: str) -> str:
 
 def _short(ref: str) -> str:
     return ref.removeprefix(BRANCHES).removeprefix("refs/")
-
-
-KEPT_QUARANTINED = 50
-KEPT_FOLLOWED = 200
-
-
-def put_source(state: State, command: c.PutSource) -> State:
-    """Add a source; its name must be free."""
-    source = command.source
-    if source.name in state.sources:
-        raise Refused(f"a source named {source.name} exists already",
-                       f"look at it with: mill git show {source.name}")
-    source = replace(source, since_ms=state.time_ms)
-    state = followed_anew(replace(state, sources=put(state.sources, source.name, source)),
-                          source.url)
-    return emit(state, "", Note(kind="source_added", subject=source.name, message=source.url))
-
-
-def observe_source(state: State, command: c.ObserveSource) -> State:
-    """Record what was found; `since` moves only with the status."""
-    source = _known(state, command.name)
-    back = taken_back(state, source.name, command.applied)
-    if back is not None:
-        raise Refused(f"{back.id} was taken back by {back.reverted_by}")
-    quarantined = source.quarantined
-    if command.quarantine and command.quarantine not in quarantined:
-        quarantined = (*quarantined, command.quarantine)[-KEPT_QUARANTINED:]
-    if command.applied:
-        quarantined = tuple(commit for commit in quarantined if commit != command.applied)
-    seen = replace(
-        source, status=command.status, reason=command.reason,
-        since_ms=source.since_ms if command.status == source.status else state.time_ms,
-        head=command.head or source.head, applied=command.applied or source.applied,
-        quarantined=quarantined,
-    )
-    if command.rewritten:
-        seen = replace(seen, rewritten=command.rewritten, rewritten_ms=state.time_ms)
-        state = replace(state, sources=put(state.sources, seen.name, seen))
-        return emit(state, "", Note(
-            kind="source_rewritten", subject=seen.name,
-            message=f"{seen.branch} does not come from {command.rewritten[:SHORT]} any more"))
-    state = replace(state, sources=put(state.sources, seen.name, seen))
-    return emit(state, "", Note(kind=f"source_{command.status}", subject=seen.name,
-                                message=command.reason or seen.head))
-
-
-def record_followed(state: State, command: c.RecordFollowed) -> State:
-    """Remember the last of them."""
-    source = _known(state, command.source)
-    followed = tuple(dict.fromkeys((*source.followed, *command.images)))[-KEPT_FOLLOWED:]
-    return replace(state, sources=put(
-        state.sources, source.name, replace(source, followed=followed)))
-
-
-def remove_source(state: State, command: c.RemoveSource) -> State:
-    """Follow it no more; its services and tasks stay and are manual from now on."""
-    source = _known(state, command.name)
-    services = {
-        name: replace(s, owner="manual", diverged=False) if s.owner == command.name else s
-        for name, s in state.services.items()
-    }
-    tasks = {
-        name: replace(t, owner="manual", diverged=False) if t.owner == command.name else t
-        for name, t in state.tasks.items()
-    }
-    state = replace(state, sources=without(state.sources, command.name), services=services,
-                    tasks=tasks, previews=without(state.previews, command.name))
-    state = followed_anew(state, source.url)
-    return emit(state, "", Note(kind="source_removed", subject=command.name))
-
-
-def _known(state: State, name: str) -> Source:
-    source = state.sources.get(name)
-    if source is None:
-        raise Refused(f"no source {name}")
-    return source
 
 
 # Commands on previews: what a source gives its branches, and each one's beginning and end.

@@ -21,45 +21,6 @@ from reconciler.fsm.step import (
 )
 from reconciler.identity.pasted import SOON_MS, HostCertificate, Logins, read_logins, read_pasted
 
-# Who may pass the routes with `auth`, opened from the newest state: a secret that is set again
-# counts without a deploy. They are in memory alone.
-
-
-class RouteLogins:
-    """Opens them with the cluster's key, each version once."""
-
-    def __init__(self, cluster_key: bytes) -> None:
-        self._key = cluster_key
-        self._found: dict[str, tuple[Secret, Logins]] = {}
-
-    def of(self, state: State, name: str) -> Logins:
-        """Of the secret's newest version. Where it cannot be read nobody may pass, and where it is
-        gone neither."""
-        secret = state.secrets.get(name)
-        if secret is None:
-            return Logins((), ("it is gone",))
-        known = self._found.get(name)
-        if known is None or known[0] is not secret:
-            known = self._found[name] = (secret, self._read(secret))
-        return known[1]
-
-    def users(self, state: State, name: str) -> tuple[str, ...]:
-        """Those who may pass."""
-        return self.of(state, name).users
-
-    def warnings(self, state: State) -> Iterator[str]:
-        """What is to be put right, in words for a person."""
-        for name in sorted({name for spec in live_specs(state) for name in spec.logins}):
-            for problem in self.of(state, name).problems:
-                yield f"secret {name}, for `auth` of a route: {problem}"
-
-    def _read(self, secret: Secret) -> Logins:
-        try:
-            return read_logins(open_secret(self._key, secret))
-        except MillError as error:
-            return Logins((), (error.what,))
-
-
 DAY_MS = 24 * 3600 * 1000
 ORDERED = "ordered:"
 """Before the host, in place of a secret's name, which has no colon."""
@@ -211,3 +172,42 @@ def _never_right(found: HostCertificate, hosts: tuple[str, ...], set_ms: int) ->
 
 def _called(secrets: tuple[Secret, ...]) -> str:
     return "secret " + " and ".join(secret.name for secret in secrets)
+
+
+# Who may pass the routes with `auth`, opened from the newest state: a secret that is set again
+# counts without a deploy. They are in memory alone.
+
+
+class RouteLogins:
+    """Opens them with the cluster's key, each version once."""
+
+    def __init__(self, cluster_key: bytes) -> None:
+        self._key = cluster_key
+        self._found: dict[str, tuple[Secret, Logins]] = {}
+
+    def of(self, state: State, name: str) -> Logins:
+        """Of the secret's newest version. Where it cannot be read nobody may pass, and where it is
+        gone neither."""
+        secret = state.secrets.get(name)
+        if secret is None:
+            return Logins((), ("it is gone",))
+        known = self._found.get(name)
+        if known is None or known[0] is not secret:
+            known = self._found[name] = (secret, self._read(secret))
+        return known[1]
+
+    def users(self, state: State, name: str) -> tuple[str, ...]:
+        """Those who may pass."""
+        return self.of(state, name).users
+
+    def warnings(self, state: State) -> Iterator[str]:
+        """What is to be put right, in words for a person."""
+        for name in sorted({name for spec in live_specs(state) for name in spec.logins}):
+            for problem in self.of(state, name).problems:
+                yield f"secret {name}, for `auth` of a route: {problem}"
+
+    def _read(self, secret: Secret) -> Logins:
+        try:
+            return read_logins(open_secret(self._key, secret))
+        except MillError as error:
+            return Logins((), (error.what,))

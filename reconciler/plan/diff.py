@@ -33,48 +33,13 @@ from reconciler.language.spec import (
 from reconciler.language.workloads import field_texts
 from reconciler.plan.explain import pinned
 
-# Which fields differ between two specs, as a person wrote them.
-
-
-Specs = ServiceSpec | TaskSpec
+MANUAL = "manual"
+"""The owner of what people deploy; every other owner is a source."""
 
 MAX_VALUE_CHARS = 200
 """Of one side of a change; a file's content may be 256 KiB."""
 
-
-def changed_fields(old: Specs, new: Specs) -> list[FieldChange]:
-    """The fields that differ, `image` left out; one that is absent on a side is empty there."""
-    before, after = field_texts(old), field_texts(new)
-    names = [name for name in before | after if name != "image"]
-    return [
-        FieldChange(name, cut(before.get(name, "")), cut(after.get(name, "")))
-        for name in names
-        if before.get(name, "") != after.get(name, "")
-    ]
-
-
-def changed_secrets(
-    old: tuple[SecretPin, ...], new: tuple[SecretPin, ...]
-) -> list[FieldChange]:
-    """Secrets that both sides use, in another version."""
-    before = {pin.name: pin.version for pin in old}
-    return [
-        FieldChange(f"secret.{pin.name}", f"version {before[pin.name]}", f"version {pin.version}")
-        for pin in new
-        if before.get(pin.name, pin.version) != pin.version
-    ]
-
-
-def cut(text: str) -> str:
-    """A long text by its beginning and a fingerprint, so that two that differ look different."""
-    if len(text) <= MAX_VALUE_CHARS:
-        return text
-    digest = hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:8]
-    return f"{text[:MAX_VALUE_CHARS]}… ({len(text)} characters, sha256 {digest})"
-
-
-MANUAL = "manual"
-"""The owner of what people deploy; every other owner is a source."""
+Specs = ServiceSpec | TaskSpec
 
 
 def whose(owner: str) -> str:
@@ -386,6 +351,40 @@ def _stale_secrets(
     noun = "secret" if len(stale) == 1 else "secrets"
     return (f"{spec.name} runs with an older version of {noun} {', '.join(stale)}: "
             f"mill restart {spec.name} takes the newest",)
+
+
+# Which fields differ between two specs, as a person wrote them.
+
+
+def changed_fields(old: Specs, new: Specs) -> list[FieldChange]:
+    """The fields that differ, `image` left out; one that is absent on a side is empty there."""
+    before, after = field_texts(old), field_texts(new)
+    names = [name for name in before | after if name != "image"]
+    return [
+        FieldChange(name, cut(before.get(name, "")), cut(after.get(name, "")))
+        for name in names
+        if before.get(name, "") != after.get(name, "")
+    ]
+
+
+def changed_secrets(
+    old: tuple[SecretPin, ...], new: tuple[SecretPin, ...]
+) -> list[FieldChange]:
+    """Secrets that both sides use, in another version."""
+    before = {pin.name: pin.version for pin in old}
+    return [
+        FieldChange(f"secret.{pin.name}", f"version {before[pin.name]}", f"version {pin.version}")
+        for pin in new
+        if before.get(pin.name, pin.version) != pin.version
+    ]
+
+
+def cut(text: str) -> str:
+    """A long text by its beginning and a fingerprint, so that two that differ look different."""
+    if len(text) <= MAX_VALUE_CHARS:
+        return text
+    digest = hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:8]
+    return f"{text[:MAX_VALUE_CHARS]}… ({len(text)} characters, sha256 {digest})"
 
 
 # From when on a container makes no system calls but those that Docker leaves one, and who may miss

@@ -18,6 +18,8 @@ NODE_ADDRESSES = 253
 Held = tuple[int, int, int]
 """Thousandths of a core, bytes, addresses."""
 
+NOTHING: Held = (0, 0, 0)
+
 
 class Reserved(msgspec.Struct, frozen=True):
     """What a node's allocations hold."""
@@ -201,9 +203,6 @@ class Turning:
         known = self._old.get(alloc.slot)
         if known is None or (known.scheduled_ms, known.id) < (alloc.scheduled_ms, alloc.id):
             self._old[alloc.slot] = alloc
-
-
-NOTHING: Held = (0, 0, 0)
 
 
 def _of(alloc: Allocation) -> Held:

@@ -24,6 +24,96 @@ from reconciler.ledger.host_certificates import certificate_warnings
 from reconciler.plan.diff import MANUAL, RouteTaken
 from reconciler.plan.plan import Dangling, Plan, dangling, dependency_cycle
 
+_SECRETS = ("secret", "registry_auth")
+
+
+def refuse(problems: Iterable[Problem]) -> None:
+    """Raise InvalidManifest (422) with all `problems` in the order of the files, if any."""
+    ordered = sorted(set(problems), key=lambda p: (p.file, p.line, p.column, p.message))
+    if ordered:
+        omitted = max(0, len(ordered) - MAX_PROBLEMS)
+        raise InvalidManifest(ordered[:MAX_PROBLEMS], omitted)
+
+
+def reference_problems(
+    reading: Reading, state: State, gone: Sequence[str]
+) -> list[Problem]:
+    """Secrets and services of other manifests that are not there, and cycles through them."""
+    specs: list[ServiceSpec | TaskSpec] = [*reading.manifest.services, *reading.manifest.tasks]
+    removed = frozenset(gone)
+    placed = [(position, one) for one in dangling(specs, state, removed)
+              for position in _positions(reading, one)]
+    placed.sort(key=lambda one: (one[0].file, one[0].line, one[0].column))
+    found = [position.problem(one.message, one.hint) for position, one in placed
+             if one.kind not in _SECRETS]
+    found += _missing_secrets([one for one in placed if one[1].kind in _SECRETS])
+    ring = dependency_cycle(specs, state, removed)
+    if ring:
+        at = next((name for name in ring if name in reading.positions), None)
+        position = reading.at(at, "depends_on") if at else Position("", 1, 1)
+        found.append(position.problem(f"dependencies in a cycle: {' → '.join(ring)}",
+                              "none of them could start first; take one dependency out"))
+    return found
+
+
+def _missing_secrets(placed: Sequence[tuple[Position, Dangling]]) -> Iterable[Problem]:
+    """One problem a secret, where it is named first: a stack names its few secrets in every part,
+    and each is set by one command."""
+    named: dict[str, list[tuple[Position, Dangling]]] = {}
+    for one in placed:
+        named.setdefault(one[1].hint, []).append(one)
+    for (position, first), *more in named.values():
+        others = sorted({one.service for _, one in more} - {first.service})
+        too = f"; {', '.join(others)} need{'s' * (len(others) == 1)} it too" if others else ""
+        yield position.problem(first.message + too, first.hint)
+
+
+def image_problems(reading: Reading, unresolved: Iterable[Unresolved]) -> list[Problem]:
+    """Images that stand for no digest."""
+    return [
+        reading.at(one.service, "image").problem(
+            f"the image {one.image} cannot be resolved: {one.reason}",
+            one.hint or "check the name, the tag and the registry")
+        for one in unresolved
+    ]
+
+
+def build_problems(reading: Reading) -> list[Problem]:
+    """Builds whose folder is not known, as the manifest came alone."""
+    return [
+        reading.at(spec.name, "build").problem(
+            "what is in the folder to build was not sent along",
+            "deploy it by `mill deploy` or from a repository: both do")
+        for spec in (*reading.manifest.services, *reading.manifest.tasks)
+        if spec.build is not None and not spec.build.content
+    ]
+
+
+def folders_missing(start: StartDeploy, specs: Iterable[Workload], state: State) -> None:
+    """Unprocessable where the deploy has to build what it cannot get: a source's repository is
+    asked when it is time, whoever else deploys sends the folder before."""
+    if start.origin.kind == "git":
+        return
+    unbuilt = {one.service for one in start.changes if not one.digest} \
+        | {one.task for one in start.tasks if not one.digest}
+    for spec in specs:
+        if spec.name in unbuilt and spec.build is not None \
+                and find_folder(state.images, spec.build.content) is None:
+            raise Unprocessable(f"the folder that {spec.name} is built of has not come",
+                                hint="mill deploy sends it; deploy again")
+
+
+def _positions(reading: Reading, one: Dangling) -> list[Position]:
+    """Every place that names it, or else the field that does."""
+    kind = "service" if one.kind == "address" else "secret"
+    places = [
+        reference.position for reference in reading.references
+        if reference.owner == one.service and reference.name == one.name
+        and reference.kind == kind
+    ]
+    return places or [reading.at(one.service, one.kind)]
+
+
 # Who may ask for containers that reach their machine: admins, and sources that an admin trusts.
 #
 # Who has a machine has the cluster's key, and so every secret. A token of role deploy, or whoever
@@ -195,96 +285,3 @@ class HeldBy(msgspec.Struct, frozen=True):
             f"on {link.node}" + (f" by {held.by}" if held.by else "")
             for link in self.links() for held in link.beat.held
             if (held.protocol, held.port) == (wanted.protocol, wanted.port))
-
-
-# What only the cluster can tell about a manifest, as problems at their place in its text.
-
-
-_SECRETS = ("secret", "registry_auth")
-
-
-def reference_problems(
-    reading: Reading, state: State, gone: Sequence[str]
-) -> list[Problem]:
-    """Secrets and services of other manifests that are not there, and cycles through them."""
-    specs: list[ServiceSpec | TaskSpec] = [*reading.manifest.services, *reading.manifest.tasks]
-    removed = frozenset(gone)
-    placed = [(position, one) for one in dangling(specs, state, removed)
-              for position in _positions(reading, one)]
-    placed.sort(key=lambda one: (one[0].file, one[0].line, one[0].column))
-    found = [position.problem(one.message, one.hint) for position, one in placed
-             if one.kind not in _SECRETS]
-    found += _missing_secrets([one for one in placed if one[1].kind in _SECRETS])
-    ring = dependency_cycle(specs, state, removed)
-    if ring:
-        at = next((name for name in ring if name in reading.positions), None)
-        position = reading.at(at, "depends_on") if at else Position("", 1, 1)
-        found.append(position.problem(f"dependencies in a cycle: {' → '.join(ring)}",
-                              "none of them could start first; take one dependency out"))
-    return found
-
-
-def _missing_secrets(placed: Sequence[tuple[Position, Dangling]]) -> Iterable[Problem]:
-    """One problem a secret, where it is named first: a stack names its few secrets in every part,
-    and each is set by one command."""
-    named: dict[str, list[tuple[Position, Dangling]]] = {}
-    for one in placed:
-        named.setdefault(one[1].hint, []).append(one)
-    for (position, first), *more in named.values():
-        others = sorted({one.service for _, one in more} - {first.service})
-        too = f"; {', '.join(others)} need{'s' * (len(others) == 1)} it too" if others else ""
-        yield position.problem(first.message + too, first.hint)
-
-
-def image_problems(reading: Reading, unresolved: Iterable[Unresolved]) -> list[Problem]:
-    """Images that stand for no digest."""
-    return [
-        reading.at(one.service, "image").problem(
-            f"the image {one.image} cannot be resolved: {one.reason}",
-            one.hint or "check the name, the tag and the registry")
-        for one in unresolved
-    ]
-
-
-def build_problems(reading: Reading) -> list[Problem]:
-    """Builds whose folder is not known, as the manifest came alone."""
-    return [
-        reading.at(spec.name, "build").problem(
-            "what is in the folder to build was not sent along",
-            "deploy it by `mill deploy` or from a repository: both do")
-        for spec in (*reading.manifest.services, *reading.manifest.tasks)
-        if spec.build is not None and not spec.build.content
-    ]
-
-
-def folders_missing(start: StartDeploy, specs: Iterable[Workload], state: State) -> None:
-    """Unprocessable where the deploy has to build what it cannot get: a source's repository is
-    asked when it is time, whoever else deploys sends the folder before."""
-    if start.origin.kind == "git":
-        return
-    unbuilt = {one.service for one in start.changes if not one.digest} \
-        | {one.task for one in start.tasks if not one.digest}
-    for spec in specs:
-        if spec.name in unbuilt and spec.build is not None \
-                and find_folder(state.images, spec.build.content) is None:
-            raise Unprocessable(f"the folder that {spec.name} is built of has not come",
-                                hint="mill deploy sends it; deploy again")
-
-
-def refuse(problems: Iterable[Problem]) -> None:
-    """Raise InvalidManifest (422) with all `problems` in the order of the files, if any."""
-    ordered = sorted(set(problems), key=lambda p: (p.file, p.line, p.column, p.message))
-    if ordered:
-        omitted = max(0, len(ordered) - MAX_PROBLEMS)
-        raise InvalidManifest(ordered[:MAX_PROBLEMS], omitted)
-
-
-def _positions(reading: Reading, one: Dangling) -> list[Position]:
-    """Every place that names it, or else the field that does."""
-    kind = "service" if one.kind == "address" else "secret"
-    places = [
-        reference.position for reference in reading.references
-        if reference.owner == one.service and reference.name == one.name
-        and reference.kind == kind
-    ]
-    return places or [reading.at(one.service, one.kind)]

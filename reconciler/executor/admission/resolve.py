@@ -27,7 +27,7 @@ from reconciler.waits import in_time
 if TYPE_CHECKING:
     from reconciler.executor.agents import Agent
 
-log = structlog.get_logger("mill.resolve")
+log = structlog.get_logger()
 
 Resolve = Callable[[str, str | None], Awaitable[str]]
 """`reconciler.executor.containerd.registry.resolve`: image and credentials to digest."""
@@ -43,6 +43,13 @@ RESOLVE_S = 30.0
 
 MOVED_S = 3.0
 """For all that are asked only to tell of newer images."""
+
+Declared = Callable[[str, str, str | None], Awaitable[tuple[str, ...]]]
+"""Image, digest and credentials to the folders that the image calls `VOLUME`."""
+
+DECLARED_S = 5.0
+"""For all of a plan: it is about warnings."""
+MOST_KNOWN = 1_000
 
 
 class Unresolved(msgspec.Struct, frozen=True):
@@ -60,88 +67,6 @@ class Resolved(msgspec.Struct, frozen=True):
     digests: dict[str, str]
     unresolved: tuple[Unresolved, ...] = ()
     warnings: tuple[str, ...] = ()
-
-
-class _Question(msgspec.Struct, frozen=True):
-    image: str
-    auth_secret: str
-
-
-class _Answer(msgspec.Struct):
-    digest: str = ""
-    reason: str = ""
-    hint: str = ""
-    final: bool = False
-
-
-class _Round(msgspec.Struct):
-    """All questions of one deploy."""
-
-    state: State
-    resolve: Resolve
-    unseal: Unseal | None
-    gate: asyncio.Semaphore = msgspec.field(default_factory=lambda: asyncio.Semaphore(AT_ONCE))
-
-    async def ask(self, question: _Question) -> _Answer:
-        auth = _login(self.state, question.auth_secret, self.unseal)
-        async with self.gate:
-            try:
-                return _Answer(digest=await self.resolve(question.image, auth))
-            except PullFailed as error:
-                return _Answer(reason=printable(error.reason), hint=error.hint, final=error.final)
-            except MillError as error:
-                return _Answer(reason=printable(error.what), hint=error.hint, final=True)
-
-
-Declared = Callable[[str, str, str | None], Awaitable[tuple[str, ...]]]
-"""Image, digest and credentials to the folders that the image calls `VOLUME`."""
-
-DECLARED_S = 5.0
-"""For all of a plan: it is about warnings."""
-MOST_KNOWN = 1_000
-
-
-async def nothing_declared(_image: str, _digest: str, _auth: str | None) -> tuple[str, ...]:
-    """No image can be asked."""
-    return ()
-
-
-class ImageVolumes(msgspec.Struct, frozen=True):
-    """What images declare: of what runs, its agent says it (`heard`); all else is read where the
-    image is, and for a plan alone, since registries count that as a pull."""
-
-    read: Declared = nothing_declared
-    heard: Callable[[], Iterable[Agent]] = lambda: ()
-    _known: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
-
-    async def of(
-        self, specs: Iterable[ServiceSpec], digests: Mapping[str, str], state: State,
-        unseal: Unseal | None, *, read: bool,
-    ) -> dict[str, tuple[str, ...]]:
-        """By service; what cannot be told in time is left out."""
-        known = self._known | self.running(state)
-        asked = [spec for spec in specs if read and digests[spec.name]
-                 and digests[spec.name] not in known]
-        gate = asyncio.Semaphore(AT_ONCE)
-
-        async def ask(spec: ServiceSpec) -> None:
-            auth = _login(state, spec.registry_auth, unseal)
-            async with gate:
-                with contextlib.suppress(MillError):
-                    self._known[digests[spec.name]] = await self.read(
-                        spec.image, digests[spec.name], auth)
-
-        await in_time(DECLARED_S, asyncio.gather(*map(ask, asked)))
-        known |= self._known
-        while len(self._known) > MOST_KNOWN:
-            self._known.pop(next(iter(self._known)))
-        return {name: known[digest] for name, digest in digests.items() if digest in known}
-
-    def running(self, state: State) -> dict[str, tuple[str, ...]]:
-        """What the images of all that runs declare, by digest."""
-        reports = [(state.allocations.get(one.alloc), one.volumes)
-                   for link in self.heard() for one in link.allocs.values() if one.volumes]
-        return {alloc.digest: volumes for alloc, volumes in reports if alloc is not None}
 
 
 async def resolve_images(
@@ -259,6 +184,80 @@ def last_digests(state: State) -> dict[str, str]:
         seen = (task.at_ms, task.name, task.revision, task.digest)
         found[of_task.image] = max(found.get(of_task.image, seen), seen)
     return {image: seen[3] for image, seen in found.items()}
+
+
+async def nothing_declared(_image: str, _digest: str, _auth: str | None) -> tuple[str, ...]:
+    """No image can be asked."""
+    return ()
+
+
+class ImageVolumes(msgspec.Struct, frozen=True):
+    """What images declare: of what runs, its agent says it (`heard`); all else is read where the
+    image is, and for a plan alone, since registries count that as a pull."""
+
+    read: Declared = nothing_declared
+    heard: Callable[[], Iterable[Agent]] = lambda: ()
+    _known: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
+
+    async def of(
+        self, specs: Iterable[ServiceSpec], digests: Mapping[str, str], state: State,
+        unseal: Unseal | None, *, read: bool,
+    ) -> dict[str, tuple[str, ...]]:
+        """By service; what cannot be told in time is left out."""
+        known = self._known | self.running(state)
+        asked = [spec for spec in specs if read and digests[spec.name]
+                 and digests[spec.name] not in known]
+        gate = asyncio.Semaphore(AT_ONCE)
+
+        async def ask(spec: ServiceSpec) -> None:
+            auth = _login(state, spec.registry_auth, unseal)
+            async with gate:
+                with contextlib.suppress(MillError):
+                    self._known[digests[spec.name]] = await self.read(
+                        spec.image, digests[spec.name], auth)
+
+        await in_time(DECLARED_S, asyncio.gather(*map(ask, asked)))
+        known |= self._known
+        while len(self._known) > MOST_KNOWN:
+            self._known.pop(next(iter(self._known)))
+        return {name: known[digest] for name, digest in digests.items() if digest in known}
+
+    def running(self, state: State) -> dict[str, tuple[str, ...]]:
+        """What the images of all that runs declare, by digest."""
+        reports = [(state.allocations.get(one.alloc), one.volumes)
+                   for link in self.heard() for one in link.allocs.values() if one.volumes]
+        return {alloc.digest: volumes for alloc, volumes in reports if alloc is not None}
+
+
+class _Question(msgspec.Struct, frozen=True):
+    image: str
+    auth_secret: str
+
+
+class _Answer(msgspec.Struct):
+    digest: str = ""
+    reason: str = ""
+    hint: str = ""
+    final: bool = False
+
+
+class _Round(msgspec.Struct):
+    """All questions of one deploy."""
+
+    state: State
+    resolve: Resolve
+    unseal: Unseal | None
+    gate: asyncio.Semaphore = msgspec.field(default_factory=lambda: asyncio.Semaphore(AT_ONCE))
+
+    async def ask(self, question: _Question) -> _Answer:
+        auth = _login(self.state, question.auth_secret, self.unseal)
+        async with self.gate:
+            try:
+                return _Answer(digest=await self.resolve(question.image, auth))
+            except PullFailed as error:
+                return _Answer(reason=printable(error.reason), hint=error.hint, final=error.final)
+            except MillError as error:
+                return _Answer(reason=printable(error.what), hint=error.hint, final=True)
 
 
 def _login(state: State, name: str, unseal: Unseal | None) -> str | None:

@@ -18,11 +18,12 @@ from reconciler.executor.tasks.asked import Tasks
 from reconciler.fsm.records import HostOrder
 from reconciler.fsm.state import State
 
+log = structlog.get_logger()
+
+
 # Where a host's name leads: an order for one that leads elsewhere would only fail, and authorities
 # count failures.
 
-
-log = structlog.get_logger("mill.certificates")
 
 MAX_SHOWN = 3
 ANY = "0.0.0.0/0"

@@ -39,114 +39,11 @@ from reconciler.waits import first
 if TYPE_CHECKING:
     from reconciler.executor.certificates.authority import Authority
 
-
-log = structlog.get_logger("mill.certificates")
-
-# Which hosts are due for a certificate, and when: pure, from the log and an authority's advice.
-
+log = structlog.get_logger()
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
-PAUSES_MS = tuple(minutes * MINUTE_MS for minutes in (1, 5, 60, 120, 240, 480, 1440))
-"""After each failure in a row, the last one ever after. Let's Encrypt looks five times an hour at a
-host, and no more; it asks for one try a day of what goes on failing."""
-TRIES_A_LIFE = 12
-"""At least, also of a certificate that lasts hours."""
-AWAY_MS, MAX_AWAY_MS = MINUTE_MS // 2, HOUR_MS // 2
-"""The authority itself is asked again after so long, each time twice as late."""
-PATIENT = 5
-"""So often in a row it is asked again as soon as it says."""
-
-
-def due(state: State, now_ms: int, advised: Mapping[bytes, int]) -> list[str]:
-    """The hosts to order for now: renewals first, by their end, which no limit holds up, then those
-    that have none. `advised`: when the authority wants a certificate renewed, by the nonce of its
-    pair."""
-    account = state.acme
-    if account is None or waits(state.certificates.get(AUTHORITY), now_ms):
-        return []
-    found = []
-    for host in hosts_to_certify(state):
-        known = state.certificates.get(host, Certified())
-        if known.order is not None or waits(known, now_ms):
-            continue
-        if known.pair is None or known.wanted or known.directory != account.directory \
-                or now_ms >= renewal_ms(known, advised.get(known.pair.nonce)):
-            found.append((known.ends_ms if known.pair else 1 << 62, host))
-    return [host for _, host in sorted(found)]
-
-
-def waits(known: Certified | None, now_ms: int) -> bool:
-    """Whether it is left alone after a failure. Not where the clock has gone back since: what was
-    written by a wrong one must not hold for years."""
-    return known is not None and known.failed_ms <= now_ms < known.retry_ms
-
-
-def renewal_ms(known: Certified, advised_ms: int | None) -> int:
-    """When to renew: as the authority advises, which is at once for what it revokes; else at two
-    thirds of the certificate's life, or half of a short one. Never in its last tenth alone."""
-    life_ms = known.ends_ms - known.begins_ms
-    if advised_ms is not None:
-        return min(advised_ms, known.ends_ms - life_ms // 10)
-    return known.begins_ms + (life_ms // 2 if life_ms < 10 * 24 * HOUR_MS else 2 * life_ms // 3)
-
-
-def pause_ms(failures: int, life_ms: int = 0) -> int:
-    """After so many failures in a row, for a certificate that lasts so long; 0: there is none."""
-    pause = PAUSES_MS[min(failures, len(PAUSES_MS)) - 1]
-    return min(pause, life_ms // TRIES_A_LIFE) if life_ms else pause
-
-
-def away_ms(failures: int, asked_ms: int = 0) -> int:
-    """As `pause_ms`, of the authority itself, which may have said for how long."""
-    if asked_ms and failures <= PATIENT:
-        return asked_ms
-    return max(asked_ms, min(AWAY_MS << min(failures - 1, 10), MAX_AWAY_MS))
-
-
-def within(host: str, start_ms: int, end_ms: int) -> int:
-    """A host's own time in a window, the same whoever leads: so not all are renewed at once."""
-    share = int.from_bytes(hashlib.sha256(host.encode()).digest()[:4], "big") / (1 << 32)
-    return start_ms + int(share * max(0, end_ms - start_ms))
-
-
-# What is off with the certificates that the cluster orders, in words for a person.
-
 
 DAY_MS = 24 * 3600 * 1000
-
-
-def troubles(state: State, now_ms: int) -> dict[str, str]:
-    """Of the authority, then of each host that lacks a certificate or may soon."""
-    away = state.certificates.get(AUTHORITY)
-    found = {AUTHORITY: f"no certificates are ordered at the moment: {away.error}"} \
-        if away is not None and away.error else {}
-    if state.certificates:
-        found |= {host: text for host in hosts_to_certify(state)
-                  if (text := trouble(host, state.certificates.get(host), state, now_ms))}
-    return found
-
-
-def said(host: str, known: Certified) -> str:
-    """Why the last try failed, where the host stands before it anyway."""
-    return known.error.replace(f"{host} ", "it ", 1) if known.error.startswith(f"{host} ") \
-        else known.error
-
-
-def trouble(host: str, known: Certified | None, state: State, now_ms: int) -> str:
-    """Why visitors of a host may be warned of it; "" where all is well, or under way."""
-    if known is None:
-        return ""
-    if known.pair is None:
-        return f"{host} has no certificate yet: {said(host, known)}" if known.error else ""
-    left_ms = known.ends_ms - now_ms
-    when = "has ended" if left_ms <= 0 else f"ends in {left_ms // DAY_MS} days"
-    if known.error:
-        return f"the certificate of {host} {when}, and there is no new one yet: {said(host, known)}"
-    late = left_ms < (known.ends_ms - known.begins_ms) // 6
-    if late and state.acme is None:
-        return f"the certificate of {host} {when}, and nobody renews it: mill certificates set"
-    return f"the certificate of {host} {when}" if left_ms <= 0 else ""
-
 
 ROUND_S = 10.0
 """How often times are looked at, where the state says nothing new."""
@@ -447,3 +344,105 @@ class CertificateLoop(msgspec.Struct):
 
 def _ms(written: str) -> int:
     return int(datetime.fromisoformat(written).timestamp() * 1000)
+
+
+# Which hosts are due for a certificate, and when: pure, from the log and an authority's advice.
+
+
+PAUSES_MS = tuple(minutes * MINUTE_MS for minutes in (1, 5, 60, 120, 240, 480, 1440))
+"""After each failure in a row, the last one ever after. Let's Encrypt looks five times an hour at a
+host, and no more; it asks for one try a day of what goes on failing."""
+TRIES_A_LIFE = 12
+"""At least, also of a certificate that lasts hours."""
+AWAY_MS, MAX_AWAY_MS = MINUTE_MS // 2, HOUR_MS // 2
+"""The authority itself is asked again after so long, each time twice as late."""
+PATIENT = 5
+"""So often in a row it is asked again as soon as it says."""
+
+
+def due(state: State, now_ms: int, advised: Mapping[bytes, int]) -> list[str]:
+    """The hosts to order for now: renewals first, by their end, which no limit holds up, then those
+    that have none. `advised`: when the authority wants a certificate renewed, by the nonce of its
+    pair."""
+    account = state.acme
+    if account is None or waits(state.certificates.get(AUTHORITY), now_ms):
+        return []
+    found = []
+    for host in hosts_to_certify(state):
+        known = state.certificates.get(host, Certified())
+        if known.order is not None or waits(known, now_ms):
+            continue
+        if known.pair is None or known.wanted or known.directory != account.directory \
+                or now_ms >= renewal_ms(known, advised.get(known.pair.nonce)):
+            found.append((known.ends_ms if known.pair else 1 << 62, host))
+    return [host for _, host in sorted(found)]
+
+
+def waits(known: Certified | None, now_ms: int) -> bool:
+    """Whether it is left alone after a failure. Not where the clock has gone back since: what was
+    written by a wrong one must not hold for years."""
+    return known is not None and known.failed_ms <= now_ms < known.retry_ms
+
+
+def renewal_ms(known: Certified, advised_ms: int | None) -> int:
+    """When to renew: as the authority advises, which is at once for what it revokes; else at two
+    thirds of the certificate's life, or half of a short one. Never in its last tenth alone."""
+    life_ms = known.ends_ms - known.begins_ms
+    if advised_ms is not None:
+        return min(advised_ms, known.ends_ms - life_ms // 10)
+    return known.begins_ms + (life_ms // 2 if life_ms < 10 * 24 * HOUR_MS else 2 * life_ms // 3)
+
+
+def pause_ms(failures: int, life_ms: int = 0) -> int:
+    """After so many failures in a row, for a certificate that lasts so long; 0: there is none."""
+    pause = PAUSES_MS[min(failures, len(PAUSES_MS)) - 1]
+    return min(pause, life_ms // TRIES_A_LIFE) if life_ms else pause
+
+
+def away_ms(failures: int, asked_ms: int = 0) -> int:
+    """As `pause_ms`, of the authority itself, which may have said for how long."""
+    if asked_ms and failures <= PATIENT:
+        return asked_ms
+    return max(asked_ms, min(AWAY_MS << min(failures - 1, 10), MAX_AWAY_MS))
+
+
+def within(host: str, start_ms: int, end_ms: int) -> int:
+    """A host's own time in a window, the same whoever leads: so not all are renewed at once."""
+    share = int.from_bytes(hashlib.sha256(host.encode()).digest()[:4], "big") / (1 << 32)
+    return start_ms + int(share * max(0, end_ms - start_ms))
+
+
+# What is off with the certificates that the cluster orders, in words for a person.
+
+
+def troubles(state: State, now_ms: int) -> dict[str, str]:
+    """Of the authority, then of each host that lacks a certificate or may soon."""
+    away = state.certificates.get(AUTHORITY)
+    found = {AUTHORITY: f"no certificates are ordered at the moment: {away.error}"} \
+        if away is not None and away.error else {}
+    if state.certificates:
+        found |= {host: text for host in hosts_to_certify(state)
+                  if (text := trouble(host, state.certificates.get(host), state, now_ms))}
+    return found
+
+
+def said(host: str, known: Certified) -> str:
+    """Why the last try failed, where the host stands before it anyway."""
+    return known.error.replace(f"{host} ", "it ", 1) if known.error.startswith(f"{host} ") \
+        else known.error
+
+
+def trouble(host: str, known: Certified | None, state: State, now_ms: int) -> str:
+    """Why visitors of a host may be warned of it; "" where all is well, or under way."""
+    if known is None:
+        return ""
+    if known.pair is None:
+        return f"{host} has no certificate yet: {said(host, known)}" if known.error else ""
+    left_ms = known.ends_ms - now_ms
+    when = "has ended" if left_ms <= 0 else f"ends in {left_ms // DAY_MS} days"
+    if known.error:
+        return f"the certificate of {host} {when}, and there is no new one yet: {said(host, known)}"
+    late = left_ms < (known.ends_ms - known.begins_ms) // 6
+    if late and state.acme is None:
+        return f"the certificate of {host} {when}, and nobody renews it: mill certificates set"
+    return f"the certificate of {host} {when}" if left_ms <= 0 else ""

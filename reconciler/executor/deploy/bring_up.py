@@ -24,134 +24,6 @@ from reconciler.fsm.state import State
 from reconciler.plan.plan import behind_tasks, depends
 from reconciler.plan.volumes import Handover, handovers, unkept
 
-# What every strategy works with: one service's new allocations, begun a few at a time.
-
-
-class Replicas(msgspec.Struct):
-    """The new replicas of one service that are healthy now; `all_well` while all of them are."""
-
-    wanted: int
-    falls: int = 0
-    all_well: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
-    _well: set[int] = msgspec.field(default_factory=set)
-    _rose: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
-
-    def rise(self, slot: int) -> None:
-        """The slot's replica is healthy."""
-        self._well.add(slot)
-        if len(self._well) >= self.wanted:
-            self.all_well.set()
-        self._rose.set()
-        self._rose = asyncio.Event()
-
-    def fall(self, slot: int) -> None:
-        """It is not any more: its node failed it, and it is started anew."""
-        self._well.discard(slot)
-        self.falls += 1
-        self.all_well.clear()
-
-    async def well(self, slots: Collection[int]) -> None:
-        """Until all of these are healthy."""
-        while not self._well.issuperset(slots):
-            await self._rose.wait()
-
-
-class Turn(msgspec.Struct, frozen=True):
-    """One service's way from old to new. `begin` has slots started, and watched from then on."""
-
-    stage: DeployContext
-    change: Change
-    slots: tuple[int, ...]
-    replicas: Replicas
-    begin: Callable[[Iterable[int]], None]
-
-    async def healthy(self, slots: Collection[int]) -> None:
-        """Until these have been healthy for as long as a replacement has to be."""
-        bake_s = self.stage.spec(self.change).bake_ms / 1000
-        while True:
-            await self.replicas.well(slots)
-            falls = self.replicas.falls
-            await asyncio.sleep(bake_s)
-            if falls == self.replicas.falls:
-                return
-
-    def has(self, slots: Collection[int]) -> bool:
-        """Whether this deploy has taken the old ones of these slots down already."""
-        vacated = self.stage.deploy.vacated
-        return all((self.change.service, slot) in vacated for slot in slots)
-
-    async def vacate(self, slots: Collection[int]) -> bool:
-        """Have the old ones of these slots stop, and wait until their agents say that they are gone
-        or their node is down for good. False where a new one, which has to serve first, does not.
-        """
-        if not self.has(slots) and not await self.stage.say(c.VacateSlots(
-                self.stage.deploy_id, self.change.service, tuple(slots))) and not self.has(slots):
-            return False
-        await self.stage.ledger.until(lambda state: not any(
-            old.slot in slots for old in self.old(state)))
-        return True
-
-    async def vacate_all(self) -> None:
-        """Have all old ones of the service stop, and wait until they have."""
-        state = self.stage.ledger.state
-        spec = state.live_spec(self.change.service)
-        # Those that healing is about to fill too: it fills none of them from this entry on.
-        old = {*range(state.replicas(spec) if spec else 0),
-               *(alloc.slot for alloc in self.old(state))}
-        await self.vacate(sorted({*self.slots, *old}))
-
-    def old(self, state: State) -> list[Allocation]:
-        """All of the service that this deploy did not bring, and that has not ended."""
-        return [alloc for alloc in state.of_service(self.change.service)
-                if alloc.deploy != self.stage.deploy_id]
-
-
-async def surge(turn: Turn) -> None:
-    """Until all new ones are healthy."""
-    turn.begin(turn.slots)
-    if turn.slots:
-        await turn.replicas.all_well.wait()
-
-
-# Rolling: a batch of new ones starts, is healthy and routed; then the old ones of its slots stop.
-#
-# | step, for each batch | undo (`upkeep/heal.py`, while the deploy is `rolling_back`) |
-# |---|---|
-# | start its new ones | they stop |
-# | VacateSlots: they take the traffic, the old stop | the old start and take it back, the new stop
-# | the commit, after the last batch | none, only another deploy |
-
-
-async def rolling(turn: Turn) -> None:
-    """Until all new ones serve."""
-    size = turn.change.batch
-    for first in range(0, len(turn.slots), size):
-        batch = turn.slots[first : first + size]
-        turn.begin(batch)
-        if turn.has(batch):
-            await turn.replicas.well(batch)  # as another leader left it
-        else:
-            await turn.healthy(batch)
-        while not await turn.vacate(batch):
-            await turn.healthy(batch)
-
-
-# Recreate: the old ones stop, then the new ones start. Never do two versions run at once.
-#
-# | step | undo (`upkeep/heal.py`, while the deploy is `rolling_back`) |
-# |---|---|
-# | images are pulled | |
-# | VacateSlots: the old ones stop | once all new ones have ended, the old revision is started |
-# | start the new ones; each serves as soon as it is healthy | they stop |
-# | the commit | none, only another deploy |
-
-
-async def recreate(turn: Turn) -> None:
-    """Until all new ones are healthy."""
-    await turn.vacate_all()
-    await surge(turn)
-
-
 START_S = 60.0
 """A node that brings no container up for so long while one waits to start has failed it."""
 CONFIRM_AGAIN_S = 0.5
@@ -160,42 +32,6 @@ NOT_READY_S = (1.0, 2.0, 4.0, 8.0)
 deploy were starting too, as its database may. After the last one it is the version's own fault."""
 LOOK_AGAIN_S = 1.0
 """How often an allocation without news is looked at: its record may have changed."""
-
-
-_WAYS = {"surge": surge, "rolling": rolling, "recreate": recreate}
-
-
-class _Patience(msgspec.Struct):
-    """How long an allocation is waited for: `deadline_s` from its container's own start to its
-    first pass. Before that start START_S, from the last one that its node brought about: many
-    that start at once wait for each other, and that is no fault of theirs."""
-
-    stage: DeployContext
-    deadline_s: float
-    _since: float = -1.0
-    _up: float | None = None
-    _passed: bool = False
-
-    def begin(self) -> None:
-        """It has passed: from now on there is no hurry."""
-        self._passed = True
-
-    def left_s(self, alloc: Allocation, report: AllocReport | None) -> float:
-        """Seconds from now; endless once it has passed."""
-        now = self.stage.ledger.clock.monotonic()
-        if self._since < 0:
-            self._since = now
-        if self._passed and alloc.status == "healthy":
-            return math.inf
-        if report is not None and report.phase == "running":
-            if self._up is None:
-                self._up = now - report.since_start_s
-            return self._up + self.deadline_s - now
-        self._up = None
-        link = self.stage.links.answering(alloc.node)
-        if link is None:
-            return self._since + self.deadline_s - now
-        return max(self._since, link.progress_at) + START_S - now
 
 
 class BringUp(msgspec.Struct):
@@ -485,3 +321,167 @@ class BringUp(msgspec.Struct):
             reason=reason, service=alloc.service, alloc=alloc.id, node=alloc.node,
             logs=report.tail if report else (),
         ))
+
+
+class _Patience(msgspec.Struct):
+    """How long an allocation is waited for: `deadline_s` from its container's own start to its
+    first pass. Before that start START_S, from the last one that its node brought about: many
+    that start at once wait for each other, and that is no fault of theirs."""
+
+    stage: DeployContext
+    deadline_s: float
+    _since: float = -1.0
+    _up: float | None = None
+    _passed: bool = False
+
+    def begin(self) -> None:
+        """It has passed: from now on there is no hurry."""
+        self._passed = True
+
+    def left_s(self, alloc: Allocation, report: AllocReport | None) -> float:
+        """Seconds from now; endless once it has passed."""
+        now = self.stage.ledger.clock.monotonic()
+        if self._since < 0:
+            self._since = now
+        if self._passed and alloc.status == "healthy":
+            return math.inf
+        if report is not None and report.phase == "running":
+            if self._up is None:
+                self._up = now - report.since_start_s
+            return self._up + self.deadline_s - now
+        self._up = None
+        link = self.stage.links.answering(alloc.node)
+        if link is None:
+            return self._since + self.deadline_s - now
+        return max(self._since, link.progress_at) + START_S - now
+
+
+# What every strategy works with: one service's new allocations, begun a few at a time.
+
+
+class Replicas(msgspec.Struct):
+    """The new replicas of one service that are healthy now; `all_well` while all of them are."""
+
+    wanted: int
+    falls: int = 0
+    all_well: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
+    _well: set[int] = msgspec.field(default_factory=set)
+    _rose: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
+
+    def rise(self, slot: int) -> None:
+        """The slot's replica is healthy."""
+        self._well.add(slot)
+        if len(self._well) >= self.wanted:
+            self.all_well.set()
+        self._rose.set()
+        self._rose = asyncio.Event()
+
+    def fall(self, slot: int) -> None:
+        """It is not any more: its node failed it, and it is started anew."""
+        self._well.discard(slot)
+        self.falls += 1
+        self.all_well.clear()
+
+    async def well(self, slots: Collection[int]) -> None:
+        """Until all of these are healthy."""
+        while not self._well.issuperset(slots):
+            await self._rose.wait()
+
+
+class Turn(msgspec.Struct, frozen=True):
+    """One service's way from old to new. `begin` has slots started, and watched from then on."""
+
+    stage: DeployContext
+    change: Change
+    slots: tuple[int, ...]
+    replicas: Replicas
+    begin: Callable[[Iterable[int]], None]
+
+    async def healthy(self, slots: Collection[int]) -> None:
+        """Until these have been healthy for as long as a replacement has to be."""
+        bake_s = self.stage.spec(self.change).bake_ms / 1000
+        while True:
+            await self.replicas.well(slots)
+            falls = self.replicas.falls
+            await asyncio.sleep(bake_s)
+            if falls == self.replicas.falls:
+                return
+
+    def has(self, slots: Collection[int]) -> bool:
+        """Whether this deploy has taken the old ones of these slots down already."""
+        vacated = self.stage.deploy.vacated
+        return all((self.change.service, slot) in vacated for slot in slots)
+
+    async def vacate(self, slots: Collection[int]) -> bool:
+        """Have the old ones of these slots stop, and wait until their agents say that they are gone
+        or their node is down for good. False where a new one, which has to serve first, does not.
+        """
+        if not self.has(slots) and not await self.stage.say(c.VacateSlots(
+                self.stage.deploy_id, self.change.service, tuple(slots))) and not self.has(slots):
+            return False
+        await self.stage.ledger.until(lambda state: not any(
+            old.slot in slots for old in self.old(state)))
+        return True
+
+    async def vacate_all(self) -> None:
+        """Have all old ones of the service stop, and wait until they have."""
+        state = self.stage.ledger.state
+        spec = state.live_spec(self.change.service)
+        # Those that healing is about to fill too: it fills none of them from this entry on.
+        old = {*range(state.replicas(spec) if spec else 0),
+               *(alloc.slot for alloc in self.old(state))}
+        await self.vacate(sorted({*self.slots, *old}))
+
+    def old(self, state: State) -> list[Allocation]:
+        """All of the service that this deploy did not bring, and that has not ended."""
+        return [alloc for alloc in state.of_service(self.change.service)
+                if alloc.deploy != self.stage.deploy_id]
+
+
+async def surge(turn: Turn) -> None:
+    """Until all new ones are healthy."""
+    turn.begin(turn.slots)
+    if turn.slots:
+        await turn.replicas.all_well.wait()
+
+
+# Rolling: a batch of new ones starts, is healthy and routed; then the old ones of its slots stop.
+#
+# | step, for each batch | undo (`upkeep/heal.py`, while the deploy is `rolling_back`) |
+# |---|---|
+# | start its new ones | they stop |
+# | VacateSlots: they take the traffic, the old stop | the old start and take it back, the new stop
+# | the commit, after the last batch | none, only another deploy |
+
+
+async def rolling(turn: Turn) -> None:
+    """Until all new ones serve."""
+    size = turn.change.batch
+    for first in range(0, len(turn.slots), size):
+        batch = turn.slots[first : first + size]
+        turn.begin(batch)
+        if turn.has(batch):
+            await turn.replicas.well(batch)  # as another leader left it
+        else:
+            await turn.healthy(batch)
+        while not await turn.vacate(batch):
+            await turn.healthy(batch)
+
+
+# Recreate: the old ones stop, then the new ones start. Never do two versions run at once.
+#
+# | step | undo (`upkeep/heal.py`, while the deploy is `rolling_back`) |
+# |---|---|
+# | images are pulled | |
+# | VacateSlots: the old ones stop | once all new ones have ended, the old revision is started |
+# | start the new ones; each serves as soon as it is healthy | they stop |
+# | the commit | none, only another deploy |
+
+
+async def recreate(turn: Turn) -> None:
+    """Until all new ones are healthy."""
+    await turn.vacate_all()
+    await surge(turn)
+
+
+_WAYS = {"surge": surge, "rolling": rolling, "recreate": recreate}

@@ -23,29 +23,7 @@ from reconciler.ledger.ledger import CommandRefused, Ledger
 from reconciler.plan.room import another_node
 from reconciler.waits import in_time
 
-
-async def each(
-    ledger: Ledger, which: Callable[[State], tuple[Deploy, ...]],
-    work: Callable[[str], Coroutine[None, None, None]],
-) -> None:
-    """Until cancelled: `work` on every deploy that is one of `which`, side by side. It ends where
-    the deploy is none of them any more, and raises nothing."""
-    begun: set[str] = set()
-    async with asyncio.TaskGroup() as group:
-        while True:
-            state = await ledger.until(lambda s: any(one.id not in begun for one in which(s)))
-            there = {one.id for one in which(state)}
-            for one in sorted(there - begun):
-                group.create_task(work(one))
-            begun.clear()
-            begun.update(there)
-
-
-# The leader's own look at an allocation that its node calls healthy.
-#
-# The leader's word counts, but silence is no verdict: one that cannot reach the node believes the
-# node. Commands and `running` can be judged on the node alone.
-
+log = structlog.get_logger()
 
 Confirm = Callable[[Allocation, ServiceSpec], Awaitable[str]]
 """Why the leader does not see the allocation serve; "" where it does, or cannot tell."""
@@ -53,57 +31,9 @@ Confirm = Callable[[Allocation, ServiceSpec], Awaitable[str]]
 REACH_S = 2.0
 """An allocation that cannot be connected to for so long is out of reach, not unhealthy."""
 
-
-async def believe(_alloc: Allocation, _spec: ServiceSpec) -> str:
-    """Take the node's word."""
-    return ""
-
-
-def confirm_from(netns_path: str) -> Confirm:
-    """Probes that leave from this network namespace, which routes to all nodes' allocations."""
-
-    async def make_socket() -> socket.socket:
-        made = await asyncio.to_thread(socket_in, netns_path, socket.AF_INET, socket.SOCK_STREAM)
-        made.setblocking(False)
-        return made
-
-    async def confirm(alloc: Allocation, spec: ServiceSpec) -> str:
-        match spec.health.kind:
-            case "command" | "running":
-                return ""
-            case "http" | "tcp":
-                return await _look(alloc, spec, make_socket)
-            case _:
-                assert_never(spec.health.kind)
-
-    return confirm
-
-
-async def _look(alloc: Allocation, spec: ServiceSpec, make_socket: MakeSocket) -> str:
-    if not await _reachable(alloc, make_socket):
-        return ""
-    verdict = await look(probe_of(spec), Target(alloc.address, alloc.port, make_socket, _never))
-    return "" if verdict.passed else verdict.why
-
-
-async def _reachable(alloc: Allocation, make_socket: MakeSocket) -> bool:
-    try:
-        with await make_socket() as sock:
-            async with asyncio.timeout(REACH_S):
-                loop = asyncio.get_running_loop()
-                await loop.sock_connect(sock, (alloc.address, alloc.port))
-    except ConnectionRefusedError:
-        return True  # its host answers: what refuses is the allocation
-    except (TimeoutError, OSError):
-        return False
-    return True
-
-
-async def _never(_argv: tuple[str, ...], _timeout_s: float) -> tuple[int, str]:
-    raise AssertionError("commands run on the node")
-
-
-log = structlog.get_logger("mill.deploy")
+LOOK_AGAIN_S = 5.0
+PULL_TRIES = 4
+PULL_BACKOFF_S = (0.5, 2.0, 5.0)
 
 
 class DeployFailed(Exception):
@@ -184,12 +114,24 @@ class DeployContext(msgspec.Struct, frozen=True):
         return max(tries, key=lambda a: (a.status not in ENDED, a.attempt), default=None)
 
 
+async def each(
+    ledger: Ledger, which: Callable[[State], tuple[Deploy, ...]],
+    work: Callable[[str], Coroutine[None, None, None]],
+) -> None:
+    """Until cancelled: `work` on every deploy that is one of `which`, side by side. It ends where
+    the deploy is none of them any more, and raises nothing."""
+    begun: set[str] = set()
+    async with asyncio.TaskGroup() as group:
+        while True:
+            state = await ledger.until(lambda s: any(one.id not in begun for one in which(s)))
+            there = {one.id for one in which(state)}
+            for one in sorted(there - begun):
+                group.create_task(work(one))
+            begun.clear()
+            begun.update(there)
+
+
 # The pull stage: every image on every node that needs it, in parallel, each once.
-
-
-LOOK_AGAIN_S = 5.0
-PULL_TRIES = 4
-PULL_BACKOFF_S = (0.5, 2.0, 5.0)
 
 
 class Pulls(msgspec.Struct, frozen=True):
@@ -265,3 +207,58 @@ class Pulls(msgspec.Struct, frozen=True):
                     link.pulls.pop(key, None)
                     link.send(pull_order(self.stage.ledger.state, alloc, self.stage.ledger.term))
             await in_time(LOOK_AGAIN_S, moved.wait())  # a node that is lost says nothing
+
+
+# The leader's own look at an allocation that its node calls healthy.
+#
+# The leader's word counts, but silence is no verdict: one that cannot reach the node believes the
+# node. Commands and `running` can be judged on the node alone.
+
+
+async def believe(_alloc: Allocation, _spec: ServiceSpec) -> str:
+    """Take the node's word."""
+    return ""
+
+
+def confirm_from(netns_path: str) -> Confirm:
+    """Probes that leave from this network namespace, which routes to all nodes' allocations."""
+
+    async def make_socket() -> socket.socket:
+        made = await asyncio.to_thread(socket_in, netns_path, socket.AF_INET, socket.SOCK_STREAM)
+        made.setblocking(False)
+        return made
+
+    async def confirm(alloc: Allocation, spec: ServiceSpec) -> str:
+        match spec.health.kind:
+            case "command" | "running":
+                return ""
+            case "http" | "tcp":
+                return await _look(alloc, spec, make_socket)
+            case _:
+                assert_never(spec.health.kind)
+
+    return confirm
+
+
+async def _look(alloc: Allocation, spec: ServiceSpec, make_socket: MakeSocket) -> str:
+    if not await _reachable(alloc, make_socket):
+        return ""
+    verdict = await look(probe_of(spec), Target(alloc.address, alloc.port, make_socket, _never))
+    return "" if verdict.passed else verdict.why
+
+
+async def _reachable(alloc: Allocation, make_socket: MakeSocket) -> bool:
+    try:
+        with await make_socket() as sock:
+            async with asyncio.timeout(REACH_S):
+                loop = asyncio.get_running_loop()
+                await loop.sock_connect(sock, (alloc.address, alloc.port))
+    except ConnectionRefusedError:
+        return True  # its host answers: what refuses is the allocation
+    except (TimeoutError, OSError):
+        return False
+    return True
+
+
+async def _never(_argv: tuple[str, ...], _timeout_s: float) -> tuple[int, str]:
+    raise AssertionError("commands run on the node")

@@ -43,14 +43,92 @@ from reconciler.stored import alike
 if TYPE_CHECKING:
     from reconciler.executor.agents import Credentials
 
-
-log = structlog.get_logger("mill.authority")
+log = structlog.get_logger()
 
 Q = TypeVar("Q")
 A = TypeVar("A")
 
 ABOUT = b"mill authority 1\n"
 """Authenticated with the sealed key, before the certificate: neither can be put beside another."""
+
+
+class NoSuchNode(MillError):
+    """Whoever asks has a certificate, and is no node of this cluster: 403."""
+
+    status = 403
+
+
+async def found_authority(
+    ledger: Ledger, ca_pem: bytes, ca_key_pem: bytes, cluster_key: bytes
+) -> None:
+    """Put the founders' CA in the log, where there is none yet. Leader only."""
+    if ledger.state.authority is not None:
+        return
+    nonce = os.urandom(NONCE_BYTES)
+    sealed = seal_file(cluster_key, nonce, ABOUT + ca_pem, ca_key_pem)
+    with contextlib.suppress(CommandRefused):  # another was faster: then that is the cluster's
+        await ledger.propose(SetAuthority(SealedAuthority(ca_pem, nonce, sealed)))
+
+
+def open_authority(state: State, cluster_key: bytes) -> tuple[bytes, bytes]:
+    """The CA's certificate and key, PEM. Unavailable before the founding has put it in the log."""
+    kept = state.authority
+    if kept is None:
+        raise Unavailable("the cluster's authority is not in the log yet",
+                          hint="the founding leader puts it there; try again in a moment")
+    key_pem = unseal_file(cluster_key, kept.nonce, ABOUT + kept.cert_pem, kept.sealed)
+    if key_pem is None:
+        raise MillError("the cluster's authority does not open with this node's cluster key",
+                        hint="is cluster.key of this node another cluster's?")
+    return kept.cert_pem, key_pem
+
+
+def host_of(address: str) -> str:
+    """The host of host:port, without the brackets of IPv6."""
+    return address.rpartition(":")[0].strip("[]")
+
+
+class ClusterAuthority:
+    """Signs for nodes of the state, and hands them the cluster's key."""
+
+    def __init__(self, ledger: Ledger, signer: CsrSigner, cluster_key: bytes) -> None:
+        self._ledger = ledger
+        self._signer = signer
+        self._cluster_key = cluster_key
+
+    @property
+    def answered(self) -> Answered:
+        """What other nodes may ask of it."""
+        return {CLUSTER_KEY: self._give_key, SIGN: self._renew}
+
+    async def _give_key(self, caller: str, _: Nothing) -> ClusterKey:
+        """By any node."""
+        await self._node(caller)
+        log.info("cluster_key_given", node=caller)
+        return ClusterKey(self._cluster_key)
+
+    async def _renew(self, caller: str, asked: SignRequest) -> Signed:
+        """By the leader alone."""
+        if not self._ledger.is_leader:
+            raise Unavailable(f"the leader signs: {self._ledger.leader or 'there is none now'}")
+        node = await self._node(caller)
+        certificate = self.certify(node, asked.csr)
+        log.info("certificate_renewed", node=caller)
+        return Signed(certificate)
+
+    def certify(self, node: Node, csr_pem: bytes) -> bytes:
+        """Sign for a node of the state; its name and address are the state's, not the request's."""
+        ca_pem, key_pem = open_authority(self._ledger.state, self._cluster_key)
+        return self._signer.sign(ca_pem, key_pem, csr_pem, node.name, (host_of(node.agent),))
+
+    async def _node(self, name: str) -> Node:
+        """The caller's record. Read of the log, not of what was applied here by chance: a node may
+        have joined, or been removed, a moment ago."""
+        node = (await self._ledger.read()).nodes.get(name)
+        if node is None:
+            raise NoSuchNode(f"{name or 'the caller'} is no node of this cluster",
+                             hint="a node that was removed joins again with a new token")
+        return node
 
 
 # The cluster's key and new certificates, over the agents' doors. Who asks is what its certificate
@@ -138,85 +216,6 @@ async def _ask(
             await asyncio.sleep(RETRY_S)
 
 
-class NoSuchNode(MillError):
-    """Whoever asks has a certificate, and is no node of this cluster: 403."""
-
-    status = 403
-
-
-async def found_authority(
-    ledger: Ledger, ca_pem: bytes, ca_key_pem: bytes, cluster_key: bytes
-) -> None:
-    """Put the founders' CA in the log, where there is none yet. Leader only."""
-    if ledger.state.authority is not None:
-        return
-    nonce = os.urandom(NONCE_BYTES)
-    sealed = seal_file(cluster_key, nonce, ABOUT + ca_pem, ca_key_pem)
-    with contextlib.suppress(CommandRefused):  # another was faster: then that is the cluster's
-        await ledger.propose(SetAuthority(SealedAuthority(ca_pem, nonce, sealed)))
-
-
-def open_authority(state: State, cluster_key: bytes) -> tuple[bytes, bytes]:
-    """The CA's certificate and key, PEM. Unavailable before the founding has put it in the log."""
-    kept = state.authority
-    if kept is None:
-        raise Unavailable("the cluster's authority is not in the log yet",
-                          hint="the founding leader puts it there; try again in a moment")
-    key_pem = unseal_file(cluster_key, kept.nonce, ABOUT + kept.cert_pem, kept.sealed)
-    if key_pem is None:
-        raise MillError("the cluster's authority does not open with this node's cluster key",
-                        hint="is cluster.key of this node another cluster's?")
-    return kept.cert_pem, key_pem
-
-
-def host_of(address: str) -> str:
-    """The host of host:port, without the brackets of IPv6."""
-    return address.rpartition(":")[0].strip("[]")
-
-
-class ClusterAuthority:
-    """Signs for nodes of the state, and hands them the cluster's key."""
-
-    def __init__(self, ledger: Ledger, signer: CsrSigner, cluster_key: bytes) -> None:
-        self._ledger = ledger
-        self._signer = signer
-        self._cluster_key = cluster_key
-
-    @property
-    def answered(self) -> Answered:
-        """What other nodes may ask of it."""
-        return {CLUSTER_KEY: self._give_key, SIGN: self._renew}
-
-    async def _give_key(self, caller: str, _: Nothing) -> ClusterKey:
-        """By any node."""
-        await self._node(caller)
-        log.info("cluster_key_given", node=caller)
-        return ClusterKey(self._cluster_key)
-
-    async def _renew(self, caller: str, asked: SignRequest) -> Signed:
-        """By the leader alone."""
-        if not self._ledger.is_leader:
-            raise Unavailable(f"the leader signs: {self._ledger.leader or 'there is none now'}")
-        node = await self._node(caller)
-        certificate = self.certify(node, asked.csr)
-        log.info("certificate_renewed", node=caller)
-        return Signed(certificate)
-
-    def certify(self, node: Node, csr_pem: bytes) -> bytes:
-        """Sign for a node of the state; its name and address are the state's, not the request's."""
-        ca_pem, key_pem = open_authority(self._ledger.state, self._cluster_key)
-        return self._signer.sign(ca_pem, key_pem, csr_pem, node.name, (host_of(node.agent),))
-
-    async def _node(self, name: str) -> Node:
-        """The caller's record. Read of the log, not of what was applied here by chance: a node may
-        have joined, or been removed, a moment ago."""
-        node = (await self._ledger.read()).nodes.get(name)
-        if node is None:
-            raise NoSuchNode(f"{name or 'the caller'} is no node of this cluster",
-                             hint="a node that was removed joins again with a new token")
-        return node
-
-
 # A node renews its certificate long before it ends: new key, signed by the leader, no restart.
 #
 # While a third of its life is still left, so that weeks without a leader cost nothing.
@@ -285,7 +284,6 @@ class Renewal:
 MAX_CPU_MILLI = 1_000_000
 MAX_MEMORY_BYTES = 1 << 46
 _HINT = "make one with: mill token create --join"
-
 
 Members = Callable[[], tuple[tuple[Member, bool], ...]]
 """The members of the log as they are now, and whether each votes."""

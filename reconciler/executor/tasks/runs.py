@@ -38,26 +38,15 @@ from reconciler.plan.diff import newest_pins
 from reconciler.plan.room import room_for_run
 from reconciler.plan.tasks import count_due, newest_due, next_due
 
-_LETTERS = string.digits + string.ascii_lowercase
-
-
-def named_run(name: str, why: str) -> str:
-    """The id of the run that is asked for by that reason, and by it alone."""
-    number = int.from_bytes(hashlib.sha256(f"{name}/{why}".encode()).digest()[:8])
-    letters = []
-    for _ in range(6):
-        number, letter = divmod(number, len(_LETTERS))
-        letters.append(_LETTERS[letter])
-    return f"{name}-{''.join(letters)}"
-
-
-log = structlog.get_logger("mill.tasks")
+log = structlog.get_logger()
 
 LOOK_S = 1.0
 GATHER_S = 0.02
 """Reports come in bursts, as when a thousand schedules are due at once."""
 LINE_CHARS = 500
 """Of each of the last lines that the log keeps."""
+
+_LETTERS = string.digits + string.ascii_lowercase
 
 
 class _Pulling(msgspec.Struct):
@@ -184,6 +173,16 @@ class Runs(msgspec.Struct):
                 link.pulls.pop(key, None)
                 link.send(pull_order(self.ledger.state, run, self.ledger.term))
         return False
+
+
+def named_run(name: str, why: str) -> str:
+    """The id of the run that is asked for by that reason, and by it alone."""
+    number = int.from_bytes(hashlib.sha256(f"{name}/{why}".encode()).digest()[:8])
+    letters = []
+    for _ in range(6):
+        number, letter = divmod(number, len(_LETTERS))
+        letters.append(_LETTERS[letter])
+    return f"{name}-{''.join(letters)}"
 
 
 # Cron: each due time is started once, over all leaders, or told as missed.

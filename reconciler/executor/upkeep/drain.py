@@ -22,7 +22,7 @@ from reconciler.fsm.state import State
 from reconciler.ledger.ledger import CommandRefused, Ledger
 from reconciler.plan.room import Pair, draining, in_deploy, may_go, pairs, room_for, stranded
 
-log = structlog.get_logger("mill.drain")
+log = structlog.get_logger()
 
 Transfer = Callable[[str], Awaitable[None]]
 """Hands leadership to that node; Conflict where it cannot take it."""

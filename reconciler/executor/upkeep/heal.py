@@ -31,7 +31,7 @@ from reconciler.plan.strategy import standbys
 from reconciler.plan.volumes import still_written
 from reconciler.waits import in_time
 
-log = structlog.get_logger("mill.heal")
+log = structlog.get_logger()
 
 STEADY_MS = 10 * 60 * 1000
 """One that served this long before it ended is started again as if for the first time."""

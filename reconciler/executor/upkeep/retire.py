@@ -22,7 +22,7 @@ from reconciler.fsm.state import Holder, State
 from reconciler.ledger.ledger import CommandRefused, Ledger
 from reconciler.plan.strategy import fallen, standbys, way_back
 
-log = structlog.get_logger("mill.retire")
+log = structlog.get_logger()
 
 REPEAT_S = 5.0
 """How often a stop is ordered again that has shown no effect."""

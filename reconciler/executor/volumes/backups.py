@@ -1,4 +1,8 @@
-"""Backups of volumes and of the cluster: when one is due, its job, and the way back."""
+"""Backups of volumes and of the cluster: what is due begins, and what has begun is brought to its
+end.
+
+All that counts is in the log: a new leader asks the agents for the same jobs by the same names.
+"""
 
 from __future__ import annotations
 
@@ -61,155 +65,7 @@ from reconciler.plan.backups import (
 )
 from reconciler.plan.tasks import newest_due
 
-# The way to the agents' jobs, and what they tell meanwhile.
-
-
-class JobFailed(MillError):
-    """An agent could not do it; `what` has its own words. 502."""
-
-    status = 502
-
-
-class Jobs(msgspec.Struct, frozen=True):
-    """Jobs on any node, for whoever leads."""
-
-    peers: Peers
-
-    async def follow(self, node: str, order: JobOrder) -> AsyncGenerator[JobReport, None]:
-        """All that is told of the job, from its beginning; the last report is `done`.
-
-        Unavailable where the node does not answer, or no more: then the same call goes on.
-        """
-        async with aclosing(self.peers.steps(node, JOB, order)) as reports:
-            async for report in reports:
-                yield report
-                if report.done:
-                    return
-        raise Unavailable(f"{node} ended in the middle")
-
-    async def ask(self, node: str, order: JobOrder) -> tuple[JobReport, bytes]:
-        """Its last report, and what it fetched. JobFailed, Unavailable."""
-        data = bytearray()
-        async for report in self.follow(node, order):
-            data += report.data
-        if report.error:
-            raise JobFailed(report.error)
-        return report, bytes(data)
-
-
-# From a job in the log to the order that its node's agent takes.
-
-
-CLUSTER_PLACE = "cluster"
-
-
-class NotYet(Conflict):
-    """What the job needs is not there now, and may be soon."""
-
-
-class ImageComes(NotYet):
-    """It is on its way from the store, however long that takes."""
-
-
-def place_of(state: State, volume: str, location: str = "", secret: str = "") -> Place:
-    """The repository of a volume, in the cluster's store or at its own `location`."""
-    store = state.store
-    if store is None:
-        raise Unprocessable(NO_STORE, hint=NO_STORE_HINT)
-    name = {CLUSTER: CLUSTER_PLACE, IMAGES: "images"}.get(volume, f"volumes/{volume}")
-    if not location:
-        return Place(store=store.location, name=name, password=password_of(store), marked=True,
-                     key=Sealed(KEY, store.key.nonce, store.key.sealed) if store.key else None)
-    if secret and secret not in state.secrets:
-        raise Unprocessable(f"there is no secret {secret}, which opens {location}",
-                            hint=f"set it with: mill secret set {secret}")
-    return Place(store=location, name=name, password=password_of(store),
-                 key=registry_auth(state, secret))
-
-
-def password_of(store: Store) -> Sealed:
-    """What seals all that the cluster stores."""
-    return Sealed(PASSWORD, store.password.nonce, store.password.sealed)
-
-
-def cluster_line(state: State) -> str:
-    """This cluster's own, told from any other of its name."""
-    return f"{state.cluster}-{state.authority.cert_pem[-80:-50].hex()}" if state.authority \
-        else state.cluster
-
-
-def job_order(state: State, volume: str, job: Job, term: int) -> JobOrder:
-    """What is to be done. NotYet where a service does not run that has to; Unprocessable."""
-    known = state.backups.get(volume, Backups())
-    place = place_of(state, job.like or volume, known.location, known.secret)
-    if volume == CLUSTER:
-        return KeepCluster(term=term, job=job.id, place=place, line=cluster_line(state),
-                           images=own_images(state))
-    if volume == IMAGES:
-        return image_order(state, job, place, place_of(state, CLUSTER), term)
-    match job.kind:
-        case "backup":
-            return _back_up(state, volume, job, place, term)
-        case "restore" | "verify":
-            return _restore(state, volume, job, place, term)
-        case _:
-            assert_never(job.kind)
-
-
-def _back_up(state: State, volume: str, job: Job, place: Place, term: int) -> BackUp:
-    record, found = state.volumes.get(volume), wanted(state, volume)
-    if record is None or not record.node:
-        raise Unprocessable(f"volume {volume} has no data yet", hint="mill volume list shows them")
-    if record.move is not None:
-        raise NotYet(f"volume {volume} is moving to {record.move.to}")
-    if record.node != job.node:
-        raise Unprocessable(f"volume {volume} went to {record.node} meanwhile",
-                            hint=f"again: mill volume backup {volume}")
-    command = found.backup.command if found else ()
-    alloc = ""
-    still: tuple[str, ...] = ()
-    if command:
-        assert found is not None, "it has a command"
-        alloc = next((one.id for one in state.of_service(found.service)
-                      if one.live and one.status == "healthy" and one.node == record.node), "")
-        if not alloc:
-            raise NotYet(f"{found.service} is not healthy, and {command[0]} runs in it",
-                         hint=f"see why with: mill logs {found.service}")
-    else:
-        still = tuple(one.id for one in holders(state, [volume]) if one.node == record.node)
-    known = state.backups.get(volume, Backups())
-    return BackUp(
-        term=term, job=job.id, place=place, folder=record.folder, line=line_of(state, volume),
-        keep=found.backup.keep if found else 7, command=command, alloc=alloc, holders=still,
-        known=bool(known.snapshots), anew=not job.due_ms)
-
-
-def _restore(state: State, volume: str, job: Job, place: Place, term: int) -> Restore:
-    found, record = wanted(state, job.like or volume), state.volumes.get(job.like or volume)
-    if found is not None and found.service in coming_images(state):
-        raise ImageComes(f"the image of {found.service} comes back from the backups first")
-    back = found.back if found else WayBack()
-    return Restore(
-        term=term, job=job.id, place=place, into=job.folder, snapshot=job.snapshot,
-        like=record.folder if record else "", command=back.command, file=back.file,
-        check=found.backup.check if found and job.kind == "verify" else (),
-        trial=trial_order(state, found.service, job.node, term, job.id, found.volume, job.folder)
-        if found else None, verify=job.kind == "verify", lines=_lines(state, job.like or volume))
-
-
-def _lines(state: State, volume: str) -> tuple[str, ...]:
-    """Whose data a restore takes, the likeliest first: clusters may share a store, and have volumes
-    of one name."""
-    known = state.backups.get(volume, Backups())
-    return line_of(state, volume), known.line, f"{state.cluster}-"
-
-
-# The leader's loop for backups: what is due begins, and what has begun is brought to its end.
-#
-# All that counts is in the log: a new leader asks the agents for the same jobs by the same names.
-
-
-log = structlog.get_logger("mill.backups")
+log = structlog.get_logger()
 
 LOOK_S = 10.0
 """How often due times are looked at; they are of whole minutes."""
@@ -220,6 +76,8 @@ SERVE_S = 300.0
 AGAIN_S = 1.0
 CLUSTER_MS = 3600 * 1000
 """The cluster's own backup: so often where something changed, and after a failure."""
+
+CLUSTER_PLACE = "cluster"
 
 
 class BackupLoop(msgspec.Struct):
@@ -405,6 +263,146 @@ def _fingerprint(state: State) -> str:
 
 def _told(error: MillError) -> str:
     return f"{error.what}; {error.hint}" if error.hint else error.what
+
+
+# The way to the agents' jobs, and what they tell meanwhile.
+
+
+class JobFailed(MillError):
+    """An agent could not do it; `what` has its own words. 502."""
+
+    status = 502
+
+
+class Jobs(msgspec.Struct, frozen=True):
+    """Jobs on any node, for whoever leads."""
+
+    peers: Peers
+
+    async def follow(self, node: str, order: JobOrder) -> AsyncGenerator[JobReport, None]:
+        """All that is told of the job, from its beginning; the last report is `done`.
+
+        Unavailable where the node does not answer, or no more: then the same call goes on.
+        """
+        async with aclosing(self.peers.steps(node, JOB, order)) as reports:
+            async for report in reports:
+                yield report
+                if report.done:
+                    return
+        raise Unavailable(f"{node} ended in the middle")
+
+    async def ask(self, node: str, order: JobOrder) -> tuple[JobReport, bytes]:
+        """Its last report, and what it fetched. JobFailed, Unavailable."""
+        data = bytearray()
+        async for report in self.follow(node, order):
+            data += report.data
+        if report.error:
+            raise JobFailed(report.error)
+        return report, bytes(data)
+
+
+# From a job in the log to the order that its node's agent takes.
+
+
+class NotYet(Conflict):
+    """What the job needs is not there now, and may be soon."""
+
+
+class ImageComes(NotYet):
+    """It is on its way from the store, however long that takes."""
+
+
+def place_of(state: State, volume: str, location: str = "", secret: str = "") -> Place:
+    """The repository of a volume, in the cluster's store or at its own `location`."""
+    store = state.store
+    if store is None:
+        raise Unprocessable(NO_STORE, hint=NO_STORE_HINT)
+    name = {CLUSTER: CLUSTER_PLACE, IMAGES: "images"}.get(volume, f"volumes/{volume}")
+    if not location:
+        return Place(store=store.location, name=name, password=password_of(store), marked=True,
+                     key=Sealed(KEY, store.key.nonce, store.key.sealed) if store.key else None)
+    if secret and secret not in state.secrets:
+        raise Unprocessable(f"there is no secret {secret}, which opens {location}",
+                            hint=f"set it with: mill secret set {secret}")
+    return Place(store=location, name=name, password=password_of(store),
+                 key=registry_auth(state, secret))
+
+
+def password_of(store: Store) -> Sealed:
+    """What seals all that the cluster stores."""
+    return Sealed(PASSWORD, store.password.nonce, store.password.sealed)
+
+
+def cluster_line(state: State) -> str:
+    """This cluster's own, told from any other of its name."""
+    return f"{state.cluster}-{state.authority.cert_pem[-80:-50].hex()}" if state.authority \
+        else state.cluster
+
+
+def job_order(state: State, volume: str, job: Job, term: int) -> JobOrder:
+    """What is to be done. NotYet where a service does not run that has to; Unprocessable."""
+    known = state.backups.get(volume, Backups())
+    place = place_of(state, job.like or volume, known.location, known.secret)
+    if volume == CLUSTER:
+        return KeepCluster(term=term, job=job.id, place=place, line=cluster_line(state),
+                           images=own_images(state))
+    if volume == IMAGES:
+        return image_order(state, job, place, place_of(state, CLUSTER), term)
+    match job.kind:
+        case "backup":
+            return _back_up(state, volume, job, place, term)
+        case "restore" | "verify":
+            return _restore(state, volume, job, place, term)
+        case _:
+            assert_never(job.kind)
+
+
+def _back_up(state: State, volume: str, job: Job, place: Place, term: int) -> BackUp:
+    record, found = state.volumes.get(volume), wanted(state, volume)
+    if record is None or not record.node:
+        raise Unprocessable(f"volume {volume} has no data yet", hint="mill volume list shows them")
+    if record.move is not None:
+        raise NotYet(f"volume {volume} is moving to {record.move.to}")
+    if record.node != job.node:
+        raise Unprocessable(f"volume {volume} went to {record.node} meanwhile",
+                            hint=f"again: mill volume backup {volume}")
+    command = found.backup.command if found else ()
+    alloc = ""
+    still: tuple[str, ...] = ()
+    if command:
+        assert found is not None, "it has a command"
+        alloc = next((one.id for one in state.of_service(found.service)
+                      if one.live and one.status == "healthy" and one.node == record.node), "")
+        if not alloc:
+            raise NotYet(f"{found.service} is not healthy, and {command[0]} runs in it",
+                         hint=f"see why with: mill logs {found.service}")
+    else:
+        still = tuple(one.id for one in holders(state, [volume]) if one.node == record.node)
+    known = state.backups.get(volume, Backups())
+    return BackUp(
+        term=term, job=job.id, place=place, folder=record.folder, line=line_of(state, volume),
+        keep=found.backup.keep if found else 7, command=command, alloc=alloc, holders=still,
+        known=bool(known.snapshots), anew=not job.due_ms)
+
+
+def _restore(state: State, volume: str, job: Job, place: Place, term: int) -> Restore:
+    found, record = wanted(state, job.like or volume), state.volumes.get(job.like or volume)
+    if found is not None and found.service in coming_images(state):
+        raise ImageComes(f"the image of {found.service} comes back from the backups first")
+    back = found.back if found else WayBack()
+    return Restore(
+        term=term, job=job.id, place=place, into=job.folder, snapshot=job.snapshot,
+        like=record.folder if record else "", command=back.command, file=back.file,
+        check=found.backup.check if found and job.kind == "verify" else (),
+        trial=trial_order(state, found.service, job.node, term, job.id, found.volume, job.folder)
+        if found else None, verify=job.kind == "verify", lines=_lines(state, job.like or volume))
+
+
+def _lines(state: State, volume: str) -> tuple[str, ...]:
+    """Whose data a restore takes, the likeliest first: clusters may share a store, and have volumes
+    of one name."""
+    known = state.backups.get(volume, Backups())
+    return line_of(state, volume), known.line, f"{state.cluster}-"
 
 
 # Backups as a person handles them: where they go, one now, one back, one tried.

@@ -33,59 +33,7 @@ from reconciler.plan.volumes import is_needless, moves_with, new_home
 from reconciler.stored import needed
 from reconciler.waits import in_time
 
-# The leader's calls to agents about volumes: a copy to another node, and the end of an old one.
-
-
-DROP_S = 30.0
-HEARD_S = 3.0
-KEEP_S = 1800.0
-"""Where volumes have a disk of their own, it is copied there."""
-
-
-class VolumeCalls(Peers, frozen=True):
-    """While this node leads."""
-
-    async def fetch(self, record: VolumeRecord, move: VolumeMove) -> AsyncGenerator[int, None]:
-        """Have the volume's copy on the node that it goes to, and tell its bytes as they come.
-        Returns once it is there, whole."""
-        order = o.FetchVolume(term=self.ledger.term, node=record.node,
-                              address=self._up(record.node), folder=record.folder, into=move.folder)
-        async with aclosing(self.steps(move.to, o.FETCH, order, self._up(move.to))) as steps:
-            async for step in steps:
-                yield step.bytes
-                if step.done:
-                    return
-        raise Unavailable(f"{move.to} has not said that it has all")
-
-    async def drop(self, node: str, folder: str) -> None:
-        """Have a copy gone. Unavailable where the node is away, Refused where it is used."""
-        self._up(node)
-        await self.ask(node, o.DROP, o.DropVolume(term=self.ledger.term, folder=folder), DROP_S)
-
-    async def keep_left(self, node: str, one: LeftFolder, into: str) -> str:
-        """Have what a container left among the node's volumes; the folder's name there."""
-        order = o.KeepLeft(term=self.ledger.term, id=one.id, into=into)
-        return (await self.ask(node, o.KEEP_LEFT, order, KEEP_S)).folder
-
-    async def drop_left(self, node: str, one: LeftFolder) -> None:
-        """Have it forgotten, with what is still in it."""
-        await self.ask(node, o.DROP_LEFT, o.DropLeft(term=self.ledger.term, id=one.id), DROP_S)
-
-    def _up(self, node: str) -> str:
-        record = self.ledger.state.nodes.get(node)
-        if record is None or record.status == "down":
-            raise Unavailable(f"{node} is {'down' if record else 'no node of this cluster'}")
-        return record.agent
-
-
-# The leader's loop over volumes: those that move are copied, those of draining nodes begin to, and
-# copies that are needed no more go.
-#
-# All that counts is in the log. A leader that dies in the middle of a copy leaves nothing of it,
-# and the next one begins it anew; until the log says otherwise the volume is where it was.
-
-
-log = structlog.get_logger("mill.volumes")
+log = structlog.get_logger()
 
 LOOK_S = 1.0
 AGAIN_S = 1.0
@@ -98,6 +46,175 @@ DRAIN_AGAIN_S = 600.0
 VACANT_AGAIN_S = 10.0
 """But where nothing uses the volume, its service waits for the move: nothing starts on a node that
 is drained."""
+
+DROP_S = 30.0
+HEARD_S = 3.0
+KEEP_S = 1800.0
+"""Where volumes have a disk of their own, it is copied there."""
+
+TELL_S = 0.5
+SERVE_S = 300.0
+"""What services get to become healthy at the new place, before a person is told."""
+
+
+class Volumes(msgspec.Struct, frozen=True):
+    """On the leader. `loop` does the moves."""
+
+    ledger: Ledger
+    loop: VolumeLoop
+
+    async def delete(self, name: str, request: str = "") -> None:
+        """Its data goes, everywhere; so does what a container left, by its id. NotFound;
+        CommandRefused while it is used."""
+        if "." in name:  # which no volume's name has
+            await self._drop(*self._left(name))
+            return
+        self._known(name)
+        await self.ledger.propose(c.DeleteVolume(name, request=request))
+
+    def left(self) -> list[tuple[str, LeftFolder]]:
+        """What containers left where no volume is, with its node, by id; what became a volume is
+        none of it any more."""
+        folders = {one.folder for one in self.ledger.state.volumes.values()}
+        return sorted(((link.node, one) for link in self.loop.links.all()
+                       if link.connected and (space := link.beat.space) for one in space.left
+                       if one.kept not in folders or not one.kept), key=lambda found: found[1].id)
+
+    async def keep(self, written: str, name: str) -> tuple[LeftFolder, str, str]:
+        """Make a volume of it, or the data of a volume that there is; what it was, and the volume's
+        name and node. `written`: its id, or the service of which it is the last. `name` "" is the
+        volume that the service has there, or one called like the service.
+
+        CommandRefused before anything is touched."""
+        state = self.ledger.state
+        node, one = self._left(written)
+        name = name or next((volume.name for volume in kept(state.live_spec(one.service))
+                             if volume.path == one.path), one.service)
+        if not NAME.fullmatch(name):
+            raise Unprocessable(f"{name[:64]!r} is not a name of a volume",
+                                hint="lower-case letters, digits and single -, at most 40")
+        wanted = c.KeepFolder(name=name, node=node, folder=one.kept or folder_name(
+            state.cluster, name, state.index, self.ledger.clock.wall_ms()))
+        check_all_know(needed(wanted), state)
+        try:
+            keep_folder(state, wanted)
+        except Refused as refused:
+            raise CommandRefused(refused) from None
+        folder = await self.loop.calls.keep_left(node, one, wanted.folder)
+        await self.ledger.propose(replace(wanted, folder=folder))
+        await self._drop(node, one)
+        return one, name, node
+
+    async def _drop(self, node: str, one: LeftFolder) -> None:
+        """Until its node does not tell of it any more: whoever lists them next, as a rule."""
+        await self.loop.calls.drop_left(node, one)
+        await self.loop.links.within(
+            HEARD_S, lambda: all(other.id != one.id for _, other in self.left()))
+
+    def _left(self, written: str) -> tuple[str, LeftFolder]:
+        there = self.left()
+        own = [found for found in there if written == found[1].id] or sorted(
+            (found for found in there if written == found[1].service),
+            key=lambda found: found[1].until_ms)
+        if not own:
+            raise NotFound(f"no container left {written[:64]}",
+                           hint="mill volume list shows what was left")
+        return own[-1]
+
+    async def forget(self, name: str, request: str = "") -> None:
+        """Give up what its node has. NotFound; CommandRefused while that node is up and has it."""
+        record = self._known(name)
+        there = self.loop.folders(record.node)
+        missing = record.filled and there is not None and record.folder not in there
+        await self.ledger.propose(c.ForgetVolume(name, missing, request=request))
+
+    async def move(self, name: str, to: str) -> AsyncIterator[MoveStep]:
+        """Move it, with all that has to be at one place with it, and tell how that goes until
+        `done` or `failed`. `to` "" is wherever there is room. One that moves already is followed.
+
+        Whatever is refused is refused before the first step: NotFound, Conflict, CommandRefused.
+        """
+        record = self._known(name)
+        if record.move is None and not (to and record.node == to):
+            state = self.ledger.state
+            names = tuple(one for one in moves_with(state, name) if state.volumes[one].node != to)
+            home = self._home(names, to)
+            await self.ledger.propose(c.MoveVolumes(names, home))
+            record = self._known(name)
+        elif record.move is not None and to not in ("", record.move.to):
+            raise Conflict(f"volume {name} is moving to {record.move.to}",
+                           hint="wait until it is there, then move it on")
+        async for step in self._tell(record):
+            yield step
+
+    def _home(self, names: tuple[str, ...], to: str) -> str:
+        state, free = self.ledger.state, self.loop.free()
+        if to and to not in state.nodes:
+            raise NotFound(f"no node {to[:64]}", hint="list them with: mill nodes")
+        needs = sum(self.loop.used(state.volumes[one]) for one in names if one in state.volumes)
+        if to and free.get(to, needs) < needs:
+            raise Conflict(f"{to} has {about(free[to])} free on its disk, and "
+                           f"{', '.join(names)} takes {about(needs)}",
+                           hint="make room there, or name another node")
+        found = new_home(state, names, needs, {to: free.get(to, needs)} if to else free) \
+            if names else to
+        if isinstance(found, str):
+            return found
+        raise Conflict(f"volume {', '.join(names)} has nowhere to go: "
+                       f"{found.text.partition(': ')[2] or found.text}",
+                       hint="make room on another node, or add one")
+
+    async def _tell(self, record: VolumeRecord) -> AsyncIterator[MoveStep]:
+        clock = self.ledger.clock
+        began, name, move = clock.monotonic(), record.name, record.move
+        told, since = MoveStep(phase="moving", volume=name), began
+        if move is not None:
+            others = ", ".join(one for one in move.names if one != name)
+            yield replace(told, node=move.to, message=f"with {others}" if others else "")
+        while told.phase not in ("done", "failed"):
+            state = self.ledger.state
+            step = self._step(state, name, move.to if move else record.node)
+            if step.phase != told.phase:
+                since = clock.monotonic()
+            if step.phase == "starting" and clock.monotonic() - since > SERVE_S:
+                step = replace(step, phase="failed", reason="the volume is there, but "
+                               f"{step.service} is not healthy with it: see mill logs")
+            if step != told:
+                told = step
+                yield replace(step, elapsed=clock.monotonic() - began)
+            await in_time(TELL_S, self.ledger.changed(state))
+
+    def _step(self, state: State, name: str, to: str) -> MoveStep:
+        """What the move is at now."""
+        record = state.volumes.get(name)
+        if record is None:
+            return MoveStep(phase="failed", volume=name, reason="it was deleted")
+        if record.move is not None:
+            using = sorted({one.service for one in holders(state, record.move.names)})
+            if using:
+                return MoveStep(phase="stopping", volume=name, service=", ".join(using))
+            at = next(((one, self.loop.copying[one]) for one in record.move.names
+                       if one in self.loop.copying), None)
+            return MoveStep(phase="copying", volume=at[0] if at else name, node=record.move.to,
+                            bytes=at[1].bytes if at else 0, total=at[1].total if at else -1)
+        if record.node != to:
+            return MoveStep(phase="failed", volume=name, node=record.node,
+                            reason=record.fault or f"it is on {record.node or 'no node'}")
+        late = ", ".join(unwell(state, name))
+        return MoveStep(phase="starting" if late else "done", volume=name, node=to, service=late)
+
+    def _known(self, name: str) -> VolumeRecord:
+        record = self.ledger.state.volumes.get(name)
+        if record is None:
+            raise NotFound(f"no volume {name[:64]}", hint="list them with: mill volume list")
+        return record
+
+
+# The leader's loop over volumes: those that move are copied, those of draining nodes begin to, and
+# copies that are needed no more go.
+#
+# All that counts is in the log. A leader that dies in the middle of a copy leaves nothing of it,
+# and the next one begins it anew; until the log says otherwise the volume is where it was.
 
 
 class Copying(msgspec.Struct):
@@ -269,159 +386,40 @@ class VolumeLoop(msgspec.Struct):
         return record.folder in (self.folders(record.node) or ())
 
 
-TELL_S = 0.5
-SERVE_S = 300.0
-"""What services get to become healthy at the new place, before a person is told."""
+# The leader's calls to agents about volumes: a copy to another node, and the end of an old one.
 
 
-class Volumes(msgspec.Struct, frozen=True):
-    """On the leader. `loop` does the moves."""
+class VolumeCalls(Peers, frozen=True):
+    """While this node leads."""
 
-    ledger: Ledger
-    loop: VolumeLoop
+    async def fetch(self, record: VolumeRecord, move: VolumeMove) -> AsyncGenerator[int, None]:
+        """Have the volume's copy on the node that it goes to, and tell its bytes as they come.
+        Returns once it is there, whole."""
+        order = o.FetchVolume(term=self.ledger.term, node=record.node,
+                              address=self._up(record.node), folder=record.folder, into=move.folder)
+        async with aclosing(self.steps(move.to, o.FETCH, order, self._up(move.to))) as steps:
+            async for step in steps:
+                yield step.bytes
+                if step.done:
+                    return
+        raise Unavailable(f"{move.to} has not said that it has all")
 
-    async def delete(self, name: str, request: str = "") -> None:
-        """Its data goes, everywhere; so does what a container left, by its id. NotFound;
-        CommandRefused while it is used."""
-        if "." in name:  # which no volume's name has
-            await self._drop(*self._left(name))
-            return
-        self._known(name)
-        await self.ledger.propose(c.DeleteVolume(name, request=request))
+    async def drop(self, node: str, folder: str) -> None:
+        """Have a copy gone. Unavailable where the node is away, Refused where it is used."""
+        self._up(node)
+        await self.ask(node, o.DROP, o.DropVolume(term=self.ledger.term, folder=folder), DROP_S)
 
-    def left(self) -> list[tuple[str, LeftFolder]]:
-        """What containers left where no volume is, with its node, by id; what became a volume is
-        none of it any more."""
-        folders = {one.folder for one in self.ledger.state.volumes.values()}
-        return sorted(((link.node, one) for link in self.loop.links.all()
-                       if link.connected and (space := link.beat.space) for one in space.left
-                       if one.kept not in folders or not one.kept), key=lambda found: found[1].id)
+    async def keep_left(self, node: str, one: LeftFolder, into: str) -> str:
+        """Have what a container left among the node's volumes; the folder's name there."""
+        order = o.KeepLeft(term=self.ledger.term, id=one.id, into=into)
+        return (await self.ask(node, o.KEEP_LEFT, order, KEEP_S)).folder
 
-    async def keep(self, written: str, name: str) -> tuple[LeftFolder, str, str]:
-        """Make a volume of it, or the data of a volume that there is; what it was, and the volume's
-        name and node. `written`: its id, or the service of which it is the last. `name` "" is the
-        volume that the service has there, or one called like the service.
+    async def drop_left(self, node: str, one: LeftFolder) -> None:
+        """Have it forgotten, with what is still in it."""
+        await self.ask(node, o.DROP_LEFT, o.DropLeft(term=self.ledger.term, id=one.id), DROP_S)
 
-        CommandRefused before anything is touched."""
-        state = self.ledger.state
-        node, one = self._left(written)
-        name = name or next((volume.name for volume in kept(state.live_spec(one.service))
-                             if volume.path == one.path), one.service)
-        if not NAME.fullmatch(name):
-            raise Unprocessable(f"{name[:64]!r} is not a name of a volume",
-                                hint="lower-case letters, digits and single -, at most 40")
-        wanted = c.KeepFolder(name=name, node=node, folder=one.kept or folder_name(
-            state.cluster, name, state.index, self.ledger.clock.wall_ms()))
-        check_all_know(needed(wanted), state)
-        try:
-            keep_folder(state, wanted)
-        except Refused as refused:
-            raise CommandRefused(refused) from None
-        folder = await self.loop.calls.keep_left(node, one, wanted.folder)
-        await self.ledger.propose(replace(wanted, folder=folder))
-        await self._drop(node, one)
-        return one, name, node
-
-    async def _drop(self, node: str, one: LeftFolder) -> None:
-        """Until its node does not tell of it any more: whoever lists them next, as a rule."""
-        await self.loop.calls.drop_left(node, one)
-        await self.loop.links.within(
-            HEARD_S, lambda: all(other.id != one.id for _, other in self.left()))
-
-    def _left(self, written: str) -> tuple[str, LeftFolder]:
-        there = self.left()
-        own = [found for found in there if written == found[1].id] or sorted(
-            (found for found in there if written == found[1].service),
-            key=lambda found: found[1].until_ms)
-        if not own:
-            raise NotFound(f"no container left {written[:64]}",
-                           hint="mill volume list shows what was left")
-        return own[-1]
-
-    async def forget(self, name: str, request: str = "") -> None:
-        """Give up what its node has. NotFound; CommandRefused while that node is up and has it."""
-        record = self._known(name)
-        there = self.loop.folders(record.node)
-        missing = record.filled and there is not None and record.folder not in there
-        await self.ledger.propose(c.ForgetVolume(name, missing, request=request))
-
-    async def move(self, name: str, to: str) -> AsyncIterator[MoveStep]:
-        """Move it, with all that has to be at one place with it, and tell how that goes until
-        `done` or `failed`. `to` "" is wherever there is room. One that moves already is followed.
-
-        Whatever is refused is refused before the first step: NotFound, Conflict, CommandRefused.
-        """
-        record = self._known(name)
-        if record.move is None and not (to and record.node == to):
-            state = self.ledger.state
-            names = tuple(one for one in moves_with(state, name) if state.volumes[one].node != to)
-            home = self._home(names, to)
-            await self.ledger.propose(c.MoveVolumes(names, home))
-            record = self._known(name)
-        elif record.move is not None and to not in ("", record.move.to):
-            raise Conflict(f"volume {name} is moving to {record.move.to}",
-                           hint="wait until it is there, then move it on")
-        async for step in self._tell(record):
-            yield step
-
-    def _home(self, names: tuple[str, ...], to: str) -> str:
-        state, free = self.ledger.state, self.loop.free()
-        if to and to not in state.nodes:
-            raise NotFound(f"no node {to[:64]}", hint="list them with: mill nodes")
-        needs = sum(self.loop.used(state.volumes[one]) for one in names if one in state.volumes)
-        if to and free.get(to, needs) < needs:
-            raise Conflict(f"{to} has {about(free[to])} free on its disk, and "
-                           f"{', '.join(names)} takes {about(needs)}",
-                           hint="make room there, or name another node")
-        found = new_home(state, names, needs, {to: free.get(to, needs)} if to else free) \
-            if names else to
-        if isinstance(found, str):
-            return found
-        raise Conflict(f"volume {', '.join(names)} has nowhere to go: "
-                       f"{found.text.partition(': ')[2] or found.text}",
-                       hint="make room on another node, or add one")
-
-    async def _tell(self, record: VolumeRecord) -> AsyncIterator[MoveStep]:
-        clock = self.ledger.clock
-        began, name, move = clock.monotonic(), record.name, record.move
-        told, since = MoveStep(phase="moving", volume=name), began
-        if move is not None:
-            others = ", ".join(one for one in move.names if one != name)
-            yield replace(told, node=move.to, message=f"with {others}" if others else "")
-        while told.phase not in ("done", "failed"):
-            state = self.ledger.state
-            step = self._step(state, name, move.to if move else record.node)
-            if step.phase != told.phase:
-                since = clock.monotonic()
-            if step.phase == "starting" and clock.monotonic() - since > SERVE_S:
-                step = replace(step, phase="failed", reason="the volume is there, but "
-                               f"{step.service} is not healthy with it: see mill logs")
-            if step != told:
-                told = step
-                yield replace(step, elapsed=clock.monotonic() - began)
-            await in_time(TELL_S, self.ledger.changed(state))
-
-    def _step(self, state: State, name: str, to: str) -> MoveStep:
-        """What the move is at now."""
-        record = state.volumes.get(name)
-        if record is None:
-            return MoveStep(phase="failed", volume=name, reason="it was deleted")
-        if record.move is not None:
-            using = sorted({one.service for one in holders(state, record.move.names)})
-            if using:
-                return MoveStep(phase="stopping", volume=name, service=", ".join(using))
-            at = next(((one, self.loop.copying[one]) for one in record.move.names
-                       if one in self.loop.copying), None)
-            return MoveStep(phase="copying", volume=at[0] if at else name, node=record.move.to,
-                            bytes=at[1].bytes if at else 0, total=at[1].total if at else -1)
-        if record.node != to:
-            return MoveStep(phase="failed", volume=name, node=record.node,
-                            reason=record.fault or f"it is on {record.node or 'no node'}")
-        late = ", ".join(unwell(state, name))
-        return MoveStep(phase="starting" if late else "done", volume=name, node=to, service=late)
-
-    def _known(self, name: str) -> VolumeRecord:
-        record = self.ledger.state.volumes.get(name)
-        if record is None:
-            raise NotFound(f"no volume {name[:64]}", hint="list them with: mill volume list")
-        return record
+    def _up(self, node: str) -> str:
+        record = self.ledger.state.nodes.get(node)
+        if record is None or record.status == "down":
+            raise Unavailable(f"{node} is {'down' if record else 'no node of this cluster'}")
+        return record.agent
