@@ -13,6 +13,7 @@ from reconciler.fsm.records import Failure, Origin, Run, TaskChange
 from reconciler.language.spec import TaskSpec, canonical, spec_hash
 from reconciler.plan.reserved import reserved
 from tests.fsm.machine import Machine, cluster, service
+from tests.points import ALL
 
 HOUR_MS = 3_600_000
 
@@ -162,13 +163,13 @@ def test_a_run_is_lost_with_its_node() -> None:
     assert (lost.status, lost.reason, lost.ended_well) == ("lost", "node-1 is down", False)
 
 
-def test_ten_thousand_short_tasks_leave_nothing_behind() -> None:
+def test_many_short_tasks_leave_nothing_behind() -> None:
     """But the last few results; whatever they were: of a task, or of images that come once."""
     machine = cluster()
     spec = task("report")
     deployed(machine, spec)
     size = 0
-    for number in range(5_000):
+    for number in range(5_000 if ALL else 500):
         assert not run(machine, spec, f"report-{number}")
         end(machine, f"report-{number}", code=number % 2)
         once = task("web", command=(f"job {number}",))

@@ -152,9 +152,17 @@ holds = st.dictionaries(names, st.builds(Reserved, st.integers(0, 2000), st.inte
 presence = st.dictionaries(st.sampled_from(["d1", "d2"]), st.frozensets(names))
 
 
-@given(asked, clusters, holds, presence)
+@given(asked, clusters, holds, presence, st.randoms())
 @settings(max_examples=300, deadline=None)
-def test_no_node_is_filled_over_its_capacity(demands, on, held, present):
+def test_whatever_is_asked_of_whatever_nodes(demands, on, held, present, rng):
+    """All of each example: to draw one takes many times as long as to place it."""
+    no_node_is_filled_over_its_capacity(demands, on, held, present)
+    the_order_of_the_input_never_matters(demands, on, held, present, rng)
+    every_service_is_placed_whole_or_named_as_short(demands, on, held, present)
+    one_service_alone_goes_where_looking_at_every_node_would_put_it(demands, on, held, present)
+
+
+def no_node_is_filled_over_its_capacity(demands, on, held, present):
     placed = place(demands, on, held, present)
     by_name = {d.service: d for d in demands}
     for there in on:
@@ -169,9 +177,7 @@ def test_no_node_is_filled_over_its_capacity(demands, on, held, present):
         assert before.allocations + len(new) <= NODE_ADDRESSES
 
 
-@given(asked, clusters, holds, presence, st.randoms())
-@settings(max_examples=200, deadline=None)
-def test_the_order_of_the_input_never_matters(demands, on, held, present, rng):
+def the_order_of_the_input_never_matters(demands, on, held, present, rng):
     first = place(demands, on, held, present)
     shuffled = list(demands)
     rng.shuffle(shuffled)
@@ -180,9 +186,7 @@ def test_the_order_of_the_input_never_matters(demands, on, held, present, rng):
     assert place(shuffled, turned, dict(reversed(list(held.items()))), present) == first
 
 
-@given(asked, clusters, holds, presence)
-@settings(max_examples=200, deadline=None)
-def test_every_service_is_placed_whole_or_named_as_short(demands, on, held, present):
+def every_service_is_placed_whole_or_named_as_short(demands, on, held, present):
     placed = place(demands, on, held, present)
     short = {s.service for s in placed.shortages}
     for demand in demands:
@@ -195,11 +199,7 @@ def test_every_service_is_placed_whole_or_named_as_short(demands, on, held, pres
         assert {s.keep: s.node for s in slots if s.keep} == stays
 
 
-@given(asked, clusters, holds, presence)
-@settings(max_examples=200, deadline=None)
-def test_one_service_alone_goes_where_looking_at_every_node_would_put_it(
-    demands, on, held, present
-):
+def one_service_alone_goes_where_looking_at_every_node_would_put_it(demands, on, held, present):
     for demand in demands:
         placed = place([demand], on, held, present)
         assert placed.slots.get(demand.service) == _plainly(demand, on, held, present)

@@ -207,47 +207,38 @@ def tried(cluster: Cluster, manifest, prune: bool, owner: str, build: int):
 
 @given(deploys)
 @settings(max_examples=120, deadline=None)
-def test_a_plan_carried_out_leaves_nothing_to_plan(history):
-    cluster = three_nodes()
-    for manifest, prune, owner, build in history:
-        plan = tried(cluster, manifest, prune, owner, build)
-        if plan is None or any("keeps its hotfix" in w for w in plan.warnings):
-            continue
-        again = cluster.plan(*manifest, owner=owner, prune=prune, build=build)
-        assert again.changes == ()
-        assert {one.action for one in again.diffs} <= {"unchanged"}
-
-
-@given(deploys)
-@settings(max_examples=120, deadline=None)
-def test_what_is_unchanged_never_moves(history):
+def test_whatever_is_deployed(history):
     cluster = three_nodes()
     for manifest, prune, owner, build in history:
         before = {name: cluster.running(name) for name in NAMES}
         plan = tried(cluster, manifest, prune, owner, build)
-        action = {one.service: one.action for one in plan.diffs} if plan else {}
-        keeps = {one.service: one.keeps for one in plan.diffs} if plan else {}
-        for name in NAMES:
-            if action.get(name, "unchanged") == "unchanged":
-                assert cluster.running(name) == before[name]
-            elif keeps[name]:
-                smaller, larger = sorted((before[name], cluster.running(name)), key=len)
-                assert smaller.items() <= larger.items()
-            else:
-                assert before[name].keys().isdisjoint(cluster.running(name))
+        what_is_unchanged_never_moves(cluster, plan, before)
+        no_node_holds_more_than_it_has(cluster)
+        if plan is not None and not any("keeps its hotfix" in w for w in plan.warnings):
+            again = cluster.plan(*manifest, owner=owner, prune=prune, build=build)
+            assert again.changes == (), "a plan carried out leaves nothing to plan"
+            assert {one.action for one in again.diffs} <= {"unchanged"}
 
 
-@given(deploys)
-@settings(max_examples=60, deadline=None)
-def test_no_node_ever_holds_more_than_it_has(history):
-    cluster = three_nodes()
-    for manifest, prune, owner, build in history:
-        tried(cluster, manifest, prune, owner, build)
-        for node in cluster.state.nodes.values():
-            held = [a for a in cluster.state.allocations.values()
-                    if a.node == node.name and a.status not in ENDED]
-            assert sum(a.cpu_milli for a in held) <= node.cpu_milli
-            assert sum(a.memory_bytes for a in held) <= node.memory_bytes
+def what_is_unchanged_never_moves(cluster, plan, before):
+    action = {one.service: one.action for one in plan.diffs} if plan else {}
+    keeps = {one.service: one.keeps for one in plan.diffs} if plan else {}
+    for name in NAMES:
+        if action.get(name, "unchanged") == "unchanged":
+            assert cluster.running(name) == before[name]
+        elif keeps[name]:
+            smaller, larger = sorted((before[name], cluster.running(name)), key=len)
+            assert smaller.items() <= larger.items()
+        else:
+            assert before[name].keys().isdisjoint(cluster.running(name))
+
+
+def no_node_holds_more_than_it_has(cluster):
+    for node in cluster.state.nodes.values():
+        held = [a for a in cluster.state.allocations.values()
+                if a.node == node.name and a.status not in ENDED]
+        assert sum(a.cpu_milli for a in held) <= node.cpu_milli
+        assert sum(a.memory_bytes for a in held) <= node.memory_bytes
 
 
 @given(manifests, manifests, st.randoms())
