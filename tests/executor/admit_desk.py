@@ -1,12 +1,10 @@
-"""Admission over a real state machine, a real reader and a real registry, as fixtures."""
+"""Admission over a real state machine, a real reader and a real registry."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 import pytest
-import pytest_asyncio
 
 from reconciler.executor.admission.admit import Admission, Admitted
 from reconciler.executor.admission.reading import Reader
@@ -19,24 +17,10 @@ from reconciler.fsm.state import State
 from reconciler.fsm.step import open_secret, seal
 from reconciler.language.source import InvalidManifest
 from tests.images.build import File, image, layer, push
-from tests.images.registry import local_registry
-from tests.plan.cluster import Cluster, three_nodes
+from tests.plan.cluster import Cluster
 
 KEY = b"k" * 32
 PINNED = "registry.example.com/x@sha256:" + "1" * 64
-
-
-@pytest.fixture(scope="module")
-def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with local_registry(tmp_path_factory.mktemp("registry")) as url:
-        yield url
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def reader():
-    reading = Reader()
-    yield reading
-    await reading.close()
 
 
 @dataclass
@@ -108,11 +92,6 @@ class Desk:
 
 def opened(secret: Secret) -> str:
     return open_secret(KEY, secret)
-
-
-@pytest.fixture
-def desk(reader: Reader, registry: str) -> Desk:
-    return Desk(reader, registry, three_nodes())
 
 
 def one(name: str = "web", image: str = PINNED, more: str = "") -> str:

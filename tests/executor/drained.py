@@ -3,31 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 
 from reconciler.edge.table import edge_table
 from reconciler.executor.nodes.service import Nodes
 from reconciler.executor.requests import DrainStep
 from reconciler.fsm.records import ENDED, Allocation
 from reconciler.fsm.state import State
-from reconciler.language.spec import Health, ServiceSpec
 from reconciler.ledger.ledger import StateMachine
 from tests.executor.world import World
-from tests.executor.world import service as quick_service
+from tests.executor.world import patient as service
 
 PLENTY_MS = 120_000
-
-
-def service(name: str, tag: str = "ok", **changes: object) -> ServiceSpec:
-    """One that has all the time it needs: the machine may be busy."""
-    return quick_service(name, tag, **{"health": Health(
-        kind="command", command=("check",), interval_ms=100, deadline_ms=100_000,
-        unhealthy=1_000), **changes})
-
-
-async def until(w: World, holds: Callable[[State], bool]) -> State:
-    async with asyncio.timeout(60):
-        return await w.ledger.until(holds)
 
 
 async def drained(w: World, name: str, timeout_ms: int = PLENTY_MS) -> list[DrainStep]:

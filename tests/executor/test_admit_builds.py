@@ -8,11 +8,9 @@ from reconciler.errors import Unprocessable
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import Origin
-from tests.executor.admit_desk import Desk, desk, reader, registry
+from tests.executor.admit_desk import Desk
 
-__all__ = ["desk", "reader", "registry"]
-
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 WEB = 'service "web" {\n  build { }\n  port = 80\n  cpu = 0.1\n}\n'
 GIT = Origin(kind="git", source="app", commit="c1")

@@ -9,10 +9,9 @@ from reconciler.fsm.apply_cluster import secret_users
 from reconciler.fsm.records import Account, SealedText
 from reconciler.plan.diff import RouteTaken
 from tests.edge.hosts import WebAuthority
-from tests.executor.admit_desk import Desk, desk, one, reader, registry
+from tests.executor.admit_desk import Desk, one
 
-__all__ = ["desk", "reader", "registry"]
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 WEB = WebAuthority()
 ROUTE = '  route "app.example.com" { tls_secret = "app" }'

@@ -22,13 +22,12 @@ from reconciler.executor.containerd.registry_session import PullFailed
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.records import Origin
 from reconciler.fsm.state import State
-from tests.executor.admit_desk import Desk, desk, one, opened, reader, registry
+from tests.executor.admit_desk import Desk, one, opened
 from tests.images.registry import PASSWORD, USER, local_registry
 from tests.plan.cluster import digest, service, three_nodes
 from tests.ports import free_port
 
-__all__ = ["desk", "reader", "registry"]
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 async def test_a_moved_tag_counts_only_where_the_spec_is_new_or_asks_always(desk: Desk):

@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 
 from reconciler.fsm.apply_cluster import secret_users
-from tests.executor.admit_desk import Desk, desk, one, reader, registry
+from tests.executor.admit_desk import Desk, one
 
-__all__ = ["desk", "reader", "registry"]
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 ROUTE = '  route "app.example.com" { auth = "admins" }'
 

@@ -11,10 +11,9 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.codec import NotAllKnow
 from reconciler.fsm.records import Origin, Source
 from reconciler.language.source import InvalidManifest
-from tests.executor.admit_desk import Desk, desk, reader, registry
+from tests.executor.admit_desk import Desk
 
-__all__ = ["desk", "reader", "registry"]
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 @pytest.mark.parametrize(("words", "field"), [

@@ -17,8 +17,9 @@ from reconciler.executor.tasks.asked import Tasks
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import Run, Secret
 from reconciler.language.spec import EnvVar, SecretRef, TaskSpec, Text, Volume
-from tests.executor.world import World, service, task, world
+from tests.executor.world import World, patient, task, world
 
+pytestmark = pytest.mark.asyncio(loop_scope="session")
 DIGEST = "sha256:" + "1" * 64
 
 
@@ -30,20 +31,16 @@ def _unseal(_secret: Secret) -> str:
     return "user:password"
 
 
-@pytest_asyncio.fixture
-async def desk(tmp_path: Path) -> AsyncIterator[tuple[World, Tasks]]:
+@pytest_asyncio.fixture(loop_scope="session")
+async def desk(tmp_path: Path, reader: Reader) -> AsyncIterator[tuple[World, Tasks]]:
     """A cluster with the service `web` and the task `report`."""
-    reader = Reader()
-    try:
-        async with world(tmp_path) as w:
-            await w.ledger.propose(c.SetSecret("key", b"n" * 12, b"sealed"))
-            await w.ended(await w.deploy(
-                service("web", user="7", env=(
-                    EnvVar("KEY", (SecretRef("key"),)), EnvVar("MODE", (Text("serve"),)))),
-                tasks=(task("report", cpu_milli=500),)))
-            yield w, Tasks(w.ledger, Admission(w.ledger.read, reader, _resolve, _unseal))
-    finally:
-        await reader.close()
+    async with world(tmp_path, wired=False) as w:
+        await w.ledger.propose(c.SetSecret("key", b"n" * 12, b"sealed"))
+        await w.ended(await w.deploy(
+            patient("web", user="7", env=(
+                EnvVar("KEY", (SecretRef("key"),)), EnvVar("MODE", (Text("serve"),)))),
+            tasks=(task("report", cpu_milli=500),)))
+        yield w, Tasks(w.ledger, Admission(w.ledger.read, reader, _resolve, _unseal))
 
 
 async def _spec(w: World, tasks: Tasks, key: str = "k", **asked: object) -> tuple[Run, TaskSpec]:
@@ -139,14 +136,14 @@ async def test_a_run_that_has_ended_cannot_be_stopped(desk: tuple[World, Tasks])
         await tasks.stop(run.id, "alice")
 
 
-async def test_the_service_s_volumes_come_where_they_are_asked_for(tmp_path: Path) -> None:
-    reader = Reader()
-    async with world(tmp_path) as w:
-        await w.ended(await w.deploy(service("db", volumes=(
+async def test_the_service_s_volumes_come_where_they_are_asked_for(
+    tmp_path: Path, reader: Reader
+) -> None:
+    async with world(tmp_path, wired=False) as w:
+        await w.ended(await w.deploy(patient("db", volumes=(
             Volume(name="data", path="/data", size_bytes=10**9),))))
         at = next(iter(w.ledger.state.of_service("db"))).node
         tasks = Tasks(w.ledger, Admission(w.ledger.read, reader, _resolve, _unseal))
         run, spec = await _spec(w, tasks, task="db", command=("ls",), volumes=True)
         assert (run.node, [one.name for one in spec.volumes]) == (at, ["data"])
         assert not (await _spec(w, tasks, "k2", task="db", command=("ls",)))[1].volumes
-    await reader.close()

@@ -11,12 +11,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reconciler.errors import Conflict, Unprocessable
-from reconciler.executor.backup import MAGIC, make_backup, open_backup, restore
+from reconciler.executor.backup import MAGIC, Opened, make_backup, open_backup, restore
 from reconciler.fsm import commands as c
+from reconciler.fsm.codec import contents
 from reconciler.fsm.records import Account, HostOrder, SealedText, Source
 from reconciler.fsm.state import State
 from reconciler.fsm.step import seal, unseal
-from tests.executor.world import service, world
+from tests.executor.world import played, service
 from tests.fsm.machine import cluster
 from tests.fsm.machine import service as spec
 from tests.replica import memory_ledger
@@ -45,14 +46,21 @@ def with_secret() -> State:
     return machine.state
 
 
-MADE = make_backup(with_secret(), OLD, PASSPHRASE, os.urandom)
-"""Made once: the passphrase costs a third of a second each time."""
+@pytest.fixture(scope="module")
+def made() -> bytes:
+    """Made and opened once: the passphrase costs a third of a second each time."""
+    return make_backup(with_secret(), OLD, PASSPHRASE, os.urandom)
 
 
-async def test_a_backup_opens_in_a_cluster_with_another_key() -> None:
+@pytest.fixture(scope="module")
+def opened(made: bytes) -> Opened:
+    return open_backup(made, PASSPHRASE)
+
+
+async def test_a_backup_opens_in_a_cluster_with_another_key(opened: Opened) -> None:
     ledger, replica = memory_ledger()
     await ledger.propose(c.InitCluster("new", "t", "0" * 64))
-    index, carried = await restore(ledger, open_backup(MADE, PASSPHRASE), NEW, os.urandom)
+    index, carried = await restore(ledger, opened, NEW, os.urandom)
     assert index == ledger.state.index
     assert carried.cluster == "test"
     versions = ledger.state.secrets["db"].versions
@@ -62,10 +70,10 @@ async def test_a_backup_opens_in_a_cluster_with_another_key() -> None:
     assert not any(b"hunter2" in entry for entry in replica.entries)
 
 
-async def test_certificates_come_along_and_who_orders_them_does_not() -> None:
+async def test_certificates_come_along_and_who_orders_them_does_not(opened: Opened) -> None:
     ledger, _ = memory_ledger()
     await ledger.propose(c.InitCluster("new", "t", "0" * 64))
-    await restore(ledger, open_backup(MADE, PASSPHRASE), NEW, os.urandom)
+    await restore(ledger, opened, NEW, os.urandom)
     pair = ledger.state.certificates[HOST].pair
     assert pair is not None
     assert unseal(NEW, HOST, pair) == "chain and key"
@@ -77,31 +85,30 @@ async def test_large_contents_go_in_entries_below_the_bound() -> None:
     for number in range(8):
         name, value, nonce = f"s{number}", os.urandom(60_000).hex(), os.urandom(12)
         assert not machine.do(c.SetSecret(name, nonce, seal(OLD, nonce, name, value)))
-    data = make_backup(machine.state, OLD, PASSPHRASE, os.urandom)
     ledger, replica = memory_ledger()
-    await restore(ledger, open_backup(data, PASSPHRASE), NEW, os.urandom)
+    await restore(ledger, Opened(OLD, contents(machine.state)), NEW, os.urandom)
     assert len(replica.entries) > 4
     assert max(map(len, replica.entries)) < 256 * 1024
     assert ledger.state.secrets.keys() == machine.state.secrets.keys()
 
 
-def test_nothing_secret_is_readable_in_the_file_and_where_it_is_from_is() -> None:
+def test_nothing_secret_is_readable_in_the_file_and_where_it_is_from_is(made: bytes) -> None:
     for text in (b"hunter2", b"web", OLD, OLD.hex().encode()):
-        assert text not in MADE
-    assert MADE.startswith(MAGIC)
-    assert b'"cluster":"test"' in MADE
+        assert text not in made
+    assert made.startswith(MAGIC)
+    assert b'"cluster":"test"' in made
 
 
-def test_the_wrong_passphrase_and_a_damaged_file_are_told_apart() -> None:
+def test_the_wrong_passphrase_and_a_damaged_file_are_told_apart(made: bytes) -> None:
     with pytest.raises(Unprocessable, match="passphrase does not open"):
-        open_backup(MADE, PASSPHRASE + "!")
-    for at in (len(MAGIC) + 2, len(MAGIC) + 40, len(MADE) // 2, len(MADE) - 1):
-        damaged = bytearray(MADE)
+        open_backup(made, PASSPHRASE + "!")
+    for at in (len(MAGIC) + 2, len(MAGIC) + 40, len(made) // 2, len(made) - 1):
+        damaged = bytearray(made)
         damaged[at] ^= 1
         with pytest.raises(Unprocessable, match="damaged"):
             open_backup(bytes(damaged), PASSPHRASE)
     with pytest.raises(Unprocessable, match="damaged"):
-        open_backup(MADE[:-1], PASSPHRASE)
+        open_backup(made[:-1], PASSPHRASE)
     with pytest.raises(Unprocessable, match="no backup"):
         open_backup(b"something else", PASSPHRASE)
 
@@ -120,11 +127,11 @@ def test_there_is_no_backup_without_a_good_passphrase(passphrase: str) -> None:
         make_backup(with_secret(), OLD, passphrase, os.urandom)
 
 
-async def test_a_cluster_that_is_not_empty_is_left_alone() -> None:
+async def test_a_cluster_that_is_not_empty_is_left_alone(opened: Opened) -> None:
     ledger, replica = memory_ledger()
     await ledger.propose(c.PutSource(Source(name="mine", url="file:///x")))
     with pytest.raises(Conflict, match="source mine"):
-        await restore(ledger, open_backup(MADE, PASSPHRASE), NEW, os.urandom)
+        await restore(ledger, opened, NEW, os.urandom)
     assert len(replica.entries) == 1
 
 
@@ -132,11 +139,11 @@ async def test_what_ran_before_runs_again_after_a_restore(tmp_path: Path) -> Non
     """From one world's deploy to another's containers, started by the loop that heals."""
     (tmp_path / "old").mkdir()
     (tmp_path / "new").mkdir()
-    async with world(tmp_path / "old") as old:
+    async with played(tmp_path / "old") as old:
         await old.ended(await old.deploy(service("web", replicas=3), service("api")))
         data = make_backup(old.ledger.state, OLD, PASSPHRASE, os.urandom)
         before = old.ledger.state
-    async with world(tmp_path / "new", nodes=2) as new:
+    async with played(tmp_path / "new", nodes=2) as new:
         await restore(new.ledger, open_backup(data, PASSPHRASE), NEW, os.urandom)
         async with asyncio.timeout(60):
             state = await new.ledger.until(lambda s: sum(

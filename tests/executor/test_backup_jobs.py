@@ -30,10 +30,12 @@ from reconciler.executor.agent.orders import (
     Sealed,
 )
 from reconciler.fsm.step import seal
+from tests.executor.stores import begin_repository
 from tests.executor.world import MemoryRuntime
 
 KEY, NONCE = b"k" * 32, b"n" * 12
-PASSWORD = Sealed("p", NONCE, seal(KEY, NONCE, "p", "a password of a store"))
+WORDS = "a password of a store"
+PASSWORD = Sealed("p", NONCE, seal(KEY, NONCE, "p", WORDS))
 DEADLINE_S = 120.0
 
 
@@ -93,6 +95,11 @@ class Node:
         self.jobs = BackupJobs(self.writers, restoring, self.volumes, self.home, KEY, whole_cluster,
                                no_images)
 
+    def begin(self, *names: str) -> None:
+        """These repositories are there, and open at once."""
+        for name in names:
+            begin_repository(self.store / name, WORDS)
+
     def place(self, name: str = "volumes/db") -> Place:
         return Place(store=str(self.store), name=name, password=PASSWORD)
 
@@ -116,10 +123,17 @@ class Node:
 
 
 @pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[Node]:
+async def new(tmp_path: Path) -> AsyncIterator[Node]:
+    """Its store is empty."""
     made = Node(tmp_path)
     yield made
     await made.jobs.close()
+
+
+@pytest.fixture
+def node(new: Node) -> Node:
+    new.begin("cluster", "volumes/db")
+    return new
 
 
 def fill(folder: Path, text: str = "rows") -> None:
@@ -153,6 +167,12 @@ async def test_files_come_back_with_owners_modes_and_attributes(node: Node) -> N
     await node.back_up("four")
     await node.restore("five")
     assert seen(node.volumes / "db.five") == seen(node.volumes / "db.1")
+
+
+async def test_the_first_backup_makes_its_repository(new: Node) -> None:
+    fill(new.volumes / "db.1")
+    made = await new.back_up("one")
+    assert (made.error, len(made.snapshots or ())) == ("", 1)
 
 
 async def test_whoever_listens_slowly_hears_how_it_ended(node: Node) -> None:
@@ -214,6 +234,8 @@ def small(node: Node, request: pytest.FixtureRequest) -> Iterator[Path]:
         pytest.skip("a disk of its own needs root")
     folder = getattr(node, getattr(request, "param", "store"))
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=3m", "tmpfs", folder], check=True)
+    if folder == node.store:
+        node.begin("volumes/db")
     yield folder
     subprocess.run(["umount", "-l", folder], check=True)
 
@@ -261,8 +283,10 @@ async def test_a_restore_that_finds_no_room_leaves_the_volume_as_it_was(
 
 
 async def test_a_store_that_is_away_is_named_and_nothing_is_written_in_its_place(
-    node: Node,
+    new: Node,
 ) -> None:
+    node = new
+    node.begin("volumes/db")
     fill(node.volumes / "db.1")
     assert (await node.do(OpenStore(term=1, job="set up", place=node.place("cluster"),
                                     new=True))).error == ""
@@ -285,7 +309,7 @@ def die_while_tidying(node: Node) -> None:
     tidies = 'hostname gone; exec restic -r "$0" key passwd --new-password-file "$1"'
     with subprocess.Popen(
         ["unshare", "--uts", "sh", "-c", tidies, locks.parent, pipe],
-        env={**os.environ, "RESTIC_PASSWORD": "a password of a store",
+        env={**os.environ, "RESTIC_PASSWORD": WORDS,
              "RESTIC_CACHE_DIR": str(node.home / "cache")},
     ) as dies:
         while not any(locks.glob("?" * 64)):  # others are not whole yet

@@ -8,10 +8,11 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 
 import pytest
+import pytest_asyncio
 from msgspec.structs import replace
 
 from reconciler.executor.agent.orders import Sealed
@@ -43,6 +44,7 @@ from tests.images.registry import PASSWORD, USER, local_registry
 from tests.ports import free_base
 
 pytestmark = pytest.mark.containers
+in_module = pytest.mark.asyncio(loop_scope="module")
 KEY = bytes(32)
 ROOT = Path(__file__).parents[2]
 
@@ -53,7 +55,7 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Path]]:
         yield made
 
 
-@pytest.fixture
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(folders: list[Path]) -> AsyncIterator[PushedTo]:
     one = PushedTo(folders=folders, namespace=f"builds-{os.urandom(3).hex()}")
     await one.start()
@@ -87,13 +89,32 @@ def tag() -> Iterator[str]:
     remove_cgroup(f"/mill-{made}")
 
 
-@pytest.fixture
-async def builder(cluster: PushedTo, tmp_path: Path, tag: str) -> AsyncIterator[Builder]:
-    images = cluster.keepers["node-1"].images
+@asynccontextmanager
+async def building(cluster: PushedTo, folder: Path) -> AsyncIterator[Builder]:
+    images, tag = cluster.keepers["node-1"].images, f"b{os.urandom(3).hex()}"
     one = Builder(images, KnownImages(images.ledger, nobody, no_tags), Layout(tag, "node-1", 1),
-                  tmp_path / "builds", f"/mill-{tag}", KEY, disk_bytes=256 << 20)
-    yield one
-    await one.close()
+                  folder / "builds", f"/mill-{tag}", KEY, disk_bytes=256 << 20)
+    try:
+        yield one
+    finally:
+        await one.close()
+        remove_cgroup(one.cgroup)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def builder(
+    cluster: PushedTo, tmp_path_factory: pytest.TempPathFactory
+) -> AsyncIterator[Builder]:
+    """One that has built for other tests, or will: no two of them have a step in common."""
+    async with building(cluster, tmp_path_factory.mktemp("shared")) as one:
+        yield one
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def own(cluster: PushedTo, tmp_path: Path) -> AsyncIterator[Builder]:
+    """One that has no disk yet."""
+    async with building(cluster, tmp_path) as one:
+        yield one
 
 
 async def order(
@@ -150,27 +171,29 @@ def as_a_service() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("as_a_service")
+@in_module
 async def test_an_image_is_built_on_one_that_the_cluster_keeps(
-    cluster: PushedTo, builder: Builder, tmp_path: Path
+    cluster: PushedTo, own: Builder, tmp_path: Path
 ) -> None:
     dockerfile = ("ARG BASE=none\nFROM $BASE AS first\nCOPY word /word\n"
                   "RUN --mount=type=secret,id=npm cat /word /run/secrets/npm\nRUN cat /none\n"
                   "COPY . /all\nRUN umask; ls -ld /all\n")
     build = Build(args=(BuildArg("BASE", "images.mill/base:v1"),), secrets=("npm",))
-    failed, said = await built(builder, tmp_path / "app", dockerfile, build, word="hello\n")
+    failed, said = await built(own, tmp_path / "app", dockerfile, build, word="hello\n")
     assert "hello\ntell nobody" in said
     assert (failed.error, failed.outside) == ("RUN cat /none: exit status 1", False)
 
     dockerfile = dockerfile.replace("/none", "/proc/self/cgroup")
-    step, said = await built(builder, tmp_path / "app", dockerfile, build, word="hello\n")
+    step, said = await built(own, tmp_path / "app", dockerfile, build, word="hello\n")
     assert step.error == "", said
     assert said.count("(as before)") == 2
-    assert f"{builder.cgroup}/build-1/run" in said
+    assert f"{own.cgroup}/build-1/run" in said
     assert "\n0022\ndrwxr-xr-x" in said, "as if nobody had a stricter umask"
     known = cluster.state.images[step.digest]
     assert known.names[0].repository == "mill.built"
 
 
+@in_module
 async def test_a_small_folder_comes_with_its_order_and_the_image_is_there_to_run(
     builder: Builder, tmp_path: Path
 ) -> None:
@@ -188,6 +211,7 @@ async def test_a_small_folder_comes_with_its_order_and_the_image_is_there_to_run
             await asyncio.sleep(0.05)
 
 
+@in_module
 async def test_a_dockerfile_of_today_is_built(builder: Builder, tmp_path: Path) -> None:
     """Each line is one that some builder has not known, or has known otherwise."""
     key = tmp_path / "key"
@@ -222,6 +246,7 @@ HEALTHCHECK --start-interval=1s CMD true
         assert f"\n{line}\n" in f"{said}\n"
 
 
+@in_module
 async def test_a_base_may_be_named_by_variables_and_a_stage_by_the_processor(
     builder: Builder, tmp_path: Path
 ) -> None:
@@ -244,33 +269,36 @@ RUN cat robots && \
     assert "b.md" not in said
 
 
+@in_module
 async def test_the_builder_goes_after_a_while_and_the_next_one_has_its_layers(
-    builder: Builder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    own: Builder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sandbox, "IDLE_S", 0.0)
     dockerfile = "FROM images.mill/base:v1\nRUN true\nARG STAGE\nENV STAGE=$STAGE\nCMD exec x\n"
     for stage in ("one", "two"):
-        step, said = await built(builder, tmp_path / "app", dockerfile,
+        step, said = await built(own, tmp_path / "app", dockerfile,
                                  Build(args=(BuildArg("STAGE", stage),)))
         assert step.digest, step.error
-        store = builder.images.store
+        store = own.images.store
         made = await store.manifest(step.digest)
         assert made is not None
         config = await read_blob(store.client, read_parts(made.body).config.digest)
         assert f"STAGE={stage}" in read_config(config).run.env
         assert "warning" not in said, "CMD exec is as it should be"
     assert "RUN true (as before)" in said
-    await builder.close()
+    await own.close()
     assert _mounted(tmp_path / "builds" / "buildkit") == ""
-    assert not namespace.is_namespace(namespace.named(f"{builder.layout.node_name}-build"))
+    assert not namespace.is_namespace(namespace.named(f"{own.layout.node_name}-build"))
 
 
+@in_module
 async def test_no_run_gets_the_machine_s_own_network(builder: Builder, tmp_path: Path) -> None:
     step, _ = await built(builder, tmp_path / "app",
                           "FROM images.mill/base:v1\nRUN --network=host true\n")
     assert step.error == "network.host is not allowed"
 
 
+@in_module
 async def test_what_a_copy_wants_and_git_hides_is_named_with_the_reason(
     builder: Builder, tmp_path: Path
 ) -> None:
@@ -287,6 +315,7 @@ async def test_what_a_copy_wants_and_git_hides_is_named_with_the_reason(
     ("images.mill/none:v1", "no image none:v1 was pushed", False),
     ("127.0.0.1:{port}/away:v1", "does not answer: ", True),
 ])
+@in_module
 async def test_a_base_image_that_cannot_be_had_is_named_with_the_reason(
     builder: Builder, tmp_path: Path, image: str, said: str, outside: bool
 ) -> None:
@@ -297,6 +326,7 @@ async def test_a_base_image_that_cannot_be_had_is_named_with_the_reason(
     assert step.outside == outside
 
 
+@in_module
 async def test_a_registry_that_refuses_without_a_login_gets_that_of_the_service(
     builder: Builder, tmp_path: Path
 ) -> None:
@@ -325,23 +355,25 @@ async def test_a_registry_that_refuses_without_a_login_gets_that_of_the_service(
     assert said[-2:] == [f"for {HERE}", f"for {other}"]
 
 
+@in_module
 async def test_a_build_that_fills_its_disk_fails_and_the_next_one_has_room(
-    builder: Builder, tmp_path: Path
+    own: Builder, tmp_path: Path
 ) -> None:
     filling = "FROM images.mill/base:v1\nRUN busybox dd if=/dev/zero of=/big bs=1M count=300\n"
-    step, _ = await built(builder, tmp_path / "app", filling)
+    step, _ = await built(own, tmp_path / "app", filling)
     assert "more than the disk that a build has" in step.error
-    step, said = await built(builder, tmp_path / "app", "FROM images.mill/base:v1\nRUN true\n")
+    step, said = await built(own, tmp_path / "app", "FROM images.mill/base:v1\nRUN true\n")
     assert step.digest, said
 
 
+@in_module
 async def test_a_disk_that_a_power_cut_has_damaged_is_made_anew(
-    builder: Builder, tmp_path: Path
+    own: Builder, tmp_path: Path
 ) -> None:
-    builder.folder.mkdir()
-    with (builder.folder / "buildkit").open("wb") as file:
+    own.folder.mkdir()
+    with (own.folder / "buildkit").open("wb") as file:
         file.truncate(64 << 20)
-    step, said = await built(builder, tmp_path / "app", "FROM images.mill/base:v1\nRUN true\n")
+    step, said = await built(own, tmp_path / "app", "FROM images.mill/base:v1\nRUN true\n")
     assert "once more, without the layers of earlier builds" in said
     assert step.digest, said
 
@@ -362,28 +394,32 @@ async def test_a_disk_that_was_in_use_as_the_machine_went_down_begins_anew(tmp_p
     assert await used() != first
 
 
-async def test_a_build_that_never_ends_is_ended(builder: Builder, tmp_path: Path) -> None:
-    builder.limit_s = 3.0
+@in_module
+async def test_a_build_that_never_ends_is_ended(
+    builder: Builder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(builder, "limit_s", 3.0)
     step, _ = await built(builder, tmp_path / "app",
                           "FROM images.mill/base:v1\nRUN busybox sleep 100000\n")
     assert "was not done within" in step.error
     await ended(builder)
 
 
+@in_module
 async def test_nothing_is_left_of_a_build_that_nobody_waits_for(
-    builder: Builder, tmp_path: Path
+    own: Builder, tmp_path: Path
 ) -> None:
-    wanted = await order(builder, tmp_path / "app", {
+    wanted = await order(own, tmp_path / "app", {
         "Dockerfile": "FROM images.mill/base:v1\nRUN busybox sleep 100000\n"}, Build())
-    async with aclosing(builder.follow(wanted)) as steps:
+    async with aclosing(own.follow(wanted)) as steps:
         async for step in steps:
             if any("sleep" in line for line in step.lines):
                 break
     assert not (tmp_path / "builds" / "work").exists()
-    await ended(builder)
-    await builder.close()
+    await ended(own)
+    await own.close()
     assert _mounted(tmp_path / "builds" / "buildkit") == ""
-    assert not namespace.is_namespace(namespace.named(f"{builder.layout.node_name}-build"))
+    assert not namespace.is_namespace(namespace.named(f"{own.layout.node_name}-build"))
 
 
 async def test_a_build_ends_with_the_process_that_began_it(tmp_path: Path, tag: str) -> None:

@@ -10,10 +10,9 @@ from reconciler.executor.admission.reach import HotfixLost, RolledBackBefore
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import Failure, Origin
 from reconciler.stored import FORMAT
-from tests.executor.admit_desk import Desk, desk, one, reader, registry
+from tests.executor.admit_desk import Desk, one
 
-__all__ = ["desk", "reader", "registry"]
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 GIT: dict[str, object] = {
     "owner": "repo", "prune": True, "origin": Origin(kind="git", source="repo", commit="a" * 40)}

@@ -8,10 +8,9 @@ from msgspec.structs import replace
 from reconciler.executor.agent.orders import AllocReport
 from reconciler.executor.reports import how_it_ended
 from reconciler.fsm.records import Origin
-from tests.executor.admit_desk import Desk, desk, one, reader, registry
+from tests.executor.admit_desk import Desk, one
 
-__all__ = ["desk", "reader", "registry"]
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = pytest.mark.asyncio(loop_scope="session")
 COMMIT = Origin(kind="git", source="shop", commit="1" * 40)
 
 

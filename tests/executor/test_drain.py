@@ -8,35 +8,18 @@ from pathlib import Path
 import pytest
 
 from reconciler.errors import Unavailable
-from reconciler.executor.nodes import service as nodes_service
 from reconciler.executor.nodes.service import Nodes
 from reconciler.executor.requests import DrainStep
 from reconciler.executor.upkeep import drain
 from reconciler.fsm import commands as c
 from reconciler.ledger.ledger import CommandRefused, StateMachine
-from tests.executor.drained import (
-    PLENTY_MS,
-    drained,
-    hold,
-    live,
-    quiet,
-    served,
-    service,
-    standing,
-    until,
-)
-from tests.executor.world import SOON_DOWN, world
+from tests.executor.drained import PLENTY_MS, drained, hold, live, quiet, served, service, standing
+from tests.executor.world import SOON_DOWN, played
 from tests.executor.world import service as quick_service
 
 
-@pytest.fixture(autouse=True)
-def _nobody_else_leads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The log of these worlds is led by node-1 until a test says otherwise: nothing to wait for."""
-    monkeypatch.setattr(nodes_service, "LEADER_S", 0.3)
-
-
 async def test_a_drain_empties_the_node_and_no_service_ever_has_less(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await standing(w)
         before = len(w.replica.entries)
         was = {a.id for a in w.ledger.state.of_node("node-1")}
@@ -59,7 +42,7 @@ async def test_a_drain_empties_the_node_and_no_service_ever_has_less(tmp_path: P
 async def test_nothing_new_comes_to_a_draining_node_until_it_is_taken_back(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path, 2) as w:
+    async with played(tmp_path, 2) as w:
         steps = await drained(w, "node-2")
         assert [s.phase for s in steps] == ["draining", "done"]
         ended = await w.ended(await w.deploy(service("web", replicas=2)))
@@ -73,7 +56,7 @@ async def test_nothing_new_comes_to_a_draining_node_until_it_is_taken_back(
 async def test_a_drain_of_many_replicas_on_one_node_moves_one_after_the_other(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         for name in ("node-2", "node-3"):
             await w.ledger.propose(c.DrainNode(name))
         await w.ended(await w.deploy(service("web", replicas=4)))
@@ -95,7 +78,7 @@ async def test_a_drain_of_many_replicas_on_one_node_moves_one_after_the_other(
 async def test_what_fits_nowhere_is_said_and_moves_as_soon_as_there_is_room(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path, 2) as w:
+    async with played(tmp_path, 2) as w:
         await w.ended(await w.deploy(service("web", replicas=2, cpu_milli=3_000)))
         nodes, steps = Nodes(w.ledger), list[DrainStep]()
 
@@ -122,7 +105,7 @@ async def test_what_fits_nowhere_is_said_and_moves_as_soon_as_there_is_room(
 async def test_a_drain_that_is_not_over_in_time_fails_and_the_node_stays_draining(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path, 1) as w:
+    async with played(tmp_path, 1) as w:
         await w.ended(await w.deploy(service("web")))
         steps = await drained(w, "node-1", timeout_ms=300)
         assert [s.phase for s in steps] == ["draining", "warning", "failed"]
@@ -135,11 +118,11 @@ async def test_a_drain_that_is_not_over_in_time_fails_and_the_node_stays_drainin
 
 
 async def test_the_old_one_serves_until_its_replacement_does(tmp_path: Path) -> None:
-    async with world(tmp_path, 2) as w:
+    async with played(tmp_path, 2) as w:
         await w.ended(await w.deploy(service("web")))
         hold(w, "web", "node-2")
         following = asyncio.create_task(drained(w, "node-1"))
-        await until(w, lambda s: any(a.status == "running" for a in live(s, "web")))
+        await w.until(lambda s: any(a.status == "running" for a in live(s, "web")))
         (old,) = [a for a in live(w.ledger.state, "web") if a.node == "node-1"]
         assert old.status == "healthy"
         w.nodes["node-2"].runtime.held.clear()
@@ -148,12 +131,12 @@ async def test_the_old_one_serves_until_its_replacement_does(tmp_path: Path) -> 
 
 
 async def test_undraining_in_the_middle_leaves_each_replica_once(tmp_path: Path) -> None:
-    async with world(tmp_path, 2) as w:
+    async with played(tmp_path, 2) as w:
         await w.ended(await w.deploy(service("web")))
         before = set(w.containers())
         hold(w, "web", "node-2")
         following = asyncio.create_task(drained(w, "node-1"))
-        await until(w, lambda s: any(a.status == "running" for a in live(s, "web")))
+        await w.until(lambda s: any(a.status == "running" for a in live(s, "web")))
         await Nodes(w.ledger).undrain("node-1")
         steps = await following
         assert steps[-1].phase == "failed"
@@ -165,11 +148,11 @@ async def test_undraining_in_the_middle_leaves_each_replica_once(tmp_path: Path)
 async def test_a_replacement_that_serves_when_the_drain_is_called_off_is_one_too_many(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with world(tmp_path, 2) as w:
+    async with played(tmp_path, 2) as w:
         await w.ended(await w.deploy(service("web")))
         monkeypatch.setattr(drain.Drain, "_over", lambda *_: False)
         await w.ledger.propose(c.DrainNode("node-1"))
-        await until(w, lambda s: len([a for a in live(s, "web") if a.status == "healthy"]) == 2)
+        await w.until(lambda s: len([a for a in live(s, "web") if a.status == "healthy"]) == 2)
         monkeypatch.undo()
         await w.ledger.propose(c.UndrainNode("node-1"))
         await quiet(w)
@@ -177,15 +160,15 @@ async def test_a_replacement_that_serves_when_the_drain_is_called_off_is_one_too
 
 
 async def test_a_deploy_in_flight_goes_on_and_is_moved_when_it_has_ended(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await standing(w)
         before = len(w.replica.entries)
         hold(w, "web", *w.nodes)
         deploy = await w.deploy(service("web", replicas=3, user="7"))
-        await until(w, lambda s: len([
+        await w.until(lambda s: len([
             a for a in s.of_deploy(deploy) if a.status == "running"]) == 3)
         following = asyncio.create_task(drained(w, "node-2"))
-        state = await until(w, lambda s: not any(a.service == "api" for a in s.of_node("node-2")))
+        state = await w.until(lambda s: not any(a.service == "api" for a in s.of_node("node-2")))
         assert {a.service for a in state.of_node("node-2")} == {"web"}
         for node in w.nodes.values():
             node.runtime.held.clear()
@@ -199,7 +182,7 @@ async def test_a_deploy_in_flight_goes_on_and_is_moved_when_it_has_ended(tmp_pat
 
 
 async def test_a_deploy_planned_before_the_drain_goes_elsewhere(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.ledger.propose(c.DrainNode("node-2"))
         deploy = await w.deploy(service("web", replicas=3))  # one slot of which is on node-2
         assert (await w.ended(deploy)).outcome == "deployed"
@@ -207,12 +190,12 @@ async def test_a_deploy_planned_before_the_drain_goes_elsewhere(tmp_path: Path) 
 
 
 async def test_what_a_deploy_keeps_is_not_taken_from_under_it(tmp_path: Path) -> None:
-    async with world(tmp_path, 2) as w:
+    async with played(tmp_path, 2) as w:
         await w.ended(await w.deploy(service("web", replicas=2)))
         hold(w, "web", "node-1", "node-2")
         deploy = await w.deploy(service("web", replicas=3), scale=True)
         following = asyncio.create_task(drained(w, "node-2"))
-        await until(w, lambda s: any(a.status == "running" for a in s.of_deploy(deploy)))
+        await w.until(lambda s: any(a.status == "running" for a in s.of_deploy(deploy)))
         for node in w.nodes.values():
             node.runtime.held.clear()
         assert (await w.ended(deploy)).outcome == "deployed"
@@ -222,12 +205,12 @@ async def test_what_a_deploy_keeps_is_not_taken_from_under_it(tmp_path: Path) ->
 
 
 async def test_a_second_node_that_drains_meanwhile_is_left_again(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.ended(await w.deploy(service("web")))
         hold(w, "web", "node-2", "node-3")
         before = len(w.replica.entries)
         first = asyncio.create_task(drained(w, "node-1"))
-        state = await until(w, lambda s: len(live(s, "web")) == 2)
+        state = await w.until(lambda s: len(live(s, "web")) == 2)
         (target,) = [a.node for a in live(state, "web") if a.node != "node-1"]
         second = asyncio.create_task(drained(w, target))
         for node in w.nodes.values():
@@ -238,28 +221,28 @@ async def test_a_second_node_that_drains_meanwhile_is_left_again(tmp_path: Path)
 
 
 async def test_a_sick_replica_keeps_no_node_from_being_emptied(tmp_path: Path) -> None:
-    async with world(tmp_path, 2) as w:
+    async with played(tmp_path, 2) as w:
         await w.ended(await w.deploy(quick_service("web")))
         hold(w, "web", "node-1", "node-2")
-        await until(w, lambda s: all(a.status == "running" for a in live(s, "web")))
+        await w.until(lambda s: all(a.status == "running" for a in live(s, "web")))
         assert (await drained(w, "node-1"))[-1].phase == "done"
         (alloc,) = live(w.ledger.state, "web")
         assert alloc.node == "node-2"
 
 
 async def test_a_node_that_goes_down_as_it_drains_comes_back_draining(tmp_path: Path) -> None:
-    async with world(tmp_path, patience=SOON_DOWN) as w:
+    async with played(tmp_path, patience=SOON_DOWN) as w:
         await standing(w)
         hold(w, "web", "node-1", "node-3")
         following = asyncio.create_task(drained(w, "node-2"))
-        await until(w, lambda s: s.nodes["node-2"].draining)
+        await w.until(lambda s: s.nodes["node-2"].draining)
         await w.nodes["node-2"].down()
-        await until(w, lambda s: s.nodes["node-2"].status == "down")
+        await w.until(lambda s: s.nodes["node-2"].status == "down")
         w.nodes["node-1"].runtime.held.clear()
         w.nodes["node-3"].runtime.held.clear()
         assert (await following)[-1].phase == "done"
         await w.nodes["node-2"].up()
-        await until(w, lambda s: s.nodes["node-2"].status == "draining")
+        await w.until(lambda s: s.nodes["node-2"].status == "draining")
         await quiet(w)
         assert "node-2" not in w.containers().values()
 
@@ -267,7 +250,7 @@ async def test_a_node_that_goes_down_as_it_drains_comes_back_draining(tmp_path: 
 async def test_leadership_leaves_first_and_the_next_leader_empties_the_node(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await standing(w)
         asked = asyncio.Event()
 
@@ -295,21 +278,21 @@ async def test_leadership_leaves_first_and_the_next_leader_empties_the_node(
 async def test_a_leader_that_nobody_relieves_empties_its_node_all_the_same(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await standing(w)
         await w.ledger.propose(c.DrainNode("node-1"))
-        await until(w, lambda s: not list(s.of_node("node-1")))
+        await w.until(lambda s: not list(s.of_node("node-1")))
         await quiet(w)
         assert "node-1" not in w.containers().values()
 
 
 async def test_a_move_whose_outcome_was_unknown_is_not_made_twice(tmp_path: Path) -> None:
     """As when the answer of the log is lost: the loop decides again, under another id."""
-    async with world(tmp_path, 2) as w:
+    async with played(tmp_path, 2) as w:
         await w.ended(await w.deploy(service("web")))
         hold(w, "web", "node-2")
         await w.ledger.propose(c.DrainNode("node-1"))
-        state = await until(w, lambda s: len(live(s, "web")) == 2)
+        state = await w.until(lambda s: len(live(s, "web")) == 2)
         old, new = sorted(live(state, "web"), key=lambda a: a.node)
         with pytest.raises(CommandRefused):
             await w.ledger.propose(c.ScheduleAlloc(
@@ -318,14 +301,14 @@ async def test_a_move_whose_outcome_was_unknown_is_not_made_twice(tmp_path: Path
         with pytest.raises(CommandRefused, match="serves"):
             await w.ledger.propose(c.RetireAlloc(old.id, new.id, was="healthy"))
         w.nodes["node-2"].runtime.held.clear()
-        await until(w, lambda s: s.allocations[old.id].status in ("stopping", "stopped"))
+        await w.until(lambda s: s.allocations[old.id].status in ("stopping", "stopped"))
         with pytest.raises(CommandRefused):
             await w.ledger.propose(c.RetireAlloc(new.id, old.id, was="healthy"))
         await quiet(w)
 
 
 async def test_a_drain_asked_of_a_node_that_does_not_lead_says_so(tmp_path: Path) -> None:
-    async with world(tmp_path, 2) as w:
+    async with played(tmp_path, 2) as w:
         w.replica.leading = False
         with pytest.raises(Unavailable):
             await drained(w, "node-2")

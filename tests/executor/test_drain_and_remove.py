@@ -12,15 +12,9 @@ from reconciler.executor.nodes import service as nodes_service
 from reconciler.executor.nodes.service import Nodes
 from reconciler.fsm import commands as c
 from reconciler.ledger.ledger import CommandRefused
-from tests.executor.drained import drained, quiet, served, service, standing, until
-from tests.executor.world import world
+from tests.executor.drained import drained, quiet, served, service, standing
+from tests.executor.world import played
 from tests.points import some
-
-
-@pytest.fixture(autouse=True)
-def _nobody_else_leads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The log of these worlds is led by node-1 until a test says otherwise: nothing to wait for."""
-    monkeypatch.setattr(nodes_service, "LEADER_S", 0.3)
 
 
 async def test_a_leader_that_dies_after_any_entry_of_a_drain_is_followed_by_one_that_ends_it(
@@ -44,7 +38,7 @@ async def test_a_leader_that_dies_after_any_entry_of_a_drain_is_followed_by_one_
 async def _interrupted(folder: Path, after: int | None) -> int:
     """A drain, with another leader after so many of its entries; how many there were."""
     folder.mkdir()
-    async with world(folder) as w:
+    async with played(folder) as w:
         await w.ended(await w.deploy(service("web", replicas=2), service("api", replicas=2)))
         await w.ledger.propose(c.DrainNode("node-2"))
         base = len(w.replica.entries) - 1
@@ -55,7 +49,7 @@ async def _interrupted(folder: Path, after: int | None) -> int:
                     await asyncio.sleep(0.005)
             await w.unlead()
             w.lead()
-        await until(w, lambda s: not list(s.of_node("node-2")))
+        await w.until(lambda s: not list(s.of_node("node-2")))
         entries = len(w.replica.entries) - base
         await quiet(w)
         assert served(w, base) == {"web": 2, "api": 2}
@@ -64,7 +58,7 @@ async def _interrupted(folder: Path, after: int | None) -> int:
 
 
 async def test_a_node_is_removed_once_it_is_empty(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await standing(w)
         nodes = Nodes(w.ledger)
         with pytest.raises(CommandRefused) as refused:
@@ -86,7 +80,7 @@ async def test_a_node_is_removed_once_it_is_empty(tmp_path: Path) -> None:
 
 
 async def test_the_last_node_is_not_removed(tmp_path: Path) -> None:
-    async with world(tmp_path, 1) as w:
+    async with played(tmp_path, 1) as w:
         with pytest.raises(CommandRefused):
             await Nodes(w.ledger).remove("node-1")
 
@@ -96,7 +90,7 @@ async def test_a_node_is_removed_only_after_the_log_has_let_go_of_the_one_before
 ) -> None:
     """Two that may end with their votes at any time could be the others' majority."""
     voters = {"node-1", "node-2", "node-3"}
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         nodes = Nodes(w.ledger, voters=lambda: voters)
         await nodes.remove("node-3")
         monkeypatch.setattr(nodes_service, "OUT_S", 0.1)
@@ -120,7 +114,7 @@ async def test_two_removals_at_once_follow_each_other(tmp_path: Path) -> None:
         await quiet(w)
         voters.discard(name)
 
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         nodes = Nodes(w.ledger, out, lambda: voters)
         await asyncio.gather(nodes.remove("node-2"), nodes.remove("node-3"))
         assert seen == [2, 1]

@@ -70,6 +70,7 @@ class Apis:
         self.servers[name] = server
         self.clients[name] = httpx.AsyncClient(
             base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False,
+            verify=False,  # it is http, and the roots take long to read
             headers={"authorization": f"Bearer {TOKEN}"})
 
     async def close(self, name: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -18,41 +17,35 @@ from reconciler.executor.upkeep import heal
 from reconciler.executor.upkeep.heal import Heal
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import Allocation
-from reconciler.fsm.state import State
-from tests.executor.world import QUICK, MemoryRuntime, SteppedClock, World, service, world
+from tests.executor.world import QUICK, MemoryRuntime, SteppedClock, played, service
 
 AGAIN_AT_ONCE = replace(QUICK, backoff_s=(0.05,))
 WAITS_S = Patience().backoff_s
 
 
-async def _until(w: World, holds: Callable[[State], bool]) -> State:
-    async with asyncio.timeout(45):
-        return await w.ledger.until(holds)
-
-
 async def test_a_crash_loop_is_counted_and_gets_over_it(tmp_path: Path) -> None:
-    async with world(tmp_path, patience=AGAIN_AT_ONCE) as w:
+    async with played(tmp_path, patience=AGAIN_AT_ONCE) as w:
         await w.ended(await w.deploy(service("web")))
         (alloc, node), = w.containers().items()
         w.nodes[node].runtime.doomed["web"] = 2
         w.nodes[node].runtime.broken["start"] = [
             StartFailed("no space left on device", node_fault=True) for _ in range(2)]
         w.nodes[node].runtime.kill(alloc)
-        state = await _until(w, lambda s: s.allocations[alloc].restarts >= 5
+        state = await w.until(lambda s: s.allocations[alloc].restarts >= 5
                              and s.allocations[alloc].status == "healthy")
         assert state.allocations[alloc].restarts == 5
 
 
 async def test_a_service_that_cannot_start_keeps_no_other_from_healing(tmp_path: Path) -> None:
-    async with world(tmp_path, 1, patience=AGAIN_AT_ONCE) as w:
+    async with played(tmp_path, 1, patience=AGAIN_AT_ONCE) as w:
         await w.ended(await w.deploy(service("api"), service("web")))
         runtime = w.nodes["node-1"].runtime
         api, web = sorted(w.containers())
         runtime.doomed["api"] = 1_000_000
         runtime.kill(api)
-        await _until(w, lambda s: s.allocations[api].restarts >= 3)
+        await w.until(lambda s: s.allocations[api].restarts >= 3)
         runtime.kill(web)
-        state = await _until(w, lambda s: s.allocations[web].restarts == 1
+        state = await w.until(lambda s: s.allocations[web].restarts == 1
                              and s.allocations[web].status == "healthy")
         assert state.allocations[api].restarts >= 3
 
@@ -60,39 +53,39 @@ async def test_a_service_that_cannot_start_keeps_no_other_from_healing(tmp_path:
 async def test_what_is_healed_while_an_update_runs_is_retired_by_its_commit(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.ended(await w.deploy(service("web", replicas=2)))
         for node in w.nodes.values():
             node.runtime.held.add("api")
         deploy = await w.deploy(service("web", replicas=2, user="7"), service("api"))
         await w.ledger.propose(c.SetNodeStatus("node-2", "down", "pulled the plug"))
-        state = await _until(w, lambda s: len([
+        state = await w.until(lambda s: len([
             a for a in s.allocations.values() if a.live and a.status == "healthy"]) == 2)
         healed = [a for a in state.allocations.values() if a.live and not a.deploy]
         assert healed
         for node in w.nodes.values():
             node.runtime.held.clear()
         assert (await w.ended(deploy)).outcome == "deployed"
-        state = await _until(w, lambda s: s.allocations[healed[0].id].status == "stopped")
+        state = await w.until(lambda s: s.allocations[healed[0].id].status == "stopped")
         assert {a.revision for a in state.of_service("web")} == {2}
 
 
 async def test_who_answers_too_late_keeps_its_visitors_and_is_not_started_again(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path, 1, patience=AGAIN_AT_ONCE) as w:
+    async with played(tmp_path, 1, patience=AGAIN_AT_ONCE) as w:
         await w.ended(await w.deploy(service("other"), service("web")))
         runtime = w.nodes["node-1"].runtime
         other, web = sorted(w.containers())
         runtime.held.add("web")
-        state = await _until(w, lambda s: s.allocations[web].status == "running")
+        state = await w.until(lambda s: s.allocations[web].status == "running")
         served = next(one for one in edge_table(state).clusters if one.service == "web")
         assert [one.draining for one in served.endpoints] == [False]
         runtime.kill(other)  # whoever may start again does so by now
-        await _until(w, lambda s: s.allocations[other].restarts == 1
+        await w.until(lambda s: s.allocations[other].restarts == 1
                      and s.allocations[other].status == "healthy")
         runtime.held.clear()
-        state = await _until(w, lambda s: s.allocations[web].status == "healthy")
+        state = await w.until(lambda s: s.allocations[web].status == "healthy")
         assert state.allocations[web].restarts == 0
 
 
@@ -158,7 +151,7 @@ async def test_where_nothing_happens_nothing_is_looked_at(
         await vacant(self)
 
     monkeypatch.setattr(Heal, "_vacant", counted)
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         assert w.links is not None
         await w.ended(await w.deploy(service("web", replicas=3)))
         agents = w.links.all()

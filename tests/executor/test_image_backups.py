@@ -15,6 +15,7 @@ from reconciler.executor.agent.image_backups import ImageBackups, image_tags
 from reconciler.executor.agent.orders import FetchImage, JobReport, KeepImages
 from reconciler.executor.containerd.daemon import daemon_paths
 from tests.executor.pushed import PushedTo, daemons, push_as_docker
+from tests.executor.stores import begin_repository
 from tests.executor.test_backup_jobs import Node as Place
 from tests.executor.test_pushed_images import held
 from tests.images.build import File, Image, image, layer
@@ -41,6 +42,11 @@ class Backed:
         self.place = Place(folder).place
         store = restic.Repository(str(folder / "store"), folder / "home", "a password")
         self.images, self.clusters = store.below("images"), store.below("cluster")
+
+    def begin(self, *repositories: restic.Repository) -> None:
+        """They are there, and open at once."""
+        for one in repositories:
+            begin_repository(Path(one.location), one.password)
 
     def of(self, node: str) -> ImageBackups:
         keeper, number = self.cluster.keepers[node], int(node[-1])
@@ -88,6 +94,7 @@ async def pushed(backed: Backed, text: str) -> Image:
 async def test_a_layer_is_stored_once_and_an_image_comes_back_whole_on_another_node(
     backed: Backed,
 ) -> None:
+    backed.begin(backed.images)
     one, two = await pushed(backed, "v1"), await pushed(backed, "v2")
     made = await backed.keep(one.digest, two.digest)
     assert (made.error, [found.id for found in made.snapshots or ()]) == (
@@ -100,9 +107,9 @@ async def test_a_layer_is_stored_once_and_an_image_comes_back_whole_on_another_n
 
 
 async def test_an_image_stays_as_long_as_a_backup_of_a_cluster_needs_it(backed: Backed) -> None:
+    backed.begin(backed.images, backed.clusters)
     one, two = await pushed(backed, "v3"), await pushed(backed, "v4")
     await backed.keep(one.digest, two.digest)
-    await restic.ensure(backed.clusters)
     (backed.folder / "spec").write_text("web runs v3")
     await restic.store_folder(backed.clusters, backed.folder, "spec", image_tags([one.digest]))
     both = (one.digest, two.digest)
@@ -126,7 +133,7 @@ async def test_what_the_store_lacks_is_told_with_what_it_has(backed: Backed) -> 
 
 
 async def test_files_are_stored_all_or_none(backed: Backed) -> None:
-    await restic.ensure(backed.images)
+    backed.begin(backed.images)
     (backed.folder / "there").write_text("x")
     with pytest.raises(restic.StoreFailed, match="1 of 2 files could not be read"):
         await restic.store_files(backed.images, backed.folder, ["there", "not"], ("mill",))

@@ -12,6 +12,7 @@ from reconciler.executor.nodes.service import CALM_S, KeyLoop
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_nodes import key_ring
 from reconciler.fsm.codec import HERE
+from tests.executor.jumping import let_time_jump
 from tests.replica import memory_ledger
 
 NAMES = ("node-1", "node-2")
@@ -22,6 +23,7 @@ def key(node: str, generation: int) -> str:
 
 
 async def test_an_older_cluster_encrypts_a_day_after_its_last_node_was_upgraded() -> None:
+    let_time_jump()
     clock = FakeClock()
     ledger, _ = memory_ledger(clock)
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from reconciler.executor.agent.orders import AllocReport, Probe, Report, Start
 from reconciler.executor.agent.supervise import Supervisor
+from tests.executor.jumping import let_time_jump
 from tests.executor.world import MemoryRuntime
 
 
@@ -21,6 +22,7 @@ class Talkative(MemoryRuntime):
 
 
 async def test_what_comes_after_the_first_failed_probe_is_told_too(tmp_path: Path) -> None:
+    let_time_jump()
     runtime, heard = Talkative(), asyncio.Event()
 
     def hear(report: Report) -> None:

@@ -18,9 +18,8 @@ import pytest
 from reconciler.errors import MillError, Unavailable
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import ENDED, Deploy, Failure
-from reconciler.language.spec import Health, ServiceSpec
-from tests.executor.world import World, task, world
-from tests.executor.world import service as quick_service
+from tests.executor.world import World, played, task
+from tests.executor.world import patient as service
 from tests.points import some
 
 AT_ONCE = 8
@@ -40,12 +39,6 @@ class Story:
     outcome: str
     cancelled: bool = False
     replaces: bool = False
-
-
-def service(name: str, tag: str = "ok", **changes: object) -> ServiceSpec:
-    """One that has all the time it needs: the machine may be busy with other worlds."""
-    return quick_service(name, tag, health=Health(
-        kind="command", command=("check",), interval_ms=100, deadline_ms=100_000), **changes)
 
 
 async def _standing(w: World) -> str:
@@ -113,7 +106,7 @@ async def test_a_leader_that_dies_after_any_entry_is_followed_by_one_that_ends_t
 async def _told(folder: Path, story: Story, after: int | None) -> int:
     """Tell the story, with another leader after so many entries; how many there were."""
     folder.mkdir()
-    async with world(folder) as w:
+    async with played(folder) as w:
         await story.before(w)
         services = w.ledger.state.services
         started = _starts(w)

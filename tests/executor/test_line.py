@@ -19,12 +19,10 @@ from reconciler.language.spec import Workload
 from reconciler.ledger.ledger import Ledger
 from reconciler.plan.plan import DoesNotFit
 from reconciler.stored import FORMAT
-from tests.executor.admit_desk import PINNED, opened, reader
+from tests.executor.admit_desk import PINNED, opened
 from tests.git.small_cluster import small_ledger
 
-__all__ = ["reader"]
-
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = pytest.mark.asyncio(loop_scope="session")
 CORES = 4
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -16,13 +15,7 @@ from reconciler.executor.deploy import context as pulling
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import Allocation, Failure
 from reconciler.fsm.state import State
-from reconciler.language.spec import Health, ServiceSpec
-from tests.executor.world import QUICK, SOON_DOWN, World, service, world
-
-
-async def _until(w: World, holds: Callable[[State], bool]) -> State:
-    async with asyncio.timeout(45):
-        return await w.ledger.until(holds)
+from tests.executor.world import QUICK, SOON_DOWN, World, patient, played, service, world
 
 
 def _of(state: State, name: str) -> list[Allocation]:
@@ -40,19 +33,13 @@ def _let_go(w: World, *names: str) -> None:
         node.runtime.held -= set(names)
 
 
-def _patient(name: str, tag: str = "ok", **changes: object) -> ServiceSpec:
-    """A service with all the time in the world to become healthy."""
-    return service(name, tag, health=Health(kind="command", command=("check",), interval_ms=100,
-                                       deadline_ms=60_000), **changes)
-
-
 async def test_a_replica_replaced_on_another_node_counts_once(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         w.nodes["node-2"].runtime.held.add("web")
-        deploy = await w.deploy(_patient("web", replicas=2))
-        await _until(w, lambda s: any(a.status == "healthy" for a in _of(s, "web")))
+        deploy = await w.deploy(patient("web", replicas=2))
+        await w.until(lambda s: any(a.status == "healthy" for a in _of(s, "web")))
         await w.ledger.propose(c.SetNodeStatus("node-1", "down", "pulled the plug"))
-        await _until(w, lambda s: any(a.status == "healthy" for a in _of(s, "web")))
+        await w.until(lambda s: any(a.status == "healthy" for a in _of(s, "web")))
         w.nodes["node-2"].runtime.held.clear()
         assert (await w.ended(deploy)).outcome == "deployed"
 
@@ -60,15 +47,15 @@ async def test_a_replica_replaced_on_another_node_counts_once(tmp_path: Path) ->
 async def test_a_replica_lost_after_its_service_passed_is_waited_for_again(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         _hold(w, "api")
-        deploy = await w.deploy(_patient("web"), _patient("api", replicas=2))
-        await _until(w, lambda s: "web" in s.deploys[deploy].healthy)
+        deploy = await w.deploy(patient("web"), patient("api", replicas=2))
+        await w.until(lambda s: "web" in s.deploys[deploy].healthy)
         _hold(w, "web")
         (first,) = _of(w.ledger.state, "web")
         await w.ledger.propose(c.SetNodeStatus(first.node, "down", "pulled the plug"))
         _let_go(w, "api")
-        await _until(w, lambda s: "api" in s.deploys[deploy].healthy)
+        await w.until(lambda s: "api" in s.deploys[deploy].healthy)
         _let_go(w, "web")
         assert (await w.ended(deploy)).outcome == "deployed"
         assert [a.status for a in _of(w.ledger.state, "web")] == ["lost", "healthy"]
@@ -78,18 +65,18 @@ async def test_a_replica_lost_after_its_service_passed_is_waited_for_again(
 async def test_a_container_gone_with_a_power_cut_proves_itself_again(
     tmp_path: Path, kept: bool
 ) -> None:
-    async with world(tmp_path) as w:
-        assert (await w.ended(await w.deploy(_patient("web")))).outcome == "deployed"
+    async with played(tmp_path) as w:
+        assert (await w.ended(await w.deploy(patient("web")))).outcome == "deployed"
         _hold(w, "api")
-        deploy = await w.deploy(_patient("web", "new"), _patient("api"))
-        await _until(w, lambda s: "web" in s.deploys[deploy].healthy)
+        deploy = await w.deploy(patient("web", "new"), patient("api"))
+        await w.until(lambda s: "web" in s.deploys[deploy].healthy)
         web = next(a for a in _of(w.ledger.state, "web") if a.deploy == deploy)
         node = w.nodes[web.node]
         _hold(w, "web")
         await node.down()
         node.runtime.cut_power(kept=kept)
         await node.up()
-        await _until(w, lambda s: s.allocations[web.id].status in ("starting", "running"))
+        await w.until(lambda s: s.allocations[web.id].status in ("starting", "running"))
         _let_go(w, "api", "web")
         assert (await w.ended(deploy)).outcome == "deployed"
         assert w.ledger.state.allocations[web.id].status == "healthy"
@@ -99,8 +86,8 @@ async def test_a_container_gone_with_a_power_cut_proves_itself_again(
 async def test_an_agent_that_restarts_in_the_middle_changes_nothing(tmp_path: Path) -> None:
     async with world(tmp_path) as w:
         _hold(w, "api")
-        deploy = await w.deploy(_patient("web", replicas=3), _patient("api", replicas=3))
-        await _until(w, lambda s: "web" in s.deploys[deploy].healthy)
+        deploy = await w.deploy(patient("web", replicas=3), patient("api", replicas=3))
+        await w.until(lambda s: "web" in s.deploys[deploy].healthy)
         for node in w.nodes.values():
             await node.down()
             await node.up()
@@ -110,7 +97,7 @@ async def test_an_agent_that_restarts_in_the_middle_changes_nothing(tmp_path: Pa
 
 
 async def test_a_deploy_onto_a_node_that_never_answers_goes_to_another(tmp_path: Path) -> None:
-    async with world(tmp_path, patience=SOON_DOWN) as w:
+    async with played(tmp_path, patience=SOON_DOWN) as w:
         await w.nodes["node-2"].down()
         deploy = await w.deploy(service("web", replicas=3))
         assert (await w.ended(deploy)).outcome == "deployed"
@@ -119,20 +106,20 @@ async def test_a_deploy_onto_a_node_that_never_answers_goes_to_another(tmp_path:
 
 async def test_a_node_that_falls_silent_is_no_fault_of_the_version(tmp_path: Path) -> None:
     """Its health deadline passes before the node counts as down."""
-    async with world(tmp_path, patience=replace(QUICK, down_s=5.0)) as w:
+    async with played(tmp_path, patience=replace(QUICK, down_s=5.0)) as w:
         w.nodes["node-1"].runtime.held.add("web")
         deploy = await w.deploy(service("web"))
-        await _until(w, lambda s: any(a.status == "running" for a in _of(s, "web")))
+        await w.until(lambda s: any(a.status == "running" for a in _of(s, "web")))
         await w.nodes["node-1"].down()
         assert (await w.ended(deploy)).outcome == "deployed"
         assert [a.node for a in _of(w.ledger.state, "web") if a.live] != ["node-1"]
 
 
 async def test_a_rollback_ends_though_a_node_stays_away(tmp_path: Path) -> None:
-    async with world(tmp_path, patience=SOON_DOWN) as w:
+    async with played(tmp_path, patience=SOON_DOWN) as w:
         _hold(w, "web")
-        deploy = await w.deploy(_patient("web", replicas=3))
-        await _until(w, lambda s: len([a for a in _of(s, "web") if a.status == "running"]) == 3)
+        deploy = await w.deploy(patient("web", replicas=3))
+        await w.until(lambda s: len([a for a in _of(s, "web") if a.status == "running"]) == 3)
         await w.nodes["node-2"].down()
         await w.ledger.propose(c.RollBackDeploy(deploy, Failure(reason="no", cancelled=True)))
         assert (await w.ended(deploy)).outcome == "cancelled"
@@ -140,7 +127,7 @@ async def test_a_rollback_ends_though_a_node_stays_away(tmp_path: Path) -> None:
 
 
 async def test_retiring_ends_though_a_node_stays_away(tmp_path: Path) -> None:
-    async with world(tmp_path, patience=SOON_DOWN) as w:
+    async with played(tmp_path, patience=SOON_DOWN) as w:
         await w.ended(await w.deploy(service("web", replicas=3)))
         await w.nodes["node-2"].down()
         deploy = await w.deploy(remove=("web",))
@@ -153,7 +140,7 @@ async def test_a_wall_clock_that_jumps_takes_no_node_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "BEAT_S", 3.0)  # the leader looks several times in between
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.ended(await w.deploy(service("web", replicas=3)))
         w.clock.step_ms = 3_600_000
         assert w.links is not None
@@ -166,10 +153,10 @@ async def test_a_wall_clock_that_jumps_takes_no_node_down(
 
 
 async def test_a_draining_node_that_falls_silent_is_down_too(tmp_path: Path) -> None:
-    async with world(tmp_path, patience=SOON_DOWN) as w:
+    async with played(tmp_path, patience=SOON_DOWN) as w:
         await w.ledger.propose(c.DrainNode("node-2"))
         await w.nodes["node-2"].down()
-        state = await _until(w, lambda s: s.nodes["node-2"].status != "draining")
+        state = await w.until(lambda s: s.nodes["node-2"].status != "draining")
         assert state.nodes["node-2"].status == "down"
 
 
@@ -187,7 +174,7 @@ async def test_a_report_that_cannot_be_read_costs_one_session(tmp_path: Path) ->
 async def test_what_nobody_thought_of_in_one_container_leaves_the_node_alone(
     tmp_path: Path, what: str
 ) -> None:
-    async with world(tmp_path, 1) as w:
+    async with played(tmp_path, 1) as w:
         await w.ended(await w.deploy(service("web")))
         node = w.nodes["node-1"]
         started = list(node.runtime.started)
@@ -203,7 +190,7 @@ async def test_a_pull_that_breaks_ends_the_deploy_and_does_not_hang(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pulling, "PULL_BACKOFF_S", (0.0, 0.0, 0.0))
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         ended = await w.ended(await w.deploy(service("web", "explodes")), within_s=30)
         assert ended.outcome == "rolled_back"
         assert ended.failure is not None
@@ -213,7 +200,7 @@ async def test_a_pull_that_breaks_ends_the_deploy_and_does_not_hang(
 async def test_a_node_that_cannot_write_an_order_down_is_left_for_another(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         folder = w.nodes["node-1"].folder
         shutil.rmtree(folder)
         folder.write_text("where a folder should be")
@@ -225,8 +212,8 @@ async def test_a_node_that_cannot_write_an_order_down_is_left_for_another(
 async def test_a_leader_that_is_deposed_leaves_no_task_behind(tmp_path: Path) -> None:
     before = asyncio.all_tasks()
     async with world(tmp_path) as w:
-        deploy = await w.deploy(_patient("web", "sick", replicas=3))
-        await _until(w, lambda s: any(a.status == "running" for a in _of(s, "web")))
+        deploy = await w.deploy(patient("web", "sick", replicas=3))
+        await w.until(lambda s: any(a.status == "running" for a in _of(s, "web")))
         assert not w.ledger.state.deploys[deploy].finished
     left = [t for t in asyncio.all_tasks() - before if "Executor" not in repr(t)]
     assert left == []
@@ -235,7 +222,7 @@ async def test_a_leader_that_is_deposed_leaves_no_task_behind(tmp_path: Path) ->
 async def test_a_node_that_goes_down_between_plan_and_schedule_is_passed_by(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.nodes["node-2"].down()
         await w.ledger.propose(c.SetNodeStatus("node-2", "down", "pulled the plug"))
         deploy = await w.deploy(service("web", replicas=3))

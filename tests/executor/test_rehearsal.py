@@ -27,12 +27,10 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.stored import FORMAT
-from tests.executor.admit_desk import opened, reader
+from tests.executor.admit_desk import opened
 from tests.git.small_cluster import small_ledger
 
-__all__ = ["reader"]
-
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 T = TypeVar("T")
 OLD, NEW = "1" * 64, "2" * 64
@@ -111,7 +109,7 @@ async def beside(work: Callable[[Path], T]) -> T:
         return await asyncio.to_thread(work, Path(folder))
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def stage(reader: Reader) -> AsyncIterator[Stage]:
     ledger, _ = small_ledger()
     await ledger.propose(c.InitCluster("test", "t", "0" * 64))

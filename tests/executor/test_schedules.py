@@ -10,7 +10,7 @@ import pytest
 from reconciler.executor.agent.probe import StartFailed
 from reconciler.executor.tasks.runs import due_run
 from reconciler.fsm.records import Task
-from tests.executor.world import World, task, world
+from tests.executor.world import World, played, task
 
 HOUR_MS = 3_600_000
 
@@ -34,7 +34,7 @@ def _set_clocks(w: World, to_ms: int, *names: str) -> None:
 
 
 async def test_a_due_time_is_started_once_over_leaders(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         first = await _deployed(w)
         due = first.next_due_ms
         _set_clocks(w, due + 1_000)
@@ -57,7 +57,7 @@ async def test_a_due_time_is_started_once_over_leaders(tmp_path: Path) -> None:
 
 
 async def test_one_clock_that_jumps_starts_nothing(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         first = await _deployed(w)
         _set_clocks(w, first.next_due_ms + 90 * 24 * HOUR_MS, "node-1")
         w.clock.step_ms = 90 * 24 * HOUR_MS  # the leader's own
@@ -66,7 +66,7 @@ async def test_one_clock_that_jumps_starts_nothing(tmp_path: Path) -> None:
 
 
 async def test_clocks_that_were_wrong_for_a_while_do_not_silence_a_schedule(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         first = await _deployed(w)
         due = first.next_due_ms
         _set_clocks(w, due + 365 * 24 * HOUR_MS)
@@ -86,7 +86,7 @@ async def test_clocks_that_were_wrong_for_a_while_do_not_silence_a_schedule(tmp_
 async def test_overlap_says_what_becomes_of_a_due_time_while_a_run_goes_on(
     tmp_path: Path, overlap: str, missed: int
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         due = (await _deployed(w, "ok", overlap=overlap)).next_due_ms
         _set_clocks(w, due)
         first = due_run("report", due)
@@ -108,7 +108,7 @@ async def test_overlap_says_what_becomes_of_a_due_time_while_a_run_goes_on(
 
 
 async def test_what_a_node_cannot_start_is_started_on_another(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         due = (await _deployed(w)).next_due_ms
         for node in w.nodes.values():
             node.runtime.broken["start"] = [StartFailed("no space left on device", node_fault=True)]
@@ -122,7 +122,7 @@ async def test_what_a_node_cannot_start_is_started_on_another(tmp_path: Path) ->
 
 
 async def test_what_was_due_too_long_ago_is_told_as_missed(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         due = (await _deployed(w)).next_due_ms
         _set_clocks(w, due + 5 * HOUR_MS + 30 * 60_000)  # three were due, the last 90 minutes ago
         after = await _until(w, "report", lambda t: t.missed)

@@ -12,6 +12,7 @@ import pytest
 
 from reconciler.executor.agent import restic
 from reconciler.language.cron import store_location
+from tests.executor.stores import begin_repository
 from tests.ports import free_port
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="sshd needs root")
@@ -49,11 +50,11 @@ async def test_a_folder_goes_to_a_server_and_comes_back(port: int, tmp_path: Pat
     assert wrong == ""
     key = (tmp_path / "key").read_text().replace("\n", "\r\n")  # as pasted on Windows
     (tmp_path / "key").unlink()
-    (tmp_path / "store").mkdir()
+    begin_repository(tmp_path / "store/volumes/db", "a long password")
     repository = restic.Repository(location, tmp_path / "home", "a long password", key)
     (tmp_path / "volumes/db.1").mkdir(parents=True)
     (tmp_path / "volumes/db.1/table").write_text("rows")
-    await restic.ensure(repository.below("volumes/db"))
+    await restic.ensure(repository.below("cluster"))
     made = await restic.store_folder(
         repository.below("volumes/db"), tmp_path / "volumes", "db.1", ("mill",))
     await restic.restore_folder(

@@ -13,7 +13,7 @@ from reconciler.fsm.records import ENDED, Origin
 from reconciler.language.spec import ServiceSpec, Volume, canonical, spec_hash
 from reconciler.plan.diff import Wish
 from reconciler.plan.plan import make_plan
-from tests.executor.world import World, service, world
+from tests.executor.world import World, played, service, world
 
 GIB = 1 << 30
 
@@ -29,7 +29,7 @@ def serving(w: World, name: str) -> dict[int, int]:
 
 
 async def test_recreate_starts_the_new_ones_once_all_old_ones_are_gone(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.ended(await w.deploy(service("db", replicas=1)))
         deploy = await w.deploy(service("db", user="7", strategy="recreate"))
         assert (await w.ended(deploy)).outcome == "deployed"
@@ -42,7 +42,7 @@ async def test_recreate_starts_the_new_ones_once_all_old_ones_are_gone(tmp_path:
 async def test_a_recreate_that_fails_ends_when_the_old_revision_serves_again(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.ended(await w.deploy(service("db")))
         deploy = await w.deploy(service("db", "exits", strategy="recreate"))
         assert (await w.ended(deploy)).outcome == "rolled_back"
@@ -53,7 +53,7 @@ async def test_a_recreate_that_fails_ends_when_the_old_revision_serves_again(
 async def test_rolling_replaces_batch_by_batch_and_never_stops_what_has_no_successor(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.ended(await w.deploy(service("web", replicas=3)))
         deploy = await w.deploy(service("web", replicas=3, user="7", strategy="rolling"))
         least = 3
@@ -72,7 +72,7 @@ async def test_rolling_replaces_batch_by_batch_and_never_stops_what_has_no_succe
 async def test_a_rolling_deploy_that_fails_half_way_restores_what_it_had_replaced(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.ended(await w.deploy(service("web", replicas=3)))
         deploy = await w.deploy(service("web", replicas=3, user="7", strategy="rolling"))
         await w.ledger.until(lambda s: len(s.deploys[deploy].vacated) == 1)
@@ -92,7 +92,7 @@ async def test_a_rolling_deploy_that_fails_half_way_restores_what_it_had_replace
 
 async def test_a_singleton_ends_itself_where_no_leader_hears_its_node(tmp_path: Path) -> None:
     """And is not started again before one does."""
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         for node in w.nodes.values():
             await node.down()
             node.lease_s = 0.5
@@ -124,7 +124,7 @@ def test_a_lease_counts_from_the_beat_and_outlives_the_process(tmp_path: Path) -
 
 
 async def test_a_drain_stops_a_singleton_before_it_starts_elsewhere(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.ended(await w.deploy(service("clock", singleton=True)))
         await w.ledger.propose(c.DrainNode("node-1"))
         async with asyncio.timeout(20):
@@ -136,7 +136,7 @@ async def test_a_drain_stops_a_singleton_before_it_starts_elsewhere(tmp_path: Pa
 
 async def test_one_per_node_follows_the_nodes(tmp_path: Path) -> None:
     """It is the last to leave one that is drained, and comes to one that takes part again."""
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.ended(await w.deploy(service("agent", per_node=True), service("web", replicas=3)))
 
         def on(name: str) -> list[str]:

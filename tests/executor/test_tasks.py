@@ -9,7 +9,7 @@ from reconciler.executor.agent.probe import Exit, StartFailed
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import Run
 from reconciler.language.spec import TaskSpec, canonical, spec_hash
-from tests.executor.world import World, service, task, world
+from tests.executor.world import World, played, service, task
 
 
 async def _start(w: World, spec: TaskSpec, run: str, node: str = "node-1") -> None:
@@ -35,7 +35,7 @@ async def _gone(w: World) -> None:
 async def test_a_before_task_runs_once_before_anything_new_and_after_what_it_needs(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         deploy = await w.deploy(
             service("db"), service("web", replicas=2),
             tasks=(task("migrate", run="before", depends_on=("db",)),))
@@ -52,7 +52,7 @@ async def test_a_before_task_runs_once_before_anything_new_and_after_what_it_nee
 async def test_a_before_task_that_fails_takes_the_deploy_back_with_its_last_lines(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.ended(await w.deploy(service("web")))
         standing = w.containers()
         for tag, why in (("exits", "exited with code 3"), ("oom", "was killed: out of memory"),
@@ -77,7 +77,7 @@ async def test_a_before_task_that_fails_takes_the_deploy_back_with_its_last_line
 
 
 async def test_what_an_after_task_says_is_a_warning_and_the_deploy_stands(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         deploy = await w.deploy(service("web"), tasks=(
             task("warm", run="after"), task("notify", "exits", run="after")))
         assert (await w.ended(deploy)).outcome == "deployed"
@@ -90,7 +90,7 @@ async def test_what_an_after_task_says_is_a_warning_and_the_deploy_stands(tmp_pa
 
 
 async def test_a_node_that_cannot_start_it_leaves_a_task_to_another(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         w.nodes["node-1"].runtime.broken["start"] = [
             StartFailed("no space left on device", node_fault=True)]
         deploy = await w.deploy(tasks=(task("migrate", run="before"),))
@@ -100,7 +100,7 @@ async def test_a_node_that_cannot_start_it_leaves_a_task_to_another(tmp_path: Pa
 
 
 async def test_a_run_that_has_ended_leaves_its_result_and_no_container(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await _start(w, task("report"), "report-1")
         assert (await _ended(w, "report-1")).ended_well
         await _start(w, task("report", "exits"), "report-2")
@@ -112,7 +112,7 @@ async def test_a_run_that_has_ended_leaves_its_result_and_no_container(tmp_path:
 
 
 async def test_a_run_is_stopped_on_demand(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await _start(w, task("report", "ok"), "report-1")
         async with asyncio.timeout(60):
             await w.ledger.until(lambda s: s.runs["report-1"].status == "running")
@@ -127,7 +127,7 @@ async def test_a_run_is_stopped_on_demand(tmp_path: Path) -> None:
 async def test_a_run_survives_its_agent_and_a_power_cut_never_starts_it_again(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         node = w.nodes["node-1"]
         await _start(w, task("report", "ok"), "report-1")
         await _start(w, task("report", "ok"), "report-2")

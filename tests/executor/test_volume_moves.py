@@ -20,7 +20,7 @@ from reconciler.executor.volumes.service import Volumes
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import VolumeRecord
 from reconciler.language.spec import Volume
-from tests.executor.drained import drained, service, until
+from tests.executor.drained import drained, service
 from tests.executor.world import SOON_DOWN, World, world
 
 
@@ -102,7 +102,7 @@ async def test_the_old_copy_goes_once_the_new_one_was_well_for_an_hour(tmp_path:
         await w.ledger.propose(c.SetSecret("a", b"n", b"s"))  # the log's time moves on
         assert len(record(w).copies) == 1
         w.clock.step_ms = 61 * 60 * 1000
-        await until(w, lambda s: not s.volumes["data"].copies)
+        await w.until(lambda s: not s.volumes["data"].copies)
         assert [names for names in left(w).values() if any(n == record(w).folder for n in names)]
         assert sum(not name.endswith(".gone") for names in left(w).values() for name in names) == 1
 
@@ -132,9 +132,9 @@ async def test_a_full_disk_in_the_middle_of_a_move_leaves_the_volume_where_it_wa
         assert steps[-1].phase == "failed"
         assert "No space left on device" in steps[-1].reason
         assert (record(w).node, folder(w)) == (source, before)
-        await until(w, lambda s: any(a.status == "healthy" for a in s.of_service("db")))
+        await w.until(lambda s: any(a.status == "healthy" for a in s.of_service("db")))
         assert rows(w)[0] == first
-        await until(w, lambda s: not s.volumes["data"].copies)
+        await w.until(lambda s: not s.volumes["data"].copies)
         assert [one for one in small_disk.iterdir() if one.suffix != ".gone"] == []
 
 
@@ -171,7 +171,7 @@ async def test_a_node_that_dies_in_the_middle_of_a_move_loses_nothing(
         if dies == "source":
             assert not list(w.ledger.state.of_service("db")), "it waits for its data"
             await w.nodes[source].up()
-        await until(w, lambda s: any(a.status == "healthy" for a in s.of_service("db")))
+        await w.until(lambda s: any(a.status == "healthy" for a in s.of_service("db")))
         assert rows(w)[0] == first
 
 
@@ -183,7 +183,7 @@ async def test_a_drain_takes_the_volumes_along(tmp_path: Path) -> None:
         assert steps[-1].phase == "done", steps
         assert [step.phase for step in steps if step.volume == "data"] == ["moving", "moved"]
         assert record(w).node != source
-        await until(w, lambda s: any(a.status == "healthy" for a in s.of_service("db")))
+        await w.until(lambda s: any(a.status == "healthy" for a in s.of_service("db")))
         assert rows(w)[0] == first
 
 
@@ -197,9 +197,9 @@ async def test_a_drained_node_that_was_away_in_the_middle_of_a_move_gives_its_vo
         async with copying(tmp_path, monkeypatch):
             draining = asyncio.create_task(drained(w, source))
         await w.nodes[source].down()
-        await until(w, lambda s: "went down" in s.volumes["data"].fault)
+        await w.until(lambda s: "went down" in s.volumes["data"].fault)
         await w.nodes[source].up()
-        await until(w, lambda s: any(a.status == "healthy" for a in s.of_service("db")))
+        await w.until(lambda s: any(a.status == "healthy" for a in s.of_service("db")))
         assert record(w).node != source
         assert rows(w)[0] == first
         assert (await draining)[-1].phase == "done"
@@ -211,13 +211,13 @@ async def test_two_nodes_have_a_volume_and_the_log_says_which_one_it_is(tmp_path
         first = await with_db(w)
         lost, before = record(w).node, folder(w)
         await w.nodes[lost].down()
-        await until(w, lambda s: s.nodes[lost].status == "down")
+        await w.until(lambda s: s.nodes[lost].status == "down")
         assert not list(w.ledger.state.of_service("db")), "it waits for its data"
         await w.ledger.propose(c.ForgetVolume("data"))
-        await until(w, lambda s: any(a.status == "healthy" for a in s.of_service("db")))
+        await w.until(lambda s: any(a.status == "healthy" for a in s.of_service("db")))
         assert record(w).node != lost
         await w.nodes[lost].up()
-        await until(w, lambda s: s.nodes[lost].status == "ready")
+        await w.until(lambda s: s.nodes[lost].status == "ready")
         async with asyncio.timeout(60):
             while first in w.containers():
                 await asyncio.sleep(0.01)

@@ -11,7 +11,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.records import ENDED, Change, Origin, Slot
 from reconciler.fsm.state import State
 from reconciler.language.spec import Route, canonical, spec_hash
-from tests.executor.world import World, service, world
+from tests.executor.world import World, played, service
 
 WEB = service("web", replicas=2, routes=(Route(host="web"),))
 
@@ -41,7 +41,7 @@ def live(state: State, name: str) -> list[tuple[int, str]]:
 async def test_one_entry_switches_all_services_back_where_the_new_ones_fall(
     tmp_path: Path
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         failed = await switched(w)
         state = w.ledger.state
         old = {a.id for a in state.of_service("web") if a.standby}
@@ -67,7 +67,7 @@ async def test_one_entry_switches_all_services_back_where_the_new_ones_fall(
 
 
 async def test_a_watch_ends_with_its_time_and_the_old_ones_with_it(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await switched(w, watch_ms=300)
         async with asyncio.timeout(30):
             state = await w.ledger.until(lambda s: not s.watched and not any(
@@ -76,7 +76,7 @@ async def test_a_watch_ends_with_its_time_and_the_old_ones_with_it(tmp_path: Pat
 
 
 async def test_the_next_deploy_ends_a_watch(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await switched(w)
         await w.ended(await w.deploy(service("api")))
         state = w.ledger.state
@@ -85,7 +85,7 @@ async def test_the_next_deploy_ends_a_watch(tmp_path: Path) -> None:
 
 
 async def test_a_lost_node_is_no_reason_to_go_back(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         failed = await switched(w)
         await w.ledger.propose(c.SetNodeStatus("node-1", "down"))
         await w.ledger.propose(c.SetNodeStatus("node-2", "down"))
@@ -100,7 +100,7 @@ async def test_a_leader_that_dies_on_the_way_back_is_followed_by_one_that_ends_i
     async def one(after: int) -> None:
         folder = tmp_path / str(after)
         folder.mkdir()
-        async with world(folder) as w:
+        async with played(folder) as w:
             failed = await switched(w)
             w.replica.stop_after = len(w.replica.entries) + after
             for alloc in [a for a in w.ledger.state.of_service("web") if a.live]:
