@@ -11,7 +11,7 @@ from reconciler.executor.agent.supervise import STARTS
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import Failure
 from reconciler.language.spec import Health
-from tests.executor.world import service, world
+from tests.executor.world import played, service, world
 
 
 async def test_a_first_deploy_tells_every_step_and_ends_deployed(tmp_path: Path) -> None:
@@ -28,7 +28,7 @@ async def test_a_first_deploy_tells_every_step_and_ends_deployed(tmp_path: Path)
 
 
 async def test_a_deploy_tells_once_of_data_that_no_volume_keeps(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         for node in w.nodes.values():
             node.runtime.declared = ("/data",)
         deploy = await w.deploy(service("cache", replicas=3), service("web", tmpfs=("/data",)))
@@ -39,7 +39,7 @@ async def test_a_deploy_tells_once_of_data_that_no_volume_keeps(tmp_path: Path) 
 
 
 async def test_no_two_events_of_a_stream_share_an_id(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         deploy = await w.deploy(service("web", replicas=3))
         await w.ended(deploy)
         ids = [event.index for event in w.ledger.state.deploy_events[deploy]]
@@ -53,7 +53,7 @@ async def test_no_two_events_of_a_stream_share_an_id(tmp_path: Path) -> None:
 async def test_a_failing_service_rolls_back_all_services_of_the_deploy(
     tmp_path: Path, tag: str, reason: str
 ) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.ended(await w.deploy(service("web", replicas=2), service("api")))
         before = w.containers()
         state = w.ledger.state
@@ -68,7 +68,7 @@ async def test_a_failing_service_rolls_back_all_services_of_the_deploy(
 
 
 async def test_an_image_that_does_not_come_in_time_is_named_with_its_node(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         ended = await w.ended(await w.deploy(service("web", "slow"), budget_ms=1_000))
         assert ended.failure is not None
         assert (ended.failure.service, ended.failure.outside) == ("web", True)
@@ -77,7 +77,7 @@ async def test_an_image_that_does_not_come_in_time_is_named_with_its_node(tmp_pa
 
 
 async def test_an_update_retires_the_old_allocations_after_the_commit(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.ended(await w.deploy(service("web", replicas=2)))
         old = set(w.containers())
         deploy = await w.deploy(service("web", replicas=2, user="7"))
@@ -89,7 +89,7 @@ async def test_an_update_retires_the_old_allocations_after_the_commit(tmp_path: 
 
 
 async def test_a_removed_service_is_gone_with_its_containers(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.ended(await w.deploy(service("web"), service("api")))
         assert (await w.ended(await w.deploy(remove=("api",)))).outcome == "deployed"
         assert set(w.ledger.state.services) == {"web"}
@@ -97,7 +97,7 @@ async def test_a_removed_service_is_gone_with_its_containers(tmp_path: Path) -> 
 
 
 async def test_services_start_after_those_they_depend_on_are_healthy(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         deploy = await w.deploy(service("web", depends_on=("api",)), service("api"))
         await w.ended(deploy)
         wires = [event.wire() for event in w.ledger.state.deploy_events[deploy]]
@@ -112,7 +112,7 @@ async def test_a_program_that_ends_before_its_database_is_there_is_started_again
     tmp_path: Path
 ) -> None:
     health = Health(kind="command", command=("check",), interval_ms=100, deadline_ms=60_000)
-    async with world(tmp_path, 1) as w:
+    async with played(tmp_path, 1) as w:
         runtime = w.nodes["node-1"].runtime
         runtime.doomed["web"] = 1
         runtime.held.add("db")
@@ -124,7 +124,7 @@ async def test_a_program_that_ends_before_its_database_is_there_is_started_again
 
 
 async def test_what_is_replaced_ends_after_its_requests(tmp_path: Path) -> None:
-    async with world(tmp_path, 1) as w:
+    async with played(tmp_path, 1) as w:
         node = w.nodes["node-1"]
         await w.ended(await w.deploy(*(service(name, stop_timeout_ms=600_000)
                                        for name in ("idle", "web"))))
@@ -140,8 +140,27 @@ async def test_what_is_replaced_ends_after_its_requests(tmp_path: Path) -> None:
             await w.ledger.until(lambda s: s.allocations[old["web"]].status == "stopped")
 
 
+async def test_what_is_removed_ends_after_its_requests_though_no_deploy_tells_of_it(
+    tmp_path: Path
+) -> None:
+    """As of one that healing started, or whose deploy is forgotten."""
+    async with played(tmp_path, 2) as w:
+        await w.ended(await w.deploy(service("web", stop_timeout_ms=600_000)))
+        await w.ledger.propose(c.DrainNode("node-1"))
+        await w.until(lambda s: not list(s.of_node("node-1")))
+        (web,) = w.ledger.state.of_service("web")
+        assert web.deploy == ""
+        w.nodes[web.node].busy = (web.address,)
+        await w.ended(await w.deploy(remove=("web",)))
+        assert not w.ledger.state.specs
+        await w.ended(await w.deploy(service("api")))
+        assert web.id in w.containers()
+        w.nodes[web.node].busy = ()
+        await w.until(lambda s: s.allocations[web.id].status == "stopped")
+
+
 async def test_a_cancel_before_the_commit_ends_cancelled(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         deploy = await w.deploy(service("web", "sick"))
         async with asyncio.timeout(30):
             await w.ledger.until(lambda s: any(
@@ -154,7 +173,7 @@ async def test_a_cancel_before_the_commit_ends_cancelled(tmp_path: Path) -> None
 
 
 async def test_a_node_fault_is_tried_once_on_another_node(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         deploy = await w.deploy(service("web", "nodefault"))
         ended = await w.ended(deploy)
         assert ended.outcome == "rolled_back"
@@ -164,7 +183,7 @@ async def test_a_node_fault_is_tried_once_on_another_node(tmp_path: Path) -> Non
 
 
 async def test_an_exit_in_life_is_restarted_and_counted(tmp_path: Path) -> None:
-    async with world(tmp_path) as w:
+    async with played(tmp_path) as w:
         await w.ended(await w.deploy(service("web")))
         (alloc, node), = w.containers().items()
         w.nodes[node].runtime.kill(alloc)
@@ -192,7 +211,7 @@ async def test_an_agent_that_comes_back_restarts_nothing(tmp_path: Path) -> None
 
 async def test_many_that_start_in_turn_are_not_late(tmp_path: Path) -> None:
     """Together their starts take several times the deadline, which is each one's own."""
-    async with world(tmp_path, 1) as w:
+    async with played(tmp_path, 1) as w:
         w.nodes["node-1"].runtime.start_s = 0.5
         health = Health(kind="command", command=("check",), interval_ms=100, deadline_ms=1_500)
         deploy = await w.deploy(service("web", replicas=10 * STARTS, health=health))
@@ -202,7 +221,7 @@ async def test_many_that_start_in_turn_are_not_late(tmp_path: Path) -> None:
 
 
 async def test_a_start_that_waits_its_turn_is_given_up_with_its_deploy(tmp_path: Path) -> None:
-    async with world(tmp_path, 1) as w:
+    async with played(tmp_path, 1) as w:
         w.nodes["node-1"].runtime.start_s = 0.5
         deploy = await w.deploy(service("web", replicas=10 * STARTS))
         await w.ledger.until(lambda s: any(a.status == "running" for a in s.of_deploy(deploy)))

@@ -16,6 +16,7 @@ from reconciler.executor.agent.orders import Stop
 from reconciler.executor.agents import Agent, Agents
 from reconciler.executor.deploy.context import each
 from reconciler.executor.reports import condition, why
+from reconciler.executor.start_order import STOP_TIMEOUT_MS
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import ENDED, Allocation, Deploy, Failure
 from reconciler.fsm.state import Holder, State
@@ -29,11 +30,12 @@ REPEAT_S = 5.0
 
 
 class Retire(msgspec.Struct):
-    """The leader's loop over allocations and runs that stop."""
+    """The leader's loop over allocations and runs that stop. `_waits`: until when the requests of
+    each are waited for, and the index from which on it is out of the routes."""
 
     ledger: Ledger
     links: Agents
-    _since: dict[str, tuple[float, int]] = msgspec.field(default_factory=dict)
+    _waits: dict[str, tuple[float, int]] = msgspec.field(default_factory=dict)
     _ordered: dict[str, tuple[object, float]] = msgspec.field(default_factory=dict)
 
     async def run(self) -> None:
@@ -47,20 +49,21 @@ class Retire(msgspec.Struct):
         """Do what can be done now; seconds after which to look again whatever happens."""
         state = self.ledger.state
         stopping = [holder for holder in state.holders() if holder.status == "stopping"]
+        now = self.ledger.clock.monotonic()
+        self._waits = {
+            one.id: self._waits.get(one.id) or (now + _patience_ms(state, one) / 1000, state.index)
+            for one in stopping}
         for alloc in sorted(stopping, key=lambda a: a.id):
             await self._retire(alloc)
         for link in self.links.all():
             if link.connected:
                 self._sweep(link)
-        known = {a.id for a in stopping}
-        self._since = {k: v for k, v in self._since.items() if k in known}
-        there = known.union(*(link.allocs for link in self.links.all()))
+        there = set(self._waits).union(*(link.allocs for link in self.links.all()))
         self._ordered = {k: v for k, v in self._ordered.items() if k in there}
         return 0.1 if stopping else 1.0
 
     async def _retire(self, alloc: Holder) -> None:
-        now = self.ledger.clock.monotonic()
-        since, index = self._since.setdefault(alloc.id, (now, self.ledger.state.index))
+        until, index = self._waits[alloc.id]
         link = self.links.answering(alloc.node)
         if link is None:
             return  # a node that stays away becomes `down`, and its allocations `lost`
@@ -69,14 +72,9 @@ class Retire(msgspec.Struct):
             await self._ended(alloc)
             return
         if isinstance(alloc, Allocation) and alloc.routed and not self._drained(alloc, index) \
-                and now - since < self._patience_s(alloc):
+                and self.ledger.clock.monotonic() < until:
             return
         self._order(alloc.id, link)
-
-    def _patience_s(self, alloc: Allocation) -> float:
-        """How long its requests have to end before it is told: as long as it has itself after."""
-        spec = self.ledger.state.spec_for(alloc)
-        return spec.stop_timeout_ms / 1000 if spec is not None else 0.0
 
     def _drained(self, alloc: Allocation, index: int) -> bool:
         """Every live edge has taken it out, and none has a request under way to it."""
@@ -112,6 +110,22 @@ class Retire(msgspec.Struct):
             alloc = state.holder(alloc_id)
             if alloc is None or alloc.status in ENDED or alloc.node != link.node:
                 self._order(alloc_id, link)
+
+
+def _patience_ms(state: State, holder: Holder) -> int:
+    """How long its requests have to end before it is told: as long as it has itself after.
+
+    Asked when it begins to stop. A service that is removed has no revisions any more, and its specs
+    stay only until the next deploy ends; a leader that comes after that takes the usual time.
+    """
+    if not isinstance(holder, Allocation):
+        return 0
+    spec = state.spec_for(holder)
+    if spec is not None:
+        return spec.stop_timeout_ms
+    return max((one.stop_timeout_ms for one in state.specs.values()
+                if (one.name, one.image) == (holder.service, holder.image)),
+               default=STOP_TIMEOUT_MS)
 
 
 # The leader's eye on a deploy after its switch: its time ends, or the way back is taken.
