@@ -22,7 +22,7 @@ from reconciler.executor.admission.admit import Admission
 from reconciler.executor.admission.reading import Reader
 from reconciler.executor.certificates.desk import CertificateDesk
 from reconciler.executor.certificates.dns import Names, Records
-from reconciler.executor.certificates.loop import CertificateLoop, troubles
+from reconciler.executor.certificates.loop import ADVICE_S, CertificateLoop, troubles
 from reconciler.executor.certificates.trouble import AuthorityRefused
 from reconciler.executor.requests import CertificatesBody
 from reconciler.executor.tasks.asked import Tasks
@@ -30,7 +30,7 @@ from reconciler.fsm.records import AUTHORITY, Certified
 from reconciler.language.spec import Route
 from reconciler.ledger.host_certificates import HostCertificates
 from tests.authority_front import Front
-from tests.executor.world import World, service, task, world
+from tests.executor.world import World, patient, task, world
 from tests.pebble import Pebble
 from tests.ports import free_base
 from tests.replica import memory_ledger
@@ -50,7 +50,7 @@ class Certifying:
         self.reader = Reader()
         self._task: asyncio.Task[None] | None = None
 
-    def lead(self) -> None:
+    def lead(self, advice_s: float = ADVICE_S) -> None:
         pebble = self.front.pebble
         assert self.world.links is not None
         lookup = Lookup((pebble.dns,))
@@ -59,7 +59,7 @@ class Certifying:
         loop = CertificateLoop(
             self.world.ledger, self.world.links, Names(lookup.addresses),
             Records(tasks, lookup.texts), KEY, os.urandom, look_s=0.05,
-            advice_s=0.2)
+            advice_s=advice_s)
         self._task = asyncio.create_task(loop.run(1))
 
     async def unlead(self) -> None:
@@ -118,7 +118,7 @@ def front(pebble: Pebble) -> Iterator[Front]:
 
 @pytest_asyncio.fixture
 async def here(front: Front, tmp_path: Path) -> AsyncIterator[Certifying]:
-    async with world(tmp_path, nodes=1) as it:
+    async with world(tmp_path, nodes=1, wired=False) as it:
         async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             asked = (await reader.readuntil(b"\r\n\r\n")).decode()
             path, host = asked.split()[1], asked.lower().partition("host: ")[2].partition(":")[0]
@@ -135,7 +135,7 @@ async def here(front: Front, tmp_path: Path) -> AsyncIterator[Certifying]:
         here = Certifying(it, front, it.clock)
         here.lead()
         try:
-            await it.ended(await it.deploy(service("web", routes=(Route(host=HOST),))))
+            await it.ended(await it.deploy(patient("web", routes=(Route(host=HOST),))))
             yield here
         finally:
             await here.unlead()
@@ -180,6 +180,8 @@ async def test_clocks_that_are_wrong_together_order_nothing_and_block_nothing_on
 
 
 async def test_what_the_authority_revokes_is_replaced(here: Certifying) -> None:
+    await here.unlead()
+    here.lead(advice_s=0.2)
     await here.agreed()
     first = await here.until(lambda one: one.pair)
     here.front.renew_now = True
@@ -237,10 +239,10 @@ async def test_what_an_authority_stumbles_over_for_one_host_costs_no_other(
     await here.until(lambda one: one.pair)
     here.front.broken = "a.example.com"
     await here.world.ended(await here.world.deploy(
-        service("a", routes=(Route(host="a.example.com"),))))
+        patient("a", routes=(Route(host="a.example.com"),))))
     await here.until(lambda one: "Error creating new order" in one.error, AUTHORITY)
     await here.world.ended(await here.world.deploy(
-        service("b", routes=(Route(host="b.example.com"),))))
+        patient("b", routes=(Route(host="b.example.com"),))))
     await here.step(timedelta(minutes=1))
     await here.until(lambda one: one.pair, "b.example.com")
     await here.until(lambda one: one.error, "a.example.com")
@@ -315,7 +317,7 @@ async def test_a_wildcard_is_certified_by_a_task_that_writes_into_dns(
     writing = asyncio.create_task(provider())
     try:
         await here.world.ended(await here.world.deploy(
-            service("any", routes=(Route(host="*.example.org"),)), tasks=(task("dns"),)))
+            patient("any", routes=(Route(host="*.example.org"),)), tasks=(task("dns"),)))
         await here.agreed(dns_task="dns")
         await here.until(lambda one: one.pair, "*.example.org")
         async with asyncio.timeout(60):

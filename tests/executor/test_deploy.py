@@ -117,8 +117,7 @@ async def test_a_program_that_ends_before_its_database_is_there_is_started_again
         runtime.doomed["web"] = 1
         runtime.held.add("db")
         deploy = await w.deploy(service("db", health=health), service("web", health=health))
-        async with asyncio.timeout(60):
-            await w.ledger.until(lambda s: any(a.restarts == 1 for a in s.of_service("web")))
+        await w.until(lambda s: any(a.restarts == 1 for a in s.of_service("web")))
         runtime.held.clear()
         assert (await w.ended(deploy)).outcome == "deployed"
 
@@ -162,9 +161,8 @@ async def test_what_is_removed_ends_after_its_requests_though_no_deploy_tells_of
 async def test_a_cancel_before_the_commit_ends_cancelled(tmp_path: Path) -> None:
     async with played(tmp_path) as w:
         deploy = await w.deploy(service("web", "sick"))
-        async with asyncio.timeout(30):
-            await w.ledger.until(lambda s: any(
-                a.status == "running" for a in s.allocations.values()))
+        await w.until(lambda s: any(
+            a.status == "running" for a in s.allocations.values()))
         await w.ledger.propose(c.RollBackDeploy(deploy, Failure(reason="cancelled",
                                                                 cancelled=True)))
         assert (await w.ended(deploy)).outcome == "cancelled"
@@ -187,9 +185,8 @@ async def test_an_exit_in_life_is_restarted_and_counted(tmp_path: Path) -> None:
         await w.ended(await w.deploy(service("web")))
         (alloc, node), = w.containers().items()
         w.nodes[node].runtime.kill(alloc)
-        async with asyncio.timeout(60):
-            state = await w.ledger.until(lambda s: s.allocations[alloc].restarts == 1
-                                         and s.allocations[alloc].status == "healthy")
+        state = await w.until(lambda s: s.allocations[alloc].restarts == 1
+                              and s.allocations[alloc].status == "healthy")
         assert "signal 9" in next(
             str(e.wire()) for e in state.events_after(0) if "restarting" in str(e.wire()))
 

@@ -28,10 +28,10 @@ from reconciler.log import members as handover
 from reconciler.log.disk import NobodyTakesOver, NotLeader
 from tests.api.cluster import Seen, WrittenLogs, WrittenSources
 from tests.executor.log_world import LogNode, LogWorld, log_world
+from tests.points import some
 
 TOKEN = "mill-admin-token"
 MANIFEST = 'service "web" { image = "registry.example.com/web@sha256:' + "1" * 64 + '" }'
-OPEN = "may or may not have happened"
 
 
 async def _no_registry(name: str, _auth: str | None) -> str:
@@ -149,7 +149,7 @@ class Writers:
 async def test_writers_see_nothing_of_leadership_that_goes_round(tmp_path: Path) -> None:
     async with apis(tmp_path) as a:
         async with Writers(a, tuple(a.servers)) as writers:
-            for _ in range(8):
+            for _ in some(range(8), 2):
                 leader = await a.world.leader()
                 name = leader.replica.leader
                 await leader.replica.transfer()
@@ -181,7 +181,7 @@ async def test_writers_see_nothing_of_a_handover_that_was_given_up_too_soon(
 
 async def test_writers_see_nothing_of_a_leader_that_stops(tmp_path: Path) -> None:
     async with apis(tmp_path) as a:
-        for _ in range(3):
+        for _ in some(range(3), 2):
             name = (await a.world.leader()).replica.leader or ""
             others = tuple(n for n in a.servers if n != name)
             async with Writers(a, others) as writers:
@@ -196,7 +196,7 @@ async def test_writers_see_nothing_of_a_leader_that_stops(tmp_path: Path) -> Non
 async def test_writers_see_nothing_of_a_leader_that_is_drained(tmp_path: Path) -> None:
     async with apis(tmp_path) as a:
         async with Writers(a, tuple(a.servers)) as writers:
-            for _ in range(3):
+            for _ in some(range(3), 2):
                 name = (await a.world.leader()).replica.leader or ""
                 other = next(n for n in a.servers if n != name)
                 answer = await a.clients[other].post(f"/v1/nodes/{name}/drain?timeout=60s")
@@ -227,7 +227,7 @@ async def test_one_idempotency_key_is_one_deploy_whoever_leads(tmp_path: Path) -
                 await asyncio.sleep(0.02)
 
         async with asyncio.timeout(120):
-            for _ in range(4):
+            for _ in some(range(4), 2):
                 name = (await a.world.leader()).replica.leader or ""
                 others = [n for n in a.servers if n != name]
                 asking = [asyncio.create_task(ask(node)) for node in others for _ in range(3)]

@@ -1,13 +1,12 @@
 """A leader that dies after any single entry is followed by one that ends what it began.
 
-A third of the indexes of every kind of deploy are tried, all of them in `make soak`; the worlds of
+A fifth of the indexes of every kind of deploy are tried, all of them in `make soak`; the worlds of
 one kind live side by side.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -18,12 +17,12 @@ import pytest
 from reconciler.errors import MillError, Unavailable
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import ENDED, Deploy, Failure
-from tests.executor.world import World, played, task
+from tests.executor.world import World, played, task, world
 from tests.executor.world import patient as service
 from tests.points import some
 
 AT_ONCE = 8
-"""Worlds that live at the same time; each has three agents behind TLS."""
+"""Worlds that live at the same time."""
 
 Step = Callable[[World], Awaitable[str]]
 
@@ -32,13 +31,15 @@ Step = Callable[[World], Awaitable[str]]
 class Story:
     """A deploy over what stands: `before` brings that about, `deploy` starts the one that is
     interrupted; `cancelled`: a person cancels it as soon as something runs; `replaces`: what was
-    live may be taken down before the commit, and is other containers after a rollback."""
+    live may be taken down before the commit, and is other containers after a rollback; `wired`: its
+    leaders speak gRPC, by the machine's time."""
 
     before: Step
     deploy: Step
     outcome: str
     cancelled: bool = False
     replaces: bool = False
+    wired: bool = False
 
 
 async def _standing(w: World) -> str:
@@ -55,7 +56,7 @@ STORIES = {
     "first": Story(_nothing, lambda w: w.deploy(
         service("web", replicas=2, depends_on=("api",)), service("api")), "deployed"),
     "update": Story(_standing, lambda w: w.deploy(
-        service("web", replicas=2, user="7"), service("api", user="7")), "deployed"),
+        service("web", replicas=2, user="7"), service("api", user="7")), "deployed", wired=True),
     "removal": Story(_standing, lambda w: w.deploy(
         service("api", user="7"), remove=("web",)), "deployed"),
     "up": Story(_standing, lambda w: w.deploy(service("web", replicas=4), scale=True), "deployed"),
@@ -106,7 +107,7 @@ async def test_a_leader_that_dies_after_any_entry_is_followed_by_one_that_ends_t
 async def _told(folder: Path, story: Story, after: int | None) -> int:
     """Tell the story, with another leader after so many entries; how many there were."""
     folder.mkdir()
-    async with played(folder) as w:
+    async with (world if story.wired else played)(folder) as w:
         await story.before(w)
         services = w.ledger.state.services
         started = _starts(w)
@@ -210,6 +211,4 @@ def _stream_is_sound(w: World, deploy: str) -> None:
 
 
 def _starts(w: World) -> Counter[str]:
-    with contextlib.suppress(KeyError):
-        return Counter(a for node in w.nodes.values() for a in node.runtime.started)
-    return Counter()
+    return Counter(a for node in w.nodes.values() for a in node.runtime.started)

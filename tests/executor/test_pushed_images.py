@@ -17,6 +17,7 @@ import httpx
 import pytest
 
 from reconciler.cli.main import run
+from reconciler.executor import copies
 from reconciler.executor.agents import Agent
 from reconciler.executor.containerd import rpc
 from reconciler.executor.containerd.client import Absent
@@ -391,8 +392,11 @@ async def test_a_push_that_is_cut_off_leaves_nothing_and_comes_again(cluster: Pu
     (await push_as_docker(client, "web", "v1", one)).raise_for_status()
 
 
-async def test_a_node_that_dies_before_it_has_its_copy_is_passed_over(cluster: PushedTo) -> None:
+async def test_a_node_that_dies_before_it_has_its_copy_is_passed_over(
+    cluster: PushedTo, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Nobody knows yet that it is gone."""
+    monkeypatch.setattr(copies, "LOOK_S", 0.05)
     one = server_image("v1")
     await cluster.keepers["node-2"].close()
     (await push_as_docker(cluster.pusher(), "web", "v1", one)).raise_for_status()

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 import pytest
 import pytest_asyncio
+from msgspec.structs import replace
 
 from reconciler.executor.admission.admit import Admission, Admitted
 from reconciler.executor.admission.reading import Reader
@@ -180,9 +181,11 @@ async def test_a_process_of_its_own_plays_it_and_leaves_nothing(
         def all(self) -> list[Any]:
             return []
 
-    admitted = await stage.admit(web(NEW))
-    told = [one async for one in played(
-        stage.state, admitted, NoLinks(), "node-1", stage.state.time_ms)]
+    # Of two nodes the leader is not lost in any world, so that there are few.
+    state = replace(stage.state, nodes={name: stage.state.nodes[name] for name in NODES[:2]},
+                    services={}, allocations={}, volumes={})
+    admitted = await Stage(stage.reader, state).admit(web(NEW))
+    told = [one async for one in played(state, admitted, NoLinks(), "node-1", state.time_ms)]
     played_all = told[-1].played  # fewer than there are, where the machine has no time for them
     assert [one.played for one in told] == [*range(1, played_all + 1), played_all]
     assert told[-1].worlds

@@ -16,8 +16,7 @@ HOUR_MS = 3_600_000
 
 
 async def _until(w: World, name: str, holds: object) -> Task:
-    async with asyncio.timeout(60):
-        state = await w.ledger.until(lambda s: name in s.tasks and holds(s.tasks[name]))  # type: ignore[operator]  # a question to a task
+    state = await w.until(lambda s: name in s.tasks and holds(s.tasks[name]))  # type: ignore[operator]  # a question to a task
     return state.tasks[name]
 
 
@@ -48,8 +47,7 @@ async def test_a_due_time_is_started_once_over_leaders(tmp_path: Path) -> None:
             w.lead()
             _set_clocks(w, due - 1_000)  # and the clocks are set back, and forward again
             _set_clocks(w, due + 1_000)
-        async with asyncio.timeout(60):
-            await w.ledger.until(lambda s: s.runs[run].ended_well)
+        await w.until(lambda s: s.runs[run].ended_well)
         _set_clocks(w, due + 2 * HOUR_MS)
         await _until(w, "report", lambda t: t.last_due_ms == due + 2 * HOUR_MS)
         assert len(w.ledger.state.runs) == 2
@@ -75,8 +73,7 @@ async def test_clocks_that_were_wrong_for_a_while_do_not_silence_a_schedule(tmp_
         _set_clocks(w, due - 60_000)
         back = await _until(w, "report", lambda t: t.last_due_ms < due)
         assert back.next_due_ms == due
-        async with asyncio.timeout(60):
-            await w.ledger.until(lambda s: all(run.ended for run in s.runs.values()))
+        await w.until(lambda s: all(run.ended for run in s.runs.values()))
         _set_clocks(w, due)
         await _until(w, "report", lambda t: t.last_due_ms == due)
         assert due_run("report", due) in w.ledger.state.runs
@@ -90,8 +87,7 @@ async def test_overlap_says_what_becomes_of_a_due_time_while_a_run_goes_on(
         due = (await _deployed(w, "ok", overlap=overlap)).next_due_ms
         _set_clocks(w, due)
         first = due_run("report", due)
-        async with asyncio.timeout(60):
-            await w.ledger.until(lambda s: first in s.runs and s.runs[first].status == "running")
+        await w.until(lambda s: first in s.runs and s.runs[first].status == "running")
         due += 2 * HOUR_MS
         second = due_run("report", due)
         _set_clocks(w, due)
@@ -113,9 +109,8 @@ async def test_what_a_node_cannot_start_is_started_on_another(tmp_path: Path) ->
         for node in w.nodes.values():
             node.runtime.broken["start"] = [StartFailed("no space left on device", node_fault=True)]
         _set_clocks(w, due)
-        async with asyncio.timeout(60):
-            state = await w.ledger.until(
-                lambda s: len(s.runs) == 2 and all(run.ended for run in s.runs.values()))
+        state = await w.until(
+            lambda s: len(s.runs) == 2 and all(run.ended for run in s.runs.values()))
         first, second = sorted(state.runs.values(), key=lambda run: -run.due_ms)
         assert (first.node_fault, first.due_ms, second.due_ms) == (True, due, 0)
         assert first.node != second.node

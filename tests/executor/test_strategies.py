@@ -127,10 +127,9 @@ async def test_a_drain_stops_a_singleton_before_it_starts_elsewhere(tmp_path: Pa
     async with played(tmp_path) as w:
         await w.ended(await w.deploy(service("clock", singleton=True)))
         await w.ledger.propose(c.DrainNode("node-1"))
-        async with asyncio.timeout(20):
-            await w.ledger.until(lambda s: any(
-                a.live and a.status == "healthy" and a.node != "node-1"
-                for a in s.allocations.values()))
+        await w.until(lambda s: any(
+            a.live and a.status == "healthy" and a.node != "node-1"
+            for a in s.allocations.values()))
         assert crowded(w) == []
 
 

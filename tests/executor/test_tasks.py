@@ -21,8 +21,7 @@ async def _start(w: World, spec: TaskSpec, run: str, node: str = "node-1") -> No
 
 
 async def _ended(w: World, run: str) -> Run:
-    async with asyncio.timeout(60):
-        state = await w.ledger.until(lambda s: s.runs[run].ended)
+    state = await w.until(lambda s: s.runs[run].ended)
     return state.runs[run]
 
 
@@ -114,8 +113,7 @@ async def test_a_run_that_has_ended_leaves_its_result_and_no_container(tmp_path:
 async def test_a_run_is_stopped_on_demand(tmp_path: Path) -> None:
     async with played(tmp_path) as w:
         await _start(w, task("report", "ok"), "report-1")
-        async with asyncio.timeout(60):
-            await w.ledger.until(lambda s: s.runs["report-1"].status == "running")
+        await w.until(lambda s: s.runs["report-1"].status == "running")
         await w.ledger.propose(c.SetRunStatus(
             run="report-1", status="stopping", was="running", reason="stopped by alice"))
         stopped = await _ended(w, "report-1")
@@ -131,8 +129,7 @@ async def test_a_run_survives_its_agent_and_a_power_cut_never_starts_it_again(
         node = w.nodes["node-1"]
         await _start(w, task("report", "ok"), "report-1")
         await _start(w, task("report", "ok"), "report-2")
-        async with asyncio.timeout(60):
-            await w.ledger.until(lambda s: all(r.status == "running" for r in s.runs.values()))
+        await w.until(lambda s: all(r.status == "running" for r in s.runs.values()))
         await node.down()
         node.runtime.ended["report-1"].set_result(Exit(0, oom=False))
         await node.up()

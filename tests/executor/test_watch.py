@@ -69,9 +69,8 @@ async def test_one_entry_switches_all_services_back_where_the_new_ones_fall(
 async def test_a_watch_ends_with_its_time_and_the_old_ones_with_it(tmp_path: Path) -> None:
     async with played(tmp_path) as w:
         await switched(w, watch_ms=300)
-        async with asyncio.timeout(30):
-            state = await w.ledger.until(lambda s: not s.watched and not any(
-                a.revision == 1 and a.status not in ENDED for a in s.allocations.values()))
+        state = await w.until(lambda s: not s.watched and not any(
+            a.revision == 1 and a.status not in ENDED for a in s.allocations.values()))
         assert live(state, "web") == [(2, "healthy")] * 2
 
 
@@ -89,8 +88,7 @@ async def test_a_lost_node_is_no_reason_to_go_back(tmp_path: Path) -> None:
         failed = await switched(w)
         await w.ledger.propose(c.SetNodeStatus("node-1", "down"))
         await w.ledger.propose(c.SetNodeStatus("node-2", "down"))
-        async with asyncio.timeout(30):
-            state = await w.ledger.until(lambda s: live(s, "web") == [(2, "healthy")] * 2)
+        state = await w.until(lambda s: live(s, "web") == [(2, "healthy")] * 2)
         assert not state.deploys[failed].reverted_by
 
 
