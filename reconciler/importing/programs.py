@@ -11,8 +11,6 @@ from typing import Protocol
 
 import msgspec
 
-# What is known of a program in a folder.
-
 
 class Folder(Protocol):
     """The files of a folder, by their paths in it."""
@@ -113,6 +111,7 @@ _MANAGERS = (
     ("package-lock.json", "npm", "", "npm ci"),
 )
 """(the file that tells, the package manager, how it comes into the image, how it installs)."""
+_CALLS_BUN = re.compile(r"(?:^|[;&|(])\s*(?:\w+=\S*\s+)*bunx?(?:\s|$)")
 _READS_MORE = re.compile(r'"((pre|post)?install|prepare|patchedDependencies)":'
                          r'|"(file|link|patch|portal):')
 """In package.json: what is installed needs other files of the folder, as `prisma generate` does."""
@@ -220,8 +219,10 @@ def _install(folder: Folder, package: dict[str, object]) -> tuple[str, list[str]
         _READS_MORE.search(folder.text("package.json") or ""))
     lock, manager, before, install = next(
         (row for row in _MANAGERS if row[0] in here), ("", "npm", "", "npm install"))
-    if lock == "yarn.lock" and (".yarnrc.yml" in here
-                                or "__metadata:" in (folder.text(lock) or "")):
+    if manager != "bun" and _for_bun(here, package, locked=bool(lock)):
+        manager, before, install = "bun", "", "bun install"
+    if manager == "yarn" and (".yarnrc.yml" in here
+                              or "__metadata:" in (folder.text(lock) or "")):
         before, install, several = "npm install -g corepack && corepack enable", \
             "yarn install --immutable", True
     return manager, [*([f"RUN {before}"] if before else []),
@@ -229,6 +230,17 @@ def _install(folder: Folder, package: dict[str, object]) -> tuple[str, list[str]
                          "COPY package.json", *(one for one in (lock, ".npmrc") if one in here),
                          "./")),
                      f"RUN {install}"]
+
+
+def _for_bun(here: tuple[str, ...], package: dict[str, object], *, locked: bool) -> bool:
+    """Without Bun's own list of what is installed. Beside the list or name of another tool, only
+    what starts the program counts: many test with Bun what Node.js runs."""
+    scripts = _part(package, "scripts")
+    named = str(package.get("packageManager") or "").partition("@")[0]
+    if locked or named not in ("", "bun"):
+        return any(_CALLS_BUN.search(str(scripts.get(name))) for name in ("start:prod", "start"))
+    return bool(named or "bunfig.toml" in here or _needs(package) & {"@types/bun", "bun-types"}
+                or any(_CALLS_BUN.search(str(script)) for script in scripts.values()))
 
 
 def _site(package: dict[str, object]) -> str:
