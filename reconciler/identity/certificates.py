@@ -400,8 +400,7 @@ def _check(identity: Identity, name: str, now: datetime.datetime) -> None:
     try:
         cert = x509.load_pem_x509_certificate(identity.cert_pem)
         cert.verify_directly_issued_by(x509.load_pem_x509_certificate(identity.ca_pem))
-        names = cert.extensions.get_extension_for_class(
-            x509.SubjectAlternativeName).value.get_values_for_type(x509.DNSName)
+        names = dns_names(identity.cert_pem)
     except Exception as error:  # cryptography raises many kinds
         raise CertificateError("the renewed certificate is not the cluster's") from error
     csr_key = public_key_sha256(csr_for(identity.key_pem, name))

@@ -19,7 +19,9 @@ from reconciler.importing.documents import (
     Scalar,
     Table,
     documents,
+    listed,
     table,
+    texts,
     typed,
 )
 from reconciler.importing.known import STORES, instead, known
@@ -45,7 +47,7 @@ def import_compose(files: Sequence[tuple[str, str]], beside: Beside, wishes: Wis
     loaded = _Files(project)
     found = [(name, one) for name, text in files for one in documents(text, name)]
     called = [filled(text, project.given.get, lambda _: "")
-              for _, document in found for text in _texts(document.entries.get("name"))]
+              for _, document in found for text in texts(document.entries.get("name"))]
     project.given.setdefault("COMPOSE_PROJECT_NAME", called[-1] if called else wishes.project)
     whole = Table()
     for name, document in found:
@@ -275,14 +277,14 @@ class _Files:
         """A document with all that it includes and extends; its paths are counted from `folder`,
         and those that come out from the first file's. before: what stands below it."""
         found = Table()
-        for one in _listed(document.entries.get("include")):
+        for one in listed(document.entries.get("include")):
             said = one.entries if isinstance(one, Table) else {"path": one}
             paths = [posixpath.normpath(posixpath.join(folder, path))
-                     for path in _texts(said.get("path"))]
-            own = _texts(said.get("project_directory"))
+                     for path in texts(said.get("path"))]
+            own = texts(said.get("project_directory"))
             where = posixpath.normpath(posixpath.join(folder, own[0])) if own \
                 else posixpath.dirname("".join(paths[:1]))
-            more = [posixpath.join(folder, name) for name in _texts(said.get("env_file"))]
+            more = [posixpath.join(folder, name) for name in texts(said.get("env_file"))]
             for name in more or [posixpath.join(where, ".env")]:
                 text = self.beside.text(posixpath.normpath(name)) or ""
                 self.given |= read_env(text, self.given.get) | self.given
@@ -320,11 +322,11 @@ class _Files:
         if extends is None or depth > MAX_DEPTH:
             return own
         said = table(extends).entries or {"service": extends}
-        name = "".join(_texts(said.get("service"))[:1])
+        name = "".join(texts(said.get("service"))[:1])
         rest = Table({key: value for key, value in own.entries.items() if key != "extends"},
                      own.line)
         where = f"{file}:{extends.line}"
-        for path in _texts(said.get("file"))[:1]:
+        for path in texts(said.get("file"))[:1]:
             file = posixpath.normpath(posixpath.join(folder, path))
             text = self.beside.text(file)
             if text is None:
@@ -365,12 +367,12 @@ def _moved(document: Table, folder: str) -> Table:
             moved = path(Scalar(source, node.line))
             return Scalar(f"{moved.text}{colon}{rest}", node.line) \
                 if isinstance(moved, Scalar) else node
-        if isinstance(node, Table) and _texts(node.entries.get("type")) == ["bind"]:
+        if isinstance(node, Table) and texts(node.entries.get("type")) == ["bind"]:
             return _with(node, {"source": path})
         return node
 
     def each(change: Callable[[Node], Node]) -> Callable[[Node], Node]:
-        return lambda node: Items(tuple(map(change, _listed(node))), node.line, node.tag)
+        return lambda node: Items(tuple(map(change, listed(node))), node.line, node.tag)
 
     def file(node: Node) -> Node:
         return _with(node, {"path": path}) if isinstance(node, Table) else path(node)
@@ -396,13 +398,3 @@ def _with(node: Node, changes: dict[str, Callable[[Node], Node]]) -> Node:
         return node
     return Table({key: changes[key](value) if key in changes else value
                   for key, value in node.entries.items()}, node.line, node.tag)
-
-
-def _listed(node: Node | None) -> tuple[Node, ...]:
-    if node is None:
-        return ()
-    return node.items if isinstance(node, Items) else (node,)
-
-
-def _texts(node: Node | None) -> list[str]:
-    return [one.text for one in _listed(node) if isinstance(one, Scalar) and one.text]

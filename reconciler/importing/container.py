@@ -30,6 +30,296 @@ from reconciler.importing.manifest import (
 )
 from reconciler.importing.mounts import is_global
 from reconciler.language.build import is_image
+from reconciler.language.rules import OURS
+
+REGISTRY = "registry.example.com"
+_SHELLS = {"sh", "bash", "ash", "dash", "/bin/sh", "/bin/bash", "/bin/ash", "/usr/bin/bash"}
+_TO_THE_IMAGE = frozenset({"start", "start-dev", "server", "serve", "daemon", "agent",
+                           "standalone", "tunnel", "web", "worker", "api"})
+"""No programs, but what the image's own program is told first, as in `minio server`."""
+_EMPTY = re.compile(rf"(?<!\S)({OPEN}var\.\w+{CLOSE})+(?!\S)")
+_BETWEEN = "\x1f"
+"""Between words: space to a pattern, and in no word."""
+
+
+def image(service: Service) -> None:
+    """The image, or how it is built."""
+    said = re.sub(r"\s", "", service.text("image"))
+    known = is_image(MARK.sub("x", said))
+    name = said if known else f"{REGISTRY}/{service.block.label}:latest"
+    if service.node("build") is None:
+        service.block.attributes["image"] = name
+        if said and not known:
+            service.block.todo(f"{shown(said)} is no name of an image: write it here.", "image")
+        if not said:
+            service.block.todo("the file names no image for it. Where it goes over another file, "
+                               "name both: mill import compose.yml compose.prod.yml", "image")
+        return
+    block = build_block(service)
+    if block is not None:
+        service.block.blocks.insert(0, block)
+        return
+    service.block.attributes["image"] = name
+    service.block.todo("its image is built of what does not lie beside this file. Put this file "
+                       "above it and write `build { context = \"FOLDER\" }`, or push the image and "
+                       "write its name here.", "image")
+
+
+def environment(service: Service) -> None:
+    """`env_file` in its order and `environment` over it; secrets by reference."""
+    given, beside = service.project.given, service.project.beside
+    own = {key.strip(): (given.get(key.strip()) if value.text is None else value.text,
+                         service.at(value))
+           for key, value in table(service.node("environment")).entries.items()
+           if isinstance(value, Scalar)}
+    found: dict[str, tuple[str | None, str]] = {}
+
+    def known(name: str) -> str | None:
+        return given.get(name, own.get(name, (None, ""))[0])
+
+    def before(name: str) -> str | None:
+        return found.get(name, (None, ""))[0]
+
+    for node in service.items("env_file"):
+        said = texts_of(node) if isinstance(node, Table) else {
+                "path": (node.text or "") if isinstance(node, Scalar) else ""}
+        path = said.get("path", "").removeprefix("./")
+        text = beside.text(path) if path else None
+        if text is not None:
+            raw = said.get("format") == "raw"
+            read = _raw(text) if raw else read_env(text, known, before)
+            found |= {key: (value, f"{path}: {key}") for key, value in read.items()}
+        elif path and said.get("required") != "false":
+            service.block.todo(f"{path} (env_file) was not there to be read: write its variables "
+                               "into `env`, secrets as \"${secret(NAME)}\".")
+    found |= own
+    service.variables = {key: value for key, (value, _) in found.items()}
+    env = Block("env")
+    for key, (value, where) in found.items():
+        if not key or key in OURS or re.search(r'[=$%"\\\x00-\x1f]', key):
+            continue
+        if value is None and not may_be_secret(key):
+            service.block.note(f"{key} is unset, as its only value was that of the shell that ran "
+                               "compose: where it had one, write it in `env`.")
+        else:
+            env.attributes[key] = _value(service, key, value, where)
+    if env.attributes:
+        service.block.blocks.append(env)
+
+
+def _raw(text: str) -> dict[str, str]:
+    """`format: raw`, as Docker's own `--env-file` reads it: values as they stand."""
+    pairs = (line.partition("=") for line in text.removeprefix("\ufeff").splitlines()
+             if line.strip() and not line.lstrip().startswith("#"))
+    return {name.strip(): value for name, equals, value in pairs if equals}
+
+
+def _value(service: Service, key: str, value: str | None, where: str) -> str:
+    secrets, label = service.project.secrets, service.block.label
+    if value and leads_to_a_store(key):
+        value = service.hosts.said(value, key)
+    if (value is None or is_secret(key, value)) and not (value and MARK.search(value)):
+        return secrets.mark(label, key, value, where)
+    return service.hosts.said(secrets.hide(label, value or "", where), key)
+
+
+def program(service: Service) -> None:
+    """`command` and `entrypoint`: compose splits a text into words, without a shell."""
+    entrypoint, command = _words(service, "entrypoint"), _words(service, "command")
+    if command and _has_secret(service, command):
+        if entrypoint:  # the shell that knows the secret has to start both
+            entrypoint, command = entrypoint + command, []
+        elif command[0].startswith("-") and service.known.program:
+            command = [service.known.program, *command]
+    for name, words in (("entrypoint", entrypoint), ("command", command)):
+        if words:
+            service.block.attributes[name] = without_secrets(service, words, name)
+
+
+def _words(service: Service, name: str) -> list[str]:
+    """A text as words. A variable without a value is none, as compose fills it in before."""
+    if isinstance(service.node(name), Items):
+        return [one.text or "" for one in service.items(name) if isinstance(one, Scalar)]
+    said = service.text(name)
+    text = _EMPTY.sub("", said)
+    if text != said:
+        service.block.note(f"without what has no value. It was: {shown(said)}", name)
+    try:
+        return shlex.split(text)
+    except ValueError:
+        return text.split()
+
+
+def _has_secret(service: Service, words: list[str]) -> bool:
+    return bool(SECRET.search(" ".join(_hidden(service, words, "command"))))
+
+
+def without_secrets(service: Service, words: list[str], name: str) -> list[str]:
+    """A command whose secrets come by the environment, for commands are shown in plans."""
+    words = service.hosts.said(_BETWEEN.join(_hidden(service, words, name))).split(_BETWEEN)
+    if not any(SECRET.search(word) for word in words):
+        return words
+    if len(words) == 3 and words[0] in _SHELLS and "c" in words[1]:
+        script = SECRET.sub(lambda one: f"${_variable(service, one[0], one[1])}", words[2])
+        return [*words[:2], script]
+    if words[0].startswith("-") or (name == "command" and words[0] in _TO_THE_IMAGE):
+        service.block.todo("a secret stood here. Commands cannot hold one: give it in `env` or a "
+                           "`file`, as the image takes it.", name)
+        return [SECRET.sub("CHANGE-ME", word) for word in words]
+    # By the image's entrypoint all the same: it leaves root where it sees the program's name.
+    again = name == "command" and words[0] == service.known.program
+    first = "exec $(command -v docker-entrypoint.sh)" if again else "exec"
+    return ["/bin/sh", "-c", f"{first} {' '.join(_shell(service, word) for word in words)}"]
+
+
+def _hidden(service: Service, words: list[str], name: str) -> list[str]:
+    """The words with marks for passwords, which may stand in the word after their option."""
+    where = f"{service.project.file}: {service.name}, {name}"
+    whole = _BETWEEN.join(words)
+    return service.project.secrets.hide(service.block.label, whole, where).split(_BETWEEN)
+
+
+def _shell(service: Service, word: str) -> str:
+    """A word as a shell has to be told it."""
+    out = []
+    at = 0
+    for mark in SECRET.finditer(word):
+        out += [shlex.quote(word[at:mark.start()]) if mark.start() > at else "",
+                f'"${_variable(service, mark[0], mark[1])}"']
+        at = mark.end()
+    rest = word[at:]
+    return "".join(out) + (shlex.quote(rest) if rest or not out else "")
+
+
+def _variable(service: Service, mark: str, name: str) -> str:
+    """The variable by which a container gets a secret: one that it has, or a new one."""
+    env = next((one for one in service.block.blocks if one.kind == "env"), None)
+    if env is None:
+        env = Block("env")
+        service.block.blocks.append(env)
+    for key, value in env.attributes.items():
+        if value == mark and re.fullmatch(r"\w+", key):
+            return key
+    key = re.sub(r"\W", "_", name).upper()
+    env.attributes[key] = mark
+    return key
+
+
+_USER = re.compile(r"[\w.-]+(:[\w.-]+)?")
+
+
+def means(service: Service) -> None:
+    """Who it runs as, and what it may use."""
+    block = service.block
+    if _USER.fullmatch(MARK.sub("x", service.text("user"))):
+        block.attributes["user"] = service.text("user")
+    elif user := service.text("user"):
+        block.todo(f"it ran as {shown(user)}: write whom that means, as in user = \"1000:1000\".")
+    _hostname(service)
+    if folder := service.text("working_dir"):
+        block.attributes["workdir"] = folder
+    for name in ("read_only", "init", "privileged"):
+        if service.flag(name):
+            block.attributes[name] = True
+    if any(re.fullmatch(r"no-new-privileges([:=]true)?", one) for one in
+           service.texts("security_opt")):
+        block.attributes["no_new_privileges"] = True
+    if any(re.fullmatch(r"seccomp[:=]unconfined", one) for one in service.texts("security_opt")):
+        block.attributes["seccomp"] = "unconfined"
+    for theirs, ours in (("cap_add", "capabilities"), ("cap_drop", "drop_capabilities"),
+                         ("devices", "devices")):
+        if names := service.texts(theirs):
+            block.attributes[ours] = list(dict.fromkeys(names))
+    if folders := [one.split(":")[0].rstrip("/") for one in service.texts("tmpfs")]:
+        block.attributes["tmpfs"] = list(dict.fromkeys(folders))
+    if size := size_text(service.text("shm_size")):
+        block.attributes["shm_size"] = size
+    _limits(service)
+    _share(service)
+
+
+def _hostname(service: Service) -> None:
+    """What it calls itself. RabbitMQ files its data under that, so there it is always said."""
+    said = ".".join(one for one in (service.text("hostname"), service.text("domainname")) if one)
+    name = said or (service.block.label if base_name(service.base) == "rabbitmq" else "")
+    if not name or MARK.search(name) or service.replicas > 1 or is_global(service):
+        return
+    parts = (re.sub(r"[^A-Za-z0-9]+", "-", part).strip("-") for part in name[:64].split("."))
+    found = ".".join(part for part in parts if part)
+    if not found:
+        return
+    if found != name:
+        service.block.note(f"it called itself {name}, which is no name of a machine.", "hostname")
+    service.block.attributes["hostname"] = found
+
+
+def _share(service: Service) -> None:
+    """What it is sure of, and where Docker stops it."""
+    resources = ("deploy", "resources")
+    most = _cores(service.text(*resources, "limits", "cpus") or service.text("cpus"))
+    sure = _cores(service.text(*resources, "reservations", "cpus")) or most
+    if sure:
+        service.block.attributes["cpu"] = min(sure, most or sure)
+    if most:
+        service.block.attributes["cpu_max"] = most
+    memory = size_text(service.text(*resources, "limits", "memory") or service.text("mem_limit"),
+                       4_000_000)
+    if memory or service.known.memory:
+        service.block.attributes["memory"] = memory or service.known.memory
+
+
+def _cores(text: str) -> Decimal | None:
+    try:
+        cores = min(max(Decimal(text), Decimal("0.01")), Decimal(1024)) if text else None
+    except InvalidOperation:
+        return None
+    return cores.quantize(Decimal("0.001")).normalize() + 0 if cores else None
+
+
+def size_text(text: str, least: int = 1) -> str:
+    """`512m` as `512Mi`: in compose as in Docker m is 1024 * 1024."""
+    found = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([bkmgt]?)i?b?", text.strip().lower())
+    if not found:
+        return ""
+    size = int(Decimal(found[1]) * 1024 ** "bkmgt".index(found[2] or "b"))
+    size = max(size, least)
+    for unit, power in (("Gi", 3), ("Mi", 2), ("Ki", 1)):
+        if size and size % 1024**power == 0:
+            return f"{size // 1024**power}{unit}"
+    return str(size)
+
+
+def _limits(service: Service) -> None:
+    """`ulimits` and `extra_hosts`, which are blocks here."""
+    said = service.node("ulimits")
+    limits = Block("ulimits")
+    for name, value in said.entries.items() if isinstance(said, Table) else ():
+        if not name.isalpha() or not name.isascii():
+            continue
+        if isinstance(value, Scalar) and re.fullmatch(r"-?\d+", value.text or ""):
+            limits.attributes[name] = int(value.text or -1)
+        elif isinstance(value, Table):
+            numbers = {key: one for key, one in texts_of(value).items()
+                       if re.fullmatch(r"-?\d+", one)}
+            soft, hard = numbers.get("soft"), numbers.get("hard")
+            same = soft == hard or not soft or not hard
+            limits.attributes[name] = int(soft or hard or -1) if same else f"{soft}:{hard}"
+    hosts = Block("hosts")
+    for name, given in service.pairs("extra_hosts").items():
+        _host(service, hosts, name, given or "")
+    service.block.blocks += [one for one in (limits, hosts) if one.attributes]
+
+
+def _host(service: Service, hosts: Block, name: str, address: str) -> None:
+    if address == "host-gateway":
+        said = (service.variables.values(), service.texts("command"))
+        if not any(name in (one or "") for values in said for one in values):
+            return
+        service.block.todo(f"{name} meant the machine itself (extra_hosts: host-gateway): reach "
+                           "what runs there by its address, or run it as a service.")
+    elif re.fullmatch(r"[\w.-]+", name) and address:
+        hosts.attributes[name] = address.strip("[]")
+
 
 # `build` of compose, as the block of the same name.
 
@@ -232,294 +522,3 @@ def _filled(node: Node, fill: Callable[[str], str]) -> Node:
                          node.tag)
         case _:
             assert_never(node)
-
-
-REGISTRY = "registry.example.com"
-_OURS = ("MILL_SERVICE", "MILL_ALLOC", "MILL_NODE")
-_SHELLS = {"sh", "bash", "ash", "dash", "/bin/sh", "/bin/bash", "/bin/ash", "/usr/bin/bash"}
-_TO_THE_IMAGE = frozenset({"start", "start-dev", "server", "serve", "daemon", "agent",
-                           "standalone", "tunnel", "web", "worker", "api"})
-"""No programs, but what the image's own program is told first, as in `minio server`."""
-_EMPTY = re.compile(rf"(?<!\S)({OPEN}var\.\w+{CLOSE})+(?!\S)")
-_BETWEEN = "\x1f"
-"""Between words: space to a pattern, and in no word."""
-
-
-def image(service: Service) -> None:
-    """The image, or how it is built."""
-    said = re.sub(r"\s", "", service.text("image"))
-    known = is_image(MARK.sub("x", said))
-    name = said if known else f"{REGISTRY}/{service.block.label}:latest"
-    if service.node("build") is None:
-        service.block.attributes["image"] = name
-        if said and not known:
-            service.block.todo(f"{shown(said)} is no name of an image: write it here.", "image")
-        if not said:
-            service.block.todo("the file names no image for it. Where it goes over another file, "
-                               "name both: mill import compose.yml compose.prod.yml", "image")
-        return
-    block = build_block(service)
-    if block is not None:
-        service.block.blocks.insert(0, block)
-        return
-    service.block.attributes["image"] = name
-    service.block.todo("its image is built of what does not lie beside this file. Put this file "
-                       "above it and write `build { context = \"FOLDER\" }`, or push the image and "
-                       "write its name here.", "image")
-
-
-def environment(service: Service) -> None:
-    """`env_file` in its order and `environment` over it; secrets by reference."""
-    given, beside = service.project.given, service.project.beside
-    own = {key.strip(): (given.get(key.strip()) if value.text is None else value.text,
-                         service.at(value))
-           for key, value in table(service.node("environment")).entries.items()
-           if isinstance(value, Scalar)}
-    found: dict[str, tuple[str | None, str]] = {}
-
-    def known(name: str) -> str | None:
-        return given.get(name, own.get(name, (None, ""))[0])
-
-    def before(name: str) -> str | None:
-        return found.get(name, (None, ""))[0]
-
-    for node in service.items("env_file"):
-        said = texts_of(node) if isinstance(node, Table) else {
-                "path": (node.text or "") if isinstance(node, Scalar) else ""}
-        path = said.get("path", "").removeprefix("./")
-        text = beside.text(path) if path else None
-        if text is not None:
-            raw = said.get("format") == "raw"
-            read = _raw(text) if raw else read_env(text, known, before)
-            found |= {key: (value, f"{path}: {key}") for key, value in read.items()}
-        elif path and said.get("required") != "false":
-            service.block.todo(f"{path} (env_file) was not there to be read: write its variables "
-                               "into `env`, secrets as \"${secret(NAME)}\".")
-    found |= own
-    service.variables = {key: value for key, (value, _) in found.items()}
-    env = Block("env")
-    for key, (value, where) in found.items():
-        if not key or key in _OURS or re.search(r'[=$%"\\\x00-\x1f]', key):
-            continue
-        if value is None and not may_be_secret(key):
-            service.block.note(f"{key} is unset, as its only value was that of the shell that ran "
-                               "compose: where it had one, write it in `env`.")
-        else:
-            env.attributes[key] = _value(service, key, value, where)
-    if env.attributes:
-        service.block.blocks.append(env)
-
-
-def _raw(text: str) -> dict[str, str]:
-    """`format: raw`, as Docker's own `--env-file` reads it: values as they stand."""
-    pairs = (line.partition("=") for line in text.removeprefix("\ufeff").splitlines()
-             if line.strip() and not line.lstrip().startswith("#"))
-    return {name.strip(): value for name, equals, value in pairs if equals}
-
-
-def _value(service: Service, key: str, value: str | None, where: str) -> str:
-    secrets, label = service.project.secrets, service.block.label
-    if value and leads_to_a_store(key):
-        value = service.hosts.said(value, key)
-    if (value is None or is_secret(key, value)) and not (value and MARK.search(value)):
-        return secrets.mark(label, key, value, where)
-    return service.hosts.said(secrets.hide(label, value or "", where), key)
-
-
-def program(service: Service) -> None:
-    """`command` and `entrypoint`: compose splits a text into words, without a shell."""
-    entrypoint, command = _words(service, "entrypoint"), _words(service, "command")
-    if command and _has_secret(service, command):
-        if entrypoint:  # the shell that knows the secret has to start both
-            entrypoint, command = entrypoint + command, []
-        elif command[0].startswith("-") and service.known.program:
-            command = [service.known.program, *command]
-    for name, words in (("entrypoint", entrypoint), ("command", command)):
-        if words:
-            service.block.attributes[name] = without_secrets(service, words, name)
-
-
-def _words(service: Service, name: str) -> list[str]:
-    """A text as words. A variable without a value is none, as compose fills it in before."""
-    if isinstance(service.node(name), Items):
-        return [one.text or "" for one in service.items(name) if isinstance(one, Scalar)]
-    said = service.text(name)
-    text = _EMPTY.sub("", said)
-    if text != said:
-        service.block.note(f"without what has no value. It was: {shown(said)}", name)
-    try:
-        return shlex.split(text)
-    except ValueError:
-        return text.split()
-
-
-def _has_secret(service: Service, words: list[str]) -> bool:
-    return bool(SECRET.search(" ".join(_hidden(service, words, "command"))))
-
-
-def without_secrets(service: Service, words: list[str], name: str) -> list[str]:
-    """A command whose secrets come by the environment, for commands are shown in plans."""
-    words = service.hosts.said(_BETWEEN.join(_hidden(service, words, name))).split(_BETWEEN)
-    if not any(SECRET.search(word) for word in words):
-        return words
-    if len(words) == 3 and words[0] in _SHELLS and "c" in words[1]:
-        script = SECRET.sub(lambda one: f"${_variable(service, one[0], one[1])}", words[2])
-        return [*words[:2], script]
-    if words[0].startswith("-") or (name == "command" and words[0] in _TO_THE_IMAGE):
-        service.block.todo("a secret stood here. Commands cannot hold one: give it in `env` or a "
-                           "`file`, as the image takes it.", name)
-        return [SECRET.sub("CHANGE-ME", word) for word in words]
-    # By the image's entrypoint all the same: it leaves root where it sees the program's name.
-    again = name == "command" and words[0] == service.known.program
-    first = "exec $(command -v docker-entrypoint.sh)" if again else "exec"
-    return ["/bin/sh", "-c", f"{first} {' '.join(_shell(service, word) for word in words)}"]
-
-
-def _hidden(service: Service, words: list[str], name: str) -> list[str]:
-    """The words with marks for passwords, which may stand in the word after their option."""
-    where = f"{service.project.file}: {service.name}, {name}"
-    whole = _BETWEEN.join(words)
-    return service.project.secrets.hide(service.block.label, whole, where).split(_BETWEEN)
-
-
-def _shell(service: Service, word: str) -> str:
-    """A word as a shell has to be told it."""
-    out = []
-    at = 0
-    for mark in SECRET.finditer(word):
-        out += [shlex.quote(word[at:mark.start()]) if mark.start() > at else "",
-                f'"${_variable(service, mark[0], mark[1])}"']
-        at = mark.end()
-    rest = word[at:]
-    return "".join(out) + (shlex.quote(rest) if rest or not out else "")
-
-
-def _variable(service: Service, mark: str, name: str) -> str:
-    """The variable by which a container gets a secret: one that it has, or a new one."""
-    env = next((one for one in service.block.blocks if one.kind == "env"), None)
-    if env is None:
-        env = Block("env")
-        service.block.blocks.append(env)
-    for key, value in env.attributes.items():
-        if value == mark and re.fullmatch(r"\w+", key):
-            return key
-    key = re.sub(r"\W", "_", name).upper()
-    env.attributes[key] = mark
-    return key
-
-
-_USER = re.compile(r"[\w.-]+(:[\w.-]+)?")
-
-
-def means(service: Service) -> None:
-    """Who it runs as, and what it may use."""
-    block = service.block
-    if _USER.fullmatch(MARK.sub("x", service.text("user"))):
-        block.attributes["user"] = service.text("user")
-    elif user := service.text("user"):
-        block.todo(f"it ran as {shown(user)}: write whom that means, as in user = \"1000:1000\".")
-    _hostname(service)
-    if folder := service.text("working_dir"):
-        block.attributes["workdir"] = folder
-    for theirs, ours in (("read_only", "read_only"), ("init", "init"),
-                         ("privileged", "privileged")):
-        if service.flag(theirs):
-            block.attributes[ours] = True
-    if any(re.fullmatch(r"no-new-privileges([:=]true)?", one) for one in
-           service.texts("security_opt")):
-        block.attributes["no_new_privileges"] = True
-    if any(re.fullmatch(r"seccomp[:=]unconfined", one) for one in service.texts("security_opt")):
-        block.attributes["seccomp"] = "unconfined"
-    for theirs, ours in (("cap_add", "capabilities"), ("cap_drop", "drop_capabilities"),
-                         ("devices", "devices")):
-        if names := service.texts(theirs):
-            block.attributes[ours] = list(dict.fromkeys(names))
-    if folders := [one.split(":")[0].rstrip("/") for one in service.texts("tmpfs")]:
-        block.attributes["tmpfs"] = list(dict.fromkeys(folders))
-    if size := size_text(service.text("shm_size")):
-        block.attributes["shm_size"] = size
-    _limits(service)
-    _share(service)
-
-
-def _hostname(service: Service) -> None:
-    """What it calls itself. RabbitMQ files its data under that, so there it is always said."""
-    said = ".".join(one for one in (service.text("hostname"), service.text("domainname")) if one)
-    name = said or (service.block.label if base_name(service.base) == "rabbitmq" else "")
-    if not name or MARK.search(name) or service.replicas > 1 or is_global(service):
-        return
-    parts = (re.sub(r"[^A-Za-z0-9]+", "-", part).strip("-") for part in name[:64].split("."))
-    found = ".".join(part for part in parts if part)
-    if not found:
-        return
-    if found != name:
-        service.block.note(f"it called itself {name}, which is no name of a machine.", "hostname")
-    service.block.attributes["hostname"] = found
-
-
-def _share(service: Service) -> None:
-    """What it is sure of, and where Docker stops it."""
-    resources = ("deploy", "resources")
-    most = _cores(service.text(*resources, "limits", "cpus") or service.text("cpus"))
-    sure = _cores(service.text(*resources, "reservations", "cpus")) or most
-    if sure:
-        service.block.attributes["cpu"] = min(sure, most or sure)
-    if most:
-        service.block.attributes["cpu_max"] = most
-    memory = size_text(service.text(*resources, "limits", "memory") or service.text("mem_limit"),
-                       4_000_000)
-    if memory or service.known.memory:
-        service.block.attributes["memory"] = memory or service.known.memory
-
-
-def _cores(text: str) -> Decimal | None:
-    try:
-        cores = min(max(Decimal(text), Decimal("0.01")), Decimal(1024)) if text else None
-    except InvalidOperation:
-        return None
-    return cores.quantize(Decimal("0.001")).normalize() + 0 if cores else None
-
-
-def size_text(text: str, least: int = 1) -> str:
-    """`512m` as `512Mi`: in compose as in Docker m is 1024 * 1024."""
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([bkmgt]?)i?b?", text.strip().lower())
-    if not found:
-        return ""
-    size = int(Decimal(found[1]) * 1024 ** "bkmgt".index(found[2] or "b"))
-    size = max(size, least)
-    for unit, power in (("Gi", 3), ("Mi", 2), ("Ki", 1)):
-        if size and size % 1024**power == 0:
-            return f"{size // 1024**power}{unit}"
-    return str(size)
-
-
-def _limits(service: Service) -> None:
-    """`ulimits` and `extra_hosts`, which are blocks here."""
-    said = service.node("ulimits")
-    limits = Block("ulimits")
-    for name, value in said.entries.items() if isinstance(said, Table) else ():
-        if not name.isalpha() or not name.isascii():
-            continue
-        if isinstance(value, Scalar) and re.fullmatch(r"-?\d+", value.text or ""):
-            limits.attributes[name] = int(value.text or -1)
-        elif isinstance(value, Table):
-            numbers = {key: one for key, one in texts_of(value).items()
-                       if re.fullmatch(r"-?\d+", one)}
-            soft, hard = numbers.get("soft"), numbers.get("hard")
-            same = soft == hard or not soft or not hard
-            limits.attributes[name] = int(soft or hard or -1) if same else f"{soft}:{hard}"
-    hosts = Block("hosts")
-    for name, given in service.pairs("extra_hosts").items():
-        _host(service, hosts, name, given or "")
-    service.block.blocks += [one for one in (limits, hosts) if one.attributes]
-
-
-def _host(service: Service, hosts: Block, name: str, address: str) -> None:
-    if address == "host-gateway":
-        said = (service.variables.values(), service.texts("command"))
-        if not any(name in (one or "") for values in said for one in values):
-            return
-        service.block.todo(f"{name} meant the machine itself (extra_hosts: host-gateway): reach "
-                           "what runs there by its address, or run it as a service.")
-    elif re.fullmatch(r"[\w.-]+", name) and address:
-        hosts.attributes[name] = address.strip("[]")

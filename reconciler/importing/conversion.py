@@ -29,13 +29,77 @@ from reconciler.language.format import format_text
 from reconciler.language.read import read_manifest
 from reconciler.language.source import Problem
 
+
+def convert(found: list[Service]) -> None:
+    """Fill in the block of each. What one needs of the others is found for all before."""
+    find_tasks(found)
+    for one in found:
+        container.image(one)
+        container.environment(one)
+    for one in found:
+        traffic.ports(one, found)
+    mounts.name_volumes(found)
+    for one in found:
+        container.program(one)
+        container.means(one)
+        mounts.mounts(one)
+        add_backup(one)
+    mounts.share(found)
+    after = waits(found)
+    for one in found:
+        traffic.routes(one)
+        order(one, after[one.block.label])
+        rest(one)
+
+
+def assembled(
+    project: Project, found: list[Service], notes: list[str], left_out: Mapping[str, str]
+) -> Imported:
+    """The file: what is to be done first, then variables, then every block."""
+    blocks = [one.block for one in found]
+    said = "\n".join(line for line in written(blocks, []).split("\n")
+                     if not line.lstrip().startswith("#"))
+    used = {*re.findall(r"secret\(([^)]*)\)", said),
+            *re.findall(r'\b(?:registry_)?auth += "(.*)"', said)}
+    secrets = tuple(one for one in project.secrets.found.values() if one.name in used)
+    unset = sorted(set(re.findall(r"(?<!\$)\$\{var\.(\w+)\}", said)))
+    if unset:
+        block = Block("variables", attributes={name: _stand_in(name, said) for name in unset})
+        block.todo("nothing has a value for these: fill them in" + (
+            "." if project.beside.text(".env") is not None else
+            ", or import again where .env stands beside the file."))
+        blocks.insert(0, block)
+    head = [f"From {project.file}, by mill import. Lines with TODO ask for a decision."]
+    head += secret_lines(secrets)
+    head += notes
+    if any(inner.blocks for one in blocks for inner in one.blocks):
+        head.append("Backups need a place, to be named once: mill volume store LOCATION")
+    head += [f"{name} is left out: {why}." for name, why in left_out.items()]
+    tasks = sum(one.is_task for one in found)
+    text = checked(written(blocks, head), project.beside, project.wishes.folder)
+    return Imported(text, secrets, len(found) - tasks, tasks, tuple(left_out))
+
+
+_STAND_INS = (
+    (r'image += "[^"]*:', "latest"), (r'image += "[^"]*', "example"),
+    (r'route "', "app.example.com"), (r'route "[^"]*', "example"), (r'user += "[^"]*', "1000"),
+    (r'(path|workdir) += "', "/data"),
+)
+"""Where a variable stands, and a value with which the manifest is valid."""
+
+
+def _stand_in(name: str, said: str) -> str:
+    """Nothing, as with compose, but where nothing cannot stand."""
+    mark = re.escape(f"${{var.{name}}}")
+    return next((value for before, value in _STAND_INS if re.search(before + mark, said)), "")
+
+
 # What runs to its end, what waits for what, and how each proves that it serves.
 
 _ONCE = re.compile(r"(?i)(^|[^a-z])(migrat\w*|migrator|seed(er)?|init(ialize)?|setup|bootstrap|"
                    r"provision\w*|collectstatic|create-?buckets?|createbuckets?|one-?shot|"
                    r"db[:_-]prepare|upgrade)([^a-z]|$)")
 _LONG = re.compile(r"(?i)&&|;|\bserve|runserver|gunicorn|uvicorn|start|nginx")
-_KEPT = ("depends_on", "timeout", "run")
 _SERVICE_ONLY = ("port", "replicas", "watch", "stop_timeout")
 
 
@@ -146,7 +210,8 @@ def _health(service: Service) -> None:
     retries = service.text(*check, "retries")
     if retries.isdecimal() and int(retries) != 3:
         found["unhealthy"] = min(max(int(retries), 1), _MOST_RETRIES)
-    start, every = (_seconds(service.text(*check, key)) for key in ("start_period", "interval"))
+    start, every = (round(_seconds(service.text(*check, key)))
+                    for key in ("start_period", "interval"))
     longest = start + (every or 30) * (int(retries) if retries.isdecimal() else 3)
     if longest > 60:
         found["deadline"] = f"{min(longest, 3600)}s"
@@ -160,13 +225,13 @@ _PIECE = re.compile(r"(\d+(?:\.\d+)?)(ms|us|h|m|s)?")
 _SECONDS = {"h": 3600, "m": 60, "s": 1, "": 1, "ms": 0.001, "us": 0.000001}
 
 
-def _seconds(text: str) -> int:
-    return round(sum(float(number) * _SECONDS[unit] for number, unit in _PIECE.findall(text)))
+def _seconds(text: str) -> float:
+    return sum(float(number) * _SECONDS[unit] for number, unit in _PIECE.findall(text))
 
 
 def duration(text: str) -> str:
     """`1m30s` as mill writes it; "" where there is none."""
-    exact = sum(float(number) * _SECONDS[unit] for number, unit in _PIECE.findall(text))
+    exact = _seconds(text)
     if not exact:
         return ""
     if exact < 1 or exact != int(exact):
@@ -337,67 +402,3 @@ def rest(service: Service) -> None:
                            "goes where there is room, and where its volume is.")
     if service.node("deploy", "resources", "reservations", "devices"):
         service.block.todo(f"deploy.resources.reservations.devices: {_INSTEAD['gpus']}")
-
-
-def convert(found: list[Service]) -> None:
-    """Fill in the block of each. What one needs of the others is found for all before."""
-    find_tasks(found)
-    for one in found:
-        container.image(one)
-        container.environment(one)
-    for one in found:
-        traffic.ports(one, found)
-    mounts.name_volumes(found)
-    for one in found:
-        container.program(one)
-        container.means(one)
-        mounts.mounts(one)
-        add_backup(one)
-    mounts.share(found)
-    after = waits(found)
-    for one in found:
-        traffic.routes(one)
-        order(one, after[one.block.label])
-        rest(one)
-
-
-def assembled(
-    project: Project, found: list[Service], notes: list[str], left_out: Mapping[str, str]
-) -> Imported:
-    """The file: what is to be done first, then variables, then every block."""
-    blocks = [one.block for one in found]
-    said = "\n".join(line for line in written(blocks, []).split("\n")
-                     if not line.lstrip().startswith("#"))
-    used = {*re.findall(r"secret\(([^)]*)\)", said),
-            *re.findall(r'\b(?:registry_)?auth += "(.*)"', said)}
-    secrets = tuple(one for one in project.secrets.found.values() if one.name in used)
-    unset = sorted(set(re.findall(r"(?<!\$)\$\{var\.(\w+)\}", said)))
-    if unset:
-        block = Block("variables", attributes={name: _stand_in(name, said) for name in unset})
-        block.todo("nothing has a value for these: fill them in" + (
-            "." if project.beside.text(".env") is not None else
-            ", or import again where .env stands beside the file."))
-        blocks.insert(0, block)
-    head = [f"From {project.file}, by mill import. Lines with TODO ask for a decision."]
-    head += secret_lines(secrets)
-    head += notes
-    if any(inner.blocks for one in blocks for inner in one.blocks):
-        head.append("Backups need a place, to be named once: mill volume store LOCATION")
-    head += [f"{name} is left out: {why}." for name, why in left_out.items()]
-    tasks = sum(one.is_task for one in found)
-    text = checked(written(blocks, head), project.beside, project.wishes.folder)
-    return Imported(text, secrets, len(found) - tasks, tasks, tuple(left_out))
-
-
-_STAND_INS = (
-    (r'image += "[^"]*:', "latest"), (r'image += "[^"]*', "example"),
-    (r'route "', "app.example.com"), (r'route "[^"]*', "example"), (r'user += "[^"]*', "1000"),
-    (r'(path|workdir) += "', "/data"),
-)
-"""Where a variable stands, and a value with which the manifest is valid."""
-
-
-def _stand_in(name: str, said: str) -> str:
-    """Nothing, as with compose, but where nothing cannot stand."""
-    mark = re.escape(f"${{var.{name}}}")
-    return next((value for before, value in _STAND_INS if re.search(before + mark, said)), "")

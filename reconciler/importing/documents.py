@@ -228,6 +228,23 @@ def table(node: Node | None) -> Table:
     return node if isinstance(node, Table) else Table()
 
 
+def listed(node: Node | None) -> tuple[Node, ...]:
+    """A list, or the one thing that stands in its place."""
+    if node is None:
+        return ()
+    return node.items if isinstance(node, Items) else (node,)
+
+
+def texts(node: Node | None) -> list[str]:
+    """The texts of a list, or of the one text in its place."""
+    return [one.text for one in listed(node) if isinstance(one, Scalar) and one.text]
+
+
+def text_of(node: Node | None) -> str:
+    """A scalar, without the blanks around it; "" for anything else."""
+    return (node.text or "").strip() if isinstance(node, Scalar) else ""
+
+
 # What stands beside a file that is imported, as far as whoever calls lets it be seen.
 
 

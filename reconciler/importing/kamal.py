@@ -10,7 +10,17 @@ from reconciler.errors import Malformed
 from reconciler.importing.compose import as_pairs, import_compose, in_one_form
 from reconciler.importing.container import Variables, add_args, read_env
 from reconciler.importing.conversion import assembled, convert
-from reconciler.importing.documents import Beside, Items, Node, Scalar, Table, documents, table
+from reconciler.importing.documents import (
+    Beside,
+    Items,
+    Node,
+    Scalar,
+    Table,
+    documents,
+    listed,
+    table,
+    text_of,
+)
 from reconciler.importing.known import STORES, known
 from reconciler.importing.manifest import (
     Block,
@@ -40,6 +50,26 @@ _ITS_OWN = frozenset({"service", "servers", "proxy", "registry", "accessories", 
 _WITHOUT = frozenset({"restart", "network", "network-alias", "log-opt", "log-driver", "label"})
 
 
+def import_files(files: Sequence[tuple[str, str]], beside: Beside, wishes: Wishes) -> Imported:
+    """The `.mill` text of compose files, or of Kamal's deploy.yml with its destinations, each
+    (name, text). Malformed where it is neither."""
+    entries: dict[str, Node] = {}
+    for name, text in files:
+        for document in documents(without_erb(text) if "<%" in text else text, name)[:1]:
+            entries |= document.entries
+    name = files[0][0]
+    if not entries:
+        raise Malformed(f"{name} is empty", at=name, hint="name a compose file or a deploy.yml")
+    if "services" in entries or not entries.keys() & _ITS_OWN:
+        return import_compose(files, beside, wishes)
+    if isinstance(entries.get("service"), Scalar):
+        return import_kamal(files, beside, wishes)
+    general = re.sub(r"^deploy\.[^.]+\.", "deploy.", name)
+    over = name if name != general else "deploy.production.yml"
+    raise Malformed(f"{name} is a part of what Kamal reads: it has no `service`", at=name,
+                    hint=f"name both files: mill import {general} {over}")
+
+
 def without_erb(text: str) -> str:
     """`<%= ENV["NAME"] || "default" %>` as `${NAME:-default}`; other Ruby as a variable to fill. A
     `$` that stands there already means itself."""
@@ -66,7 +96,7 @@ def import_kamal(files: Sequence[tuple[str, str]], beside: Beside, wishes: Wishe
         for document in documents(without_erb(text), name):
             whole = table(_over(whole, document))
     project = Project(files[-1][0], beside, wishes, given=read_env(beside.text(".env") or ""))
-    app = _text(whole.entries["service"])
+    app = text_of(whole.entries["service"])
     whole = Variables(project).into(whole, mill_name(wishes.prefix + app))
     reader = _Reader(project, whole, app)
     roles, accessories = reader.roles(), reader.accessories()
@@ -98,8 +128,8 @@ class _Reader:
         """What the proxy is told of a service, by its name here."""
         self.logins: dict[str, str] = {}
         """The secret by which a service's image is pulled."""
-        server = _text(table(self.whole.get("registry")).entries.get("server"))
-        image = (_text(self.whole.get("image")) or app).removeprefix(f"{server}/")
+        server = text_of(table(self.whole.get("registry")).entries.get("server"))
+        image = (text_of(self.whole.get("image")) or app).removeprefix(f"{server}/")
         self.is_local = re.match(r"localhost(:|$)", server) is not None
         """Whether Kamal started the registry itself, where nobody else finds it."""
         self.pushed = f"{image}:latest"
@@ -110,7 +140,7 @@ class _Reader:
         """The app: the primary role has its plain name, each other one its own behind it."""
         servers = self.whole.get("servers", Items())
         roles = servers.entries if isinstance(servers, Table) else {"web": servers}
-        primary = _text(self.whole.get("primary_role")) or "web"
+        primary = text_of(self.whole.get("primary_role")) or "web"
         primary = primary if primary in roles else next(iter(roles), "")
         found: list[Service] = []
         for role, node in roles.items():
@@ -123,11 +153,11 @@ class _Reader:
             service = self._service(name, entries, node)
             proxy, general = said.get("proxy"), self.whole.get("proxy")
             if isinstance(proxy, Table) or not (
-                _is_off(proxy) or (_text(proxy) == "" and (role != primary or _is_off(general)))
+                _is_off(proxy) or (text_of(proxy) == "" and (role != primary or _is_off(general)))
             ):
                 self._proxy(service, entries, table(_over(table(general), table(proxy))))
-            stop = _text(said.get("stop_timeout", self.whole.get("stop_timeout")))
-            drain = _text(self.whole.get("drain_timeout")) or "30"
+            stop = text_of(said.get("stop_timeout", self.whole.get("stop_timeout")))
+            drain = text_of(self.whole.get("drain_timeout")) or "30"
             waits = [stop or drain] + [drain] * (service.block.label in self.proxied)
             entries.setdefault("stop_grace_period", Scalar(
                 f"{max((int(one) for one in waits if one.isdecimal()), default=30)}s"))
@@ -147,7 +177,7 @@ class _Reader:
         entries |= self._options(said.get("options"))
         if "cmd" in said:
             entries["command"] = said["cmd"]
-        volumes = [*_items(self.whole.get("volumes")), *_items(entries.get("volumes"))]
+        volumes = [*listed(self.whole.get("volumes")), *listed(entries.get("volumes"))]
         return entries | ({"volumes": Items(tuple(volumes))} if volumes else {})
 
     def accessories(self) -> list[Service]:
@@ -156,35 +186,35 @@ class _Reader:
         for name, node in table(self.whole.get("accessories")).entries.items():
             said = table(node).entries
             registry = said.get("registry")
-            server = _text(table(registry).entries.get("server"))
-            image = "/".join(one for one in (server, _text(said.get("image"))) if one)
+            server = text_of(table(registry).entries.get("server"))
+            image = "/".join(one for one in (server, text_of(said.get("image"))) if one)
             entries: dict[str, Node] = {"image": Scalar(image),
                                         "environment": self._environment(said.get("env")),
                                         **self._options(said.get("options"))}
-            if port := _text(said.get("port")):
+            if port := text_of(said.get("port")):
                 published = Scalar(port if ":" in port else f"{port}:{port}")
-                entries["ports"] = Items((published, *_items(entries.get("ports"))))
+                entries["ports"] = Items((published, *listed(entries.get("ports"))))
             if "cmd" in said:
                 entries["command"] = said["cmd"]
-            service = self._service(_text(said.get("service")) or f"{self.app}-{name}", entries,
+            service = self._service(text_of(said.get("service")) or f"{self.app}-{name}", entries,
                                     node)
-            mounts = [*_items(said.get("volumes")), *_items(entries.get("volumes")),
-                      *(_mount(one, "file", "") for one in _items(said.get("files"))),
+            mounts = [*listed(said.get("volumes")), *listed(entries.get("volumes")),
+                      *(_mount(one, "file", "") for one in listed(said.get("files"))),
                       *(_mount(one, "volume", service.block.label)
-                        for one in _items(said.get("directories")))]
+                        for one in listed(said.get("directories")))]
             if mounts:
                 entries["volumes"] = Items(tuple(mounts))
-            hosts = len(_items(said.get("hosts")))
+            hosts = len(listed(said.get("hosts")))
             if hosts > 1 and not mounts:
                 entries["deploy"] = _replicas(hosts, node.line)
             elif hosts > 1:
                 service.block.todo(f"it ran on {hosts} servers, each with data of its own: here it "
                                    "is one. Write a service for each that is needed.")
             proxy = said.get("proxy")
-            if isinstance(proxy, Table) or not (_text(proxy) == "" or _is_off(proxy)):
+            if isinstance(proxy, Table) or not (text_of(proxy) == "" or _is_off(proxy)):
                 self._proxy(service, entries, table(proxy))
             general = self.whole.get("registry")
-            theirs = _text(table(general).entries.get("server"))
+            theirs = text_of(table(general).entries.get("server"))
             self._login(service, registry or (
                 general if theirs and image.startswith(f"{theirs}/") else None))
             found.append(service)
@@ -194,7 +224,7 @@ class _Reader:
         taken = self.project.hosts.by_name.values()
         label = mill_name(self.project.wishes.prefix + name, taken)
         self.project.hosts.add(name, label)
-        image = _text(entries["image"])
+        image = text_of(entries["image"])
         return Service(name, Table(entries, node.line), self.project, Block("service", label),
                        known(image), image)
 
@@ -205,8 +235,8 @@ class _Reader:
             return Table({key: one for key, one in said.entries.items() if key != "tags"})
         entries = dict(table(said.entries.get("clear")).entries)
         owner = mill_name(self.project.wishes.prefix + self.app)
-        for one in _items(said.entries.get("secret")):
-            name, _, source = _text(one).partition(":")
+        for one in listed(said.entries.get("secret")):
+            name, _, source = text_of(one).partition(":")
             mark = self.project.secrets.of_variable(owner, source or name, None)
             entries[name] = Scalar(mark, one.line)
         return Table(entries, said.line)
@@ -215,27 +245,27 @@ class _Reader:
         """Of `docker run`; what compose has no word for stays as it is, and gets a comment."""
         found = {_OPTIONS.get(key, key): one for key, one in table(node).entries.items()
                  if key not in _WITHOUT}
-        found = {key: in_one_form(key, Items(_items(one)) if key == "extra_hosts" else one)
+        found = {key: in_one_form(key, Items(listed(one)) if key == "extra_hosts" else one)
                  for key, one in found.items()}
-        stop = _text(found.get("stop_grace_period"))
+        stop = text_of(found.get("stop_grace_period"))
         return found | ({"stop_grace_period": Scalar(f"{stop}s")} if stop.isdecimal() else {})
 
     def _proxy(self, service: Service, entries: dict[str, Node], said: Table) -> None:
         """What the proxy is told, as labels of Traefik."""
         block, told = service.block, said.entries
         self.proxied[block.label] = said
-        hosts = [one.strip() for node in _items(told.get("hosts") or told.get("host"))
-                 for one in _text(node).split(",") if one.strip()]
+        hosts = [one.strip() for node in listed(told.get("hosts") or told.get("host"))
+                 for one in text_of(node).split(",") if one.strip()]
         if not hosts:
             hosts = [f"{block.label}.{self.project.wishes.domain}"]
             block.todo(f"{hosts[0]} stands for the host by which it is reached.")
-        paths = [one.strip() for node in _items(told.get("path_prefixes", told.get("path_prefix")))
-                 for one in _text(node).split(",")]
+        paths = [one.strip() for node in listed(told.get("path_prefixes", told.get("path_prefix")))
+                 for one in text_of(node).split(",")]
         rules = [f"Host(`{host}`)" + (f" && PathPrefix(`{path}`)" if path else "")
                  for host in hosts for path in paths or [""]]
         entries["labels"] = Table({
             "traefik.http.services.app.loadbalancer.server.port":
-                Scalar(_text(told.get("app_port")) or "80"),
+                Scalar(text_of(told.get("app_port")) or "80"),
             **{f"traefik.http.routers.r{at}.rule": Scalar(rule) for at, rule in enumerate(rules)}})
 
     def finish(self, service: Service) -> None:
@@ -246,11 +276,11 @@ class _Reader:
         proxy = self.proxied.get(block.label)
         if proxy is None:
             return
-        limits = {"timeout": _text(proxy.entries.get("response_timeout")),
-                  "max_body": _text(table(proxy.entries.get("buffering")).entries.get(
+        limits = {"timeout": text_of(proxy.entries.get("response_timeout")),
+                  "max_body": text_of(table(proxy.entries.get("buffering")).entries.get(
                       "max_request_body")).replace("_", "")}
         own = isinstance(proxy.entries.get("ssl"), Table)
-        safe = own or _text(proxy.entries.get("ssl")).lower() in _ON
+        safe = own or text_of(proxy.entries.get("ssl")).lower() in _ON
         for one in block.blocks:
             if one.kind != "route":
                 continue
@@ -268,7 +298,7 @@ class _Reader:
         health: dict[str, Value] = {"path": check.get("path", "/up")}
         health |= {key: f"{check[key]}s" for key in ("interval", "timeout")
                    if check.get(key, "").isdecimal()}
-        if (deadline := _text(self.whole.get("deploy_timeout"))).isdecimal():
+        if (deadline := text_of(self.whole.get("deploy_timeout"))).isdecimal():
             health["deadline"] = f"{deadline}s"
         block.blocks.append(Block("health", attributes=health))
 
@@ -278,7 +308,7 @@ class _Reader:
             return
         general = registry is self.whole.get("registry")
         owner = mill_name(self.project.wishes.prefix + self.app) if general else service.block.label
-        user = _text(next(iter(_items(said.get("username"))), None))
+        user = text_of(next(iter(listed(said.get("username"))), None))
         self.logins[service.block.label] = f"{owner}.registry"
         self.project.secrets.declare(
             f"{owner}.registry", f"{shown(user) or 'USER'}:PASSWORD of the registry")
@@ -311,14 +341,16 @@ class _Reader:
         """`builder`, as the block that does the same."""
         said = table(self.whole.get("builder")).entries
         block = Block("build")
-        context = posixpath.normpath(_text(said.get("context")) or ".")
+        context = posixpath.normpath(text_of(said.get("context")) or ".")
         # Kamal names the Dockerfile from where it runs, mill from the folder that is built.
-        dockerfile = posixpath.relpath(_text(said.get("dockerfile")) or "Dockerfile", context)
-        for name, value, usual in (("context", context, "."), ("target", _text(said.get("target")),
-                                   ""), ("dockerfile", dockerfile, "Dockerfile")):
+        dockerfile = posixpath.relpath(text_of(said.get("dockerfile")) or "Dockerfile", context)
+        for name, value, usual in (
+            ("context", context, "."), ("target", text_of(said.get("target")), ""),
+            ("dockerfile", dockerfile, "Dockerfile"),
+        ):
             if value != usual:
                 block.attributes[name] = value
-        if secrets := [_text(one) for one in _items(said.get("secrets"))]:
+        if secrets := [text_of(one) for one in listed(said.get("secrets"))]:
             block.attributes["secrets"] = secrets
         args = texts_of(table(as_pairs(said.get("args", Table()))))
         add_args(block, args)
@@ -334,7 +366,7 @@ def _mount(node: Node, kind: str, owner: str) -> Node:
     if isinstance(node, Table):
         said = texts_of(node)
     else:
-        said = dict(zip(("local", "remote", "options"), _text(node).split(":", 2), strict=False))
+        said = dict(zip(("local", "remote", "options"), text_of(node).split(":", 2), strict=False))
     local = said.get("local", "")
     if local.startswith("/"):
         kind = "bind"
@@ -353,37 +385,4 @@ def _replicas(count: int, line: int) -> Node:
 
 
 def _is_off(node: Node | None) -> bool:
-    return _text(node).lower() in {"false", "no", "off"}
-
-
-def _items(node: Node | None) -> tuple[Node, ...]:
-    if node is None:
-        return ()
-    return node.items if isinstance(node, Items) else (node,)
-
-
-def _text(node: Node | None) -> str:
-    return (node.text or "").strip() if isinstance(node, Scalar) else ""
-
-
-# Which tool a file is of, and its way to a `.mill` file.
-
-
-def import_files(files: Sequence[tuple[str, str]], beside: Beside, wishes: Wishes) -> Imported:
-    """The `.mill` text of compose files, or of Kamal's deploy.yml with its destinations, each
-    (name, text). Malformed where it is neither."""
-    entries: dict[str, Node] = {}
-    for name, text in files:
-        for document in documents(without_erb(text) if "<%" in text else text, name)[:1]:
-            entries |= document.entries
-    name = files[0][0]
-    if not entries:
-        raise Malformed(f"{name} is empty", at=name, hint="name a compose file or a deploy.yml")
-    if "services" in entries or not entries.keys() & _ITS_OWN:
-        return import_compose(files, beside, wishes)
-    if isinstance(entries.get("service"), Scalar):
-        return import_kamal(files, beside, wishes)
-    general = re.sub(r"^deploy\.[^.]+\.", "deploy.", name)
-    over = name if name != general else "deploy.production.yml"
-    raise Malformed(f"{name} is a part of what Kamal reads: it has no `service`", at=name,
-                    hint=f"name both files: mill import {general} {over}")
+    return text_of(node).lower() in {"false", "no", "off"}

@@ -12,10 +12,132 @@ from urllib.parse import unquote
 
 import msgspec
 
-from reconciler.importing.documents import Beside, Items, Node, Scalar, Table
+from reconciler.importing.documents import Beside, Node, Scalar, Table, listed, text_of, texts
 from reconciler.importing.known import Known
 from reconciler.language.format import format_text
 from reconciler.language.rules import MAX_REPLICAS, NAME
+
+Value = str | int | Decimal | bool | tuple[str, ...] | list[str]
+
+TODO = "TODO: "
+_WIDTH = 96
+_BARE = re.compile(r"[A-Za-z_][A-Za-z0-9_-]*")
+_ESCAPES = {"\\": "\\\\", '"': '\\"', "\n": "\\n", "\r": "\\r", "\t": "\\t"}
+
+
+class Block(msgspec.Struct):
+    """A block to write; `notes` stand at its beginning, before all that it holds."""
+
+    kind: str
+    label: str = ""
+    attributes: dict[str, Value] = msgspec.field(default_factory=dict)
+    blocks: list[Block] = msgspec.field(default_factory=list)
+    notes: list[str] = msgspec.field(default_factory=list)
+    above: dict[str, list[str]] = msgspec.field(default_factory=dict)
+    """Comments right above an attribute, by its name."""
+
+    def note(self, text: str, above: str = "") -> None:
+        """A comment, once: above an attribute, or at the beginning."""
+        notes = self.above.setdefault(above, []) if above else self.notes
+        if text not in notes:
+            notes.append(text)
+
+    def todo(self, text: str, above: str = "") -> None:
+        """A comment that asks for something to be done."""
+        self.note(TODO + text, above)
+
+
+def written(blocks: list[Block], head: list[str]) -> str:
+    """The whole file; `head` are the comments at its top."""
+    lines = [*_comment(head, 0), ""] if head else []
+    for block in blocks:
+        lines += [*_lines(block, 0), ""]
+    return format_text("\n".join(lines))
+
+
+def literal(value: Value) -> str:
+    """A value as a file has it."""
+    match value:
+        case bool():
+            return "true" if value else "false"
+        case int() | Decimal():
+            return str(value)
+        case str():
+            return _quoted(value)
+        case tuple() | list():
+            return f"[{', '.join(_quoted(one) for one in value)}]"
+        case _:
+            assert_never(value)
+
+
+def _lines(block: Block, depth: int) -> list[str]:
+    indent = "  " * depth
+    label = f" {_quoted(block.label)}" if block.label else ""
+    lines = [f"{indent}{block.kind}{label} {{", *_comment(block.notes, depth + 1)]
+    for name, value in block.attributes.items():
+        lines += _comment(block.above.get(name, []), depth + 1)
+        key = name if _BARE.fullmatch(name) else f'"{name}"'
+        said = _heredoc(value) if name == "content" and isinstance(value, str) else ""
+        lines.append(f"{indent}  {key} = {said or literal(value)}")
+    for inner in block.blocks:
+        if depth == 0:
+            lines.append("")
+        lines += _lines(inner, depth + 1)
+    return [*lines, f"{indent}}}"]
+
+
+def _comment(notes: list[str], depth: int) -> list[str]:
+    """Wrapped, but for lines that begin with spaces: those are to be copied."""
+    indent = "  " * depth
+    lines = []
+    for note in notes:
+        for number, line in enumerate(printable(shown(note)).split("\n")):
+            if line.startswith("  ") or not line:
+                lines.append(f"{indent}# {line}".rstrip())
+                continue
+            lines += textwrap.wrap(
+                line, _WIDTH, initial_indent=f"{indent}# ", break_long_words=False,
+                subsequent_indent=f"{indent}#   " if number == 0 else f"{indent}# ",
+                break_on_hyphens=False)
+    return lines
+
+
+def printable(text: str) -> str:
+    """Without what a manifest may not hold, in comments either."""
+    return "".join(one if one == "\n" or one.isprintable() else " " for one in text)
+
+
+def _heredoc(text: str) -> str:
+    """Lines as they are; "" where a string in quotes has to say it."""
+    lines = text.split("\n")
+    plain = all(one.isprintable() or one == "\t" for line in lines
+                for one in MARK.sub("", line).replace("\t", ""))
+    if len(lines) < 3 or lines[-1] or "END" in (line.strip() for line in lines) or not plain \
+            or re.search(rf"\$(?=[${OPEN}])|%(?=%)", text):
+        return ""
+    body = text.replace("${", "$${").replace("%{", "%%{").replace(OPEN, "${").replace(CLOSE, "}")
+    return f"<<END\n{body}END"
+
+
+def _quoted(text: str) -> str:
+    """A string: its own `${` stays what it is, marks become references to secrets."""
+    out = []
+    for at, sign in enumerate(text):
+        after = text[at + 1 : at + 2]
+        if sign in _ESCAPES:
+            out.append(_ESCAPES[sign])
+        elif sign == OPEN:
+            out.append("${")
+        elif sign == CLOSE:
+            out.append("}")
+        elif sign in "$%" and after == "{":
+            out.append(sign * 2)
+        elif (sign == "$" and after in (OPEN, "$")) or not sign.isprintable():
+            out.append(f"\\u{ord(sign):04x}" if ord(sign) < 0x10000 else f"\\U{ord(sign):08x}")
+        else:
+            out.append(sign)
+    return f'"{"".join(out)}"'
+
 
 # Names of another tool → names of mill, which are addresses too.
 
@@ -276,128 +398,6 @@ def shown(text: str) -> str:
     return MARK.sub(r"${\1}", text)
 
 
-Value = str | int | Decimal | bool | tuple[str, ...] | list[str]
-
-TODO = "TODO: "
-_WIDTH = 96
-_BARE = re.compile(r"[A-Za-z_][A-Za-z0-9_-]*")
-_ESCAPES = {"\\": "\\\\", '"': '\\"', "\n": "\\n", "\r": "\\r", "\t": "\\t"}
-
-
-class Block(msgspec.Struct):
-    """A block to write; `notes` stand at its beginning, before all that it holds."""
-
-    kind: str
-    label: str = ""
-    attributes: dict[str, Value] = msgspec.field(default_factory=dict)
-    blocks: list[Block] = msgspec.field(default_factory=list)
-    notes: list[str] = msgspec.field(default_factory=list)
-    above: dict[str, list[str]] = msgspec.field(default_factory=dict)
-    """Comments right above an attribute, by its name."""
-
-    def note(self, text: str, above: str = "") -> None:
-        """A comment, once: above an attribute, or at the beginning."""
-        notes = self.above.setdefault(above, []) if above else self.notes
-        if text not in notes:
-            notes.append(text)
-
-    def todo(self, text: str, above: str = "") -> None:
-        """A comment that asks for something to be done."""
-        self.note(TODO + text, above)
-
-
-def written(blocks: list[Block], head: list[str]) -> str:
-    """The whole file; `head` are the comments at its top."""
-    lines = [*_comment(head, 0), ""] if head else []
-    for block in blocks:
-        lines += [*_lines(block, 0), ""]
-    return format_text("\n".join(lines))
-
-
-def literal(value: Value) -> str:
-    """A value as a file has it."""
-    match value:
-        case bool():
-            return "true" if value else "false"
-        case int() | Decimal():
-            return str(value)
-        case str():
-            return _quoted(value)
-        case tuple() | list():
-            return f"[{', '.join(_quoted(one) for one in value)}]"
-        case _:
-            assert_never(value)
-
-
-def _lines(block: Block, depth: int) -> list[str]:
-    indent = "  " * depth
-    label = f" {_quoted(block.label)}" if block.label else ""
-    lines = [f"{indent}{block.kind}{label} {{", *_comment(block.notes, depth + 1)]
-    for name, value in block.attributes.items():
-        lines += _comment(block.above.get(name, []), depth + 1)
-        key = name if _BARE.fullmatch(name) else f'"{name}"'
-        said = _heredoc(value) if name == "content" and isinstance(value, str) else ""
-        lines.append(f"{indent}  {key} = {said or literal(value)}")
-    for inner in block.blocks:
-        if depth == 0:
-            lines.append("")
-        lines += _lines(inner, depth + 1)
-    return [*lines, f"{indent}}}"]
-
-
-def _comment(notes: list[str], depth: int) -> list[str]:
-    """Wrapped, but for lines that begin with spaces: those are to be copied."""
-    indent = "  " * depth
-    lines = []
-    for note in notes:
-        for number, line in enumerate(printable(shown(note)).split("\n")):
-            if line.startswith("  ") or not line:
-                lines.append(f"{indent}# {line}".rstrip())
-                continue
-            lines += textwrap.wrap(
-                line, _WIDTH, initial_indent=f"{indent}# ", break_long_words=False,
-                subsequent_indent=f"{indent}#   " if number == 0 else f"{indent}# ",
-                break_on_hyphens=False)
-    return lines
-
-
-def printable(text: str) -> str:
-    """Without what a manifest may not hold, in comments either."""
-    return "".join(one if one == "\n" or one.isprintable() else " " for one in text)
-
-
-def _heredoc(text: str) -> str:
-    """Lines as they are; "" where a string in quotes has to say it."""
-    lines = text.split("\n")
-    plain = all(one.isprintable() or one == "\t" for line in lines
-                for one in MARK.sub("", line).replace("\t", ""))
-    if len(lines) < 3 or lines[-1] or "END" in (line.strip() for line in lines) or not plain \
-            or re.search(rf"\$(?=[${OPEN}])|%(?=%)", text):
-        return ""
-    body = text.replace("${", "$${").replace("%{", "%%{").replace(OPEN, "${").replace(CLOSE, "}")
-    return f"<<END\n{body}END"
-
-
-def _quoted(text: str) -> str:
-    """A string: its own `${` stays what it is, marks become references to secrets."""
-    out = []
-    for at, sign in enumerate(text):
-        after = text[at + 1 : at + 2]
-        if sign in _ESCAPES:
-            out.append(_ESCAPES[sign])
-        elif sign == OPEN:
-            out.append("${")
-        elif sign == CLOSE:
-            out.append("}")
-        elif sign in "$%" and after == "{":
-            out.append(sign * 2)
-        elif (sign == "$" and after in (OPEN, "$")) or not sign.isprintable():
-            out.append(f"\\u{ord(sign):04x}" if ord(sign) < 0x10000 else f"\\U{ord(sign):08x}")
-        else:
-            out.append(sign)
-    return f'"{"".join(out)}"'
-
-
 # What an import gives back, and what the person who asked for it said.
 
 
@@ -521,24 +521,17 @@ class Service(msgspec.Struct):
         return None if isinstance(found, Scalar) and found.text is None else found
 
     def text(self, *path: str) -> str:
-        """A scalar; "" where there is none."""
-        node = self.node(*path)
-        return (node.text or "").strip() if isinstance(node, Scalar) else ""
+        return text_of(self.node(*path))
 
     def flag(self, *path: str) -> bool:
         """Whether something is switched on."""
         return self.text(*path).lower() in {"true", "yes", "on"}
 
     def items(self, *path: str) -> tuple[Node, ...]:
-        """A list, or the one thing that stands in its place."""
-        node = self.node(*path)
-        if node is None:
-            return ()
-        return node.items if isinstance(node, Items) else (node,)
+        return listed(self.node(*path))
 
     def texts(self, *path: str) -> list[str]:
-        """The texts of a list, or of the one text in its place."""
-        return [one.text for one in self.items(*path) if isinstance(one, Scalar) and one.text]
+        return texts(self.node(*path))
 
     def pairs(self, *path: str) -> dict[str, str | None]:
         """A mapping of texts; lists of `NAME=value` were made one before."""

@@ -14,12 +14,12 @@ from urllib.parse import urlsplit
 import msgspec
 
 from reconciler.language import meant, texts
-from reconciler.language.schema import Field, Found, Schema, Sub, read_block, read_value
+from reconciler.language.schema import Field, Found, Schema, Sub, attributes, read_block, read_value
 from reconciler.language.source import Flaw, quoted
 from reconciler.language.spec import Build, BuildArg
 from reconciler.language.symbols import Cursor
-from reconciler.language.syntax import Attribute, Block, Bool, Num, Value
-from reconciler.language.values import Unfit, items, matching, secret_named, text, typed
+from reconciler.language.syntax import Block, Value
+from reconciler.language.values import Unfit, items, matching, printable_line, secret_named, text
 
 IMAGES = "images.mill/mill.built"
 """Where images are that the cluster has built. No service can have this name, so that nobody whose
@@ -30,7 +30,6 @@ DOCKERFILE = Build().dockerfile
 _MAX_CHARS = 200
 _KEY_CHARS = 16
 _ARG = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,255}")
-_MAX_VALUE_CHARS = 4096
 
 
 def folder_path(file: str, context: str) -> str:
@@ -80,28 +79,16 @@ def _secrets(cursor: Cursor, value: Value) -> tuple[str, ...]:
 def _args(cursor: Cursor, block: Block) -> tuple[BuildArg, ...]:
     """What the Dockerfile's `ARG`s are, by name."""
     found: dict[str, BuildArg] = {}
-    for item in block.body:
-        try:
-            if not isinstance(item, Attribute):
-                raise Flaw(item.start, "`args` holds no blocks", 'write NAME = "value"')
+    for item in attributes(cursor, block, 'write NAME = "value"'):
+        with cursor.reading_on():
             name = item.name.strip('"')
             if not _ARG.fullmatch(name):
                 raise Flaw(item.start, f"{quoted(name)} is not a name of an ARG",
                            "letters, digits and `_`")
             if name in found:
                 raise Flaw(item.start, f"`{name}` is written twice", "keep one of them")
-            found[name] = BuildArg(name, read_value(cursor, item, _arg_value, '"value"'))
-        except Flaw as flaw:
-            cursor.flaw(flaw)
+            found[name] = BuildArg(name, read_value(cursor, item, printable_line, '"value"'))
     return tuple(found[name] for name in sorted(found))
-
-
-def _arg_value(cursor: Cursor, value: Value) -> str:
-    written = typed(value) if isinstance(value, Num | Bool) else text(cursor, value)
-    if not written.isprintable() or len(written) > _MAX_VALUE_CHARS:
-        raise Unfit(value.start, f"must be one printable line of {_MAX_VALUE_CHARS} characters at "
-                    "most")
-    return written
 
 
 def _arg_texts(args: tuple[BuildArg, ...]) -> dict[str, str]:

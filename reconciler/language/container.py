@@ -12,7 +12,15 @@ import msgspec
 
 from reconciler.language import meant, texts
 from reconciler.language.env_file import inside, read_beside
-from reconciler.language.schema import Field, Found, Schema, label_text, read_block, read_value
+from reconciler.language.schema import (
+    Field,
+    Found,
+    Schema,
+    attributes,
+    label_text,
+    read_block,
+    read_value,
+)
 from reconciler.language.source import REFERENCE, Flaw, Source, quoted
 from reconciler.language.spec import (
     Device,
@@ -25,7 +33,7 @@ from reconciler.language.spec import (
     Workload,
 )
 from reconciler.language.symbols import Cursor
-from reconciler.language.syntax import Attribute, Block, Num, Other, Ref, Value, loose_reference
+from reconciler.language.syntax import Block, Num, Other, Ref, Value, loose_reference
 from reconciler.language.values import (
     Unfit,
     assembled,
@@ -179,10 +187,8 @@ def hostname(cursor: Cursor, value: Value) -> str:
 def hosts(cursor: Cursor, block: Block) -> tuple[HostName, ...]:
     """Names and their addresses, sorted by name."""
     found: dict[str, HostName] = {}
-    for item in block.body:
-        try:
-            if not isinstance(item, Attribute):
-                raise Flaw(item.start, "`hosts` holds no blocks", _HOST_EXAMPLE)
+    for item in attributes(cursor, block, _HOST_EXAMPLE):
+        with cursor.reading_on():
             name = item.name.strip('"')
             if not _HOST.fullmatch(name):
                 raise Flaw(item.start, f"{quoted(name)} is not a name of a host", _HOST_EXAMPLE)
@@ -191,8 +197,6 @@ def hosts(cursor: Cursor, block: Block) -> tuple[HostName, ...]:
             cursor.mark(f"hosts.{name}", item.start)
             address = read_value(cursor.inside(f"hosts.{name}"), item, _address, '"10.0.0.5"')
             found[name.lower()] = HostName(name, address)
-        except Flaw as flaw:
-            cursor.flaw(flaw)
     return tuple(sorted(found.values()))
 
 

@@ -1,4 +1,5 @@
-"""When a task runs: five fields of cron, and whose clock they mean."""
+"""When a task or a backup runs: five fields of cron, and whose clock they mean. And of a backup:
+where it may go, and how its dump goes back."""
 
 from __future__ import annotations
 

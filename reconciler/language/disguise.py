@@ -279,6 +279,4 @@ def _at(
     place = next((one.position for one in reading.references
                   if (one.owner, one.name, one.kind) == (owner, name, kind)),
                  reading.at(owner, field))
-    return Problem(place.file, place.line, place.column, message, hint)
-
-
+    return place.problem(message, hint)

@@ -30,9 +30,6 @@ from reconciler.language.syntax import (
 from reconciler.language.values import Unfit, text, typed
 from reconciler.language.workloads import SERVICE
 
-# Files to the blocks at their top, and the variables that these may name.
-
-
 MAX_TOKENS = 240_000  # together: 1,000 services of 2 KB have 170,000
 MAX_VARIABLES = 1_000
 GIVEN = frozenset({"preview", "preview_branch", "preview_commit", "preview_host"})

@@ -19,6 +19,7 @@ from reconciler.language.schema import (
     Found,
     Schema,
     Sub,
+    attributes,
     inside_block,
     label_text,
     read_value,
@@ -26,7 +27,7 @@ from reconciler.language.schema import (
 from reconciler.language.source import Flaw, quoted
 from reconciler.language.spec import HeaderField, Listen, Route, Share
 from reconciler.language.symbols import Claim, Cursor
-from reconciler.language.syntax import Attribute, Block, Bool, Num, Value
+from reconciler.language.syntax import Attribute, Block, Value
 from reconciler.language.values import (
     Unfit,
     boolean,
@@ -34,10 +35,11 @@ from reconciler.language.values import (
     integer,
     items,
     one_of,
+    printable_line,
     secret_of_block,
     size,
     text,
-    typed,
+    untrimmed,
 )
 
 _HOST_LABEL = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
@@ -94,8 +96,7 @@ def path_flaw(found: str) -> tuple[str, str] | None:
         return "must not hold `*`", "`/api` already matches `/api` and everything below it"
     if not _ROUTE_PATH.fullmatch(found) or len(found) > 1024:
         return ("must be a plain path",
-                f"write {meant.trimmed(found)}" if meant.trimmed(found) else
-                "no query, fragment or blank; write other characters as %XX")
+                untrimmed(found) or "no query, fragment or blank; write other characters as %XX")
     if "//" in found or {".", ".."} & set(found.split("/")):
         return "must not hold `//`, `.` or `..` segments", ""
     return None
@@ -108,7 +109,7 @@ def health_path(cursor: Cursor, value: Value) -> str:
         raise Unfit(value.start, f"must begin with `/`: {quoted(found)}")
     if not _HEALTH_PATH.fullmatch(found) or "#" in found or len(found) > 1024:
         raise Unfit(value.start, f"must be printable ASCII without blanks: {quoted(found)}",
-                    f"write {meant.trimmed(found)}" if meant.trimmed(found) else "")
+                    untrimmed(found))
     return found
 
 
@@ -122,10 +123,8 @@ _percent = integer(1, 100)
 def split(cursor: Cursor, block: Block) -> tuple[Share, ...]:
     """Services and their percentage, by name; the route's own has the rest."""
     found: dict[str, Share] = {}
-    for item in block.body:
-        try:
-            if not isinstance(item, Attribute):
-                raise Flaw(item.start, "`split` holds no blocks", _EXAMPLE)
+    for item in attributes(cursor, block, _EXAMPLE):
+        with cursor.reading_on():
             name = item.name.strip('"')
             if not NAME.fullmatch(name):
                 raise Flaw(item.start, f"{quoted(name)} is not a name of a service", _EXAMPLE)
@@ -137,8 +136,6 @@ def split(cursor: Cursor, block: Block) -> tuple[Share, ...]:
             inside = cursor.inside(f"split.{name}")
             cursor.ledger.addresses.append(inside.use(name, item.start))
             found[name] = Share(name, read_value(inside, item, _percent, "10"))
-        except Flaw as flaw:
-            cursor.flaw(flaw)
     if sum(one.percent for one in found.values()) > 100:
         cursor.flaw(Flaw(block.start, "`split` gives away more than 100 percent", _EXAMPLE))
     return tuple(found[name] for name in sorted(found))
@@ -180,11 +177,11 @@ def redirect(cursor: Cursor, value: Value) -> str:
     found = parsed(written)
     if found is None:
         raise Unfit(value.start, f"must be a host, an address or a path, not {quoted(written)}",
-                    f"write {meant.trimmed(written)}" if meant.trimmed(written) else "")
+                    untrimmed(written))
     where, wrong = host(found.host) if found.host else ("", "")
     if wrong or "*" in where or int(found.port or 1) not in range(1, 65536):
         raise Unfit(value.start, f"names {quoted(written)}, which is no host to go to",
-                    f"write {meant.trimmed(written)}" if meant.trimmed(written) else "")
+                    untrimmed(written))
     if found.path and (flaw := path_flaw(found.path)):
         raise Unfit(value.start, f"leads to a path, which {flaw[0]}: {quoted(written)}", flaw[1])
     scheme = f"{found.scheme}://" if found.scheme else ""
@@ -199,7 +196,6 @@ _FRAMING = frozenset({
     "connection", "content-length", "keep-alive", "proxy-connection", "te", "trailer",
     "transfer-encoding", "upgrade",
 })
-_MAX_VALUE_CHARS = 4096
 
 REDIRECTED = frozenset({"path", "redirect", "permanent", "tls", "tls_secret", "headers"})
 """What a route may say that leads elsewhere: its visitors never reach the service."""
@@ -244,17 +240,13 @@ def rate(cursor: Cursor, value: Value) -> str:
 def headers(cursor: Cursor, block: Block) -> tuple[HeaderField, ...]:
     """Header fields by name, in lower case; one without a value is taken out."""
     found: dict[str, HeaderField] = {}
-    for item in block.body:
-        try:
-            if not isinstance(item, Attribute):
-                raise Flaw(item.start, f"`{block.kind}` holds no blocks", _FIELD)
+    for item in attributes(cursor, block, _FIELD):
+        with cursor.reading_on():
             name = item.name.strip('"').lower()
             _check_name(item, name, found)
             cursor.mark(f"{block.kind}.{name}", item.start)
             inside = cursor.inside(f"{block.kind}.{name}")
             found[name] = HeaderField(name, read_value(inside, item, _field_value, '"DENY"'))
-        except Flaw as flaw:
-            cursor.flaw(flaw)
     return tuple(found[name] for name in sorted(found))
 
 
@@ -275,11 +267,7 @@ def _check_name(item: Attribute, name: str, found: dict[str, HeaderField]) -> No
 
 
 def _field_value(cursor: Cursor, value: Value) -> str:
-    written = typed(value) if isinstance(value, Num | Bool) else text(cursor, value)
-    if not written.isprintable() or len(written) > _MAX_VALUE_CHARS:
-        raise Unfit(value.start, f"must be one printable line of {_MAX_VALUE_CHARS} characters at "
-                    "most")
-    return written.strip()
+    return printable_line(cursor, value).strip()
 
 
 def header_texts(kind: str, found: tuple[HeaderField, ...]) -> dict[str, str]:

@@ -16,159 +16,6 @@ import msgspec
 
 from reconciler.errors import Unprocessable, printable
 
-# What is wrong with a manifest, as values: where, what, and what to do about it.
-
-
-MAX_PROBLEMS = 50  # more would bury the first; the rest is counted
-_QUOTE_CHARS = 60  # of the text that a message repeats
-_LINE_CHARS = 120  # of a source line above its caret
-
-
-class Problem(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One mistake. `line` and `column` count from 1, in characters of the file as written."""
-
-    file: str
-    line: int
-    column: int
-    message: str
-    hint: str = ""
-
-    @property
-    def at(self) -> str:
-        """`FILE:LINE:COLUMN`, as an editor or a terminal follows it."""
-        return f"{printable(self.file)}:{self.line}:{self.column}"
-
-
-class InvalidManifest(Unprocessable):
-    """A manifest that cannot run: its first 50 problems in order, and how many more it has."""
-
-    def __init__(self, problems: Sequence[Problem], omitted: int = 0) -> None:
-        self.problems = tuple(problems)
-        self.omitted = omitted
-        count = len(self.problems) + omitted
-        what = "the manifest has a problem" if count == 1 else f"the manifest has {count} problems"
-        first = self.problems[0] if self.problems else None
-        if first is not None:
-            what += f": {first.message}" if count == 1 else f"; the first: {first.message}"
-        super().__init__(what, at=first.at if first else "", hint=first.hint if first else "")
-
-
-class Flaw(Exception):
-    """A problem on its way up, still as an offset into the text being read."""
-
-    def __init__(self, offset: int, message: str, hint: str = "") -> None:
-        super().__init__(message)
-        self.offset = offset
-        self.message = message
-        self.hint = hint
-
-
-def lines_alike(text: str) -> str:
-    """`text` without a byte-order mark in front, its lines ended by LF whatever they were."""
-    return text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
-
-
-def quoted(text: str) -> str:
-    """`text` in backticks, printable and cut, as messages name what was written."""
-    cut = text if len(text) <= _QUOTE_CHARS else text[: _QUOTE_CHARS - 1] + "…"
-    return f"`{printable(cut)}`"
-
-
-def render(problem: Problem, text: str = "") -> str:
-    """One problem for a person; `text` is its file as written, for the caret line.
-
-    `error: WHAT`, `at FILE:LINE:COLUMN`, the line with a caret below, `hint: WHAT TO DO`.
-    """
-    lines = [f"error: {printable(problem.message)}", f"  at {problem.at}"]
-    lines += _caret(problem, text)
-    if problem.hint:
-        lines.append(f"hint: {printable(problem.hint)}")
-    return "\n".join(lines)
-
-
-def render_all(problems: Sequence[Problem], omitted: int, texts: dict[str, str]) -> str:
-    """Every problem with an empty line between, then how many more there are."""
-    parts = [render(problem, texts.get(problem.file, "")) for problem in problems]
-    if omitted:
-        parts.append(f"and {omitted} more")
-    return "\n\n".join(parts)
-
-
-def _caret(problem: Problem, text: str) -> list[str]:
-    lines = lines_alike(text).split("\n") if text else []
-    if not 1 <= problem.line <= len(lines):
-        return []
-    line = lines[problem.line - 1]
-    if not line.strip():
-        return []
-    # A long line is cut around the caret; tabs become single spaces so that columns stay true.
-    start = max(0, problem.column - _LINE_CHARS // 2) if len(line) > _LINE_CHARS else 0
-    shown = "".join(c if c.isprintable() else " " for c in line[start : start + _LINE_CHARS])
-    gutter = " " * len(str(problem.line))
-    caret = " " * max(0, problem.column - 1 - start) + "^"
-    return [f"  {problem.line} | {shown}", f"  {gutter} | {caret}"]
-
-
-_LINE_ENDS = "\x85\u2028\u2029"
-_TURNING = "\u061c\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069"
-_UNSEEN = "\u200b\u200c\u200d\u2060\ufeff\u00ad"
-CURLY = "“”„‟«»″〝〞＂"
-_SINGLE_QUOTES = "‘’‚‛‹›′´＇"
-_DASHES = "‐‑‒–—―−"
-
-# Marks that turn the direction of text make a file read differently from what it says; editors
-# count the line ends above and mill does not. A blank that is not one, and what cannot be seen,
-# may stand in texts.
-REFUSED = re.compile(f"[\\x00-\\x08\\x0b\\x0e-\\x1f\\x7f-\\x9f{_TURNING}{_LINE_ENDS}\ufeff]")
-_SUSPICIOUS = re.compile(f"[{_UNSEEN}{CURLY}\\u00a0\\u2000-\\u200a\\u202f\\u205f\\u3000]")
-
-
-def odd(sign: str) -> tuple[str, str]:
-    """(what the character is, what to do) for one that can stand in no name, value or sign."""
-    code = f"U+{ord(sign):04X}"
-    if sign in CURLY:
-        return f"a curly quote `{sign}`", 'type a straight one: "'
-    if sign in _SINGLE_QUOTES:
-        return f"the quote `{sign}`", 'texts stand in straight double quotes: "..."'
-    if sign in _DASHES:
-        return f"a dash `{sign}`", "type the minus of the keyboard: -"
-    if sign == "\N{HORIZONTAL ELLIPSIS}":
-        return f"`{sign}`", "write out what it stands for"
-    if sign == "\xa0" or (unicodedata.category(sign) == "Zs"):
-        kind = "a non-breaking space" if sign in "\xa0\u202f" else "a special space"
-        return f"{kind} ({code})", "delete it and type a plain one"
-    if sign == "\ufeff":
-        return ("a byte-order mark within the file (U+FEFF)",
-                "two files were put together here: delete it, and retype what is around it")
-    if sign in _UNSEEN:
-        return (f"a character that cannot be seen ({code})",
-                "delete it, and retype what is around it")
-    if sign in _TURNING:
-        return (f"an unseen mark that turns the direction of text ({code})",
-                rf"delete it; in a text write \u{ord(sign):04x}")
-    if sign in _LINE_ENDS:
-        return f"a line end of another kind ({code})", "delete it and press Enter"
-    plain = unicodedata.normalize("NFKC", sign)
-    if plain != sign and plain.isascii() and plain.isprintable():
-        return f"a full-width `{sign}`", f"type a plain one: {plain}"
-    if sign == "\x1b":
-        return f"a colour code of a terminal ({code})", "delete it, and what follows it up to `m`"
-    if not sign.isprintable():
-        said = rf"; in a text write \u{ord(sign):04x}" if sign != "\0" else ""
-        return f"the control character {code}", f"delete it{said}"
-    if sign.isalpha():
-        script = unicodedata.name(sign, "LETTER").split()[0].capitalize()
-        return (f"`{sign}`, a letter of another alphabet ({script})" if script != "Latin"
-                else f"`{sign}`", "names are ASCII letters, digits, `_` and `-`")
-    return f"`{sign}`", "only texts and comments hold such characters"
-
-
-def suspicious(text: str) -> str:
-    """What in a value that does not fit cannot be seen, or is taken for another; or nothing."""
-    found = _SUSPICIOUS.search(text)
-    return "it holds {}: {}".format(*odd(found[0])) if found else ""
-
-
 MAX_FILES = 1_000
 MAX_FILE_BYTES = 256 * 1024
 MAX_MANIFEST_BYTES = 2 * 1024 * 1024
@@ -270,6 +117,162 @@ def _no_text(data: bytes, start: int, offset: int) -> Flaw:
         return Flaw(offset, "the file is not text", "name a .mill file, saved as UTF-8")
     return Flaw(offset, f"the file is not UTF-8: the byte 0x{data[start]:02X} comes from an older "
                 "code page", "save it as UTF-8: most editors ask for the encoding at `Save as`")
+
+
+# What is wrong with a manifest, as values: where, what, and what to do about it.
+
+
+MAX_PROBLEMS = 50  # more would bury the first; the rest is counted
+_QUOTE_CHARS = 60  # of the text that a message repeats
+_LINE_CHARS = 120  # of a source line above its caret
+
+
+class Problem(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One mistake. `line` and `column` count from 1, in characters of the file as written."""
+
+    file: str
+    line: int
+    column: int
+    message: str
+    hint: str = ""
+
+    @property
+    def at(self) -> str:
+        """`FILE:LINE:COLUMN`, as an editor or a terminal follows it."""
+        return f"{printable(self.file)}:{self.line}:{self.column}"
+
+
+class InvalidManifest(Unprocessable):
+    """A manifest that cannot run: its first 50 problems in order, and how many more it has."""
+
+    def __init__(self, problems: Sequence[Problem], omitted: int = 0) -> None:
+        self.problems = tuple(problems)
+        self.omitted = omitted
+        count = len(self.problems) + omitted
+        what = "the manifest has a problem" if count == 1 else f"the manifest has {count} problems"
+        first = self.problems[0] if self.problems else None
+        if first is not None:
+            what += f": {first.message}" if count == 1 else f"; the first: {first.message}"
+        super().__init__(what, at=first.at if first else "", hint=first.hint if first else "")
+
+
+class Flaw(Exception):
+    """A problem on its way up, still as an offset into the text being read."""
+
+    def __init__(self, offset: int, message: str, hint: str = "") -> None:
+        super().__init__(message)
+        self.offset = offset
+        self.message = message
+        self.hint = hint
+
+
+def lines_alike(text: str) -> str:
+    """`text` without a byte-order mark in front, its lines ended by LF whatever they were."""
+    return text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
+
+
+def quoted(text: str) -> str:
+    """`text` in backticks, printable and cut, as messages name what was written."""
+    cut = text if len(text) <= _QUOTE_CHARS else text[: _QUOTE_CHARS - 1] + "…"
+    return f"`{printable(cut)}`"
+
+
+def render(problem: Problem, text: str = "") -> str:
+    """One problem for a person; `text` is its file as written, for the caret line.
+
+    `error: WHAT`, `at FILE:LINE:COLUMN`, the line with a caret below, `hint: WHAT TO DO`.
+    """
+    lines = [f"error: {printable(problem.message)}", f"  at {problem.at}"]
+    lines += _caret(problem, text)
+    if problem.hint:
+        lines.append(f"hint: {printable(problem.hint)}")
+    return "\n".join(lines)
+
+
+def render_all(problems: Sequence[Problem], omitted: int, texts: dict[str, str]) -> str:
+    """Every problem with an empty line between, then how many more there are."""
+    parts = [render(problem, texts.get(problem.file, "")) for problem in problems]
+    if omitted:
+        parts.append(f"and {omitted} more")
+    return "\n\n".join(parts)
+
+
+def _caret(problem: Problem, text: str) -> list[str]:
+    lines = lines_alike(text).split("\n") if text else []
+    if not 1 <= problem.line <= len(lines):
+        return []
+    line = lines[problem.line - 1]
+    if not line.strip():
+        return []
+    # A long line is cut around the caret; tabs become single spaces so that columns stay true.
+    start = max(0, problem.column - _LINE_CHARS // 2) if len(line) > _LINE_CHARS else 0
+    shown = "".join(c if c.isprintable() else " " for c in line[start : start + _LINE_CHARS])
+    gutter = " " * len(str(problem.line))
+    caret = " " * max(0, problem.column - 1 - start) + "^"
+    return [f"  {problem.line} | {shown}", f"  {gutter} | {caret}"]
+
+
+# Characters that cannot be seen, or are taken for others.
+
+
+_LINE_ENDS = "\x85\u2028\u2029"
+_TURNING = "\u061c\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069"
+_UNSEEN = "\u200b\u200c\u200d\u2060\ufeff\u00ad"
+CURLY = "“”„‟«»″〝〞＂"
+_SINGLE_QUOTES = "‘’‚‛‹›′´＇"
+_DASHES = "‐‑‒–—―−"
+
+# Marks that turn the direction of text make a file read differently from what it says; editors
+# count the line ends above and mill does not. A blank that is not one, and what cannot be seen,
+# may stand in texts.
+REFUSED = re.compile(f"[\\x00-\\x08\\x0b\\x0e-\\x1f\\x7f-\\x9f{_TURNING}{_LINE_ENDS}\ufeff]")
+_SUSPICIOUS = re.compile(f"[{_UNSEEN}{CURLY}\\u00a0\\u2000-\\u200a\\u202f\\u205f\\u3000]")
+
+
+def odd(sign: str) -> tuple[str, str]:
+    """(what the character is, what to do) for one that can stand in no name, value or sign."""
+    code = f"U+{ord(sign):04X}"
+    if sign in CURLY:
+        return f"a curly quote `{sign}`", 'type a straight one: "'
+    if sign in _SINGLE_QUOTES:
+        return f"the quote `{sign}`", 'texts stand in straight double quotes: "..."'
+    if sign in _DASHES:
+        return f"a dash `{sign}`", "type the minus of the keyboard: -"
+    if sign == "\N{HORIZONTAL ELLIPSIS}":
+        return f"`{sign}`", "write out what it stands for"
+    if sign == "\xa0" or (unicodedata.category(sign) == "Zs"):
+        kind = "a non-breaking space" if sign in "\xa0\u202f" else "a special space"
+        return f"{kind} ({code})", "delete it and type a plain one"
+    if sign == "\ufeff":
+        return ("a byte-order mark within the file (U+FEFF)",
+                "two files were put together here: delete it, and retype what is around it")
+    if sign in _UNSEEN:
+        return (f"a character that cannot be seen ({code})",
+                "delete it, and retype what is around it")
+    if sign in _TURNING:
+        return (f"an unseen mark that turns the direction of text ({code})",
+                rf"delete it; in a text write \u{ord(sign):04x}")
+    if sign in _LINE_ENDS:
+        return f"a line end of another kind ({code})", "delete it and press Enter"
+    plain = unicodedata.normalize("NFKC", sign)
+    if plain != sign and plain.isascii() and plain.isprintable():
+        return f"a full-width `{sign}`", f"type a plain one: {plain}"
+    if sign == "\x1b":
+        return f"a colour code of a terminal ({code})", "delete it, and what follows it up to `m`"
+    if not sign.isprintable():
+        said = rf"; in a text write \u{ord(sign):04x}" if sign != "\0" else ""
+        return f"the control character {code}", f"delete it{said}"
+    if sign.isalpha():
+        script = unicodedata.name(sign, "LETTER").split()[0].capitalize()
+        return (f"`{sign}`, a letter of another alphabet ({script})" if script != "Latin"
+                else f"`{sign}`", "names are ASCII letters, digits, `_` and `-`")
+    return f"`{sign}`", "only texts and comments hold such characters"
+
+
+def suspicious(text: str) -> str:
+    """What in a value that does not fit cannot be seen, or is taken for another; or nothing."""
+    found = _SUSPICIOUS.search(text)
+    return "it holds {}: {}".format(*odd(found[0])) if found else ""
 
 
 # One pass over the text before the grammar: strings, comments, `;`, and the bounds on nesting.

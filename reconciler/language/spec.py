@@ -96,7 +96,7 @@ class Route(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True, order
 
     protocol: what the service speaks: HTTP/1.1, or HTTP/2 from the first byte (both others).
     tls_secret: where the host's own certificate is; "" says nothing. tls: http leads to https.
-    redirect: where visitors are sent instead, see `language/blocks.py`. auth: a secret with who
+    redirect: where visitors are sent instead, see `language/routes.py`. auth: a secret with who
     may log in. allow: from where one may come, anywhere where it is empty. rate: of one visitor,
     rate_total: of all, as `rules.rate_of` reads it. headers: of answers. maintenance: what all
     visitors read, and error_page: what they read where the service gives no answer. compress:
@@ -382,6 +382,7 @@ _ORDER: dict[type[Workload], tuple[str, ...]] = {
         "overlap", "run", "env", "files", "volumes",
     ),
 }
+
 
 def canonical(spec: Workload) -> bytes:
     """The one encoding of a spec: msgpack of its fields by name, in an order that never changes."""

@@ -6,7 +6,8 @@ One ledger a manifest; a `Cursor` is where the reading is: a file, and in it a s
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Literal, NamedTuple
 
 from reconciler.language.source import MAX_PROBLEMS, Flaw, Problem, Source, quoted
@@ -114,6 +115,14 @@ class Cursor(NamedTuple):
     def flaw(self, flaw: Flaw) -> None:
         """Write down a mistake of this file."""
         self.ledger.flaw(self.place(flaw.offset), flaw.message, flaw.hint)
+
+    @contextmanager
+    def reading_on(self) -> Iterator[None]:
+        """A mistake in here is written down, and what follows is read all the same."""
+        try:
+            yield
+        except Flaw as flaw:
+            self.flaw(flaw)
 
     def mark(self, field: str, offset: int) -> None:
         """Remember where a field of the owner was written; the first place counts."""

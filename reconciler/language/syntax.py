@@ -6,6 +6,7 @@ The tree is ours and small: what `schema` reads and `format` prints. Offsets are
 
 from __future__ import annotations
 
+import gc
 import re
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Literal
@@ -116,9 +117,14 @@ class Document(msgspec.Struct, frozen=True):
 def parse(source: Source) -> Document:
     """The tree of one file; raises `Flaw` at the first error of syntax."""
     scanned = scan(source)
-    tree = _tree(scanned)
     builder = _Builder(scanned)
-    body = builder.body(tree.children[0])
+    collecting = gc.isenabled()
+    gc.disable()  # to walk a growing tree again and again costs a third of a large parse
+    try:
+        body = builder.body(_tree(scanned).children[0])
+    finally:
+        if collecting:
+            gc.enable()
     return Document(source, body, scanned.comments, tuple(builder.flaws), scanned.tokens)
 
 
@@ -155,7 +161,6 @@ class _Builder:
     """lark's tree to ours. Recursion is bounded by the scan's bound on nesting."""
 
     def __init__(self, scanned: Scan) -> None:
-        self.source = scanned.source.text
         self.masked = scanned.masked
         self.strings = scanned.strings
         self.numbers = scanned.numbers
@@ -183,7 +188,7 @@ class _Builder:
     def _quoted_name(self, head: Token) -> tuple[int, str] | None:
         """Where a name in quotes begins, and it with its quotes."""
         span = self._string(head)
-        written = self.source[slice(*span)] if span else ""
+        written = self.text[slice(*span)] if span else ""
         return (span[0], written) if span and written.startswith('"') else None
 
     def _check_head(self, head: Token, may_be_quoted: bool) -> None:

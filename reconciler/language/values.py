@@ -16,37 +16,9 @@ from reconciler.language.spec import AddressRef, Part, SecretRef, Template, Text
 from reconciler.language.symbols import Cursor
 from reconciler.language.syntax import Bool, Items, Num, Other, Ref, Str, Value, filled, parts
 
-# Tags of images as a line of versions: `1.4.*` stands for 1.4.0, 1.4.1 and all that follow. Pure.
-
-
-PATTERN = r"(?=[^*]*\*)(?!.*\*\*)[A-Za-z0-9_*][A-Za-z0-9_.*-]{0,127}"
-_NUMBER = r"([0-9]{1,32})"
-
-
-def tag_of(image: str) -> str:
-    """The tag that an image is named with; "" where it has none, or a digest says which."""
-    return "" if "@" in image else image.rpartition("/")[2].partition(":")[2]
-
-
-def numbers(follow: str, tag: str) -> tuple[int, ...] | None:
-    """What stands for each `*` in the tag; None where it is not of this line."""
-    found = _compiled(follow).fullmatch(tag)
-    return tuple(map(int, found.groups())) if found else None
-
-
-def newest(follow: str, tags: Iterable[str]) -> str:
-    """The tag with the highest numbers, the first ones counting most; "" where none fits."""
-    fitting = [(found, tag) for tag in tags if (found := numbers(follow, tag)) is not None]
-    return max(fitting, default=((), ""))[1]
-
-
-@cache
-def _compiled(follow: str) -> re.Pattern[str]:
-    return re.compile(_NUMBER.join(map(re.escape, follow.split("*"))))
-
-
 Reader = Callable[[Cursor, Value], object]
 
+_MAX_LINE_CHARS = 4096
 _SIZE = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,9})?)(|[KMGT]i?)")
 _SIGNED = re.compile(r"-?[0-9]{1,32}(?:\.[0-9]{1,32})?(?:[eE][+-]?[0-9]{1,3})?")
 _VARIABLE = re.compile(r"var\.([A-Za-z_][A-Za-z0-9_-]*)")
@@ -142,6 +114,15 @@ def typed(value: Num | Bool) -> str:
     return value.text if isinstance(value, Num) else texts.flag(value.value)
 
 
+def printable_line(cursor: Cursor, value: Value) -> str:
+    """A text, number or bool, as an ARG or a header field takes it."""
+    written = typed(value) if isinstance(value, Num | Bool) else text(cursor, value)
+    if not written.isprintable() or len(written) > _MAX_LINE_CHARS:
+        raise Unfit(value.start, f"must be one printable line of {_MAX_LINE_CHARS} characters at "
+                    "most")
+    return written
+
+
 def typed_template(cursor: Cursor, value: Value) -> Template:
     """A string with its references kept; numbers and bools are taken as they were typed."""
     return (Text(typed(value)),) if isinstance(value, Num | Bool) else template(cursor, value)
@@ -232,6 +213,11 @@ def number(
 
 def _write(found: str, how: str = "write") -> str:
     return f"{how} {found}" if found else ""
+
+
+def untrimmed(written: str) -> str:
+    """The hint for a text with blanks around it; "" for any other."""
+    return _write(meant.trimmed(written))
 
 
 def integer(
@@ -369,20 +355,15 @@ def matching(pattern: str, wanted: str, hint: str = "") -> Reader:
         found = text(cursor, value)
         if not compiled.fullmatch(found):
             raise Unfit(value.start, f"must be {wanted}, not {quoted(found)}",
-                        _write(meant.trimmed(found)) or hint)
+                        untrimmed(found) or hint)
         return found
 
     return read
 
 
-def secret_name(cursor: Cursor, value: Value) -> str:
-    """The name of a secret, written down as a use of it."""
-    found = text(cursor, value)
-    if not SECRET_NAME.fullmatch(found):
-        raise Unfit(value.start, f"must be the name of a secret, not {quoted(found)}",
-                    _write(meant.trimmed(found)))
-    cursor.ledger.secrets.append(cursor.use(found, value.start)._replace(field="registry_auth"))
-    return found
+def registry_auth(cursor: Cursor, value: Value) -> str:
+    """The name of a secret, written down as a use of it by this attribute."""
+    return secret_of_block(cursor._replace(prefix="registry_auth"), value)
 
 
 def secret_of_block(cursor: Cursor, value: Value) -> str:
@@ -394,7 +375,7 @@ def secret_named(cursor: Cursor, found: str, value: Value) -> str:
     """The same of a text that was read already."""
     if not SECRET_NAME.fullmatch(found):
         raise Unfit(value.start, f"must be the name of a secret, not {quoted(found)}",
-                    _write(meant.trimmed(found)))
+                    untrimmed(found))
     cursor.ledger.secrets.append(cursor.use(found, value.start))
     return found
 
@@ -416,7 +397,7 @@ def path(cursor: Cursor, value: Value) -> str:
     """An absolute path inside a container, without a slash at its end."""
     found = text(cursor, value)
     if wrong := path_error(found):
-        raise Unfit(value.start, f"{wrong}: {quoted(found)}", _write(meant.trimmed(found)))
+        raise Unfit(value.start, f"{wrong}: {quoted(found)}", untrimmed(found))
     return found.rstrip("/") or "/"
 
 
@@ -446,9 +427,38 @@ def paths(cursor: Cursor, value: Value) -> tuple[str, ...]:
         plain = written.rstrip("/")
         if wrong or not plain:
             raise Unfit(item.start, f"{wrong or 'must not be the root'}: {quoted(written)}",
-                        _write(meant.trimmed(written)))
+                        untrimmed(written))
         _check_mount(plain, item.start)
         if plain in found:
             raise Unfit(item.start, f"names {quoted(plain)} twice")
         found.add(plain)
     return tuple(sorted(found))
+
+
+# Tags of images as a line of versions: `1.4.*` stands for 1.4.0, 1.4.1 and all that follow. Pure.
+
+
+PATTERN = r"(?=[^*]*\*)(?!.*\*\*)[A-Za-z0-9_*][A-Za-z0-9_.*-]{0,127}"
+_NUMBER = r"([0-9]{1,32})"
+
+
+def tag_of(image: str) -> str:
+    """The tag that an image is named with; "" where it has none, or a digest says which."""
+    return "" if "@" in image else image.rpartition("/")[2].partition(":")[2]
+
+
+def numbers(follow: str, tag: str) -> tuple[int, ...] | None:
+    """What stands for each `*` in the tag; None where it is not of this line."""
+    found = _compiled(follow).fullmatch(tag)
+    return tuple(map(int, found.groups())) if found else None
+
+
+def newest(follow: str, tags: Iterable[str]) -> str:
+    """The tag with the highest numbers, the first ones counting most; "" where none fits."""
+    fitting = [(found, tag) for tag in tags if (found := numbers(follow, tag)) is not None]
+    return max(fitting, default=((), ""))[1]
+
+
+@cache
+def _compiled(follow: str) -> re.Pattern[str]:
+    return re.compile(_NUMBER.join(map(re.escape, follow.split("*"))))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 
 from reconciler.language import blocks, container, meant, routes, texts
-from reconciler.language import values as tags
 from reconciler.language.build import build, build_texts, check_image, image
 from reconciler.language.container import listed, mounts
 from reconciler.language.cron import schedule, timezone
@@ -17,6 +16,7 @@ from reconciler.language.spec import EnvVar, Health, Listen, Route, ServiceSpec,
 from reconciler.language.symbols import Cursor
 from reconciler.language.syntax import Block, Value
 from reconciler.language.values import (
+    PATTERN,
     Unfit,
     boolean,
     cpu,
@@ -24,12 +24,14 @@ from reconciler.language.values import (
     integer,
     items,
     matching,
+    numbers,
     one_of,
     path,
     paths,
-    secret_name,
+    registry_auth,
     size,
     strings,
+    tag_of,
 )
 
 _KEPT_STRATEGIES = ("auto", "recreate")
@@ -84,9 +86,9 @@ _COMMON = {
     "devices": Field("devices", container.devices, '["/dev/net/tun"]', container.device_texts),
     "privileged": Field("privileged", boolean, "true", texts.flag),
     "pull": Field("pull", one_of("missing", "always"), '"always"'),
-    "registry_auth": Field("registry_auth", secret_name, '"ghcr"'),
+    "registry_auth": Field("registry_auth", registry_auth, '"ghcr"'),
     "follow": Field("follow", matching(
-        tags.PATTERN, "a tag with `*` for each number, such as 1.4.*",
+        PATTERN, "a tag with `*` for each number, such as 1.4.*",
         "write 1.4.* for the newest 1.4, *.*.* for the newest release"), '"v*"'),
     "env_file": Field("env_file", env_file, '["app.env"]'),
     "hostname": Field("hostname", container.hostname, '"mq.internal"'),
@@ -213,7 +215,7 @@ def _check_follow(cursor: Cursor, found: Found) -> None:
     """Newer is what comes after the tag that is written."""
     follow, image = found.values.get("follow"), found.values.get("image")
     if isinstance(follow, str) and isinstance(image, str) \
-            and tags.numbers(follow, tags.tag_of(image)) is None:
+            and numbers(follow, tag_of(image)) is None:
         cursor.flaw(Flaw(found.starts["follow"], f"`follow` does not fit the tag of {image}",
                          "write the tag that runs now in `image`, and in `follow` the same with a "
                          "`*` for each number that may grow"))
