@@ -47,13 +47,10 @@ from reconciler.git.location import (
     HEAD,
     check_branch,
     check_may_carry_credentials,
-    is_signed,
-    new_secret,
     parse_location,
     path_parts,
-    pushed_branch,
 )
-from reconciler.git.statuses import forge_of
+from reconciler.git.statuses import forge_of, is_signed, new_secret, pushed_branch
 from reconciler.language.routes import host
 from reconciler.language.rules import NAME, SECRET_NAME
 from reconciler.language.texts import duration

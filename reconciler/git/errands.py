@@ -26,6 +26,7 @@ from reconciler.git.fetch import (
     Bounds,
     Head,
     Missing,
+    Mode,
     Refs,
     Refused,
     Target,
@@ -40,7 +41,10 @@ from reconciler.git.remote import (
     local_head,
     one_line,
     opened,
+    read_commit,
+    read_head,
     ref_of,
+    remote_refs,
     unreachable,
 )
 from reconciler.git.transport import reason
@@ -58,49 +62,52 @@ MAX_REFS = 5_000
 """Of those that fit: a repository that has more of them is asked for by a closer pattern."""
 
 
-def read_refs(target: Target) -> Answer:
-    """All refs below `target.below`, by one request."""
-    prefixes = tuple(one.encode() for one in target.below)
+def answer(target: Target, bounds: Bounds, mode: Mode) -> Answer:
+    """To whatever `target` asks, but for a folder. MemoryError."""
     try:
-        if target.location.kind == "local":
-            with opened(target) as repo:
-                found = {name: repo.refs[name] for name in repo.refs.allkeys()
-                         if name.startswith(prefixes)}
-        else:
-            refs = client_for(target).get_refs(
-                target.location.path.encode(), ref_prefix=[Ref(one) for one in prefixes]).refs
-            found = {name: sha for name, sha in refs.items() if sha and name.startswith(prefixes)}
-        named = {name.decode(): sha.decode() for name, sha in sorted(found.items())
-                 if _is_plain(name)}
+        if target.edits:
+            return _write_commit(target, bounds)
+        if target.below:
+            return _read_refs(target)
+        if target.times_of:
+            return _read_times(target, bounds)
+        return read_head(target, bounds) if mode == "heads" else read_commit(target, bounds)
     except MemoryError:
         raise
     except Exception as error:  # noqa: BLE001  a stranger's server can make dulwich raise anything
         return unreachable(error, target)
+
+
+def _read_refs(target: Target) -> Answer:
+    """All refs below `target.below`, by one request."""
+    prefixes = tuple(one.encode() for one in target.below)
+    if target.location.kind == "local":
+        with opened(target) as repo:
+            found = {name: repo.refs[name] for name in repo.refs.allkeys()
+                     if name.startswith(prefixes)}
+    else:
+        found = remote_refs(target, *prefixes)
+    named = {name.decode(): sha.decode() for name, sha in sorted(found.items()) if _is_plain(name)}
     if len(named) > MAX_REFS:
         return Unreachable(f"{target.location.shown} has over {MAX_REFS:,} branches that fit: name "
                            "them closer, such as with --branches 'feature/*'")
     return Refs(named)
 
 
-def read_times(target: Target, bounds: Bounds) -> Answer:
+def _read_times(target: Target, bounds: Bounds) -> Answer:
     """When the commits `target.times_of` were made; one that cannot be had is left out."""
-    try:
-        if target.location.kind == "local":
-            with opened(target) as repo:
-                store = repo.object_store
-                found = {one: store[ObjectID(one.encode())] for one in target.times_of
-                         if ObjectID(one.encode()) in store}
-        else:
+    wanted = {one: ObjectID(one.encode()) for one in target.times_of}
+    if target.location.kind == "local":
+        with opened(target) as repo:
+            store = repo.object_store
+            found = {one: store[sha] for one, sha in wanted.items() if sha in store}
+    else:
+        try:
             fetched = fetch_pack(target, bounds, filter_=b"tree:0")
-            objects = fetched[1] if fetched else {}
-            found = {one: objects[ObjectID(one.encode())] for one in target.times_of
-                     if ObjectID(one.encode()) in objects}
-    except MemoryError:
-        raise
-    except FetchTooLarge:  # a server that sends trees too, though nobody asked for them
-        return Times({})
-    except Exception as error:  # noqa: BLE001  as above
-        return unreachable(error, target)
+        except FetchTooLarge:  # a server that sends trees too, though nobody asked for them
+            return Times({})
+        objects = fetched[1] if fetched else {}
+        found = {one: objects[sha] for one, sha in wanted.items() if sha in objects}
     return Times({one: made for one, what in found.items() if (made := _made_ms(what)) is not None})
 
 
@@ -185,7 +192,7 @@ class Moved(Exception):
     """Somebody has pushed since."""
 
 
-def write_commit(target: Target, bounds: Bounds) -> Answer:
+def _write_commit(target: Target, bounds: Bounds) -> Answer:
     """Put `target.edits` on top of `target.commit`; the new head, or why the branch has none."""
     old = ObjectID(target.commit.encode())
     if len(old) != SHA1.hex_length:
@@ -199,10 +206,6 @@ def write_commit(target: Target, bounds: Bounds) -> Answer:
         return _pushed(target, old, _built(fetched[1].__getitem__, old, target))
     except Moved:
         return Refused("somebody has pushed meanwhile")
-    except MemoryError:
-        raise
-    except Exception as error:  # noqa: BLE001  a stranger's server can make dulwich raise anything
-        return unreachable(error, target)
 
 
 def _stored(repo: Repo, target: Target, old: ObjectID) -> Answer:

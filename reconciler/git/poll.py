@@ -76,12 +76,15 @@ class Own(Protocol):
 
 
 class Poller:
-    """Looks at repositories. Use as `async with Poller() as poller`; leaving kills the children."""
+    """Looks at repositories. Use as `async with Poller() as poller`; leaving kills the children.
+    `readers`: those of whoever has several pollers, and closes them."""
 
-    def __init__(self, bounds: Bounds | None = None, own: Own | None = None) -> None:
+    def __init__(
+        self, bounds: Bounds | None = None, own: Own | None = None, readers: Readers | None = None
+    ) -> None:
         self._bounds = bounds or Bounds()
         self._own = own
-        self._readers = Readers()
+        self._readers, self._shares = readers or Readers(), readers is not None
         self._heads = _HeadReader(self._bounds, self._readers)
         self._fetches = asyncio.Semaphore(MAX_FETCHES)
         self._polls = asyncio.Semaphore(MAX_POLLS)
@@ -95,7 +98,10 @@ class Poller:
         trace: TracebackType | None,
     ) -> None:
         await self._heads.end()
-        await self._readers.close()
+        for location in list(self._lingering):
+            self._leave(location)
+        if not self._shares:
+            await self._readers.close()
 
     async def look(
         self, location: Location, branch: str, path: str, last: str, *,

@@ -1,7 +1,7 @@
 """Reading children without their start: one process has imported everything, and each child is a
 copy of it (fork(2)), there within milliseconds.
 
-    the node ── line ── the first one ── fork ── a child: `fetch.main`, under its limits
+    the node ── line ── the first one ── fork ── a child: `_live`, under its limits
         └────────── a socket for its job and answer ──┘
 
 The first one reads nothing from outside, and holds nothing but the numbers of those that live. What
@@ -15,15 +15,18 @@ import asyncio
 import contextlib
 import gc
 import os
+import resource
 import signal
 import socket
 import sys
+import threading
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 
 import reconciler
-from reconciler.git.fetch import Mode, main
+from reconciler.git.fetch import LENGTH, Job, Mode, Reply, Unreachable, frame
 from reconciler.outbound import ENVIRONMENT
 from reconciler.without import TERMINAL, without
 
@@ -32,10 +35,15 @@ IDLE_S = 600.0
 REAP_S = 1.0
 """A child that was killed is gone by then, mostly; one that hangs in the kernel (a dead network
 disk) is looked at again."""
+MAX_JOB_BYTES = 8 << 20
+"""As many variables as a source may have."""
+FILE_BYTES = 64 * 1024
+"""The most that a child may write: the key of a source behind ssh, in memory (`transport.py`)."""
+_STACK_BYTES = 1 << 20
 _TOLD_BYTES = 1_000
 _READY = b"ready"
 _KEPT_ENV = ("PATH", *ENVIRONMENT)
-_START = ("import sys; sys.path.insert(0, sys.argv[1]); "
+_START = ("import gc, sys; gc.disable(); sys.path.insert(0, sys.argv[1]); "
           "from reconciler.git.readers import serve; serve(int(sys.argv[2]))")
 
 
@@ -147,8 +155,8 @@ def serve(number: int) -> None:
         from reconciler.language.read import warm
 
         warm()
-    gc.collect()
     gc.freeze()  # so that copies share its memory
+    gc.enable()  # off since `_START`: what is imported stays
     line = socket.socket(fileno=number)
     line.send(_READY)
     alive: dict[int, int] = {}
@@ -162,7 +170,7 @@ def serve(number: int) -> None:
             told = msgspec.msgpack.decode(said, type=_Told)
             if told.mode:
                 (theirs,) = sockets
-                alive[told.child] = os.fork() or _become(told.mode, told, theirs)
+                alive[told.child] = os.fork() or _become(told, theirs)
                 os.close(theirs)
             elif child := alive.pop(told.child, 0):
                 _kill(child)
@@ -179,7 +187,7 @@ def _kill(child: int) -> None:
             kill(child, signal.SIGKILL)
 
 
-def _become(mode: Mode, told: _Told, theirs: int) -> int:
+def _become(told: _Told, theirs: int) -> int:
     """Be a child, with the socket as its input and output; never returns."""
     try:
         os.setsid()
@@ -187,6 +195,96 @@ def _become(mode: Mode, told: _Told, theirs: int) -> int:
         os.dup2(theirs, 1)
         os.closerange(3, os.sysconf("SC_OPEN_MAX"))
         with open(0, "rb", closefd=False) as jobs, open(1, "wb", closefd=False) as replies:
-            main(mode, jobs, replies, told.memory_bytes, told.cpu_s, told.alarm_s)
+            _live(told, jobs, replies)
     finally:
         os._exit(1)
+
+
+# A child: a process that may be killed at any moment, and holds nothing but memory.
+#
+# `heads` answers many polls, each in a thread of its own; `commit` reads one commit, or sends the
+# files of a folder that is built, in frames before its answer, and then waits whether more is asked
+# of the same repository.
+
+
+def _live(told: _Told, jobs: BinaryIO, replies: BinaryIO) -> None:
+    """The limits stand before it looks at a byte from outside.
+
+    `cpu_s` and `alarm_s` 0 set no such limit: a child that answers polls lives on.
+    """
+    _limit(resource.RLIMIT_AS, told.memory_bytes)
+    _limit(resource.RLIMIT_FSIZE, FILE_BYTES)
+    _limit(resource.RLIMIT_CORE, 0)
+    if told.cpu_s:
+        _limit(resource.RLIMIT_CPU, told.cpu_s)
+    signal.alarm(told.alarm_s)  # a parent that was killed cannot kill: then it ends by itself
+    threading.stack_size(_STACK_BYTES)  # the default of 8 MiB counts against the memory limit
+    if told.mode == "heads":
+        _serve_heads(jobs, replies)
+    else:
+        _serve(jobs, replies)
+    os._exit(0)  # not sys.exit: threads that hang in a read must not hold the process
+
+
+def _limit(kind: int, most: int) -> None:
+    """The bound that counts; the next job may have another."""
+    resource.setrlimit(kind, (most, resource.getrlimit(kind)[1]))
+
+
+def _serve(jobs: BinaryIO, replies: BinaryIO) -> None:
+    """One after the other, each within its own bounds."""
+    while (job := _next_job(jobs)) is not None:
+        signal.alarm(job.alarm_s)
+        _limit(resource.RLIMIT_AS, job.bounds.memory_bytes)
+        used = resource.getrusage(resource.RUSAGE_SELF)
+        _limit(resource.RLIMIT_CPU, int(used.ru_utime + used.ru_stime) + 1 + job.bounds.cpu_s)
+        if job.target.folder:
+            _send_folder(job, replies)
+        else:
+            _answer(job, "commit", replies, threading.Lock())
+        signal.alarm(0)  # a parent that dies now closes the socket
+
+
+def _send_folder(job: Job, replies: BinaryIO) -> None:
+    """Pieces behind their lengths, then one of no length, and the answer."""
+    from reconciler.git.errands import send_folder
+
+    def send(piece: bytes) -> None:
+        if piece:
+            replies.write(LENGTH.pack(len(piece)) + piece)
+
+    answer = send_folder(job.target, job.bounds, send)
+    replies.write(LENGTH.pack(0) + frame(Reply(job.number, answer)))
+    replies.flush()
+
+
+def _serve_heads(jobs: BinaryIO, replies: BinaryIO) -> None:
+    lock = threading.Lock()
+    while (job := _next_job(jobs)) is not None:
+        threading.Thread(target=_answer, args=(job, "heads", replies, lock), daemon=True).start()
+
+
+def _next_job(jobs: BinaryIO) -> Job | None:
+    """The next question; None once the parent has closed the pipe, or died."""
+    head = jobs.read(LENGTH.size)
+    if len(head) < LENGTH.size:
+        return None
+    (size,) = LENGTH.unpack(head)
+    assert size <= MAX_JOB_BYTES, "the parent sends small jobs only"
+    return msgspec.msgpack.decode(jobs.read(size), type=Job)
+
+
+def _answer(job: Job, mode: Mode, replies: BinaryIO, lock: threading.Lock) -> None:
+    try:
+        # Here, so that what is wrong with an installation is an answer and not a silent death.
+        from reconciler.git import errands
+
+        answer = errands.answer(job.target, job.bounds, mode)
+    except MemoryError:
+        os._exit(3)  # the other threads may have been hit too: all are asked again elsewhere
+    except Exception as error:  # noqa: BLE001  told, so that the parent can log it
+        answer = Unreachable(f"the reading child broke: {type(error).__name__}: {error}"[:300])
+    data = frame(Reply(job.number, answer))
+    with lock:
+        replies.write(data)
+        replies.flush()

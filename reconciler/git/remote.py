@@ -9,10 +9,8 @@ from __future__ import annotations
 import base64
 import binascii
 import io
-import posixpath
 import re
 import socket
-import stat
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -38,33 +36,331 @@ from dulwich.refs import Ref
 from dulwich.repo import MemoryRepo, Repo
 
 from reconciler.git import fetch
-from reconciler.git.built import Folder
-from reconciler.git.fetch import (
-    Answer,
-    Bounds,
-    Head,
-    Missing,
-    Refused,
-    Target,
-    Unreachable,
-    in_memory,
-)
+from reconciler.git.built import Folder, with_named
+from reconciler.git.fetch import Answer, Bounds, Head, Missing, Refused, Target, Unreachable
 from reconciler.git.keys import ARMOURED
 from reconciler.git.location import HEAD, Credentials, path_parts
-from reconciler.git.transport import Limited, Outward, Vendor, reason, trouble
-from reconciler.git.tree import (
-    Away,
-    Lookup,
-    Part,
-    PathMissing,
-    TreeRefused,
-    check_sum,
-    read_blob,
-    read_manifests,
-    read_tree,
-)
-from reconciler.language.source import may_name_files
+from reconciler.git.transport import Limited, Outward, Vendor, in_memory, reason, trouble
+from reconciler.git.tree import Away, Lookup, Part, PathMissing, TreeRefused, read_manifests
 from reconciler.outbound import BadProxy
+
+READ_TIMEOUT_S = 10.0
+"""Of one socket read; the whole has its own deadline in the parent."""
+
+MAX_LINE_CHARS = 200
+MAX_TAGS_DEEP = 5
+MAX_NAMED = 10
+"""Branches that a person is shown."""
+_HEADS = b"refs/heads/"
+
+
+class FetchTooLarge(Exception):
+    """The server sent more than the bound."""
+
+
+def read_head(target: Target, bounds: Bounds) -> Answer:
+    """Where the branch stands: one small request, no objects."""
+    if target.location.kind == "folder":
+        return Head(Folder(target.location.path, bounds).head().decode())
+    if target.location.kind == "local":
+        with opened(target) as repo:
+            sha = local_head(repo, target)
+    else:
+        sha = remote_refs(target, ref_of(target)).get(ref_of(target))
+    return Head(sha.decode()) if sha else _no_branch(target, _branches(target))
+
+
+def read_commit(target: Target, bounds: Bounds) -> Answer:
+    """The newest commit of the branch, and its manifests."""
+    sha = ""
+    try:
+        if target.location.kind == "folder":
+            folder = Folder(target.location.path, bounds)
+            saved = folder.head()
+            return _read(folder.lookup, saved, target, bounds)
+        if target.location.kind == "local":
+            with opened(target) as repo:
+                ref = local_head(repo, target)
+                if ref is None:
+                    return _no_branch(target)
+                sha = ref.decode()
+                found = _read(repo.object_store.__getitem__, ref, target, bounds)
+                return _compared(found, target, lambda: rewritten(
+                    sha, target.since, lambda one: _stored(repo, one)))
+        # Beside the manifests, so that whoever pushed waits for nothing more.
+        with ThreadPoolExecutor(1) as beside:
+            history = beside.submit(_history, target, bounds) if target.since else None
+            fetched = fetch_pack(target, bounds)
+            if fetched is None:
+                return _no_branch(target)
+            sha = fetched[0].decode()
+            found = _read(fetched[1].__getitem__, fetched[0], target, bounds)
+            return _compared(found, target, lambda: history.result() if history else False)
+    except PathMissing as error:
+        return Missing(f"the commit has no folder {error}", sha)
+    except TreeRefused as error:
+        return Refused(str(error), sha)
+    except Away as error:
+        return Unreachable(str(error))
+    except MemoryError:
+        return Refused(f"reading it takes more than {bounds.memory_bytes >> 20} MiB of memory", sha)
+    except FetchTooLarge:
+        return Refused(f"fetching it takes more than {bounds.fetched_bytes >> 20} MiB", sha)
+
+
+def _compared(
+    found: fetch.Commit, target: Target, rewrote: Callable[[], bool | None]
+) -> fetch.Commit | Refused:
+    """With the former head, where the branch left it. What cannot be told is not claimed; nor is it
+    taken, where the branch may not be rewritten."""
+    if not target.since or target.since == found.sha:
+        return found
+    try:
+        left = rewrote()
+    except Exception:  # noqa: BLE001  a stranger's server, and the manifests are here
+        left = None
+    if target.linear and left is not False:
+        how = "does not come from" if left else "cannot be shown to come from"
+        return Refused(f"the branch was rewritten, which this source does not allow: "
+                       f"{found.sha[:7]} {how} {target.since[:7]}", found.sha)
+    return msgspec.structs.replace(found, rewrites=target.since) if left else found
+
+
+def _stored(repo: Repo, sha: ObjectID) -> ShaFile | None:
+    try:
+        return repo.object_store[sha]
+    except KeyError:
+        return None  # a shallow clone ends there
+
+
+def _history(target: Target, bounds: Bounds) -> bool | None:
+    """Whether the head does not come from `target.since`, by commits without their trees."""
+    for depth in DEPTHS:
+        fetched = fetch_pack(target, bounds, depth, b"tree:0")
+        if fetched is None:
+            return False
+        said = rewritten(fetched[0].decode(), target.since, fetched[1].get)
+        if said is not None:
+            return said
+    return None
+
+
+def unreachable(error: Exception, target: Target) -> Unreachable:
+    """What went wrong on the way, for people, and how long the server wants peace."""
+    wait_s = next((one.wait_s for one in _causes(error) if isinstance(one, Limited)), 0.0)
+    return Unreachable(explain(error, target), wait_s)
+
+
+def _branches(target: Target) -> list[str]:
+    """Those that there are, for whoever has named another; none where they cannot be had."""
+    try:
+        if target.location.kind == "local":
+            with opened(target) as repo:
+                names = [name.decode() for name in repo.refs.keys(base=Ref(b"refs/heads"))]
+        else:
+            names = [name.removeprefix(_HEADS).decode() for name in remote_refs(target, _HEADS)]
+    except Exception:  # noqa: BLE001  a stranger's server; that the branch is missing is known
+        return []
+    return sorted(one_line(name.encode()) for name in names)
+
+
+def _no_branch(target: Target, others: Sequence[str] = ()) -> Missing:
+    if target.commit:
+        return Missing(f"the repository has no commit {target.commit}")
+    if target.branch == HEAD:
+        return Missing("the repository has no commit yet")
+    listed = ", ".join(others[:MAX_NAMED]) + (", …" if len(others) > MAX_NAMED else "")
+    return Missing(f"the repository has no branch {target.branch}"
+                   + (f"; it has {listed}" if listed else ""))
+
+
+def ref_of(target: Target) -> Ref:
+    """The branch as git calls it; a preview's may be any ref."""
+    whole = target.branch == HEAD or target.branch.startswith("refs/")
+    return Ref(target.branch.encode() if whole else b"refs/heads/" + target.branch.encode())
+
+
+@contextmanager
+def opened(target: Target) -> Iterator[Repo]:
+    """A repository of this machine."""
+    repo = Repo(target.location.path)
+    try:
+        yield repo
+    finally:
+        repo.close()
+
+
+def local_head(repo: Repo, target: Target) -> ObjectID | None:
+    """Where the branch stands; None where it is not, or has no commit yet."""
+    if target.commit:
+        wanted = ObjectID(target.commit.encode())
+        return wanted if wanted in repo.object_store else None
+    try:
+        return repo.refs[ref_of(target)]
+    except KeyError:
+        return None
+
+
+def remote_refs(target: Target, *prefixes: bytes) -> dict[Ref, ObjectID]:
+    """Where the refs stand that begin so, by one request; older servers send all of theirs."""
+    refs = client_for(target).get_refs(
+        target.location.path.encode(), ref_prefix=[Ref(one) for one in prefixes]).refs
+    return {name: sha for name, sha in refs.items() if sha and name.startswith(prefixes)}
+
+
+def client_for(target: Target) -> GitClient:
+    """Whoever speaks to the server of this repository."""
+    origin = target.location.origin
+    if target.location.kind == "ssh":
+        where = urlsplit(origin)
+        assert where.hostname is not None, "it was parsed"
+        return SSHGitClient(
+            where.hostname, where.port, where.username,
+            vendor=Vendor(target.credentials or Credentials()), config=ConfigFile(),
+            thin_packs=False, quiet=True)
+    return Urllib3HttpGitClient(
+        origin, pool_manager=Outward(origin, target.credentials, READ_TIMEOUT_S),
+        # An empty configuration: the machine's own could redirect URLs or run credential helpers.
+        config=ConfigFile(), thin_packs=False, quiet=True,
+    )
+
+
+def fetch_pack(
+    target: Target, bounds: Bounds, depth: int = 1, filter_: bytes = b""
+) -> tuple[ObjectID, dict[ObjectID, ShaFile]] | None:
+    """The head and the objects of its newest commits, large blobs left out; None: no such
+    branch."""
+    heads: list[ObjectID] = []
+    pack = io.BytesIO()
+
+    def wants(refs: Mapping[Ref, ObjectID], depth: int | None = None) -> list[ObjectID]:
+        heads.extend([ObjectID(one.encode()) for one in target.times_of] if target.times_of else
+                     [ObjectID(target.commit.encode())] if target.commit else
+                     [sha for name, sha in refs.items() if name == ref_of(target)])
+        return heads
+
+    def keep(data: bytes) -> int:
+        if pack.tell() + len(data) > bounds.fetched_bytes:
+            raise FetchTooLarge
+        return pack.write(data)
+
+    fetched = client_for(target).fetch_pack(
+        target.location.path.encode(), wants, MemoryRepo().get_graph_walker(), keep, depth=depth,
+        ref_prefix=[ref_of(target)],
+        filter_spec=filter_ or b"blob:limit=%d" % (bounds.file_bytes + 1),
+    )
+    if not heads:
+        return None
+    # A server that names none has SHA-1; git 3 makes SHA-256 the one of new repositories.
+    format_ = get_object_format(fetched.object_format or DEFAULT_OBJECT_FORMAT.name)
+    return heads[0], _inflate(pack, format_, bounds)
+
+
+def _inflate(
+    pack: io.BytesIO, format_: ObjectFormat, bounds: Bounds
+) -> dict[ObjectID, ShaFile]:
+    """All objects of the pack but blobs over the bound, which a server may send all the same."""
+    size = pack.tell()
+    pack.seek(0)
+    data = PackData.from_file(pack, format_, size)
+    data.check()
+    objects: dict[ObjectID, ShaFile] = {}
+    for found in PackInflater.for_pack_data(data):
+        if not isinstance(found, Blob) or found.raw_length() <= bounds.file_bytes:
+            objects[ObjectID(found.get_id(format_))] = found
+    return objects
+
+
+def _read(lookup: Lookup, sha: ObjectID, target: Target, bounds: Bounds) -> fetch.Commit:
+    found = lookup(sha)
+    for _ in range(MAX_TAGS_DEEP):
+        if not isinstance(found, Tag):
+            break
+        found = lookup(found.object[1])
+    if not isinstance(found, Commit):
+        raise TreeRefused("the branch does not point at a commit")
+    if target.signers and (wrong := unsigned(found, target.signers)):
+        raise TreeRefused(f"{sha.decode()[:7]} is refused: {wrong}")
+    files = read_manifests(lookup, found, path_parts(target.path), bounds)
+    files = with_named(Part(lookup, found, target, bounds, names=True), files, target.variables)
+    return fetch.Commit(sha.decode(), files, author=one_line(found.author),
+                        subject=one_line(found.message.strip()))
+
+
+def one_line(text: bytes) -> str:
+    """A stranger's text on one line: the first, cut, with a mark for each control character."""
+    first = text[: 4 * MAX_LINE_CHARS].decode(errors="replace").partition("\n")[0].rstrip("\r")
+    return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in first)[
+        :MAX_LINE_CHARS]
+
+
+def explain(error: BaseException, target: Target) -> str:
+    """A sentence for people that is the same each time: no object addresses, ports or secrets."""
+    where = target.location.shown
+    if target.location.kind in ("local", "folder"):
+        if isinstance(error, NotGitRepository):
+            return f"{where} is not a git repository"
+        return f"{where} cannot be read: {_kind(error)}"
+    if target.location.kind == "ssh" and isinstance(error, HangupException | GitProtocolError):
+        return trouble(str(error), where) \
+            or f"{where} breaks off the connection: {one_line(reason(str(error)).encode())}"
+    if target.edits and target.credentials and "http resp 403" in str(error):
+        return f"{where} does not let the source's credentials push: give them write access"
+    for cause in _causes(error):
+        sentence = _sentence(cause, where, has_credentials=target.credentials is not None)
+        if sentence:
+            return sentence
+    return f"{where} does not answer as a git server does: {_kind(error)}"
+
+
+def _kind(error: BaseException) -> str:
+    return (error.strerror if isinstance(error, OSError) else None) or type(error).__name__
+
+
+def _causes(error: BaseException) -> Iterator[BaseException]:
+    """The innermost first: urllib3 wraps what went wrong several times."""
+    chain: list[BaseException] = [error]
+    while len(chain) < 10:
+        last = chain[-1]
+        inner = last.__cause__ or last.__context__
+        if isinstance(last, http_errors.MaxRetryError):
+            inner = last.reason or inner
+        if inner is None:
+            break
+        chain.append(inner)
+    yield from reversed(chain)
+
+
+def _sentence(cause: BaseException, where: str, *, has_credentials: bool) -> str:
+    match cause:
+        case HTTPUnauthorized():
+            return (f"{where} does not accept the source's credentials" if has_credentials
+                    else f"{where} asks for credentials: name a secret with --secret-ref")
+        case Limited():
+            return f"{where} limits how often it is asked (HTTP status {cause.status})"
+        case BadProxy():
+            return str(cause)
+        case HTTPProxyUnauthorized():
+            return f"the proxy on the way to {where} asks for credentials"
+        case http_errors.NameResolutionError() | socket.gaierror():
+            return f"the name of {where} cannot be resolved"
+        case http_errors.TimeoutError() | TimeoutError():
+            return f"{where} does not answer in time"
+        case http_errors.SSLError():
+            return f"{where} has no certificate that this machine trusts"
+        case ConnectionRefusedError():
+            return f"{where} refuses the connection"
+        case NotGitRepository():
+            return f"{where} has no git repository there, or hides it from these credentials"
+        case GitProtocolError() if status := re.search(r"http resp (\d{3})\b", str(cause)):
+            return f"{where} answers with HTTP status {status[1]}"
+        case HangupException() | http_errors.ProtocolError() | ConnectionError():
+            return f"{where} breaks off the connection"
+        case OSError() if cause.strerror:
+            return f"{where} cannot be reached: {cause.strerror}"
+        case _:
+            return ""
+
 
 # Whether a branch was rewritten: its head does not come from where it stood before.
 #
@@ -153,407 +449,3 @@ def _run(data: bytes, *words: str) -> subprocess.CompletedProcess[bytes]:
     env = {"PATH": "/usr/bin:/bin", "HOME": "/nonexistent"}
     return subprocess.run(words, input=data, capture_output=True, check=False, env=env,
                           timeout=_DEADLINE_S)
-
-
-# The files that a commit's manifests name, from the same tree, within the same bounds.
-
-
-MAX_LINKS = 8
-
-
-def with_named(
-    part: Part, files: dict[str, bytes], variables: Mapping[str, str]
-) -> dict[str, bytes]:
-    """The manifests with the files that they name, and the names of what is in folders that they
-    build; TreeRefused, saying where, for one that cannot be had. A link is followed as long as it
-    stays in the folder of its manifest."""
-    if not any(map(may_name_files, files.values())):
-        return files  # most do not: the parser is not even loaded
-    from reconciler.git.built import Built
-    from reconciler.language.documents import named_files
-    from reconciler.language.env_file import no_file
-
-    named = named_files(files, variables)
-    found = files | Built(part).names(named)
-    lookup, commit, bounds = part.lookup, part.commit, part.bounds
-    for one in named:
-        if one.path in found:
-            continue
-        at = f"{one.file}:{one.line}:{one.column}"
-        path = _followed(lookup, commit.tree, one.path, posixpath.dirname(one.file), at)
-        entry = _entry(lookup, commit.tree, path)
-        if entry is None:
-            lack = no_file(one.path, _beside(lookup, commit.tree, path))
-            raise TreeRefused(f"{at}: {lack.message}; {lack.hint}")
-        if stat.S_ISDIR(entry[0]):
-            raise TreeRefused(f"{at}: `{one.path}` is a folder; name a file in it")
-        found[one.path] = read_blob(lookup, path.encode(), *entry, bounds)
-        check_sum(len(found), sum(map(len, found.values())), bounds)
-    return dict(sorted(found.items()))
-
-
-def _entry(lookup: Lookup, root: ObjectID, path: str) -> tuple[int, ObjectID] | None:
-    """Mode and object at a path; None where there is nothing, or a file on the way."""
-    mode, sha = stat.S_IFDIR, root
-    for part in filter(None, path.split("/")):
-        if not stat.S_ISDIR(mode):
-            return None
-        try:
-            mode, sha = read_tree(lookup, sha)[part.encode()]
-        except KeyError:
-            return None
-    return mode, sha
-
-
-def _followed(lookup: Lookup, root: ObjectID, path: str, folder: str, at: str) -> str:
-    """Where a path leads to, past links to files and folders."""
-    for _ in range(MAX_LINKS):
-        parts = path.split("/")
-        for number in range(1, len(parts) + 1):
-            here = "/".join(parts[:number])
-            entry = _entry(lookup, root, here)
-            if entry is not None and stat.S_ISLNK(entry[0]):
-                target = lookup(entry[1]).as_raw_string().decode(errors="replace")
-                rest = "/".join(parts[number:])
-                path = posixpath.normpath(posixpath.join(posixpath.dirname(here), target, rest))
-                break
-        else:
-            return path
-        if target.startswith("/") or not f"{path}/".startswith(f"{folder}/" if folder else "") \
-                or path.startswith(".."):
-            raise TreeRefused(f"{at}: `{here}` is a link that leads out of the manifest's folder; "
-                              "put the file itself there")
-    raise TreeRefused(f"{at}: `{path}` is behind more than {MAX_LINKS} links")
-
-
-def _beside(lookup: Lookup, root: ObjectID, path: str) -> list[str]:
-    """The names in the folder where it should be."""
-    folder = posixpath.dirname(path)
-    entry = _entry(lookup, root, folder)
-    if entry is None or not stat.S_ISDIR(entry[0]):
-        return []
-    return [posixpath.join(folder, name.decode(errors="replace"))
-            for name in read_tree(lookup, entry[1])]
-
-
-READ_TIMEOUT_S = 10.0
-"""Of one socket read; the whole has its own deadline in the parent."""
-
-MAX_LINE_CHARS = 200
-MAX_TAGS_DEEP = 5
-MAX_NAMED = 10
-"""Branches that a person is shown."""
-_HEADS = b"refs/heads/"
-
-
-class FetchTooLarge(Exception):
-    """The server sent more than the bound."""
-
-
-def read_head(target: Target, bounds: Bounds) -> Answer:
-    """Where the branch stands: one small request, no objects."""
-    try:
-        if target.location.kind == "folder":
-            return Head(Folder(target.location.path, bounds).head().decode())
-        if target.location.kind == "local":
-            with opened(target) as repo:
-                sha = local_head(repo, target)
-        else:
-            refs = client_for(target).get_refs(
-                target.location.path.encode(), ref_prefix=[ref_of(target)]).refs
-            sha = refs.get(ref_of(target))
-    except MemoryError:
-        raise
-    except Exception as error:  # noqa: BLE001  a stranger's server can make dulwich raise anything
-        return unreachable(error, target)
-    return Head(sha.decode()) if sha else _no_branch(target, _branches(target))
-
-
-def read_commit(target: Target, bounds: Bounds) -> Answer:
-    """The newest commit of the branch, and its manifests."""
-    sha = ""
-    try:
-        if target.location.kind == "folder":
-            folder = Folder(target.location.path, bounds)
-            saved = folder.head()
-            return _read(folder.lookup, saved, target, bounds)
-        if target.location.kind == "local":
-            with opened(target) as repo:
-                ref = local_head(repo, target)
-                if ref is None:
-                    return _no_branch(target)
-                sha = ref.decode()
-                found = _read(repo.object_store.__getitem__, ref, target, bounds)
-                return _compared(found, target, lambda: rewritten(
-                    sha, target.since, lambda one: _stored(repo, one)))
-        # Beside the manifests, so that whoever pushed waits for nothing more.
-        with ThreadPoolExecutor(1) as beside:
-            history = beside.submit(_history, target, bounds) if target.since else None
-            fetched = fetch_pack(target, bounds)
-            if fetched is None:
-                return _no_branch(target)
-            sha = fetched[0].decode()
-            found = _read(fetched[1].__getitem__, fetched[0], target, bounds)
-            return _compared(found, target, lambda: history.result() if history else False)
-    except PathMissing as error:
-        return Missing(f"the commit has no folder {error}", sha)
-    except TreeRefused as error:
-        return Refused(str(error), sha)
-    except Away as error:
-        return Unreachable(str(error))
-    except MemoryError:
-        return Refused(f"reading it takes more than {bounds.memory_bytes >> 20} MiB of memory", sha)
-    except FetchTooLarge:
-        return Refused(f"fetching it takes more than {bounds.fetched_bytes >> 20} MiB", sha)
-    except Exception as error:  # noqa: BLE001  as above
-        return unreachable(error, target)
-
-
-def _compared(
-    found: fetch.Commit, target: Target, rewrote: Callable[[], bool | None]
-) -> fetch.Commit | Refused:
-    """With the former head, where the branch left it. What cannot be told is not claimed; nor is it
-    taken, where the branch may not be rewritten."""
-    if not target.since or target.since == found.sha:
-        return found
-    try:
-        left = rewrote()
-    except Exception:  # noqa: BLE001  a stranger's server, and the manifests are here
-        left = None
-    if target.linear and left is not False:
-        how = "does not come from" if left else "cannot be shown to come from"
-        return Refused(f"the branch was rewritten, which this source does not allow: "
-                       f"{found.sha[:7]} {how} {target.since[:7]}", found.sha)
-    return msgspec.structs.replace(found, rewrites=target.since) if left else found
-
-
-def _stored(repo: Repo, sha: ObjectID) -> ShaFile | None:
-    try:
-        return repo.object_store[sha]
-    except KeyError:
-        return None  # a shallow clone ends there
-
-
-def _history(target: Target, bounds: Bounds) -> bool | None:
-    """Whether the head does not come from `target.since`, by commits without their trees."""
-    for depth in DEPTHS:
-        fetched = fetch_pack(target, bounds, depth, b"tree:0")
-        if fetched is None:
-            return False
-        said = rewritten(fetched[0].decode(), target.since, fetched[1].get)
-        if said is not None:
-            return said
-    return None
-
-
-def unreachable(error: Exception, target: Target) -> Unreachable:
-    """What went wrong on the way, for people, and how long the server wants peace."""
-    wait_s = next((one.wait_s for one in _causes(error) if isinstance(one, Limited)), 0.0)
-    return Unreachable(explain(error, target), wait_s)
-
-
-def _branches(target: Target) -> list[str]:
-    """Those that there are, for whoever has named another; none where they cannot be had."""
-    try:
-        if target.location.kind == "local":
-            with opened(target) as repo:
-                names = [name.decode() for name in repo.refs.keys(base=Ref(b"refs/heads"))]
-        else:
-            refs = client_for(target).get_refs(
-                target.location.path.encode(), ref_prefix=[Ref(_HEADS)]).refs
-            names = [name.removeprefix(_HEADS).decode() for name in refs
-                     if name.startswith(_HEADS)]
-    except Exception:  # noqa: BLE001  as above; that the branch is missing is known
-        return []
-    return sorted(one_line(name.encode()) for name in names)
-
-
-def _no_branch(target: Target, others: Sequence[str] = ()) -> Missing:
-    if target.commit:
-        return Missing(f"the repository has no commit {target.commit}")
-    if target.branch == HEAD:
-        return Missing("the repository has no commit yet")
-    listed = ", ".join(others[:MAX_NAMED]) + (", …" if len(others) > MAX_NAMED else "")
-    return Missing(f"the repository has no branch {target.branch}"
-                   + (f"; it has {listed}" if listed else ""))
-
-
-def ref_of(target: Target) -> Ref:
-    """The branch as git calls it; a preview's may be any ref."""
-    whole = target.branch == HEAD or target.branch.startswith("refs/")
-    return Ref(target.branch.encode() if whole else b"refs/heads/" + target.branch.encode())
-
-
-@contextmanager
-def opened(target: Target) -> Iterator[Repo]:
-    """A repository of this machine."""
-    repo = Repo(target.location.path)
-    try:
-        yield repo
-    finally:
-        repo.close()
-
-
-def local_head(repo: Repo, target: Target) -> ObjectID | None:
-    """Where the branch stands; None where it is not, or has no commit yet."""
-    if target.commit:
-        wanted = ObjectID(target.commit.encode())
-        return wanted if wanted in repo.object_store else None
-    try:
-        return repo.refs[ref_of(target)]
-    except KeyError:
-        return None
-
-
-def client_for(target: Target) -> GitClient:
-    """Whoever speaks to the server of this repository."""
-    origin = target.location.origin
-    if target.location.kind == "ssh":
-        where = urlsplit(origin)
-        assert where.hostname is not None, "it was parsed"
-        return SSHGitClient(
-            where.hostname, where.port, where.username,
-            vendor=Vendor(target.credentials or Credentials()), config=ConfigFile(),
-            thin_packs=False, quiet=True)
-    return Urllib3HttpGitClient(
-        origin, pool_manager=Outward(origin, target.credentials, READ_TIMEOUT_S),
-        # An empty configuration: the machine's own could redirect URLs or run credential helpers.
-        config=ConfigFile(), thin_packs=False, quiet=True,
-    )
-
-
-def fetch_pack(
-    target: Target, bounds: Bounds, depth: int = 1, filter_: bytes = b""
-) -> tuple[ObjectID, dict[ObjectID, ShaFile]] | None:
-    """The head and the objects of its newest commits, large blobs left out; None: no such
-    branch."""
-    heads: list[ObjectID] = []
-    pack = io.BytesIO()
-
-    def wants(refs: Mapping[Ref, ObjectID], depth: int | None = None) -> list[ObjectID]:
-        heads.extend([ObjectID(one.encode()) for one in target.times_of] if target.times_of else
-                     [ObjectID(target.commit.encode())] if target.commit else
-                     [sha for name, sha in refs.items() if name == ref_of(target)])
-        return heads
-
-    def keep(data: bytes) -> int:
-        if pack.tell() + len(data) > bounds.fetched_bytes:
-            raise FetchTooLarge
-        return pack.write(data)
-
-    fetched = client_for(target).fetch_pack(
-        target.location.path.encode(), wants, MemoryRepo().get_graph_walker(), keep, depth=depth,
-        ref_prefix=[ref_of(target)],
-        filter_spec=filter_ or b"blob:limit=%d" % (bounds.file_bytes + 1),
-    )
-    if not heads:
-        return None
-    # A server that names none has SHA-1; git 3 makes SHA-256 the one of new repositories.
-    format_ = get_object_format(fetched.object_format or DEFAULT_OBJECT_FORMAT.name)
-    return heads[0], _inflate(pack, format_, bounds)
-
-
-def _inflate(
-    pack: io.BytesIO, format_: ObjectFormat, bounds: Bounds
-) -> dict[ObjectID, ShaFile]:
-    """All objects of the pack but blobs over the bound, which a server may send all the same."""
-    size = pack.tell()
-    pack.seek(0)
-    data = PackData.from_file(pack, format_, size)
-    data.check()
-    objects: dict[ObjectID, ShaFile] = {}
-    for found in PackInflater.for_pack_data(data):
-        if not isinstance(found, Blob) or found.raw_length() <= bounds.file_bytes:
-            objects[ObjectID(found.get_id(format_))] = found
-    return objects
-
-
-def _read(lookup: Lookup, sha: ObjectID, target: Target, bounds: Bounds) -> fetch.Commit:
-    found = lookup(sha)
-    for _ in range(MAX_TAGS_DEEP):
-        if not isinstance(found, Tag):
-            break
-        found = lookup(found.object[1])
-    if not isinstance(found, Commit):
-        raise TreeRefused("the branch does not point at a commit")
-    if target.signers and (wrong := unsigned(found, target.signers)):
-        raise TreeRefused(f"{sha.decode()[:7]} is refused: {wrong}")
-    files = read_manifests(lookup, found, path_parts(target.path), bounds)
-    files = with_named(Part(lookup, found, target, bounds, names=True), files, target.variables)
-    return fetch.Commit(sha.decode(), files, author=one_line(found.author),
-                           subject=one_line(found.message.strip()))
-
-
-def one_line(text: bytes) -> str:
-    """A stranger's text on one line: the first, cut, with a mark for each control character."""
-    first = text[: 4 * MAX_LINE_CHARS].decode(errors="replace").partition("\n")[0].rstrip("\r")
-    return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in first)[
-        :MAX_LINE_CHARS]
-
-
-def explain(error: BaseException, target: Target) -> str:
-    """A sentence for people that is the same each time: no object addresses, ports or secrets."""
-    where = target.location.shown
-    if target.location.kind in ("local", "folder"):
-        if isinstance(error, NotGitRepository):
-            return f"{where} is not a git repository"
-        return f"{where} cannot be read: {_kind(error)}"
-    if target.location.kind == "ssh" and isinstance(error, HangupException | GitProtocolError):
-        return trouble(str(error), where) \
-            or f"{where} breaks off the connection: {one_line(reason(str(error)).encode())}"
-    if target.edits and target.credentials and "http resp 403" in str(error):
-        return f"{where} does not let the source's credentials push: give them write access"
-    for cause in _causes(error):
-        sentence = _sentence(cause, where, has_credentials=target.credentials is not None)
-        if sentence:
-            return sentence
-    return f"{where} does not answer as a git server does: {_kind(error)}"
-
-
-def _kind(error: BaseException) -> str:
-    return (error.strerror if isinstance(error, OSError) else None) or type(error).__name__
-
-
-def _causes(error: BaseException) -> Iterator[BaseException]:
-    """The innermost first: urllib3 wraps what went wrong several times."""
-    chain: list[BaseException] = [error]
-    while len(chain) < 10:
-        last = chain[-1]
-        inner = last.__cause__ or last.__context__
-        if isinstance(last, http_errors.MaxRetryError):
-            inner = last.reason or inner
-        if inner is None:
-            break
-        chain.append(inner)
-    yield from reversed(chain)
-
-
-def _sentence(cause: BaseException, where: str, *, has_credentials: bool) -> str:
-    match cause:
-        case HTTPUnauthorized():
-            return (f"{where} does not accept the source's credentials" if has_credentials
-                    else f"{where} asks for credentials: name a secret with --secret-ref")
-        case Limited():
-            return f"{where} limits how often it is asked (HTTP status {cause.status})"
-        case BadProxy():
-            return str(cause)
-        case HTTPProxyUnauthorized():
-            return f"the proxy on the way to {where} asks for credentials"
-        case http_errors.NameResolutionError() | socket.gaierror():
-            return f"the name of {where} cannot be resolved"
-        case http_errors.TimeoutError() | TimeoutError():
-            return f"{where} does not answer in time"
-        case http_errors.SSLError():
-            return f"{where} has no certificate that this machine trusts"
-        case ConnectionRefusedError():
-            return f"{where} refuses the connection"
-        case NotGitRepository():
-            return f"{where} has no git repository there, or hides it from these credentials"
-        case GitProtocolError() if status := re.search(r"http resp (\d{3})\b", str(cause)):
-            return f"{where} answers with HTTP status {status[1]}"
-        case HangupException() | http_errors.ProtocolError() | ConnectionError():
-            return f"{where} breaks off the connection"
-        case OSError() if cause.strerror:
-            return f"{where} cannot be reached: {cause.strerror}"
-        case _:
-            return ""

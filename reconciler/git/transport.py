@@ -6,6 +6,7 @@ wants a pause must not hold up the others. The leader's loop decides when to ask
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import Any
 
@@ -14,7 +15,6 @@ from dulwich.client import SubprocessSSHVendor, SubprocessWrapper
 from urllib3.connection import port_by_scheme
 from urllib3.util import make_headers, parse_url
 
-from reconciler.git.fetch import in_memory
 from reconciler.git.keys import PUBLISHED
 from reconciler.git.location import Credentials
 from reconciler.outbound import USER_AGENT, proxy_for, retry_after_s, trust
@@ -188,3 +188,19 @@ def reason(said: str) -> str:
     """The first line that says something."""
     lines = (line.removeprefix("error:").strip() for line in said.splitlines())
     return next(filter(None, lines), said)
+
+
+# Files in memory, for programs that a reading child starts: keys, signatures. They end with it.
+
+
+_files: dict[bytes, str] = {}
+
+
+def in_memory(data: bytes) -> str:
+    """The path of a file that holds these bytes; the same one for the same bytes."""
+    if data not in _files:
+        number = os.memfd_create("mill")
+        os.fchmod(number, 0o600)  # or ssh takes no key from it
+        os.write(number, data)
+        _files[data] = f"/proc/{os.getpid()}/fd/{number}"
+    return _files[data]

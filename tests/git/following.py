@@ -17,7 +17,8 @@ from reconciler.git.fetch import Found
 from reconciler.git.poll import Poller
 from reconciler.git.source import Sources
 from reconciler.ledger.ledger import Ledger
-from tests.git.small_cluster import OneReplica, SmallExecutor
+from tests.git.git_fixtures import Repository
+from tests.git.small_cluster import OneReplica, SmallExecutor, runs
 
 DEADLINE_S = 60
 SECRETS = {"forge": "ada:s3cret"}
@@ -38,6 +39,23 @@ class World:
         source = Source(name=name, url=url, poll_ms=50)
         await self.ledger.propose(c.PutSource(replace(source, **fields)))
 
+    async def follows(
+        self, repository: Repository, text: str = "ok", status: str = "synced", **fields: object
+    ) -> str:
+        """A commit with that manifest of `web`, once its new source has come to the status."""
+        sha = repository.commit({"web.mill": text})
+        await self.add(repository.url, **fields)
+        await self.source(status, sha)
+        return sha
+
+    @property
+    def app(self) -> Source:
+        return self.ledger.state.sources["app"]
+
+    @property
+    def runs(self) -> dict[str, str]:
+        return runs(self.ledger.state)
+
     async def until(self, holds: Callable[[State], object]) -> State:
         async with asyncio.timeout(DEADLINE_S):
             return await self.ledger.until(lambda state: bool(holds(state)))
@@ -57,6 +75,11 @@ class World:
                 await asyncio.sleep(0.01)
                 if (now := self.sources.next_poll_ms("app")) != last:
                     seen, last = seen + 1, now
+
+    async def writes_nothing(self, polls: int) -> None:
+        before = self.replica.index
+        await self.polls(polls)
+        assert self.replica.index == before
 
 
 @asynccontextmanager

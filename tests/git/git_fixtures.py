@@ -9,12 +9,12 @@ import os
 import socket
 import subprocess
 import threading
-from collections.abc import AsyncIterator, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import Any
 
-import pytest
-
+from reconciler.git.fetch import Commit, Found
+from reconciler.git.location import parse_location
 from reconciler.git.poll import Poller
 
 GIT_ENV = {
@@ -23,6 +23,20 @@ GIT_ENV = {
     "GIT_AUTHOR_NAME": "Ada", "GIT_AUTHOR_EMAIL": "ada@example.com",
     "GIT_COMMITTER_NAME": "Ada", "GIT_COMMITTER_EMAIL": "ada@example.com",
 }
+WEB = 'service "web" { image = "registry.example.com/web:v1" }\n'
+
+
+async def look(
+    poller: Poller, url: str, last: str = "", *, branch: str = "main", path: str = "/", **more: Any
+) -> Found:
+    return await poller.look(parse_location(url), branch, path, last, **more)
+
+
+async def read(poller: Poller, url: str, last: str = "", **more: Any) -> Commit:
+    """A look that has to find a commit."""
+    found = await look(poller, url, last, **more)
+    assert isinstance(found, Commit), found
+    return found
 
 
 def git(folder: Path, *arguments: str | bytes, text: bytes | None = None) -> str:
@@ -40,7 +54,9 @@ class Repository:
         self.folder = folder
         folder.mkdir(parents=True)
         git(folder, "init", "-q", "-b", "main", f"--object-format={object_format}")
-        git(folder, "config", "uploadpack.allowFilter", "true")
+        with (folder / ".git" / "config").open("a") as config:
+            # Else each commit starts one more git, which finds nothing to tidy.
+            config.write("[uploadpack]\nallowFilter = true\n[maintenance]\nauto = false\n")
 
     def commit(self, files: dict[str, str | bytes | None], message: str = "change") -> str:
         """Write (None: remove) and commit all; the commit."""
@@ -240,32 +256,3 @@ class DrippingServer:
         self._socket.close()
         for thread in self._threads:
             thread.join()
-
-
-@pytest.fixture
-def repository(tmp_path: Path) -> Repository:
-    """An empty repository with the branch main."""
-    return Repository(tmp_path / "app")
-
-
-@pytest.fixture
-def server(tmp_path: Path) -> Iterator[GitServer]:
-    """Serves every repository in `tmp_path`."""
-    running = GitServer(tmp_path)
-    yield running
-    running.close()
-
-
-@pytest.fixture
-def dripping() -> Iterator[DrippingServer]:
-    """A server that never ends its answer."""
-    running = DrippingServer()
-    yield running
-    running.close()
-
-
-@pytest.fixture
-async def poller() -> AsyncIterator[Poller]:
-    """Reads for real, in real children."""
-    async with Poller() as running:
-        yield running

@@ -10,20 +10,16 @@ import pytest
 
 from reconciler.building import Pointer
 from reconciler.errors import Unavailable, Unprocessable
-from reconciler.git.fetch import Commit, Found, Refused, Target
+from reconciler.git.fetch import Commit, Refused, Target
 from reconciler.git.location import parse_location
 from reconciler.git.on_disk import OnDisk
 from reconciler.git.poll import Poller
 from tests.building.laid_out import lay_out
-from tests.git.git_fixtures import GitServer, Repository, git
+from tests.git.git_fixtures import GitServer, Repository, git, look, read
 
 WEB = 'service "web" { build { context = "app" } }\n'
 FILES = {"web.mill": WEB, "app/Dockerfile": "FROM scratch\n", "app/src/a.py": "a" * 300_000,
          "app/.dockerignore": "*.md\nDockerfile\n", "app/notes.md": "x", "other": "x"}
-
-
-async def look(poller: Poller, url: str) -> Found:
-    return await poller.look(parse_location(url), "main", "/", "")
 
 
 @pytest.mark.parametrize("kind", ["local", "remote", "folder", "sha256"])
@@ -39,8 +35,7 @@ async def test_a_folder_has_one_name_on_a_disk_and_in_a_commit_and_comes_whole(
     repository.commit_all()
     url = {"remote": server.url(repository), "folder": f"dir://{repository.folder}"}.get(
         kind, str(repository.folder))
-    found = await look(poller, url)
-    assert isinstance(found, Commit)
+    found = await read(poller, url)
     name = found.files["app/"].decode()
     on_disk = OnDisk(repository.folder / "app", ["Dockerfile"])
     assert kind == "sha256" or name == on_disk.name
@@ -63,8 +58,7 @@ async def test_what_no_image_needs_leaves_the_name_as_it_is(
     for change in ({}, {"app/notes.md": "y", "other": "y", "web.mill": f"{WEB}\n"},
                    {"app/src/a.py": "b"}):
         repository.commit({**FILES, **change})
-        found = await look(poller, str(repository.folder))
-        assert isinstance(found, Commit)
+        found = await read(poller, str(repository.folder))
         names.append(found.files["app/"])
     assert names[0] == names[1] != names[2]
 
@@ -112,8 +106,7 @@ async def test_what_is_in_a_submodule_is_built_and_counts_as_if_it_lay_there(
     text = (repository.folder / ".gitmodules").read_text()
     repository.commit({".gitmodules": text.replace(str(library.folder), "../library")})
     url = server.url(repository)
-    found = await look(poller, url)
-    assert isinstance(found, Commit), found
+    found = await read(poller, url)
     assert found.files["app/"].decode() == OnDisk(repository.folder / "app", ["Dockerfile"]).name
     folder = await sent(poller, url, found, tmp_path / "laid out")
     assert [one.name for one in (folder / "vendor/lib").iterdir()] == ["src"]
@@ -133,8 +126,7 @@ async def test_a_file_of_git_lfs_is_built_and_never_its_pointer(
     server.large[there.oid] = data
     repository.commit(dict(FILES) | {"app/logo.png": there.text})
     url = server.url(repository)
-    found = await look(poller, url)
-    assert isinstance(found, Commit)
+    found = await read(poller, url)
     folder = await sent(poller, url, found, tmp_path / "laid out")
     assert (folder / "logo.png").read_bytes() == data
 
@@ -154,8 +146,7 @@ async def test_a_dockerfile_s_own_ignore_file_goes_before_the_folder_s(
         "web.mill": two, "app/Dockerfile": "", "app/api.Dockerfile": "", "app/web/a": "",
         "app/.dockerignore": "api\n", "app/api.Dockerfile.dockerignore": "web\n", "app/api/a": "",
         "app/both": ""})
-    found = await look(poller, str(repository.folder))
-    assert isinstance(found, Commit), found
+    found = await read(poller, str(repository.folder))
     name = found.files["app/"].decode()
     target = Target(location=parse_location(str(repository.folder)), branch="main", folder=name)
     data = b"".join([piece async for piece in poller.folder(target)])

@@ -5,12 +5,10 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from reconciler.git.fetch import Commit
-from reconciler.git.location import parse_location
 from reconciler.git.poll import Poller
 from reconciler.language.format import format_text
 from reconciler.language.read import read_manifest
-from tests.git.git_fixtures import Repository
+from tests.git.git_fixtures import Repository, read
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "repo"
 
@@ -20,8 +18,7 @@ async def test_the_example_repository_is_a_valid_source(
 ) -> None:
     shutil.copytree(EXAMPLE, repository.folder, dirs_exist_ok=True)
     repository.commit_all()
-    found = await poller.look(parse_location(repository.url), "main", "/", "")
-    assert isinstance(found, Commit)
+    found = await read(poller, repository.url)
     reading = read_manifest(found.files)
     assert reading.problems == ()
     assert [s.name for s in reading.manifest.services] == ["api", "web", "worker"]

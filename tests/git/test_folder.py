@@ -6,12 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.git.fetch import Commit, Found, Refused, Unchanged, Unreachable
-from reconciler.git.location import parse_location
+from reconciler.git.fetch import Refused, Unchanged, Unreachable
 from reconciler.git.poll import Poller
 from tests.git.following import World
+from tests.git.git_fixtures import WEB, look, read
 
-WEB = 'service "web" { image = "registry.example.com/web:v1" }\n'
 WITH_FILE = """\
 service "web" {
   image = "registry.example.com/web:v1"
@@ -28,29 +27,22 @@ def folder(tmp_path: Path) -> Path:
     return made
 
 
-async def look(poller: Poller, folder: Path, last: str = "") -> Found:
-    return await poller.look(parse_location(f"dir://{folder}"), "main", "/", last)
-
-
 async def test_what_is_saved_is_read_and_what_no_manifest_names_changes_nothing(
     poller: Poller, folder: Path
 ) -> None:
-    first = await look(poller, folder)
-    assert isinstance(first, Commit)
+    first = await read(poller, f"dir://{folder}")
     assert (first.files, first.subject) == ({"web.mill": WEB.encode()}, "as it is saved")
     for other in ("notes.txt", ".env", "node_modules/x.mill", ".cache/y.mill"):
         (folder / other).parent.mkdir(exist_ok=True)
         (folder / other).write_text("anything")
-    assert await look(poller, folder, first.sha) == Unchanged(first.sha)
+    assert await look(poller, f"dir://{folder}", first.sha) == Unchanged(first.sha)
 
     (folder / "web.conf").write_text("one")
     (folder / "web.mill").write_text(WITH_FILE)
-    named = await look(poller, folder, first.sha)
-    assert isinstance(named, Commit)
+    named = await read(poller, f"dir://{folder}", first.sha)
     assert named.files["web.conf"] == b"one"
     (folder / "web.conf").write_text("another")
-    changed = await look(poller, folder, named.sha)
-    assert isinstance(changed, Commit)
+    changed = await read(poller, f"dir://{folder}", named.sha)
     assert changed.files["web.conf"] == b"another"
 
 
@@ -58,20 +50,18 @@ async def test_a_file_that_a_variable_names_is_seen_too(poller: Poller, folder: 
     (folder / "test.env").write_text("A=1")
     (folder / "web.mill").write_text(
         'variables { env = "test" }\n' + WEB.replace("}", '; env_file = "${var.env}.env" }'))
-    first = await look(poller, folder)
-    assert isinstance(first, Commit)
+    first = await read(poller, f"dir://{folder}")
     (folder / "test.env").write_text("A=22")
-    changed = await look(poller, folder, first.sha)
-    assert isinstance(changed, Commit)
+    changed = await read(poller, f"dir://{folder}", first.sha)
     assert changed.files["test.env"] == b"A=22"
 
 
 async def test_bounds_and_links_hold_as_in_a_repository(poller: Poller, folder: Path) -> None:
     (folder / "link.mill").symlink_to("/etc/hostname")
-    found = await look(poller, folder)
+    found = await look(poller, f"dir://{folder}")
     assert isinstance(found, Refused)
     assert "is a link" in found.reason
-    assert isinstance(await look(poller, folder / "gone"), Unreachable)
+    assert isinstance(await look(poller, f"dir://{folder}/gone"), Unreachable)
 
 
 async def test_a_save_is_deployed_without_waiting_for_the_next_poll(

@@ -6,10 +6,9 @@ import os
 
 import pytest
 
-from reconciler.git.fetch import Commit, Found, Refused
-from reconciler.git.location import parse_location
+from reconciler.git.fetch import Commit, Refused
 from reconciler.git.poll import Poller
-from tests.git.git_fixtures import GitServer, Repository
+from tests.git.git_fixtures import GitServer, Repository, look, read
 
 WEB = """service "web" {
   image    = "a"
@@ -20,10 +19,6 @@ variables { env = "test" }
 """
 
 
-async def look(poller: Poller, url: str, env: str = "test") -> Found:
-    return await poller.look(parse_location(url), "main", "/", "", variables={"env": env})
-
-
 @pytest.mark.parametrize("remote", [False, True])
 async def test_what_manifests_name_comes_with_them_and_nothing_else(
     poller: Poller, repository: Repository, server: GitServer, remote: bool
@@ -32,8 +27,8 @@ async def test_what_manifests_name_comes_with_them_and_nothing_else(
     repository.commit({"deploy/web.mill": WEB, "deploy/conf/app.conf": data,
                        "deploy/prod.env": "A=1", "deploy/test.env": "A=2",
                        "deploy/conf/other": "x", "app.py": "x"})
-    found = await look(poller, server.url(repository) if remote else str(repository.folder), "prod")
-    assert isinstance(found, Commit)
+    url = server.url(repository) if remote else str(repository.folder)
+    found = await read(poller, url, variables={"env": "prod"})
     assert found.files == {"deploy/web.mill": WEB.encode(), "deploy/conf/app.conf": data,
                            "deploy/prod.env": b"A=1"}
 

@@ -11,26 +11,20 @@ from dulwich.objects import Blob, Commit, ObjectID, ShaFile, Tree
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reconciler.git import fetch
-from reconciler.git.fetch import Bounds, Found, Refused
-from reconciler.git.location import parse_location
+from reconciler.git.fetch import Bounds, Refused
 from reconciler.git.poll import Poller
 from reconciler.git.remote import one_line
 from reconciler.git.tree import TreeRefused, read_manifests
-from tests.git.git_fixtures import GitServer, Repository
+from tests.git.git_fixtures import GitServer, Repository, look, read
 
 WEB = b'service "web" { image = "registry.example.com/web:v1" }\n'
-BLOB, TREE, LINK, MODULE = "100644", "040000", "120000", "160000"
+BLOB, TREE, MODULE = "100644", "040000", "160000"
 
 
 @pytest.fixture
 def url(repository: Repository, server: GitServer) -> str:
     """What comes over HTTP passes all that a folder's commits pass, and the bounds of a fetch."""
     return server.url(repository)
-
-
-async def look(poller: Poller, url: str) -> Found:
-    return await poller.look(parse_location(url), "main", "/", "")
 
 
 async def reason(poller: Poller, url: str, sha: str) -> str:
@@ -56,8 +50,7 @@ async def test_links_to_folders_are_not_followed(
     (tmp_path / "outside" / "evil.mill").write_bytes(WEB)
     (repository.folder / "inside").symlink_to(tmp_path / "outside")
     repository.commit({"web.mill": WEB})
-    found = await look(poller, url)
-    assert isinstance(found, fetch.Commit)
+    found = await read(poller, url)
     assert list(found.files) == ["web.mill"]
 
 
@@ -67,8 +60,7 @@ async def test_a_submodule_is_not_followed(
     blob = repository.blob(WEB)
     repository.commit_tree(repository.tree((MODULE, "commit", "1" * 40, b"library"),
                                            (BLOB, "blob", blob, b"web.mill")))
-    found = await look(poller, repository.url)
-    assert isinstance(found, fetch.Commit)
+    found = await read(poller, repository.url)
     assert list(found.files) == ["web.mill"]
 
 
@@ -102,13 +94,13 @@ async def test_odd_names_of_other_files_do_no_harm(
     repository.commit_tree(repository.tree(
         (BLOB, "blob", blob, b"\xff\n.txt"), (BLOB, "blob", blob, "größe.mill".encode()),
         (BLOB, "blob", blob, b"web.MILL")))
-    found = await look(poller, repository.url)
-    assert isinstance(found, fetch.Commit)
+    found = await read(poller, repository.url)
     assert found.files == {"größe.mill": WEB}
 
 
 async def test_a_tree_bomb_is_refused(poller: Poller, repository: Repository, url: str) -> None:
-    tree = repository.tree(*((BLOB, "blob", repository.blob(WEB), b"f%d" % n) for n in range(10)))
+    blob = repository.blob(WEB)
+    tree = repository.tree(*((BLOB, "blob", blob, b"f%d" % n) for n in range(10)))
     for _ in range(6):
         tree = repository.tree(*((TREE, "tree", tree, b"d%d" % n) for n in range(10)))
     sha = repository.commit_tree(tree)  # ten million paths
@@ -130,8 +122,7 @@ async def test_too_many_manifests_are_refused(
     sha = repository.commit_tree(repository.tree(*rows))
     assert "more than 1,000 manifests" in await reason(poller, repository.url, sha)
     repository.commit_tree(repository.tree(*rows[:1000]))
-    found = await look(poller, repository.url)
-    assert isinstance(found, fetch.Commit)
+    found = await read(poller, repository.url)
     assert len(found.files) == 1000
 
 
@@ -142,8 +133,7 @@ async def test_a_manifest_over_256_kib_is_refused(
     assert await reason(poller, url, sha) == "web.mill is larger than 256 KiB"
     exact = os.urandom(256 * 1024)
     repository.commit({"web.mill": exact})
-    found = await look(poller, url)
-    assert isinstance(found, fetch.Commit)
+    found = await read(poller, url)
     assert found.files == {"web.mill": exact}
 
 
@@ -158,8 +148,7 @@ async def test_author_and_subject_are_cut_and_cleaned(
     poller: Poller, repository: Repository
 ) -> None:
     repository.commit({"web.mill": WEB}, "\x1b[2Jhidden \u202e" + "x" * 500 + "\nbody")
-    found = await look(poller, repository.url)
-    assert isinstance(found, fetch.Commit)
+    found = await read(poller, repository.url)
     assert found.subject == ("\ufffd[2Jhidden \ufffd" + "x" * 500)[:200]
     assert found.author == "Ada <ada@example.com>"
 

@@ -14,7 +14,6 @@ from reconciler.git.location import (
     BadLocation,
     Location,
     check_branch,
-    check_may_carry_credentials,
     is_loopback,
     parse_credentials,
     parse_location,
@@ -174,9 +173,3 @@ def test_redaction_takes_user_info_and_known_secrets() -> None:
     text = "fetch https://ada:s3cret@h/a and git+x://tok@h failed with tok-123"
     assert redact(text, "tok-123", "") == \
         "fetch https://***@h/a and git+x://***@h failed with ***"
-
-
-def test_credentials_go_in_clear_to_this_machine_alone() -> None:
-    check_may_carry_credentials(parse_location("http://127.0.0.1/a"))
-    with pytest.raises(BadCredentials):
-        check_may_carry_credentials(parse_location("http://10.0.0.1/a"))

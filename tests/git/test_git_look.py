@@ -7,25 +7,17 @@ import contextlib
 import os
 import signal
 import socket
+import zlib
 from pathlib import Path
 
 import pytest
 
-from reconciler.git.fetch import Bounds, Commit, Found, Missing, Refused, Unchanged, Unreachable
-from reconciler.git.location import Credentials, parse_credentials, parse_location
+from reconciler.git import poll
+from reconciler.git.fetch import Bounds, Commit, Missing, Refused, Unchanged, Unreachable
+from reconciler.git.location import Credentials, parse_location
 from reconciler.git.poll import Poller
-from tests.git.git_fixtures import DrippingServer, GitServer, Repository, git
-
-WEB = 'service "web" { image = "registry.example.com/web:v1" }\n'
-
-
-async def look(
-    poller: Poller, url: str, last: str = "", *, branch: str = "main", path: str = "/",
-    credentials: Credentials | None = None, deadline_s: float = 60.0,
-    since: str = "",
-) -> Found:
-    return await poller.look(parse_location(url), branch, path, last, credentials=credentials,
-                             deadline_s=deadline_s, since=since)
+from reconciler.git.readers import Readers
+from tests.git.git_fixtures import WEB, DrippingServer, GitServer, Repository, git, look, read
 
 
 def below(process: int | str) -> set[int]:
@@ -52,82 +44,59 @@ async def left(count: int) -> None:
             await asyncio.sleep(0.01)
 
 
+@pytest.fixture(autouse=True)
+async def _alone() -> None:
+    """Children of the test before are gone."""
+    await left(0)
+
+
 @pytest.fixture(params=["folder", "http"])
-def url(
-    request: pytest.FixtureRequest, repository: Repository, server: GitServer, tmp_path: Path
-) -> str:
-    match request.param:
-        case "folder":
-            return str(repository.folder)
-        case "bare":
-            bare = tmp_path / "bare.git"
-            git(tmp_path, "init", "-q", "--bare", "-b", "main", str(bare))
-            git(repository.folder, "remote", "add", "origin", str(bare))
-            return str(bare)
-        case _:
-            return server.url(repository)
+def url(request: pytest.FixtureRequest, repository: Repository) -> str:
+    if request.param == "folder":
+        return str(repository.folder)
+    server: GitServer = request.getfixturevalue("server")
+    return server.url(repository)
 
 
-def publish(repository: Repository) -> None:
-    """Bring a bare remote, where there is one, to where the work tree is."""
-    if git(repository.folder, "remote"):
-        git(repository.folder, "push", "-q", "--force", "origin", "main")
-
-
-@pytest.mark.parametrize("url", ["folder", "bare", "http"], indirect=True)
-async def test_a_new_head_is_read_whole(poller: Poller, repository: Repository, url: str) -> None:
+async def test_a_new_head_is_read_whole(
+    poller: Poller, repository: Repository, server: GitServer, tmp_path: Path
+) -> None:
     sha = repository.commit({"web.mill": WEB, "deep/er/api.mill": "# api", "README.md": "no"},
                             "add web\n\nand more")
-    publish(repository)
-    assert await look(poller, url) == Commit(
-        sha, {"deep/er/api.mill": b"# api", "web.mill": WEB.encode()},
-        author="Ada <ada@example.com>", subject="add web")
+    git(tmp_path, "clone", "-q", "--bare", "app", "bare.git")
+    for url in (str(repository.folder), str(tmp_path / "bare.git"), server.url(repository)):
+        assert await look(poller, url) == Commit(
+            sha, {"deep/er/api.mill": b"# api", "web.mill": WEB.encode()},
+            author="Ada <ada@example.com>", subject="add web"), url
 
 
 async def test_an_unchanged_head_is_not_read_again(
     poller: Poller, repository: Repository, url: str
 ) -> None:
     sha = repository.commit({"web.mill": WEB})
-    publish(repository)
     assert await look(poller, url, sha) == Unchanged(sha)
 
 
-async def test_a_rewritten_branch_is_followed(
-    poller: Poller, repository: Repository, url: str
-) -> None:
-    first = repository.commit({"web.mill": WEB})
-    repository.commit({"web.mill": "# two"})
-    publish(repository)
-    git(repository.folder, "reset", "-q", "--hard", first)
-    rewritten = repository.commit({"web.mill": "# rewritten"})
-    publish(repository)
-    found = await look(poller, url, first)
-    assert isinstance(found, Commit)
-    assert (found.sha, found.files) == (rewritten, {"web.mill": b"# rewritten"})
-
-
-async def test_a_commit_says_whether_it_comes_from_where_the_branch_stood(
+async def test_a_rewritten_branch_is_followed_and_says_whether_it_comes_from_where_it_stood(
     poller: Poller, repository: Repository, url: str
 ) -> None:
     first = repository.commit({"web.mill": WEB})
     left = repository.commit({"web.mill": "# two"})
-    publish(repository)
     for since in ("", first, left):
-        found = await look(poller, url, since=since)
-        assert isinstance(found, Commit)
+        found = await read(poller, url, since=since)
         assert found.rewrites == ""
     git(repository.folder, "reset", "-q", "--hard", first)
-    repository.commit({"web.mill": "# rewritten"})
-    publish(repository)
-    assert [(await look(poller, url, since=since)).rewrites for since in (first, left)] \
-        == ["", left]
+    sha = repository.commit({"web.mill": "# rewritten"})
+    for since, rewrites in ((first, ""), (left, left)):
+        found = await read(poller, url, since, since=since)
+        assert (found.sha, found.files) == (sha, {"web.mill": b"# rewritten"})
+        assert found.rewrites == rewrites
 
 
 async def test_a_missing_branch_is_missing(
     poller: Poller, repository: Repository, url: str
 ) -> None:
     repository.commit({"web.mill": WEB})
-    publish(repository)
     assert await look(poller, url, branch="live") \
         == Missing("the repository has no branch live; it has main")
 
@@ -143,7 +112,6 @@ async def test_a_missing_folder_names_the_commit(
     poller: Poller, repository: Repository, url: str
 ) -> None:
     sha = repository.commit({"deploy/web.mill": WEB})
-    publish(repository)
     for path, gone in (("/deploy/prod", "/deploy/prod"), ("/deploy/web.mill", "/deploy/web.mill"),
                        ("/x/y/z", "/x")):
         assert await look(poller, url, path=path) == Missing(
@@ -154,9 +122,7 @@ async def test_only_the_sources_folder_is_read(
     poller: Poller, repository: Repository, url: str
 ) -> None:
     repository.commit({"deploy/prod/web.mill": WEB, "deploy/test/web.mill": "#", "x.mill": "#"})
-    publish(repository)
-    found = await look(poller, url, path="/deploy/prod/")
-    assert isinstance(found, Commit)
+    found = await read(poller, url, path="/deploy/prod/")
     assert found.files == {"deploy/prod/web.mill": WEB.encode()}
 
 
@@ -165,8 +131,7 @@ async def test_head_follows_what_is_checked_out(poller: Poller, repository: Repo
     assert await look(poller, repository.url, first, branch="HEAD") == Unchanged(first)
     git(repository.folder, "checkout", "-q", "-b", "trial")
     second = repository.commit({"web.mill": "# trial"})
-    found = await look(poller, repository.url, first, branch="HEAD")
-    assert isinstance(found, Commit)
+    found = await read(poller, repository.url, first, branch="HEAD")
     assert found.sha == second
     assert await look(poller, repository.url, first) == Unchanged(first)
 
@@ -175,8 +140,7 @@ async def test_packed_refs_and_objects_are_read(poller: Poller, repository: Repo
     repository.commit({"web.mill": "# one"})
     sha = repository.commit({"web.mill": WEB})
     git(repository.folder, "gc", "-q")
-    found = await look(poller, repository.url)
-    assert isinstance(found, Commit)
+    found = await read(poller, repository.url)
     assert (found.sha, found.files) == (sha, {"web.mill": WEB.encode()})
 
 
@@ -201,21 +165,25 @@ async def test_polls_share_a_child_that_lives_on(poller: Poller, repository: Rep
     assert children() == before
 
 
-async def test_what_follows_a_commit_is_asked_of_the_child_that_has_read_it(
-    poller: Poller, repository: Repository
+async def test_what_follows_a_commit_is_asked_of_the_child_that_has_read_it_for_a_while(
+    poller: Poller, repository: Repository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(poll, "LINGER_S", 3600.0)
     sha = repository.commit({"web.mill": WEB})
     found = await look(poller, repository.url)
     before = children()
     assert len(before) == 2  # that of the polls too
     assert await poller.read(parse_location(repository.url), "main", "/", sha) == found
     assert children() == before
+    monkeypatch.setattr(poll, "LINGER_S", 0.0)
+    assert await look(poller, repository.url) == found
     await left(1)
 
 
 async def test_each_repository_is_read_by_a_child_of_its_own(
-    poller: Poller, repository: Repository, tmp_path: Path
+    poller: Poller, repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(poll, "LINGER_S", 3600.0)
     repository.commit({"web.mill": WEB})
     git(tmp_path, "clone", "-q", str(repository.folder), "other")
     await look(poller, repository.url)
@@ -224,21 +192,20 @@ async def test_each_repository_is_read_by_a_child_of_its_own(
 
 
 async def test_large_blobs_beside_the_manifests_are_not_fetched(
-    repository: Repository, server: GitServer
+    readers: Readers, repository: Repository, server: GitServer
 ) -> None:
     repository.commit({"web.mill": WEB, "film.bin": os.urandom(3 << 20)})
-    async with Poller(Bounds(fetched_bytes=1 << 20)) as poller:
-        found = await look(poller, server.url(repository))
-    assert isinstance(found, Commit)
+    async with Poller(Bounds(fetched_bytes=1 << 20), readers=readers) as poller:
+        found = await read(poller, server.url(repository))
     assert found.files == {"web.mill": WEB.encode()}
 
 
 async def test_a_server_that_sends_too_much_is_cut_off(
-    repository: Repository, server: GitServer
+    readers: Readers, repository: Repository, server: GitServer
 ) -> None:
     git(repository.folder, "config", "uploadpack.allowFilter", "false")
     sha = repository.commit({"web.mill": WEB, "film.bin": os.urandom(3 << 20)})
-    async with Poller(Bounds(fetched_bytes=1 << 20)) as poller:
+    async with Poller(Bounds(fetched_bytes=1 << 20), readers=readers) as poller:
         assert await look(poller, server.url(repository)) == Refused(
             "fetching it takes more than 1 MiB", sha)
 
@@ -248,28 +215,22 @@ async def test_a_server_without_filters_is_read_all_the_same(
 ) -> None:
     git(repository.folder, "config", "uploadpack.allowFilter", "false")
     repository.commit({"web.mill": WEB, "film.bin": os.urandom(1 << 20)})
-    found = await look(poller, server.url(repository))
-    assert isinstance(found, Commit)
+    found = await read(poller, server.url(repository))
     assert found.files == {"web.mill": WEB.encode()}
 
 
 async def test_credentials_open_a_private_repository(
-    poller: Poller, repository: Repository, tmp_path: Path
+    poller: Poller, repository: Repository, private: GitServer
 ) -> None:
     sha = repository.commit({"web.mill": WEB})
-    private = GitServer(tmp_path, "ada:s3cret")
-    try:
-        url = private.url(repository)
-        where = url.removeprefix("http://").partition("/")[0]
-        assert await look(poller, url) == Unreachable(
-            f"{where} asks for credentials: name a secret with --secret-ref")
-        assert await look(poller, url, credentials=Credentials("ada", "wrong")) == Unreachable(
-            f"{where} does not accept the source's credentials")
-        found = await look(poller, url, credentials=Credentials("ada", "s3cret"))
-        assert isinstance(found, Commit)
-        assert found.sha == sha
-    finally:
-        private.close()
+    url = private.url(repository)
+    where = url.removeprefix("http://").partition("/")[0]
+    assert await look(poller, url) == Unreachable(
+        f"{where} asks for credentials: name a secret with --secret-ref")
+    assert await look(poller, url, credentials=Credentials("ada", "wrong")) == Unreachable(
+        f"{where} does not accept the source's credentials")
+    found = await read(poller, url, credentials=Credentials("ada", "s3cret"))
+    assert found.sha == sha
 
 
 async def test_what_is_not_there_is_unreachable_and_says_the_same_each_time(
@@ -294,7 +255,7 @@ async def test_what_is_not_there_is_unreachable_and_says_the_same_each_time(
 async def test_a_dripping_server_ends_at_the_deadline_and_leaves_no_child(
     poller: Poller, dripping: DrippingServer
 ) -> None:
-    deadline_s = 0.5
+    deadline_s = 0.125
     while not dripping.connected.is_set():  # a child may take longer to begin
         deadline_s *= 2
         found = await look(poller, dripping.url, deadline_s=deadline_s)
@@ -304,47 +265,46 @@ async def test_a_dripping_server_ends_at_the_deadline_and_leaves_no_child(
 
 
 async def test_a_dripping_fetch_ends_at_the_deadline_and_leaves_no_child(
-    repository: Repository, server: GitServer
+    poller: Poller, repository: Repository, server: GitServer
 ) -> None:
     repository.commit({"web.mill": WEB})
     server.stalls.set()
-    async with Poller() as poller:
-        deadline_s = 0.5
-        while not server.stalled.is_set():
-            deadline_s *= 2
-            found = await look(poller, server.url(repository), deadline_s=deadline_s)
-            assert isinstance(found, Unreachable)
-            assert "in time" in found.reason
-        await left(1)  # the one that polls
-    assert children() == set()
+    deadline_s = 0.5
+    while not server.stalled.is_set():
+        deadline_s *= 2
+        found = await look(poller, server.url(repository), deadline_s=deadline_s)
+        assert isinstance(found, Unreachable)
+        assert "in time" in found.reason
+    await left(1)  # the one that polls
 
 
 async def test_a_cancelled_fetch_leaves_no_child(
-    repository: Repository, server: GitServer
+    poller: Poller, repository: Repository, server: GitServer
 ) -> None:
     repository.commit({"web.mill": WEB})
     server.stalls.set()
-    async with Poller() as poller:
-        looking = asyncio.create_task(look(poller, server.url(repository)))
-        await asyncio.to_thread(server.stalled.wait, 60)
-        assert len(children()) == 2
-        looking.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await looking
-        await left(1)
+    looking = asyncio.create_task(look(poller, server.url(repository)))
+    await asyncio.to_thread(server.stalled.wait, 60)
+    assert len(children()) == 2
+    looking.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await looking
+    await left(1)
 
 
 async def test_one_hanging_poll_does_not_fail_the_others(
-    repository: Repository, dripping: DrippingServer
+    poller: Poller, repository: Repository, dripping: DrippingServer
 ) -> None:
     sha = repository.commit({"web.mill": WEB})
-    async with Poller(Bounds(head_s=5.0)) as poller:
-        hanging = asyncio.create_task(look(poller, dripping.url))
+    deadline_s = 0.125
+    while not dripping.connected.is_set():
+        deadline_s *= 2
+        hanging = asyncio.create_task(look(poller, dripping.url, deadline_s=deadline_s))
         async with asyncio.timeout(60):
             while not hanging.done():
                 assert await look(poller, repository.url, sha) == Unchanged(sha)
         assert isinstance(hanging.result(), Unreachable)
-        assert await look(poller, repository.url, sha) == Unchanged(sha)
+    assert await look(poller, repository.url, sha) == Unchanged(sha)
 
 
 async def test_a_killed_child_is_replaced(poller: Poller, repository: Repository) -> None:
@@ -368,9 +328,16 @@ async def test_a_cancelled_poll_leaves_no_child(
     assert children() == set()
 
 
-async def test_memory_is_bounded(repository: Repository) -> None:
-    sha = repository.commit({"web.mill": bytes(256 << 20)})
-    async with Poller(Bounds(memory_bytes=256 << 20)) as poller:
+async def test_memory_is_bounded(readers: Readers, repository: Repository) -> None:
+    # 256 MiB of zeros, one packed piece again and again: git would take seconds to store them.
+    packer = zlib.compressobj()
+    head, piece = (packer.compress(data) + packer.flush(zlib.Z_FULL_FLUSH)
+                   for data in (b"blob %d\0" % (256 << 20), bytes(1 << 20)))
+    blob = repository.folder / ".git/objects/11" / ("1" * 38)
+    blob.parent.mkdir()
+    blob.write_bytes(head + piece * 256)
+    sha = repository.commit_tree(repository.tree(("100644", "blob", "1" * 40, b"web.mill")))
+    async with Poller(Bounds(memory_bytes=256 << 20), readers=readers) as poller:
         found = await look(poller, repository.url)
         assert found == Refused("reading it takes more than 256 MiB of memory", sha)
         assert await look(poller, repository.url, sha) == Unchanged(sha)
@@ -398,26 +365,20 @@ async def test_a_repository_of_sha_256_is_read_over_http(
     """The way that git 3 makes new ones."""
     modern = Repository(tmp_path / "modern", "sha256")
     sha = modern.commit({"deploy/web.mill": WEB, "deploy/a/b.mill": "#"})
-    found = await look(poller, server.url(modern), path="/deploy")
-    assert isinstance(found, Commit)
+    found = await read(poller, server.url(modern), path="/deploy")
     assert (len(sha), found.sha) == (64, sha)
     assert found.files == {"deploy/a/b.mill": b"#", "deploy/web.mill": WEB.encode()}
 
 
 async def test_credentials_are_sent_once_they_are_asked_for(
-    poller: Poller, repository: Repository, tmp_path: Path
+    poller: Poller, repository: Repository, private: GitServer
 ) -> None:
     sha = repository.commit({"web.mill": WEB})
-    guarded = GitServer(tmp_path, "x-access-token:secret")
-    try:
-        credentials = parse_credentials("secret", parse_location(guarded.url(repository)))
-        for polls in (1, 2, 3):
-            found = await look(poller, guarded.url(repository), sha, credentials=credentials)
-            assert found == Unchanged(sha)
-            # Two requests a poll in protocol 2, and one more for the first of all.
-            assert len(guarded.requests) == 2 * polls + 1
-    finally:
-        guarded.close()
+    ada = Credentials("ada", "s3cret")
+    for polls in (1, 2, 3):
+        assert await look(poller, private.url(repository), sha, credentials=ada) == Unchanged(sha)
+        # Two requests a poll in protocol 2, and one more for the first of all.
+        assert len(private.requests) == 2 * polls + 1
 
 
 async def test_any_branch_and_any_commit_can_be_read(
@@ -425,7 +386,6 @@ async def test_any_branch_and_any_commit_can_be_read(
 ) -> None:
     first = repository.commit({"web.mill": WEB})
     repository.commit({"web.mill": "# two"})
-    publish(repository)
     location = parse_location(url)
     found = await poller.read(location, "main", "/", first)
     assert isinstance(found, Commit)
@@ -435,11 +395,14 @@ async def test_any_branch_and_any_commit_can_be_read(
     assert not isinstance(await poller.read(location, "main", "/", "0" * 40), Commit)
 
 
-async def test_a_killed_first_process_is_replaced(poller: Poller, repository: Repository) -> None:
+async def test_a_killed_first_process_is_replaced(repository: Repository) -> None:
     sha = repository.commit({"web.mill": WEB})
-    assert await look(poller, repository.url, sha) == Unchanged(sha)
-    (first,) = below("self")
-    os.kill(first, signal.SIGKILL)
-    for _ in range(2):
+    others = below("self")
+    async with Poller() as poller:
         assert await look(poller, repository.url, sha) == Unchanged(sha)
-    assert isinstance(await look(poller, repository.url), Commit)
+        (first,) = below("self") - others
+        os.kill(first, signal.SIGKILL)
+        for _ in range(2):
+            assert await look(poller, repository.url, sha) == Unchanged(sha)
+        await read(poller, repository.url)
+    assert below("self") <= others

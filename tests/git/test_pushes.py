@@ -14,14 +14,15 @@ import pytest
 
 from reconciler.executor.repositories import store as hook
 from reconciler.fsm import commands as c
+from reconciler.git.readers import Readers
 from tests.api.cluster import TOKENS
 from tests.git.pushed_to import Clone, PushedTo, begun
 from tests.git.small_cluster import runs
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[PushedTo]:
-    async with PushedTo(tmp_path / "nodes", 3).serving() as made:
+async def cluster(tmp_path: Path, readers: Readers) -> AsyncIterator[PushedTo]:
+    async with PushedTo(tmp_path / "nodes", 3, readers).serving() as made:
         yield made
 
 
@@ -183,7 +184,7 @@ async def test_a_backup_has_the_repositories_and_a_new_cluster_takes_them(
     await app.git("push", cluster.url("app"), "main")
     sealed = {"mill-passphrase": "correct%20horse%20battery"}
     backup = await cluster.client().get("/v1/backup", headers=sealed)
-    async with PushedTo(tmp_path / "others", 2).serving() as new:
+    async with PushedTo(tmp_path / "others", 2, cluster.readers).serving() as new:
         answer = await new.client().post("/v1/restore", headers=sealed, content=backup.content)
         assert answer.is_success, answer.text
         kept = new.state.repositories["app"]
@@ -196,9 +197,11 @@ async def test_a_backup_has_the_repositories_and_a_new_cluster_takes_them(
         assert "app is suspended: nothing is deployed until mill git resume app" in printed
 
 
-async def test_one_command_tells_git_all_that_it_has_to_know(app: Clone, tmp_path: Path) -> None:
+async def test_one_command_tells_git_all_that_it_has_to_know(
+    app: Clone, tmp_path: Path, readers: Readers
+) -> None:
     mill = str(Path(sys.executable).with_name("mill"))
-    async with PushedTo(tmp_path / "nodes", 1, guarded=True).serving() as cluster:
+    async with PushedTo(tmp_path / "nodes", 1, readers, guarded=True).serving() as cluster:
         contexts = tmp_path / ".config" / "mill" / "contexts.toml"
         contexts.parent.mkdir(parents=True)
         contexts.write_text(f'''current = "here"

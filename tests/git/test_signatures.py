@@ -11,11 +11,8 @@ import pytest
 from reconciler.errors import Unprocessable
 from reconciler.git.fetch import Commit, Refused
 from reconciler.git.keys import check_signers
-from reconciler.git.location import parse_location
 from reconciler.git.poll import Poller
-from tests.git.git_fixtures import GIT_ENV, Repository, git
-
-WEB = 'service "web" { image = "registry.example.com/web:v1" }\n'
+from tests.git.git_fixtures import GIT_ENV, WEB, Repository, git, look, read
 
 
 def ssh_key(folder: Path, name: str) -> str:
@@ -37,11 +34,7 @@ Head = Callable[[str], object]
 
 @pytest.fixture
 def head(poller: Poller, repository: Repository) -> Head:
-    async def look(signers: str) -> object:
-        return await poller.look(parse_location(repository.url), "main", "/", "",
-                                 signers=check_signers(signers))
-
-    return look
+    return lambda signers: look(poller, repository.url, signers=check_signers(signers))
 
 
 async def test_a_commit_needs_the_ssh_key_of_an_allowed_signer(
@@ -111,16 +104,11 @@ async def test_a_branch_that_may_not_be_rewritten_is_refused_once_it_was(
 ) -> None:
     first = repository.commit({"web.mill": WEB})
     applied = repository.commit({"web.mill": "# two"})
-
-    async def look() -> object:
-        return await poller.look(parse_location(repository.url), "main", "/", "", since=applied,
-                                 linear=True)
-
     repository.commit({"web.mill": "# three"})
-    assert isinstance(await look(), Commit)
+    await read(poller, repository.url, since=applied, linear=True)
     git(repository.folder, "reset", "-q", "--hard", first)
     repository.commit({"web.mill": "# rewritten"})
-    found = await look()
+    found = await look(poller, repository.url, since=applied, linear=True)
     assert isinstance(found, Refused)
     assert f"does not come from {applied[:7]}" in found.reason
 

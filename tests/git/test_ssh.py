@@ -7,7 +7,7 @@ import os
 import shlex
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -26,10 +26,8 @@ from reconciler.git.keys import (
 from reconciler.git.location import BadCredentials, Credentials, Location, parse_location
 from reconciler.git.poll import Poller
 from tests.building.laid_out import lay_out
-from tests.git.git_fixtures import GitServer, Repository, git
+from tests.git.git_fixtures import WEB, GitServer, Repository, git
 from tests.ports import free_port
-
-WEB = 'service "web" { image = "registry.example.com/web:v1" }\n'
 
 
 @dataclass
@@ -178,7 +176,7 @@ async def test_what_gitea_has_against_a_key_is_told(
     assert found == Unreachable(sentence)
 
 
-async def test_the_forges_are_known(poller: Poller) -> None:
+async def test_the_forges_are_known() -> None:
     for host in PUBLISHED:
         await check_known(parse_location(f"git@{host}:team/app.git"), "")
 
@@ -191,6 +189,12 @@ def made(*words: str, folder: Path) -> str:
     return text
 
 
+@pytest.fixture(scope="module")
+def keys(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+    return [made(*words, "-N", "", folder=tmp_path_factory.mktemp("key"))
+            for words in (("-t", "ed25519"), ("-t", "rsa", "-b", "2048", "-m", "PEM"))]
+
+
 @pytest.mark.parametrize("changed", [
     lambda text: text,
     lambda text: text.rstrip("\n"),
@@ -200,10 +204,10 @@ def made(*words: str, folder: Path) -> str:
     lambda text: "\ufeff" + text,
     lambda text: "".join(f"    {line}\n" for line in text.splitlines()),
 ], ids=["as it is", "no last line end", "windows", "one line", "escaped", "mark", "indented"])
-def test_a_pasted_key_is_read_however_it_was_pasted(changed: object, tmp_path: Path) -> None:
-    assert callable(changed)
-    for words in (("-t", "ed25519", "-N", ""), ("-t", "rsa", "-b", "2048", "-m", "PEM", "-N", "")):
-        text = made(*words, folder=tmp_path)
+def test_a_pasted_key_is_read_however_it_was_pasted(
+    changed: Callable[[str], str], keys: list[str], tmp_path: Path
+) -> None:
+    for text in keys:
         key = private_key(changed(text))
         file = tmp_path / "read"
         file.touch(0o600)
