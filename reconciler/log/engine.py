@@ -121,20 +121,19 @@ class Engine:
     def ask(self, done: ReadDone) -> None:
         """Queue a read and wake the raft thread."""
         self.raft.reads.ask(done)
-        self._poller.wake()
-        if self._ended:
-            raise NotLeader
+        self._wake()
 
     def change(self, change: Change, done: ProposalDone) -> None:
         """Queue a change of the members and wake the raft thread."""
         self.raft.members.ask(change, done)
-        self._poller.wake()
-        if self._ended:
-            raise NotLeader
+        self._wake()
 
     def hand_over(self, to: str | None, done: HandedOver) -> None:
         """Ask the raft thread to hand leadership over."""
         self.raft.hand_over(to, done)
+        self._wake()
+
+    def _wake(self) -> None:
         self._poller.wake()
         if self._ended:
             raise NotLeader

@@ -19,10 +19,8 @@ from typing import TYPE_CHECKING, assert_never
 import msgspec
 
 from reconciler.errors import MillError
-from reconciler.log import rejoin
-from reconciler.log import settings as configuration
-from reconciler.log import settings as pinned
-from reconciler.log.core import Peer
+from reconciler.log import rejoin, settings
+from reconciler.log.core import Peer, monotonic
 from reconciler.log.disk import ChangeUnderWay, Disk, NobodyTakesOver, NotCaughtUp, NotLeader
 from reconciler.log.settings import (
     AddLearner,
@@ -111,7 +109,7 @@ class Members:
         raft = self._raft
         names = {each.name for each in latest.everyone}
         if former is not None and raft.is_raft_leader:
-            until_s = pinned.now() + LEAVING_S
+            until_s = monotonic() + LEAVING_S
             for each in former.everyone:
                 if each.name not in names and each.name != self.me:
                     self._leaving[each.name] = _Leaving(each, latest.index, until_s)
@@ -143,7 +141,7 @@ class Members:
 
     def progress(self) -> dict[str, Progress]:
         """Of each follower, from any thread; empty where this node does not lead."""
-        raft, now = self._raft, pinned.now()
+        raft, now = self._raft, monotonic()
         if not raft.is_raft_leader:
             return {}
         return {
@@ -162,7 +160,7 @@ class Members:
         raft = self._raft
         if not raft.is_raft_leader:
             return False
-        since = pinned.now() - raft.conf.leaderFallbackTimeout
+        since = monotonic() - raft.conf.leaderFallbackTimeout
         heard = sum(raft.last_response.get(peer, since) > since for peer in self.voters)
         return raft.is_majority(1 + heard)
 
@@ -179,7 +177,7 @@ class Members:
         raft = self._raft
         gone = [
             name for name, each in self._leaving.items()
-            if not raft.is_raft_leader or pinned.now() > each.until_s
+            if not raft.is_raft_leader or monotonic() > each.until_s
             or raft.match_index.get(Peer(name), 0) >= each.index <= raft.commit_index
         ]  # fmt: skip
         for name in gone:
@@ -217,14 +215,14 @@ class Members:
             raise ChangeUnderWay("the leader was elected just now")
         if present.index > raft.commit_index:
             raise ChangeUnderWay(f"the one of entry {present.index} is not committed yet")
-        changed = configuration.changed(present, change)
+        changed = settings.changed(present, change)
         if changed is present:
             done(present.index, None, None)
             return
         if not changed.votes(self.me):
             raise NobodyTakesOver("this node leads, and would vote no more")
         self._check(change, changed)
-        entry = configuration.entry_of(changed, raft.journal.last.index + 1, raft.term)
+        entry = settings.entry_of(changed, raft.journal.last.index + 1, raft.term)
         raft.append_own(entry, done)
         self.settle()
         # Other entries may leave before they are synced here. With this one lost here and held
@@ -258,7 +256,7 @@ class Members:
 
     def _is_heard(self, name: str) -> bool:
         raft, peer = self._raft, Peer(name)
-        since = pinned.now() - raft.conf.leaderFallbackTimeout
+        since = monotonic() - raft.conf.leaderFallbackTimeout
         return peer in raft.connected_peers and raft.last_response.get(peer, since) > since
 
     def _connect(self) -> None:
@@ -313,7 +311,7 @@ class Handover:
         if not raft.is_raft_leader:
             raise NotLeader(raft.other_leader)
         self._raft, self._to, self._done = raft, to, done
-        self._until_s = pinned.now() + HANDOVER_S
+        self._until_s = monotonic() + HANDOVER_S
         self._told_at = float("-inf")
         if not self._able():
             raise NobodyTakesOver(
@@ -326,7 +324,7 @@ class Handover:
         if not raft.is_raft_leader:
             self._done(None)
             return True
-        now = pinned.now()
+        now = monotonic()
         if now > self._until_s:
             self._done(NobodyTakesOver(f"nobody did within {HANDOVER_S:g} s"))
             return True

@@ -18,9 +18,8 @@ from pysyncobj.config import SyncObjConf
 from pysyncobj.syncobj import _RAFT_STATE
 
 from reconciler.errors import MillError
-from reconciler.log import settings as pinned
 from reconciler.log import snapshot, wire
-from reconciler.log.core import Core, CoreJournal, Listener, Peer, PeerTransport
+from reconciler.log.core import Core, CoreJournal, Listener, Peer, PeerTransport, monotonic
 from reconciler.log.disk import ChangeUnderWay, Disk, LogFailed, NotLeader, OutcomeUnknown
 from reconciler.log.journal import COMMAND, NO_OP, Entry, Journal, check_beside_snapshot
 from reconciler.log.members import HandedOver, Handover, Members
@@ -29,168 +28,6 @@ from reconciler.log.replication import ProtocolBroken, Reads, Replication
 from reconciler.log.settings import Machine, Member, Settings, Timing
 from reconciler.log.snapshot import Archive, Snapshot, Snapshots
 from reconciler.log.wire import AskTerm, PreVote, PreVoteReply
-
-# When a snapshot takes the place of entries, and which of them stay: what a start will cost.
-
-
-KEPT_FOR_FOLLOWERS = 4  # 1/4 of the bytes stays in the journal for those a little behind
-
-
-class Compaction:
-    """Counts what a node would apply anew at its next start; raft thread only.
-
-    It counts from the snapshot on, not from the start of the process: else a node that is
-    restarted often would never take one, and have more to apply each time.
-    """
-
-    def __init__(self, journal: Journal, snapshot_bytes: int, snapshot_entries: int) -> None:
-        self._journal = journal
-        self._bytes, self._entries = snapshot_bytes, snapshot_entries
-        self.index = 0  # of the snapshot; 0 where there is none
-
-    def begin(self, index: int) -> None:
-        """There is a snapshot at `index` now (0: none); the journal may hold entries behind it."""
-        journal = self._journal
-        self.index = index
-        self._full_at = journal.size_bytes - journal.bytes_behind(index) + self._bytes
-        # While these are applied, one snapshot after another would be of a state that passes.
-        self._not_before = journal.last.index
-
-    def is_due(self, applied: int) -> bool:
-        """Whether to take a snapshot of the state after the entry `applied`."""
-        journal = self._journal
-        much = journal.size_bytes >= self._full_at or applied - self.index >= self._entries
-        return much and applied >= self._not_before and applied > journal.first
-
-    def kept_from(self, index: int) -> int:
-        """The first entry to keep beside a snapshot at `index`."""
-        return self._journal.start_of(index, self._bytes // KEPT_FOR_FOLLOWERS)
-
-
-# Pre-vote (Ongaro's thesis, 9.6): nobody raises the term before a majority would follow.
-#
-# A node that comes back from a partition, or from a pause, asks first; while the others hear a
-# leader they say no, and the leader it never knew of goes on undisturbed.
-#
-# A process that is killed closes its connections at once. So a node whose connection to the leader
-# is gone need not wait a whole timeout: it asks soon, and only where a majority has lost the leader
-# likewise, or hears nothing of it, is there an election.
-
-
-# Of an election timeout: how soon a node asks that has heard of no leader since its start, that
-# has lost its connection to the leader, or that only just reaches a majority. Pre-vote protects
-# the leader of a cluster that runs.
-HASTE = 0.25
-# Of the longest election timeout: how long who led is still named. Another would lead by then, if
-# anybody could.
-LOST = 2.0
-
-
-class Elections:
-    """Stands before pysyncobj's own election, which begins once its deadline has passed."""
-
-    def __init__(self, raft: Raft) -> None:
-        self._raft = raft
-        self._granted_term = 0  # the term for which a majority said yes
-        self._yes: set[str] = set()
-        self._asked: tuple[int, float] = (0, 0.0)  # for which term this node last asked, and when
-        self._heard_at = float("-inf")  # when a current leader last spoke to this node
-        self._spoke_at = float("-inf")  # the same, whatever became of the connection since
-
-    @property
-    def may_stand(self) -> bool:
-        """Asked by pysyncobj when the deadline has passed, right before it holds an election."""
-        raft = self._raft
-        if raft.rejoin is not None or not raft.members.is_voter:
-            return False
-        if not raft.voters or raft.transfer_in_progress:
-            return True
-        return self._granted_term == raft.term + 1
-
-    def heard_leader(self) -> None:
-        """A message of the current term's leader arrived."""
-        self._heard_at = self._spoke_at = pinned.now()
-
-    def lost(self, peer: Peer) -> None:
-        """The connection to `peer` is gone."""
-        raft = self._raft
-        if peer.id == raft.leader and not raft.is_raft_leader:
-            self._heard_at = float("-inf")
-            raft.hasten_election(HASTE)
-
-    @property
-    def leader(self) -> str | None:
-        """Who leads, as far as this node hears: one that is silent for too long is as good as lost.
-
-        Without a majority nobody is elected in its place: it would be named for ever.
-        """
-        raft = self._raft
-        if raft.is_raft_leader or pinned.now() - self._spoke_at <= LOST * raft.conf.raftMaxTimeout:
-            return raft.leader
-        return None
-
-    def gate(self) -> None:
-        """Before each tick: where no leader is heard, ask whether an election would be won."""
-        raft = self._raft
-        if raft.is_raft_leader or self.may_stand or pinned.now() <= raft.election_deadline:
-            return
-        raft.postpone_election()
-        self._granted_term, self._yes = 0, set()
-        # Whom this node does not know it does not let in: the new leader may be one of those.
-        for peer in sorted(raft.connected_peers, key=lambda each: str(each.id)):
-            raft.transport.transmit(peer, AskTerm(raft.term, 0))
-        if raft.members.is_voter and raft.rejoin is None:
-            self._ask()
-
-    def _ask(self) -> None:
-        raft = self._raft
-        if not raft.is_majority(1 + sum(peer in raft.connected_peers for peer in raft.voters)):
-            raft.postpone_election(HASTE)
-            return
-        last = raft.journal.last
-        self._asked = (raft.term + 1, pinned.now())
-        for peer in raft.voters:
-            raft.transport.transmit(peer, PreVote(raft.term + 1, last.index, last.term))
-
-    def on_pre_vote(self, peer: Peer, asked: PreVote) -> None:
-        """Answer whether this node would vote for `peer`; changes nothing here."""
-        raft = self._raft
-        quiet = not raft.is_raft_leader and pinned.now() - self._heard_at > raft.conf.raftMinTimeout
-        last = raft.journal.last
-        fresh = (asked.last_term, asked.last_index) >= (last.term, last.index)
-        granted = quiet and fresh and asked.term > raft.term and not self._goes_first(peer, asked)
-        if granted and raft.members.is_voter:
-            # It stands now: who stood beside it would take the votes that it needs.
-            self._asked, self._granted_term = (0, 0.0), 0
-            raft.hold_back_election(HASTE)
-        current = raft.term if quiet else 0
-        raft.transport.transmit(peer, PreVoteReply(asked.term, granted, current))
-
-    def on_reply(self, peer: Peer, reply: PreVoteReply) -> None:
-        """Count a yes; take over a higher term from a no."""
-        raft = self._raft
-        if raft.is_raft_leader:
-            return
-        if not reply.granted:
-            if reply.current > raft.term:
-                raft.follow_term(reply.current)
-            return
-        if reply.term != raft.term + 1 or reply.term != self._asked[0] or peer not in raft.voters:
-            return
-        self._yes.add(peer.id)
-        if raft.is_majority(1 + len(self._yes)):
-            self._granted_term = reply.term
-            raft.hold_election_now()
-
-    def _goes_first(self, peer: Peer, asked: PreVote) -> bool:
-        """Of two that ask each other at the same time one waits, or neither would win."""
-        raft, (term, at_s) = self._raft, self._asked
-        if term != asked.term or pinned.now() - at_s > HASTE * raft.conf.raftMinTimeout:
-            return False
-        last = raft.journal.last
-        mine = (last.term, last.index, raft.members.me)
-        return self._granted_term == term or mine > (asked.last_term, asked.last_index, peer.id)
-
 
 APPLIED_PER_TICK = 2048  # so that a long replay does not silence the heartbeats
 TAKEN_PER_TICK_BYTES = 4 << 20  # of proposals, for the same reason
@@ -298,7 +135,7 @@ class Raft(Core):
         self.reads.settle()
         if self.rejoin is not None and self.rejoin.tick():
             self.rejoin = None
-        if self._left and pinned.now() > self._left_until_s:
+        if self._left and monotonic() > self._left_until_s:
             self._tell_left(OutcomeUnknown("this node lost its leadership before the commit"))
         self._start_handovers()
         if self.handover is not None and self.handover.tick():
@@ -434,7 +271,7 @@ class Raft(Core):
     def _leave_waiting(self) -> None:
         waiting, self._waiting = self._waiting, {}
         self._left |= {(index, term): done for index, (term, done) in waiting.items()}
-        self._left_until_s = pinned.now() + SETTLED_S
+        self._left_until_s = monotonic() + SETTLED_S
 
     def _settle(self, entry: Entry, result: object) -> None:
         """It is applied. No log that holds it holds another in its place, nor one of an earlier
@@ -450,7 +287,7 @@ class Raft(Core):
         for key in [key for key in self._left if which(*key)]:
             self._left.pop(key)(0, None, error)
 
-    # pysyncobj's own methods, replaced or extended (`pinned.OVERRIDDEN`).
+    # pysyncobj's own methods, replaced or extended (`core.OVERRIDDEN`).
 
     def _SyncObj__setState(self, newState: int) -> None:
         was_leader = self.is_raft_leader
@@ -476,11 +313,11 @@ class Raft(Core):
         for peer in self.members.followers:  # pysyncobj knows of the voters alone
             self.replication.begin(peer)
         super()._SyncObj__onBecomeLeader()
-        self.last_response.update({peer: pinned.now() for peer in self.members.followers})
+        self.last_response.update({peer: monotonic() for peer in self.members.followers})
         self.journal.sync()
 
     def _SyncObj__sendAppendEntries(self) -> None:
-        self._SyncObj__newAppendEntriesTime = pinned.now() + self.conf.appendEntriesPeriod
+        self._SyncObj__newAppendEntriesTime = monotonic() + self.conf.appendEntriesPeriod
         self.replication.broadcast()
 
     def _SyncObj__applyLogEntries(self) -> bool:
@@ -573,3 +410,165 @@ class Raft(Core):
 
     def _SyncObj__parseChangeClusterRequest(self, *_arguments: object) -> NoReturn:
         raise AssertionError("the members change by `members`")
+
+
+# Pre-vote (Ongaro's thesis, 9.6): nobody raises the term before a majority would follow.
+#
+# A node that comes back from a partition, or from a pause, asks first; while the others hear a
+# leader they say no, and the leader it never knew of goes on undisturbed.
+#
+# A process that is killed closes its connections at once. So a node whose connection to the leader
+# is gone need not wait a whole timeout: it asks soon, and only where a majority has lost the leader
+# likewise, or hears nothing of it, is there an election.
+
+
+# Of an election timeout: how soon a node asks that has heard of no leader since its start, that
+# has lost its connection to the leader, or that only just reaches a majority. Pre-vote protects
+# the leader of a cluster that runs.
+HASTE = 0.25
+# Of the longest election timeout: how long who led is still named. Another would lead by then, if
+# anybody could.
+LOST = 2.0
+
+
+class Elections:
+    """Stands before pysyncobj's own election, which begins once its deadline has passed."""
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self._granted_term = 0  # the term for which a majority said yes
+        self._yes: set[str] = set()
+        self._asked: tuple[int, float] = (0, 0.0)  # for which term this node last asked, and when
+        self._heard_at = float("-inf")  # when a current leader last spoke to this node
+        self._spoke_at = float("-inf")  # the same, whatever became of the connection since
+
+    @property
+    def may_stand(self) -> bool:
+        """Asked by pysyncobj when the deadline has passed, right before it holds an election."""
+        raft = self._raft
+        if raft.rejoin is not None or not raft.members.is_voter:
+            return False
+        if not raft.voters or raft.transfer_in_progress:
+            return True
+        return self._granted_term == raft.term + 1
+
+    def heard_leader(self) -> None:
+        """A message of the current term's leader arrived."""
+        self._heard_at = self._spoke_at = monotonic()
+
+    def lost(self, peer: Peer) -> None:
+        """The connection to `peer` is gone."""
+        raft = self._raft
+        if peer.id == raft.leader and not raft.is_raft_leader:
+            self._heard_at = float("-inf")
+            raft.hasten_election(HASTE)
+
+    @property
+    def leader(self) -> str | None:
+        """Who leads, as far as this node hears: one that is silent for too long is as good as lost.
+
+        Without a majority nobody is elected in its place: it would be named for ever.
+        """
+        raft = self._raft
+        if raft.is_raft_leader or monotonic() - self._spoke_at <= LOST * raft.conf.raftMaxTimeout:
+            return raft.leader
+        return None
+
+    def gate(self) -> None:
+        """Before each tick: where no leader is heard, ask whether an election would be won."""
+        raft = self._raft
+        if raft.is_raft_leader or self.may_stand or monotonic() <= raft.election_deadline:
+            return
+        raft.postpone_election()
+        self._granted_term, self._yes = 0, set()
+        # Whom this node does not know it does not let in: the new leader may be one of those.
+        for peer in sorted(raft.connected_peers, key=lambda each: str(each.id)):
+            raft.transport.transmit(peer, AskTerm(raft.term, 0))
+        if raft.members.is_voter and raft.rejoin is None:
+            self._ask()
+
+    def _ask(self) -> None:
+        raft = self._raft
+        if not raft.is_majority(1 + sum(peer in raft.connected_peers for peer in raft.voters)):
+            raft.postpone_election(HASTE)
+            return
+        last = raft.journal.last
+        self._asked = (raft.term + 1, monotonic())
+        for peer in raft.voters:
+            raft.transport.transmit(peer, PreVote(raft.term + 1, last.index, last.term))
+
+    def on_pre_vote(self, peer: Peer, asked: PreVote) -> None:
+        """Answer whether this node would vote for `peer`; changes nothing here."""
+        raft = self._raft
+        quiet = not raft.is_raft_leader and monotonic() - self._heard_at > raft.conf.raftMinTimeout
+        last = raft.journal.last
+        fresh = (asked.last_term, asked.last_index) >= (last.term, last.index)
+        granted = quiet and fresh and asked.term > raft.term and not self._goes_first(peer, asked)
+        if granted and raft.members.is_voter:
+            # It stands now: who stood beside it would take the votes that it needs.
+            self._asked, self._granted_term = (0, 0.0), 0
+            raft.hold_back_election(HASTE)
+        current = raft.term if quiet else 0
+        raft.transport.transmit(peer, PreVoteReply(asked.term, granted, current))
+
+    def on_reply(self, peer: Peer, reply: PreVoteReply) -> None:
+        """Count a yes; take over a higher term from a no."""
+        raft = self._raft
+        if raft.is_raft_leader:
+            return
+        if not reply.granted:
+            if reply.current > raft.term:
+                raft.follow_term(reply.current)
+            return
+        if reply.term != raft.term + 1 or reply.term != self._asked[0] or peer not in raft.voters:
+            return
+        self._yes.add(peer.id)
+        if raft.is_majority(1 + len(self._yes)):
+            self._granted_term = reply.term
+            raft.hold_election_now()
+
+    def _goes_first(self, peer: Peer, asked: PreVote) -> bool:
+        """Of two that ask each other at the same time one waits, or neither would win."""
+        raft, (term, at_s) = self._raft, self._asked
+        if term != asked.term or monotonic() - at_s > HASTE * raft.conf.raftMinTimeout:
+            return False
+        last = raft.journal.last
+        mine = (last.term, last.index, raft.members.me)
+        return self._granted_term == term or mine > (asked.last_term, asked.last_index, peer.id)
+
+
+# When a snapshot takes the place of entries, and which of them stay: what a start will cost.
+
+
+KEPT_FOR_FOLLOWERS = 4  # 1/4 of the bytes stays in the journal for those a little behind
+
+
+class Compaction:
+    """Counts what a node would apply anew at its next start; raft thread only.
+
+    It counts from the snapshot on, not from the start of the process: else a node that is
+    restarted often would never take one, and have more to apply each time.
+    """
+
+    def __init__(self, journal: Journal, snapshot_bytes: int, snapshot_entries: int) -> None:
+        self._journal = journal
+        self._bytes, self._entries = snapshot_bytes, snapshot_entries
+        self.index = 0  # of the snapshot; 0 where there is none
+
+    def begin(self, index: int) -> None:
+        """There is a snapshot at `index` now (0: none); the journal may hold entries behind it."""
+        journal = self._journal
+        self.index = index
+        self._full_at = journal.size_bytes - journal.bytes_behind(index) + self._bytes
+        # While these are applied, one snapshot after another would be of a state that passes.
+        self._not_before = journal.last.index
+
+    def is_due(self, applied: int) -> bool:
+        """Whether to take a snapshot of the state after the entry `applied`."""
+        journal = self._journal
+        much = journal.size_bytes >= self._full_at or applied - self.index >= self._entries
+        return much and applied >= self._not_before and applied > journal.first
+
+    def kept_from(self, index: int) -> int:
+        """The first entry to keep beside a snapshot at `index`."""
+        return self._journal.start_of(index, self._bytes // KEPT_FOR_FOLLOWERS)

@@ -32,9 +32,8 @@ from typing import TYPE_CHECKING, assert_never
 
 import msgspec
 
-from reconciler.log import journal, snapshot
-from reconciler.log import settings as configuration
-from reconciler.log import settings as pinned
+from reconciler.log import journal, settings, snapshot
+from reconciler.log.core import Peer, monotonic
 from reconciler.log.disk import Disk, DiskFailed, LogFailed, OsDisk, replace_file
 from reconciler.log.journal import NO_OP, RESERVE_BYTES, Entry, Journal, check_beside_snapshot
 from reconciler.log.settings import Member, Membership
@@ -56,72 +55,7 @@ from reconciler.log.wire import (
 from reconciler.stored import UNREADABLE
 
 if TYPE_CHECKING:
-    from reconciler.log.core import Peer
     from reconciler.log.raft import Raft
-
-
-# Opening a log: at a start, and after a failed write or sync once the disk takes writes again.
-#
-# Nobody knows what the disk holds then. What a killed process wrote last may be in the kernel's
-# cache alone. A page whose sync failed may look written there while the disk has the former
-# content, and no later sync writes it (fsync(2); Rebello et al., "Can Applications Recover from
-# fsync Failures?", 2020); so with names. So the files are read from the first byte, verified, and
-# written anew into files that never failed. Until the last of them is in place, nothing is promised
-# that rests on the old ones.
-
-
-PROBE = "probe"
-_PROBED_BYTES = 64 << 10
-
-
-def reopen(disk: Disk) -> Journal:
-    """The journal, verified and durable, the snapshot likewise.
-
-    Raises DiskFailed where the disk still fails, LogDamaged where a file is not what was
-    written; all may be tried again later.
-    """
-    probe(disk)
-    # First: the journal may begin where this snapshot ends, whose name may not be durable yet.
-    Snapshots(disk).renew()
-    return Journal(disk)
-
-
-def probe(disk: Disk) -> None:
-    """Write and sync a file as large as the journal's next step, then take it away."""
-    try:
-        file = disk.create(PROBE)
-        try:
-            file.reserve(0, RESERVE_BYTES)
-            file.write_at(0, bytes(_PROBED_BYTES))
-            file.sync()
-        finally:
-            file.close()
-            disk.remove(PROBE)
-    except OSError as error:
-        raise DiskFailed("a probe cannot be written", error, disk.where(PROBE)) from error
-
-
-NAME = "members"
-
-
-def store(disk: Disk, membership: Membership) -> None:
-    """Keep a committed membership, in place of any before; raises DiskFailed."""
-    try:
-        replace_file(disk, NAME, (configuration.encode(membership),))
-    except OSError as error:
-        raise DiskFailed("the members cannot be written", error, disk.where(NAME)) from error
-
-
-def load(disk: Disk) -> Membership | None:
-    """What was kept; None where there is nothing, or nothing that can be read as it."""
-    try:
-        data = disk.read(NAME)
-    except OSError as error:
-        raise DiskFailed("the members cannot be read", error, disk.where(NAME)) from error
-    try:
-        return None if data is None else configuration.decode(data)
-    except UNREADABLE:
-        return None
 
 
 MARK = "rejoin"
@@ -185,7 +119,7 @@ class Rejoin:
                 hint="put the files that were moved aside back, and remove this one",
             )  # fmt: skip
         self._raft, self._disk = raft, disk
-        self._number = int(pinned.now() * 1e6)  # answers to a former life are not counted
+        self._number = int(monotonic() * 1e6)  # answers to a former life are not counted
         self._answers: dict[str, TermIs] = {}
         self._bound = False  # the greatest term is known, and the next one taken up
         self._asked_at = float("-inf")
@@ -229,7 +163,7 @@ class Rejoin:
         return True
 
     def _ask(self) -> None:
-        raft, now = self._raft, pinned.now()
+        raft, now = self._raft, monotonic()
         if now - self._asked_at < ASK_S:
             return
         self._asked_at = now
@@ -251,6 +185,32 @@ class Rejoin:
         for name in members & self._answers.keys():
             members |= {each.name for each in self._answers[name].membership.everyone}
         return members - {self._raft.members.me}
+
+
+# The members as they were last committed, beside the log: whom to ask once it is lost.
+
+
+NAME = "members"
+
+
+def store(disk: Disk, membership: Membership) -> None:
+    """Keep a committed membership, in place of any before; raises DiskFailed."""
+    try:
+        replace_file(disk, NAME, (settings.encode(membership),))
+    except OSError as error:
+        raise DiskFailed("the members cannot be written", error, disk.where(NAME)) from error
+
+
+def load(disk: Disk) -> Membership | None:
+    """What was kept; None where there is nothing, or nothing that can be read as it."""
+    try:
+        data = disk.read(NAME)
+    except OSError as error:
+        raise DiskFailed("the members cannot be read", error, disk.where(NAME)) from error
+    try:
+        return None if data is None else settings.decode(data)
+    except UNREADABLE:
+        return None
 
 
 # A lost majority: one node goes on alone with what its own log holds.
@@ -306,7 +266,7 @@ def alone(disk: Disk, me: Member) -> Held:
     last = log.last
     term = max(log.term, last.term) + 1
     log.store_vote(term, me.name)
-    log.append(configuration.entry_of(Membership((me,)), last.index + 1, term))
+    log.append(settings.entry_of(Membership((me,)), last.index + 1, term))
     log.close()
     return Held(last.index, last.term)
 
@@ -330,3 +290,44 @@ def _open(disk: Disk) -> Journal:
         raise LogFailed("the log is empty", at=disk.where(journal.NAME),
                         hint="recover another node")
     return log
+
+
+# Opening a log: at a start, and after a failed write or sync once the disk takes writes again.
+#
+# Nobody knows what the disk holds then. What a killed process wrote last may be in the kernel's
+# cache alone. A page whose sync failed may look written there while the disk has the former
+# content, and no later sync writes it (fsync(2); Rebello et al., "Can Applications Recover from
+# fsync Failures?", 2020); so with names. So the files are read from the first byte, verified, and
+# written anew into files that never failed. Until the last of them is in place, nothing is promised
+# that rests on the old ones.
+
+
+PROBE = "probe"
+_PROBED_BYTES = 64 << 10
+
+
+def reopen(disk: Disk) -> Journal:
+    """The journal, verified and durable, the snapshot likewise.
+
+    Raises DiskFailed where the disk still fails, LogDamaged where a file is not what was
+    written; all may be tried again later.
+    """
+    probe(disk)
+    # First: the journal may begin where this snapshot ends, whose name may not be durable yet.
+    Snapshots(disk).renew()
+    return Journal(disk)
+
+
+def probe(disk: Disk) -> None:
+    """Write and sync a file as large as the journal's next step, then take it away."""
+    try:
+        file = disk.create(PROBE)
+        try:
+            file.reserve(0, RESERVE_BYTES)
+            file.write_at(0, bytes(_PROBED_BYTES))
+            file.sync()
+        finally:
+            file.close()
+            disk.remove(PROBE)
+    except OSError as error:
+        raise DiskFailed("a probe cannot be written", error, disk.where(PROBE)) from error

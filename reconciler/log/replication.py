@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from reconciler.log import settings as pinned
 from reconciler.log import snapshot
+from reconciler.log.core import monotonic
 from reconciler.log.disk import LogDamaged, LogFailed, NotLeader
 from reconciler.log.wire import BATCH_BYTES, CHUNK_BYTES, Ack, Append, Chunk, HigherTerm
 
@@ -67,7 +67,7 @@ class Replication:
         raft = self._raft
         raft.next_index[peer] = raft.journal.last.index + 1
         raft.match_index[peer] = 0
-        raft.last_response[peer] = pinned.now()
+        raft.last_response[peer] = monotonic()
         self._since[peer.id] = self.next_number
         self._probed.pop(peer.id, None)
         self._transfers.pop(peer.id, None)
@@ -85,17 +85,17 @@ class Replication:
         """The followers are to hear of it: with the next entries, which a writer that was just
         answered often has at once, or soon without any."""
         if self._raft.is_raft_leader and self._raft.members.followers:
-            self._tell_at = min(self._tell_at, pinned.now() + TELL_S)
+            self._tell_at = min(self._tell_at, monotonic() + TELL_S)
 
     def patience(self, wait_s: float) -> float:
         """How long a tick may wait that would wait so long."""
         if self._tell_at == float("inf") or not self._raft.is_raft_leader:
             return wait_s
-        return min(wait_s, max(0.0, self._tell_at - pinned.now()))
+        return min(wait_s, max(0.0, self._tell_at - monotonic()))
 
     def announce_due(self) -> None:
         """Tell the followers what they may apply, where no entries did; want no answer to it."""
-        if pinned.now() < self._tell_at:
+        if monotonic() < self._tell_at:
             return
         self._tell_at = float("inf")
         raft, last = self._raft, self._raft.journal.last
@@ -135,7 +135,7 @@ class Replication:
             return
         if ack.number < self._since.get(peer.id, 0):
             return
-        raft.last_response[peer] = pinned.now()
+        raft.last_response[peer] = monotonic()
         raft.reads.answered(peer.id, ack.number)
         if ack.success:
             matched = ack.next_index - 1

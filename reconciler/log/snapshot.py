@@ -13,8 +13,7 @@ from pathlib import Path
 import msgspec
 
 from reconciler.errors import NotFound
-from reconciler.log import journal
-from reconciler.log import settings as configuration
+from reconciler.log import journal, settings
 from reconciler.log.disk import Disk, DiskFailed, LogDamaged, replace_file
 from reconciler.log.journal import Entry
 from reconciler.log.settings import Membership
@@ -44,7 +43,7 @@ class Snapshot(msgspec.Struct, frozen=True):
 
 def encode(snapshot: Snapshot) -> bytes:
     """The file, and what crosses the network: magic, head, checksum, members, state."""
-    members = b"" if snapshot.members is None else configuration.encode(snapshot.members)
+    members = b"" if snapshot.members is None else settings.encode(snapshot.members)
     prefix = _MEMBERS.pack(len(members)) + members
     head = _HEAD.pack(snapshot.index, snapshot.term, len(prefix) + len(snapshot.state))
     crc = zlib.crc32(snapshot.state, zlib.crc32(prefix, zlib.crc32(head)))
@@ -73,7 +72,7 @@ def decode(data: bytes, path: str) -> Snapshot:
 def _open_body(body: bytes) -> tuple[bytes, Membership | None]:
     (size,) = _MEMBERS.unpack_from(body)
     end = _MEMBERS.size + size
-    members = configuration.decode(body[_MEMBERS.size : end]) if size else None
+    members = settings.decode(body[_MEMBERS.size : end]) if size else None
     return body[end:], members
 
 

@@ -15,9 +15,8 @@ import struct
 from collections import deque
 from collections.abc import Callable
 
-from reconciler.log import settings as pinned
 from reconciler.log import wire
-from reconciler.log.core import Peer, PeerTransport
+from reconciler.log.core import Peer, PeerTransport, monotonic
 from reconciler.log.disk import LogFailed
 from reconciler.log.replication import ProtocolBroken
 from reconciler.log.settings import Member, Settings
@@ -108,7 +107,7 @@ class TlsTransport(PeerTransport):
 
     def tick(self) -> None:
         """Dial who is missing, close who is silent, read on where reading was cut short."""
-        now = pinned.now()
+        now = monotonic()
         if now >= self._look_at:
             self._look_at = now + LOOK_S
             self._look(now)
@@ -124,11 +123,11 @@ class TlsTransport(PeerTransport):
         closed soon. epoll says again who is left.
         """
         knocking, self._knocking = self._knocking, {}
-        until = pinned.now() + GREETING_S
+        until = monotonic() + GREETING_S
         for each in sorted(knocking, key=lambda each: (each.was_answered, each.heard_at),
                            reverse=True):
             each.advance(knocking[each])
-            if pinned.now() >= until:
+            if monotonic() >= until:
                 return
 
     def _look(self, now: float) -> None:
@@ -218,7 +217,7 @@ class TlsTransport(PeerTransport):
                 if error.errno in (errno.EMFILE, errno.ENFILE):
                     # epoll would say at once, and for ever, that somebody waits.
                     self.poller.unsubscribe(self._listener.fileno())
-                    self._accepts_at = pinned.now() + FULL_S
+                    self._accepts_at = monotonic() + FULL_S
                 return
             if len(self._strangers) >= MAX_STRANGERS:
                 self._strangers[0].close("too many handshakes at once")
@@ -240,7 +239,7 @@ class Connection:
     def __init__(self, transport: TlsTransport, raw: socket.socket, dialled: str | None) -> None:
         self._transport, self._raw, self.dialled = transport, raw, dialled
         self.peer: Peer | None = None
-        self.heard_at = pinned.now()
+        self.heard_at = monotonic()
         self._tls: ssl.SSLSocket | None = None
         self._incoming, self._outgoing = bytearray(), bytearray()
         self._closed = False
@@ -334,7 +333,7 @@ class Connection:
         subject = (self._tls.getpeercert() or {}).get("subjectAltName", ())
         names = frozenset(str(item[1]) for item in subject if item[0] == "DNS")
         self._want(READ)
-        self.heard_at = pinned.now()
+        self.heard_at = monotonic()
         self._transport.established(self, names)
 
     def _receive(self) -> None:
@@ -347,7 +346,7 @@ class Connection:
             if not data:
                 self.close("closed by the peer")
                 return
-            self.heard_at = pinned.now()
+            self.heard_at = monotonic()
             self._incoming += data
             self._take_frames()
             if self._closed:

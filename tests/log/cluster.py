@@ -13,39 +13,14 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
-import msgspec
-
 from reconciler.log.replica import Member, Replica, Settings
 from reconciler.log.settings import Timing
 from tests.log.certificates import Authority
+from tests.log.member import Ledger
 from tests.ports import free_port
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 60.0  # generous: the machine may be busy with something else
-
-
-class Ledger:
-    """A machine that remembers every command; its result is how many there are."""
-
-    def __init__(self) -> None:
-        self.items: list[tuple[int, bytes]] = []
-
-    @property
-    def commands(self) -> list[bytes]:
-        return [command for _, command in self.items]
-
-    def apply(self, index: int, command: bytes) -> object:
-        self.items.append((index, command))
-        return len(self.items)
-
-    def dump(self) -> bytes:
-        return msgspec.msgpack.encode(self.items)
-
-    def load(self, snapshot: bytes) -> None:
-        self.items = msgspec.msgpack.decode(snapshot, type=list[tuple[int, bytes]])
-
-    def reset(self) -> None:
-        self.items = []
 
 
 def free_members(count: int) -> tuple[Member, ...]:
@@ -103,6 +78,9 @@ class Cluster:
 
     def _leaders(self) -> list[Replica]:
         return [replica for replica in self.replicas.values() if replica.is_leader]
+
+    def name_of(self, replica: Replica) -> str:
+        return next(name for name, each in self.replicas.items() if each is replica)
 
     def followers(self) -> list[Replica]:
         return [replica for replica in self.replicas.values() if not replica.is_leader]
@@ -237,7 +215,7 @@ class ProcessCluster:
         outcome was open may be among them, so that their number alone does not tell."""
         async with asyncio.timeout(DEADLINE_S):
             while True:
-                answer = await self.processes[name].ask(commands=True)
+                answer = await self.processes[name].ask(commands=at_least)
                 commands = answer["commands"]
                 assert isinstance(commands, list)
                 found = [base64.b64decode(command) for command in commands]

@@ -12,9 +12,34 @@ import json
 import sys
 from pathlib import Path
 
+import msgspec
+
 from reconciler.errors import MillError
 from reconciler.log.replica import AddLearner, Change, Member, Promote, Remove, Replica, Settings
-from tests.log.cluster import Ledger
+
+
+class Ledger:
+    """A machine that remembers every command; its result is how many there are."""
+
+    def __init__(self) -> None:
+        self.items: list[tuple[int, bytes]] = []
+
+    @property
+    def commands(self) -> list[bytes]:
+        return [command for _, command in self.items]
+
+    def apply(self, index: int, command: bytes) -> object:
+        self.items.append((index, command))
+        return len(self.items)
+
+    def dump(self) -> bytes:
+        return msgspec.msgpack.encode(self.items)
+
+    def load(self, snapshot: bytes) -> None:
+        self.items = msgspec.msgpack.decode(snapshot, type=list[tuple[int, bytes]])
+
+    def reset(self) -> None:
+        self.items = []
 
 
 def settings(
@@ -51,8 +76,9 @@ async def answer(replica: Replica, ledger: Ledger, question: dict[str, str]) -> 
                 return {"index": await replica.read_index(2.0)}
             except MillError as error:
                 return {"error": type(error).__name__}
-        case {"commands": _}:
-            return {"commands": [base64.b64encode(each).decode() for each in ledger.commands]}
+        case {"commands": int(at_least)}:  # none before there are so many: they may be megabytes
+            held = ledger.commands if len(ledger.items) >= at_least else []
+            return {"commands": [base64.b64encode(each).decode() for each in held]}
         case {"status": _}:
             return {
                 "leading": replica.is_leader,

@@ -46,7 +46,7 @@ async def written(replica: Replica, count: int) -> list[tuple[int, bytes]]:
 
 async def several_snapshots(cluster: Cluster) -> tuple[Replica, Path, list[tuple[int, bytes]]]:
     leader = await cluster.leader()
-    name = next(name for name, each in cluster.replicas.items() if each is leader)
+    name = cluster.name_of(leader)
     items = await written(leader, 1000)
     folder = cluster.folder / name
     assert len(files(folder, "snapshot")) >= 3

@@ -12,7 +12,8 @@ from reconciler.log import snapshot
 from reconciler.log.journal import Entry, Journal
 from reconciler.log.raft import Compaction
 from reconciler.log.replica import Replica
-from tests.log.cluster import Cluster, Ledger, until
+from tests.log.cluster import Cluster, until
+from tests.log.member import Ledger
 from tests.sim.disk import SimDisk
 
 pytestmark = pytest.mark.stored_data

@@ -13,8 +13,9 @@ import pytest
 from reconciler.errors import MillError
 from reconciler.log import journal, snapshot
 from reconciler.log.replica import LogClosed, LogDamaged, Replica, Settings, Timing
-from tests.log.cluster import Cluster, Ledger, until
+from tests.log.cluster import Cluster, until
 from tests.log.faulty_disk import Faults, FaultyDisk
+from tests.log.member import Ledger
 from tests.points import some
 
 pytestmark = pytest.mark.stored_data
@@ -138,7 +139,7 @@ async def test_the_cluster_goes_on_without_the_node_whose_disk_fails(tmp_path: P
     try:
         for number in range(3):
             leader = await cluster.leader()
-            name = next(n for n, each in cluster.replicas.items() if each is leader)
+            name = cluster.name_of(leader)
             await leader.propose(b"before %d" % number)
             faults[name].arm(0, errno.EIO)
             with pytest.raises(MillError):

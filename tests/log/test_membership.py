@@ -26,7 +26,8 @@ from reconciler.log.replica import (
     Remove,
     Replica,
 )
-from tests.log.cluster import DEADLINE_S, Cluster, Ledger, free_members, running, until
+from reconciler.log.settings import Timing
+from tests.log.cluster import DEADLINE_S, Cluster, free_members, running, until
 
 
 def cluster_of(
@@ -168,7 +169,10 @@ async def test_a_learner_follows_and_its_absence_hinders_nobody(tmp_path: Path) 
 
 
 async def test_learners_alone_elect_nobody(tmp_path: Path) -> None:
-    cluster = cluster_of(tmp_path, 3, 1)
+    # Nobody can depose the one voter, however soon the others lose patience.
+    hasty = Timing(election_min_s=0.1, election_max_s=0.2, heartbeat_s=0.02)
+    cluster = Cluster(tmp_path, 3, timing=hasty)
+    cluster.founding = cluster.members[:1]
     try:
         await cluster.start()
         for member in cluster.members[1:]:
@@ -177,7 +181,7 @@ async def test_learners_alone_elect_nobody(tmp_path: Path) -> None:
         await cluster.stop("node-1")
         terms = {name: each.term for name, each in cluster.replicas.items()}
         with pytest.raises(TimeoutError):
-            async with asyncio.timeout(3 * cluster.settings("node-2").timing.election_max_s):
+            async with asyncio.timeout(5 * hasty.election_max_s):
                 await cluster.leader()
         assert {name: each.term for name, each in cluster.replicas.items()} == terms
     finally:
@@ -244,7 +248,7 @@ async def test_the_last_voter_cannot_go_and_two_cannot_become_one_that_is_dead(
 async def test_a_leader_that_is_removed_hands_over_first(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as cluster:
         leader = await cluster.leader()
-        name = next(name for name, each in cluster.replicas.items() if each is leader)
+        name = cluster.name_of(leader)
         await write(cluster, b"before")
         with pytest.raises(NotLeader):
             await leader.change(Remove(name))
@@ -396,4 +400,3 @@ async def test_a_certificate_is_read_again_for_new_connections(tmp_path: Path) -
         await cluster.start("node-2")
         await write(cluster, b"three")
         assert await cluster.agree() == [b"one", b"two", b"three"]
-        assert isinstance(cluster.ledgers["node-1"], Ledger)

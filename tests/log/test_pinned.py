@@ -17,7 +17,6 @@ import pysyncobj.tcp_connection
 import pytest
 
 from reconciler.log import core, raft, wire
-from reconciler.log import settings as pinned
 from tests.sim.world import NullPoller
 
 METHODS = vars(pysyncobj.syncobj.SyncObj)
@@ -25,21 +24,21 @@ FIELDS = frozenset(pysyncobj.syncobj.SyncObj.__init__.__code__.co_names)
 
 
 def test_another_version_of_pysyncobj_is_refused() -> None:
-    with pytest.raises(pinned.Unpinned, match=r"0\.3\.18"):
-        pinned.check("0.3.18", METHODS, FIELDS)
+    with pytest.raises(core.Unpinned, match=r"0\.3\.18"):
+        core.check("0.3.18", METHODS, FIELDS)
 
 
-@pytest.mark.parametrize("name", [*pinned.OVERRIDDEN, *pinned.CALLED])
+@pytest.mark.parametrize("name", [*core.OVERRIDDEN, *core.CALLED])
 def test_a_missing_method_is_refused(name: str) -> None:
     methods = {key: value for key, value in METHODS.items() if key != name}
-    with pytest.raises(pinned.Unpinned, match=re.escape(name)):
-        pinned.check(pinned.VERSION, methods, FIELDS)
+    with pytest.raises(core.Unpinned, match=re.escape(name)):
+        core.check(core.VERSION, methods, FIELDS)
 
 
-@pytest.mark.parametrize("name", pinned.FIELDS)
+@pytest.mark.parametrize("name", core.FIELDS)
 def test_a_missing_field_is_refused(name: str) -> None:
-    with pytest.raises(pinned.Unpinned, match=re.escape(name)):
-        pinned.check(pinned.VERSION, METHODS, FIELDS - {name})
+    with pytest.raises(core.Unpinned, match=re.escape(name)):
+        core.check(core.VERSION, METHODS, FIELDS - {name})
 
 
 def test_every_private_name_that_the_package_uses_is_checked() -> None:
@@ -47,12 +46,11 @@ def test_every_private_name_that_the_package_uses_is_checked() -> None:
     used = {
         name
         for file in folder.glob("*.py")
-        if file.name != "pinned.py"
         for name in re.findall(r"_SyncObj__\w+", file.read_text())
     }
-    assert used <= {*pinned.OVERRIDDEN, *pinned.CALLED, *pinned.FIELDS}
+    assert used <= {*core.OVERRIDDEN, *core.CALLED, *core.FIELDS}
     overriding = {name for name in (*vars(raft.Raft), *vars(core.Core)) if name in METHODS}
-    assert overriding - {"__init__", "__module__", "__doc__"} == set(pinned.OVERRIDDEN)
+    assert overriding - {"__init__", "__module__", "__doc__"} == set(core.OVERRIDDEN)
 
 
 class Trap:
@@ -79,7 +77,7 @@ def test_no_pickle_is_loaded_by_what_is_left_of_pysyncobj() -> None:
         lambda: pysyncobj.journal.loads(frame),
     ]
     for attempt in attempts:
-        with pytest.raises(pinned.PickleReached):
+        with pytest.raises(core.PickleReached):
             attempt()
     # The path by which a peer's first frame was code: it ends in a bare except, so look inside.
     connection_type = pysyncobj.tcp_connection.TcpConnection

@@ -11,13 +11,10 @@ from reconciler.log import journal, rejoin, snapshot
 from reconciler.log.disk import OsDisk
 from reconciler.log.journal import Journal
 from reconciler.log.replica import LogDamaged, LogFailed, Membership, Replica
-from tests.log.cluster import Cluster, Ledger, free_members, running, until
+from tests.log.cluster import Cluster, free_members, running, until
+from tests.log.member import Ledger
 
 pytestmark = pytest.mark.stored_data
-
-
-def name_of(cluster: Cluster, replica: Replica) -> str:
-    return next(name for name, each in cluster.replicas.items() if each is replica)
 
 
 async def _write(cluster: Cluster, first: int, end: int) -> None:
@@ -31,7 +28,7 @@ async def test_a_damaged_node_comes_back_from_its_peers(
 ) -> None:
     async with running(tmp_path, 3, snapshot_bytes=snapshot_bytes) as cluster:
         await _write(cluster, 0, 30)
-        name = name_of(cluster, cluster.followers()[0])
+        name = cluster.name_of(cluster.followers()[0])
         await cluster.stop(name)
         file = tmp_path / name / journal.NAME
         data = file.read_bytes()
@@ -47,7 +44,7 @@ async def test_a_damaged_node_comes_back_from_its_peers(
         await _write(cluster, 30, 40)
         assert len(await cluster.agree()) == 40
         # It counts again: without one of the others nothing is committed but by its vote.
-        leader = name_of(cluster, await cluster.leader())
+        leader = cluster.name_of(await cluster.leader())
         await cluster.stop(next(n for n in cluster.replicas if n not in (name, leader)))
         await _write(cluster, 40, 45)
         assert len(await cluster.agree()) == 45
@@ -58,7 +55,7 @@ async def test_an_empty_log_waits_until_every_other_voter_has_said_its_term(
 ) -> None:
     async with running(tmp_path, 3) as cluster:
         await _write(cluster, 0, 5)
-        lost, away = (name_of(cluster, each) for each in cluster.followers())
+        lost, away = (cluster.name_of(each) for each in cluster.followers())
         await cluster.stop(lost, away)
         rejoin.begin(tmp_path / lost)
         await cluster.start(lost)

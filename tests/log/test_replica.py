@@ -21,7 +21,8 @@ from reconciler.log.replica import (
 )
 from reconciler.log.settings import Timing
 from reconciler.log.wire import MAX_COMMAND_BYTES
-from tests.log.cluster import Cluster, Ledger, running, until
+from tests.log.cluster import Cluster, running, until
+from tests.log.member import Ledger
 
 
 async def test_three_replicas_apply_the_same_commands_in_the_same_order(tmp_path: Path) -> None:
@@ -46,7 +47,7 @@ async def test_the_result_is_of_this_command_and_already_applied_here(tmp_path: 
 async def test_a_follower_refuses_and_names_the_leader(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as cluster:
         leader = await cluster.leader()
-        name = next(name for name, each in cluster.replicas.items() if each is leader)
+        name = cluster.name_of(leader)
         follower = cluster.followers()[0]
         await until(lambda: follower.leader == name, "the follower knows the leader")
         with pytest.raises(NotLeader) as refused:
@@ -107,7 +108,7 @@ async def test_a_graceful_stop_hands_leadership_over(tmp_path: Path) -> None:
         await leader.propose(b"before")
         await cluster.agree()
         term = leader.term
-        name = next(name for name, each in cluster.replicas.items() if each is leader)
+        name = cluster.name_of(leader)
         told: list[tuple[bool, int]] = []
         leader.on_leadership(lambda leading, term: told.append((leading, term)))
         await cluster.stop(name)
@@ -168,7 +169,7 @@ async def test_an_empty_follower_catches_up_by_snapshot_while_the_cluster_serves
         await cluster.stop(absent)
         for _ in range(20):
             await asyncio.gather(*(leader.propose(bytes(1000)) for _ in range(32)))
-        lead = next(name for name, each in cluster.replicas.items() if each is leader)
+        lead = cluster.name_of(leader)
         assert (tmp_path / lead / snapshot.NAME).exists()
 
         def kept() -> int:  # room for more is zeros

@@ -14,8 +14,7 @@ import time
 import traceback
 from dataclasses import dataclass
 
-from reconciler.log import rejoin
-from reconciler.log import settings as pinned
+from reconciler.log import core, rejoin
 from reconciler.log.rejoin import is_rejoining
 from reconciler.log.settings import Membership
 from tests.sim import hard
@@ -86,7 +85,7 @@ def run(
             reshaping.end()
         return dataclasses.replace(_settle(world, seed, steps), wiped=wiped)
     finally:
-        pinned.use_time(time.monotonic, random.Random())
+        core.use_time(time.monotonic, random.Random())
 
 
 def run_seed(seed: int, **kinds: bool) -> None:
@@ -104,7 +103,7 @@ def _run_hard(seed: int, steps: int, kind: type[hard.Hardship]) -> Report:
             hardship.step(number)
         return _settle(world, seed, steps)
     finally:
-        pinned.use_time(time.monotonic, random.Random())
+        core.use_time(time.monotonic, random.Random())
 
 
 def _may_lose(world: World, node: SimNode) -> bool:

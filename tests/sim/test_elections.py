@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from reconciler.errors import MillError
-from reconciler.log import settings
+from reconciler.log import core
 from reconciler.log.disk import NotLeader
 from reconciler.log.settings import Timing
 from tests.sim.world import SimNode, World
@@ -21,7 +21,7 @@ PATIENCE_S = Timing().election_min_s
 @pytest.fixture(autouse=True)
 def _real_clock_afterwards() -> Iterator[None]:
     yield
-    settings.use_time(time.monotonic, random.Random())
+    core.use_time(time.monotonic, random.Random())
 
 
 def _calm(seed: int, voters: int) -> World:

@@ -8,8 +8,7 @@ from collections.abc import Callable
 import msgspec
 
 from reconciler.errors import MillError
-from reconciler.log import rejoin, wire
-from reconciler.log import settings as pinned
+from reconciler.log import core, rejoin, wire
 from reconciler.log.core import Peer, PeerTransport
 from reconciler.log.disk import DiskFailed
 from reconciler.log.journal import Entry, Journal
@@ -188,7 +187,7 @@ class World:
         self.timing = timing or Timing()
         self.now_s = 1000.0
         self._skew_s = 0.0
-        pinned.use_time(lambda: self.now_s + self._skew_s, rng)
+        core.use_time(lambda: self.now_s + self._skew_s, rng)
         self.chunk_bytes = rng.choice(CHUNK_BYTES)
         self.invariants = Invariants()
         self.network = Network(rng, wild=wild, slow_s=slow_s)
