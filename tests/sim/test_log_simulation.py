@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from pysyncobj.syncobj import _RAFT_STATE
 
-from reconciler.log import settings
+from reconciler.log import core
 from reconciler.log.core import Peer
 from reconciler.log.journal import NO_OP, Entry
 from reconciler.log.wire import Vote
@@ -68,7 +68,7 @@ def test_the_seeds_of_changing_members_change_them() -> None:
 
 
 @pytest.mark.parametrize("kind", ["stale_acks", "rivals", "lost_names", "stale_reads"])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", some(range(3), 3))
 def test_worlds_made_for_rare_mistakes_find_none(kind: str, seed: int) -> None:
     assert run.run(seed, **{kind: True}).acked > 0
 
@@ -134,7 +134,7 @@ def test_a_vote_that_comes_twice_counts_once_whatever_comes_between() -> None:
         raft.receive(Peer("n3"), Vote(6))
         assert raft.is_raft_leader
     finally:
-        settings.use_time(time.monotonic, random.Random())
+        core.use_time(time.monotonic, random.Random())
 
 
 def test_what_a_majority_holds_is_committed_once_an_entry_of_this_term_is() -> None:
@@ -155,4 +155,4 @@ def test_what_a_majority_holds_is_committed_once_an_entry_of_this_term_is() -> N
             raft.count_commits()
             assert raft.commit_index == committed, held
     finally:
-        settings.use_time(time.monotonic, random.Random())
+        core.use_time(time.monotonic, random.Random())

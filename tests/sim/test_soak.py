@@ -15,11 +15,14 @@ def test_a_later_run_goes_on_where_the_last_one_stopped(tmp_path: Path) -> None:
     first = Soak(state, "old")
     first.add("log", 0, 10, [7])
     first.add("log", 10, 20, [])
+    first.add("whole", 0, 10, [])
     later = Soak(state, "new")
-    assert (later.next("log"), later.next("whole")) == (20, 0)
+    assert (later.next("log"), later.next("whole"), later.next("log, bad disks")) == (20, 10, 0)
     later.add("log", 20, 30, [])
-    assert (later.count(), later.count(present=True)) == (30, 10)
+    assert (later.count(), later.count(present=True), later.count(kind="log")) == (40, 10, 30)
     assert (later.failures(), later.failures(present=True)) == ([("log", 7)], [])
+    assert [(r.first, r.end, r.code) for r in later.ranges] == [
+        (0, 20, "old"), (0, 10, "old"), (20, 30, "new")]
 
 
 def test_no_more_seeds_are_run_than_the_goal_asks_for(tmp_path: Path) -> None:
