@@ -167,19 +167,23 @@ while True:
 
 
 def test_a_kill_in_the_middle_of_a_renewal_leaves_a_pair_that_loads(tmp_path: Path) -> None:
-    for number in range(8):
-        folder = tmp_path / str(number)
-        with subprocess.Popen([sys.executable, "-c", _WRITER, str(folder)], cwd=Path.cwd(),
-                              stdout=subprocess.PIPE) as writer:
+    """Who is stopped leaves what one leaves who is killed at that point, and can go on to more."""
+    with subprocess.Popen([sys.executable, "-c", _WRITER, str(tmp_path)], cwd=Path.cwd(),
+                          stdout=subprocess.PIPE) as writer:
+        try:
             assert writer.stdout is not None
             assert writer.stdout.readline() == b"begins\n"
-            for _ in range(20):  # while it is being replaced, it always is a pair
-                load_identity(folder)
-            os.kill(writer.pid, signal.SIGKILL)
-            writer.wait()
-        assert load_identity(folder).cert_pem
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(
-            folder / "cert.pem", folder / "key.pem")
+            for end in (*[signal.SIGSTOP] * 15, signal.SIGKILL):
+                os.kill(writer.pid, signal.SIGCONT)
+                for _ in range(20):  # while it is being replaced, it always is a pair
+                    load_identity(tmp_path)
+                os.kill(writer.pid, end)
+                os.waitid(os.P_PID, writer.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+                assert load_identity(tmp_path).cert_pem
+                ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(
+                    tmp_path / "cert.pem", tmp_path / "key.pem")
+        finally:
+            writer.kill()
 
 
 async def test_a_certificate_that_ended_opens_nothing(tmp_path: Path) -> None:

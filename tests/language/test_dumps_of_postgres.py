@@ -27,7 +27,11 @@ class Server:
         self.folder = folder
         folder.mkdir(mode=0o777)
         folder.chmod(0o777)
-        self.run("initdb", "-N", "-U", "me", "-A", "trust", "-D", f"{folder}/data")
+
+    def start(self, like: Server) -> None:
+        """With a copy of the other's data."""
+        folder = self.folder
+        self.run("cp", "-a", f"{like.folder}/data", f"{folder}/data")
         self.run("pg_ctl", "start", "-w", "-D", f"{folder}/data", "-l", f"{folder}/log", "-o",
                  f"-k {folder} -c listen_addresses= -c fsync=off")
 
@@ -46,20 +50,29 @@ class Server:
                         given="\n".join(lines))
 
 
+@pytest.fixture(scope="module")
+def fresh() -> Iterator[Server]:
+    """One that never runs."""
+    with tempfile.TemporaryDirectory(prefix="mill-pg-") as base:  # others may not enter pytest's
+        Path(base).chmod(0o755)
+        made = Server(Path(base) / "fresh")
+        made.run("initdb", "-N", "-U", "me", "-A", "trust", "-D", f"{made.folder}/data")
+        yield made
+
+
 @pytest.fixture
-def servers() -> Iterator[list[Server]]:
-    base = Path(tempfile.mkdtemp(prefix="mill-pg-"))  # others may not enter pytest's folders
-    base.chmod(0o755)
+def servers(fresh: Server) -> Iterator[list[Server]]:
     begun: list[Server] = []
     try:
         for name in ("old", "new"):
-            begun.append(Server(base / name))
+            begun.append(Server(fresh.folder.with_name(name)))
+            begun[-1].start(like=fresh)
             begun[-1].sql(*FILLED)
         yield begun
     finally:
         for one in begun:
             one.run("pg_ctl", "stop", "-m", "immediate", "-D", f"{one.folder}/data")
-        shutil.rmtree(base)
+            shutil.rmtree(one.folder)
 
 
 @pytest.mark.parametrize("options", [(), ("--clean",)])

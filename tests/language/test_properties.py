@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 from reconciler.language.format import format_text
 from reconciler.language.spec import spec_hash
 from tests.language.manifests import read
+from tests.points import ALL
 
-BOUNDED = settings(max_examples=150, deadline=None,
-                   suppress_health_check=[HealthCheck.too_slow])
+BOUNDED = settings(max_examples=1_500 if ALL else 75, suppress_health_check=[HealthCheck.too_slow])
 
 # Pieces of a string: as written between quotes, and what they say.
 _PIECES = st.lists(st.sampled_from([

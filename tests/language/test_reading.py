@@ -75,7 +75,7 @@ def peak_bytes(pid: int | None) -> int:
 
 async def test_a_reading_that_takes_too_much_memory_is_a_problem_and_the_next_one_works(reader):
     await reader.start()
-    tight = Reader(memory_bytes=peak_bytes(reader.child_pid) + 6 * 1024**2, cpu_s=3)
+    tight = Reader(memory_bytes=peak_bytes(reader.child_pid) + 6 * 1024**2, cpu_s=1)
     try:
         reading = await tight.read(COSTLY)
         # Just below its limit a process may crawl before it fails: then time ends it first.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import subprocess
 import sys
 from pathlib import Path
@@ -12,8 +13,11 @@ import pytest
 from reconciler.language.read import read_manifest
 from reconciler.language.source import MAX_FILE_BYTES, Problem, render, render_all
 from tests.language.manifests import place, problem, read, service
+from tests.points import ALL
 
 ROOM = MAX_FILE_BYTES - 40
+MANY = 5_000 if ALL else 1_200
+"""Of what is parsed to its end: deeper than any stack, and in `make soak` near the bound."""
 
 
 @pytest.mark.parametrize(("text", "column", "message", "hint"), [
@@ -121,11 +125,12 @@ HOSTILE = {
     "blocks": (b"a {" * 50_000, "nested more than 16 levels deep"),
     "numbers": (b"a = [" + b"1," * (ROOM // 2) + b"]", "more than 60000 words and signs"),
     "sums": (b"a = 1" + b"+1" * (ROOM // 2), "more than 60000 words and signs"),
-    "short sum": (b"a = 1" + b"+1" * 20_000, "stands outside any block"),
-    "indices": (b"a = a" + b"[0]" * 15_000, "stands outside any block"),
+    "short sum": (b"a = 1" + b"+1" * 4 * MANY, "stands outside any block"),
+    "indices": (b"a = a" + b"[0]" * 3 * MANY, "stands outside any block"),
     "negations": (b"a = " + b"!" * 50_000 + b"1", "unexpected `!`"),
     "heredoc": (b"a = <<E\n" + b"x\n" * (ROOM // 2), "has no closing line"),
-    "heredocs": (b"".join(b"a = <<T%d\nT%d\n" % (n, n) for n in range(9000)), "outside any block"),
+    "heredocs": (b"".join(b"a = <<T%d\nT%d\n" % (n, n) for n in range(MANY * 9 // 5)),
+                 "outside any block"),
     "semicolons": (b";" * ROOM, "more than 60000 words and signs"),
     "an open string": (b'a = "' + b"x" * ROOM, "the string is not closed"),
     "an open comment": (b"/*" + b"x" * ROOM, "the comment is never closed"),
@@ -134,8 +139,8 @@ HOSTILE = {
     "dots": (b"a = " + b"a." * (ROOM // 2) + b"!", "more than 60000 words and signs"),
     "digits": (b"a = " + b"9" * ROOM, "is not a number"),
     "exponent": (b'service "a" { image = "a"; port = 1e999 }', "whole number from 1 to 65535"),
-    "attributes": (b"a=1\n" * 15_000, "stands outside any block"),
-    "services": (b'service "a" {}\n' * 9_000, "a service needs `image`"),
+    "attributes": (b"a=1\n" * 3 * MANY, "stands outside any block"),
+    "services": (b'service "a" {}\n' * (MANY * 9 // 5), "a service needs `image`"),
     "brackets in a name": (b'service "' + b"(" * 200_000 + b'" { image = "a" }', "is not a name"),
 }
 
@@ -157,6 +162,13 @@ def test_hostile_text_gets_a_clear_error(name):
 ], ids=["new lines", "crlf", "blanks", "comments", "inline comments", "semicolons", "slashes"])
 def test_a_great_deal_of_nothing_is_an_empty_manifest(text):
     assert read_manifest({"h.mill": text}).problems == ()
+
+
+@pytest.mark.parametrize("text", ["a = 1", "a = = 1"])
+def test_a_reading_leaves_the_collector_of_garbage_as_it_was(text):
+    before = gc.isenabled()
+    read(text)
+    assert gc.isenabled() is before
 
 
 def test_too_much_together_is_told_before_any_of_it_is_read():
