@@ -402,6 +402,9 @@ async def test_a_killed_first_process_is_replaced(repository: Repository) -> Non
         assert await look(poller, repository.url, sha) == Unchanged(sha)
         (first,) = below("self") - others
         os.kill(first, signal.SIGKILL)
+        async with asyncio.timeout(60):  # while it dies it still takes orders, and loses them
+            while Path(f"/proc/{first}").exists():
+                await asyncio.sleep(0.01)
         for _ in range(2):
             assert await look(poller, repository.url, sha) == Unchanged(sha)
         await read(poller, repository.url)
