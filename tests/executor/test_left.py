@@ -68,3 +68,25 @@ async def test_what_is_left_becomes_the_data_of_the_services_volume(tmp_path: Pa
         await desk.delete("db.2")
         with pytest.raises(NotFound, match="no container left db"):
             await desk.keep("db", "")
+
+
+async def test_data_that_was_set_aside_is_deleted_alone_by_its_folders_name(tmp_path: Path) -> None:
+    async with world(tmp_path) as w:
+        assert w.volumes is not None
+        data = Volume(name="data", path="/data", size_bytes=GIB)
+        await w.ended(await w.deploy(service("db", volumes=(data,))))
+        (first,) = w.containers()
+        before, desk = w.ledger.state.volumes["data"], Volumes(w.ledger, w.volumes)
+        await leave(w, before.node, "db.1")
+        await w.volumes.links.within(20, desk.left)
+        await desk.keep("db.1", "")
+        await w.ledger.until(lambda s: s.allocations[first].status == "stopped")
+        now, folders = w.ledger.state.volumes["data"], w.nodes[before.node].volumes.mounts.folder
+        with pytest.raises(NotFound, match="no older copy"):
+            await desk.delete(now.folder)
+        assert (folders / before.folder).is_dir()
+        await desk.delete(before.folder)
+        assert not (folders / before.folder).exists()
+        assert (folders / now.folder / "rows").read_text() == "1"
+        after = w.ledger.state.volumes["data"]
+        assert (after.folder, after.copies) == (now.folder, ())

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Collection
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 import msgspec
 import structlog
@@ -19,9 +19,9 @@ from reconciler.executor.agents import Agents
 from reconciler.executor.peers import Peers
 from reconciler.executor.requests import MoveStep
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_volumes import holders, keep_folder
+from reconciler.fsm.apply_volumes import holders, keep_folder, older_copy
 from reconciler.fsm.codec import check_all_know
-from reconciler.fsm.records import VolumeMove, VolumeRecord, folder_name, kept
+from reconciler.fsm.records import VolumeCopy, VolumeMove, VolumeRecord, folder_name, kept
 from reconciler.fsm.state import State
 from reconciler.fsm.step import Refused
 from reconciler.language.rules import NAME
@@ -64,13 +64,29 @@ class Volumes(msgspec.Struct, frozen=True):
     loop: VolumeLoop
 
     async def delete(self, name: str, request: str = "") -> None:
-        """Its data goes, everywhere; so does what a container left, by its id. NotFound;
-        CommandRefused while it is used."""
-        if "." in name:  # which no volume's name has
-            await self._drop(*self._left(name))
+        """A volume's data goes, everywhere; or one older copy of it, by its folder; or what a
+        container left, by its id. NotFound; CommandRefused while it is used."""
+        if "." not in name:  # which the names of the other two have
+            self._known(name)
+            await self.ledger.propose(c.DeleteVolume(name, request=request))
             return
-        self._known(name)
-        await self.ledger.propose(c.DeleteVolume(name, request=request))
+        for record in self.ledger.state.volumes.values():
+            if copy := older_copy(self.ledger.state, record.name, name):
+                await self._drop_copy(record, copy)
+                return
+        if all(one.id != name for _, one in self.left()):
+            raise NotFound(f"no container left {name[:64]}, and no older copy is called so",
+                           hint="mill volume list shows what was left, mill volume show NAME the "
+                                "older copies of a volume")
+        await self._drop(*self._left(name))
+
+    async def _drop_copy(self, record: VolumeRecord, copy: VolumeCopy) -> None:
+        known = self.ledger.state.backups.get(record.name)
+        if known and known.job and known.job.kind == "restore":  # it may be of this very copy
+            raise Conflict(f"volume {record.name} is being restored", hint="wait until it is done")
+        await self.loop.calls.drop(copy.node, copy.folder)
+        with suppress(CommandRefused):  # the loop has seen first that the folder is gone
+            await self.ledger.propose(c.DropCopy(record.name, copy.folder))
 
     def left(self) -> list[tuple[str, LeftFolder]]:
         """What containers left where no volume is, with its node, by id; what became a volume is
