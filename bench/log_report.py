@@ -104,7 +104,7 @@ def _ratios(rounds: Sequence[Mapping[str, Figures]]) -> str:
 
 
 def _figure(figures: Figures, name: str) -> float:
-    return dict(figures)[name]  # type: ignore[return-value]  # all three are floats
+    return dict(figures)[name]
 
 
 def _failovers(failovers: tuple[list[float], list[float]]) -> str:

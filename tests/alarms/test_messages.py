@@ -92,7 +92,7 @@ async def told(hook: Web) -> Told:
 
 
 def ids(message: dict[str, object], part: str = "began") -> list[str]:
-    return [one["id"] for one in message[part]]  # type: ignore[attr-defined]  # a list of objects
+    return [one["id"] for one in message[part]]
 
 
 async def test_a_cause_is_told_once_with_what_follows_from_it_and_once_when_it_is_over(
@@ -103,7 +103,7 @@ async def test_a_cause_is_told_once_with_what_follows_from_it_and_once_when_it_i
     async with told.leading():
         first = await hook.message()
         assert ids(first) == ["node:node-2"]
-        (began,) = first["began"]  # type: ignore[misc]  # a list
+        (began,) = first["began"]
         assert [one["id"] for one in began["so"]] == ["service:db", "service:web"]
         assert (began["hint"], began["line"]) == ("start it", "mill nodes")
         await told.until(lambda: bool(told.ledger.state.told))
@@ -237,7 +237,7 @@ HOSTILE = ("<!channel> *web* `x` @everyone\r\nBcc: all@example.com\r\n\r\n"
 @pytest.mark.parametrize("way", ["slack", "discord", "ntfy"])
 async def test_what_a_user_wrote_stays_text(told: Told, hook: Web, way: str) -> None:
     told.secrets["way"] = f"{hook.url}/topic"
-    await told.deploy(AlarmSpec(name="chat", **{way: "way"}))  # type: ignore[arg-type]  # one of its ways
+    await told.deploy(AlarmSpec(name="chat", **{way: "way"}))
     await told.deploy(AlarmSpec(name="team", heartbeat="url", only=("disk",)))
     told.off = [alarm("web", what=HOSTILE, who=HOSTILE)]
     async with told.leading():
@@ -295,7 +295,7 @@ async def test_a_heartbeat_stays_out_while_no_majority_follows(told: Told, hook:
         refused += not told.replica.leading
         return await read(timeout_s)
 
-    told.replica.read_index = counted  # type: ignore[method-assign]  # to know that it was asked
+    told.replica.read_index = counted
     async with told.leading():
         async with asyncio.timeout(30):
             head, _, _ = await hook.got.get()

@@ -90,7 +90,7 @@ async def test_without_a_good_passphrase_there_is_neither(
 
 async def test_only_an_admin_may(cluster: Cluster) -> None:
     for role in ("read", "deploy"):
-        cluster.grant(role)  # type: ignore[arg-type]  # two of the roles
+        cluster.grant(role)
         api = cluster.client(token=role)
         assert (await api.get("/v1/backup", headers=SEALED)).status_code == 403
         assert (await api.post("/v1/restore", headers=SEALED)).status_code == 403

@@ -111,7 +111,7 @@ async def test_body_over_the_bound_is_refused_declared_or_chunked(api: httpx.Asy
 
     headers = {"content-type": "text/plain"}
     declared = await api.post("/v1/deploy", content=b"x" * (2 * 1024 * 1024 + 1), headers=headers)
-    chunked = await api.post("/v1/deploy", content=chunks(),  # type: ignore[arg-type]  # an async generator
+    chunked = await api.post("/v1/deploy", content=chunks(),
                              headers=headers)
     for answer in (declared, chunked):
         assert answer.status_code == 413

@@ -152,7 +152,7 @@ async def test_forwarded_request_is_never_sent_on_again(pair: Cluster) -> None:
     """Each believes that the other leads: the second hop must not come back to the first."""
     answer = await pair.client(1).get("/v1/status", headers={"mill-forwarded": "node-1"})
     assert answer.status_code == 503
-    pair.log.nodes["node-1"][1]._replica.name = "node-9"  # type: ignore[attr-defined]  # it is deposed
+    pair.log.nodes["node-1"][1]._replica.name = "node-9"
     async with asyncio.timeout(WAIT_S):
         assert (await pair.client(1).get("/v1/status")).status_code == 503
 

@@ -40,6 +40,6 @@ async def test_a_node_that_is_found_down_while_it_is_asked_is_left_out(pair: Clu
             await pair.nodes[0].ledger.propose(c.SetNodeStatus(node, "down"))
         raise Unavailable(f"{node} does not answer")
 
-    pair.visitor.ask = dying  # type: ignore[method-assign]  # the other nodes
+    pair.visitor.ask = dying
     answer = await pair.client().get("/v1/top")
     assert (answer.status_code, answer.json().get("silent")) == (200, ["node-1", "node-2"])

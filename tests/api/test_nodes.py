@@ -31,7 +31,7 @@ async def moved(cluster: Cluster, alloc: str, to: str) -> None:
     await propose(c.ScheduleAlloc(alloc=new, service=old.service, node=to, slot=old.slot,
                                   replaces=alloc))
     for was, status in (("pending", "starting"), ("starting", "running"), ("running", "healthy")):
-        await propose(c.SetAllocStatus(alloc=new, status=status, was=was))  # type: ignore[arg-type]  # both are literals
+        await propose(c.SetAllocStatus(alloc=new, status=status, was=was))
     await propose(c.RetireAlloc(alloc=alloc, successor=new, was="healthy"))
     await propose(c.SetAllocStatus(alloc=alloc, status="stopped", was="stopping"))
 
@@ -323,7 +323,7 @@ async def test_leader_that_loses_its_lead_breaks_the_stream_off_without_an_end(
     from reconciler.api.replies import step_frames
     from reconciler.executor.requests import DrainStep
 
-    async def steps():  # type: ignore[no-untyped-def]  # two lines
+    async def steps():
         yield DrainStep(phase="warning", reason="so")
         raise Unavailable("no leader")
 

@@ -64,7 +64,7 @@ async def test_old_and_new_allocations_of_an_update_are_both_listed(
     new = next(a["id"] for a in row["allocations"] if a["revision"] == 2)
     for was, status in (("pending", "starting"), ("starting", "running"), ("running", "healthy")):
         await cluster.nodes[0].ledger.propose(
-            c.SetAllocStatus(alloc=new, status=status, was=was))  # type: ignore[arg-type]  # both are literals
+            c.SetAllocStatus(alloc=new, status=status, was=was))
     row = (await api.get("/v1/services")).json()["services"][0]
     # Until the commit, only what is live counts: never two of one.
     assert row["replicas"] == {"desired": 1, "healthy": 1}

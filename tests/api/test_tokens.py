@@ -116,7 +116,7 @@ async def test_join_token_says_where_whom_and_with_what(
 ) -> None:
     token = await made(api, join=True)
     assert token["role"] == "join"
-    assert token["uses"] == 1  # type: ignore[comparison-overlap]  # it is JSON
+    assert token["uses"] == 1
     parsed = parse_join_token(token["token"])
     assert parsed.address == f"127.0.0.1:{cluster.nodes[0].port}"
     assert parsed.fingerprint == fingerprint(cluster.authority.cert_pem)

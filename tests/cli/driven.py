@@ -54,4 +54,4 @@ async def stopped(node: Node, deploy_id: str, outcome: str) -> None:
     propose = node.ledger.propose
     for alloc in node.ledger.state.of_deploy(deploy_id):
         await propose(c.SetAllocStatus(alloc=alloc.id, status="stopped", was=alloc.status))
-    await propose(c.EndRollback(deploy_id, outcome))  # type: ignore[arg-type]  # a finished one
+    await propose(c.EndRollback(deploy_id, outcome))

@@ -34,7 +34,7 @@ async def running(
     """The program in a process of its own, gone at the end."""
     child = await asyncio.create_subprocess_exec(
         *PROGRAM, "--address", mill.address, "--token", TOKENS["admin"], *arguments,
-        cwd=mill.folder, **{"stdout": PIPE, "stderr": PIPE, **streams},  # type: ignore[arg-type]  # file descriptors
+        cwd=mill.folder, **{"stdout": PIPE, "stderr": PIPE, **streams},
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), "TERM": "xterm"})
     try:
         yield child

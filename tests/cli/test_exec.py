@@ -49,7 +49,7 @@ def test_a_path_in_a_container_begins_with_a_name(text: str, found: Inside | str
 
 
 def service(*allocations: tuple[str, str, str]) -> ServiceRow:
-    rows = tuple(AllocationRow(id=id_, node=node, status=status, address="", cpu=0.1, memory=1,  # type: ignore[arg-type]  # any text
+    rows = tuple(AllocationRow(id=id_, node=node, status=status, address="", cpu=0.1, memory=1,
                                started_at=None, restarts=0, revision=1)
                  for id_, node, status in allocations)
     return ServiceRow(name="web", image="", digest="", revision=1, replicas=Replicas(1, 1),

@@ -22,7 +22,7 @@ async def cluster(cluster: Cluster) -> Cluster:
 @pytest.fixture
 def day(shop: Cluster) -> str:
     """On which all of it happened."""
-    return json.loads(shop.nodes[0].state.receipts[0][0])["ended"][:10]  # type: ignore[no-any-return]  # a time
+    return json.loads(shop.nodes[0].state.receipts[0][0])["ended"][:10]
 
 
 async def test_one_command_tells_what_ran_from_which_commit_and_who_changed_it_by_hand(

@@ -183,7 +183,7 @@ async def test_swaps_under_load_fail_no_request_and_the_old_get_none_once_confir
         await node.confirmed()
         retired |= {old.name: now() for old in live}
         addresses = {old.address for old in live}
-        await node.until(lambda edge, ips=addresses: not edge.busy & ips)  # type: ignore[misc]  # bound now
+        await node.until(lambda edge, ips=addresses: not edge.busy & ips)
         for old in live:
             await old.kill()
             state = with_alloc(

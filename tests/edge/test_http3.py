@@ -158,7 +158,7 @@ async def test_a_swap_under_load_fails_no_visitor_of_any_protocol(node: Node) ->
             node.log.write(with_replicas(with_replicas(node.log.state, new), live, "stopping"))
             await node.confirmed()
             ips = {old.address for old in live}
-            await node.until(lambda edge, ips=ips: not edge.busy & ips)  # type: ignore[misc]  # bound now
+            await node.until(lambda edge, ips=ips: not edge.busy & ips)
             for old in live:
                 await old.kill()
             node.log.write(with_replicas(node.log.state, live, "stopped", routed=False))

@@ -67,7 +67,7 @@ class Cluster:
         seen = []
         async with self.client() as client:
             stream = client.deploy({"app.mill": text.replace("REG", self.registry)},
-                                   DeployOptions(**options))  # type: ignore[arg-type]  # as named
+                                   DeployOptions(**options))
             async for event in stream:
                 seen.append((event.step.phase or event.event, event.step))
         return seen
@@ -201,7 +201,7 @@ async def eventually(holds: object, within_s: float = 60.0) -> None:
     began = time.monotonic()
     async with asyncio.timeout(within_s):
         while True:
-            result = holds()  # type: ignore[operator]  # a function, or one that gives a coroutine
+            result = holds()
             if asyncio.iscoroutine(result):
                 result = await result
             if result:

@@ -46,13 +46,13 @@ async def test_a_killed_node_process_leaves_its_containers_and_comes_back_to_the
 
     async def back() -> bool:
         status = await cluster.status(leader)
-        nodes = status.nodes  # type: ignore[attr-defined]  # a StatusAnswer
-        return all(n.last_seen for n in nodes) and not status.warnings  # type: ignore[attr-defined]  # a StatusAnswer
+        nodes = status.nodes
+        return all(n.last_seen for n in nodes) and not status.warnings
 
     await once_it_answers(back)
     assert await _healthy(cluster, other) == before
     seen = await cluster.deploy(PLAIN.replace("web:v1", "web:v2"))
-    assert seen[-1][1].outcome == "deployed"  # type: ignore[attr-defined]  # a step
+    assert seen[-1][1].outcome == "deployed"
 
 
 @pytest.mark.parametrize("phase", some(["scheduled", "starting", "healthy", "routed"], 2, 1))

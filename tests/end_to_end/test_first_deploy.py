@@ -90,7 +90,7 @@ service "plain" {
   health { command = ["/server", "fetch", "web", "3000", "/health"]; deadline = "20s" }
 }
 ''')
-    assert seen[-1][1].outcome == "deployed", seen[-1]  # type: ignore[attr-defined]  # a step
+    assert seen[-1][1].outcome == "deployed", seen[-1]
 
 
 async def test_a_broken_deploy_leaves_the_same_containers_serving(cluster: Cluster) -> None:
@@ -100,9 +100,9 @@ async def test_a_broken_deploy_leaves_the_same_containers_serving(cluster: Clust
         'interval = "5s"', 'interval = "5s"; deadline = "1s"')
     seen = await cluster.deploy(broken)
     step = seen[-1][1]
-    assert step.outcome == "rolled_back"  # type: ignore[attr-defined]  # a step
-    assert "500" in step.reason  # type: ignore[attr-defined]  # a step
-    assert any("serving" in line for line in step.logs)  # type: ignore[attr-defined]  # a step
+    assert step.outcome == "rolled_back"
+    assert "500" in step.reason
+    assert any("serving" in line for line in step.logs)
     assert await answering(cluster.http()) == before
     async with cluster.client() as client:
         services = (await client.services()).services
@@ -127,7 +127,7 @@ service "astray" {
             await asyncio.wait([deploying], timeout=0.1)
     assert found in reasons
     step = (await deploying)[-1][1]
-    assert step.reason.endswith(f"was not healthy within 5 s: {found}")  # type: ignore[attr-defined]  # a step
+    assert step.reason.endswith(f"was not healthy within 5 s: {found}")
 
 
 async def test_running_out_of_memory_is_told_apart_from_an_exit(cluster: Cluster) -> None:
@@ -139,10 +139,10 @@ service "eater" {
 }
 '''
     step = (await cluster.deploy(eats))[-1][1]
-    assert "out of memory" in step.reason  # type: ignore[attr-defined]  # a step
+    assert "out of memory" in step.reason
     exits = eats.replace('["eat", "256"]', '["exit", "7"]')
     step = (await cluster.deploy(exits))[-1][1]
-    assert "exited with code 7" in step.reason  # type: ignore[attr-defined]  # a step
+    assert "exited with code 7" in step.reason
 
 
 async def test_an_image_for_another_processor_says_so(cluster: Cluster) -> None:
@@ -153,7 +153,7 @@ async def test_an_image_for_another_processor_says_so(cluster: Cluster) -> None:
     push(f"http://{cluster.registry}", "foreign", "v1", foreign)
     seen = await cluster.deploy('service "foreign" { image = "REG/foreign:v1" }')
     step = seen[-1][1]
-    assert "its program is for another processor" in step.reason  # type: ignore[attr-defined]  # a step
+    assert "its program is for another processor" in step.reason
 
 
 async def test_a_secret_is_in_clear_on_no_disk_but_containerds_own(cluster: Cluster) -> None:

@@ -95,4 +95,4 @@ async def _fill_and_free(cluster: Cluster, node: str, other: str, folder: Path) 
     await eventually(quiet)
     assert cluster.pid(node) == pid, "the same process"
     seen = await cluster.deploy(PLAIN.replace("web:v1", "web:v2"))
-    assert seen[-1][1].outcome == "deployed"  # type: ignore[attr-defined]  # a step
+    assert seen[-1][1].outcome == "deployed"

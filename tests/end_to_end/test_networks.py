@@ -28,9 +28,9 @@ def asker(name: str, network: str, peer: str = "web.mill") -> str:
 
 async def test_a_service_is_reached_from_its_own_network_alone(cluster: Cluster) -> None:
     seen = await cluster.deploy(WEB + asker("within", "shop"))
-    assert seen[-1][1].outcome == "deployed", seen[-1]  # type: ignore[attr-defined]  # a step
+    assert seen[-1][1].outcome == "deployed", seen[-1]
     for name, network in (("common", ""), ("lab", "lab")):
         seen = await cluster.deploy(asker(name, network))
-        assert seen[-1][1].outcome == "rolled_back", seen[-1]  # type: ignore[attr-defined]  # a step
+        assert seen[-1][1].outcome == "rolled_back", seen[-1]
     with pytest.raises(Refused, match="one is in none, the other in the network shop"):
         await cluster.deploy(asker("common", "", "${service.web.address}"))

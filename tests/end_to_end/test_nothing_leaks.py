@@ -79,7 +79,7 @@ def grown(first: Counter[str], newest: Counter[str]) -> dict[str, tuple[int, int
 async def deploy(cluster: Cluster, number: int) -> None:
     broken = number % BROKEN_EVERY == 0
     seen = await cluster.deploy(manifest(number, broken=broken))
-    outcome = seen[-1][1].outcome  # type: ignore[attr-defined]  # a step
+    outcome = seen[-1][1].outcome
     assert outcome == ("rolled_back" if broken else "deployed"), seen[-1]
 
 

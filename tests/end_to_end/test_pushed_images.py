@@ -65,7 +65,7 @@ async def test_pushed_by_skopeo_it_runs_everywhere_and_survives_a_holder(
     assert row is not None
     assert (row.name, row.digest) == ("team/web", one.digest)
     seen = await cluster.deploy(APP)
-    assert seen[-1][1].outcome == "deployed"  # type: ignore[attr-defined]  # a step
+    assert seen[-1][1].outcome == "deployed"
     async with cluster.client() as client:
         assert len((await client.service("web")).allocations) == 3, "one never got the push"
 

@@ -98,5 +98,5 @@ async def test_what_happens_is_what_was_foretold(
 
 
 async def newest(client: object, *, reverts: bool) -> bool:
-    deploy = (await client.deploys()).deploys[0]  # type: ignore[attr-defined]  # a client
+    deploy = (await client.deploys()).deploys[0]
     return bool(deploy.reverts) == reverts and deploy.outcome == "deployed"

@@ -54,9 +54,9 @@ async def test_a_migration_comes_first_and_one_that_fails_leaves_all_as_it_was(
     for command, timeout, why in (("exit 3", "1m", "exited with code 3"),
                                   ("sleep", "1s", "ran longer than its timeout, 1s")):
         end = (await cluster.deploy(app("v2", command, timeout)))[-1][1]
-        assert end.outcome == "rolled_back"  # type: ignore[attr-defined]  # a step
-        assert end.service == "migrate"  # type: ignore[attr-defined]  # a step
-        assert why in end.reason  # type: ignore[attr-defined]  # a step
+        assert end.outcome == "rolled_back"
+        assert end.service == "migrate"
+        assert why in end.reason
     async with cluster.client() as client:
         [after] = (await client.services()).services
     assert after == before

@@ -30,7 +30,7 @@ async def test_what_dies_1500_ms_after_its_start_breaks_only_what_it_was_answeri
     ports = (cluster.http("node-1"), cluster.http("node-2"))
     async with load(*ports, host="app.example.com") as traffic, cluster.client() as client:
         seen = await cluster.deploy(manifest("v2", 'EXIT_AFTER_MS = "1500"'))
-        assert seen[-1][1].outcome == "deployed"  # type: ignore[attr-defined]  # a step
+        assert seen[-1][1].outcome == "deployed"
 
         async def back() -> bool:
             newest = (await client.deploys()).deploys[0]
@@ -57,7 +57,7 @@ async def test_requests_outlast_a_recreate_and_its_way_back(cluster: Cluster) ->
     async with load(*ports, host="app.example.com") as traffic:
         for extra, outcome in (("", "deployed"), ('EXIT_AFTER_MS = "30"', "rolled_back")):
             seen = await cluster.deploy(manifest("v2", extra, "recreate"))
-            assert seen[-1][1].outcome == outcome  # type: ignore[attr-defined]  # a step
+            assert seen[-1][1].outcome == outcome
             assert "stopped" in [phase for phase, _ in seen]
         sent = traffic.sent
         await eventually(lambda: traffic.sent > sent + 200)

@@ -45,7 +45,7 @@ async def test_updates_and_broken_ones_lose_no_request(
             broken = manifest("v1", number, 'EXIT_AFTER_MS = "30"') if number % 4 \
                 else manifest("vbad", number)
             seen = await cluster.deploy(broken)
-            assert seen[-1][1].outcome == "rolled_back"  # type: ignore[attr-defined]  # a step
+            assert seen[-1][1].outcome == "rolled_back"
             assert not traffic.failures, traffic.failures[:5]
         sent, rate = traffic.sent, traffic.rate
     with capsys.disabled():

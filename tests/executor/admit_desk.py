@@ -61,7 +61,7 @@ class Desk:
         self.cluster.do(c.SetSecret(name, nonce, seal(KEY, nonce, name, value)))
 
     async def admit(self, text: str, **fields: object) -> Admitted:
-        request = DeployRequest(files={"app.mill": text.encode()}, **fields)  # type: ignore[arg-type]  # keywords of a struct
+        request = DeployRequest(files={"app.mill": text.encode()}, **fields)
         return await self.admission.admit(self.cluster.state, request)
 
     async def scale(self, name: str, replicas: int, origin: Origin) -> Admitted:

@@ -55,7 +55,7 @@ async def quiet(w: World) -> None:
     def settled(state: State) -> bool:
         slots = sorted((a.service, a.slot) for a in state.allocations.values() if a.live)
         wanted = [(name, slot) for name in sorted(state.services)
-                  for slot in range(state.live_spec(name).replicas)]  # type: ignore[union-attr]  # it is live
+                  for slot in range(state.live_spec(name).replicas)]
         return slots == wanted and all(
             (a.live and a.status == "healthy") or a.status in ENDED
             for a in state.allocations.values())

@@ -18,7 +18,7 @@ GIT = Origin(kind="git", source="app", commit="c1")
 
 def asked(content: str = "f1", **fields: object) -> DeployRequest:
     files = {"app.mill": WEB.encode()} | ({"./": content.encode()} if content else {})
-    return DeployRequest(files=files, **fields)  # type: ignore[arg-type]  # keywords of a struct
+    return DeployRequest(files=files, **fields)
 
 
 def pushed(desk: Desk, repository: str, tag: str, digest: str) -> None:

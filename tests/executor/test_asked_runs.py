@@ -53,7 +53,7 @@ async def _spec(w: World, tasks: Tasks, key: str = "k", **asked: object) -> tupl
 
     watching = asyncio.create_task(watch())
     try:
-        run = await tasks.spawn(RunBody(**asked), "t-1", key)  # type: ignore[arg-type]  # the test names the fields
+        run = await tasks.spawn(RunBody(**asked), "t-1", key)
         await asyncio.sleep(0)
         return run, specs[run.spec_hash]
     finally:
@@ -119,7 +119,7 @@ async def test_what_cannot_run_says_why_and_what_to_do(
 ) -> None:
     w, tasks = desk
     with pytest.raises(MillError) as refused:
-        await tasks.spawn(RunBody(**asked), "t", "k")  # type: ignore[arg-type]  # the case names the fields
+        await tasks.spawn(RunBody(**asked), "t", "k")
     assert refused.value.status == status
     assert said in refused.value.what
     assert hint in refused.value.hint

@@ -144,4 +144,4 @@ def test_the_manual_names_all_whose_change_starts_nothing_again() -> None:
     rule = page("docs/language.md").partition("\n6. A change of")[2].partition("\n7. ")[0]
     told = set(inline(rule)) - {"route", "listen", "size", "backup"}
     assert told == {name for kind, name in ROWS if kind == "service"
-                    and runs_alike(*with_and_without(kind, name))}  # type: ignore[arg-type]  # two services
+                    and runs_alike(*with_and_without(kind, name))}

@@ -119,7 +119,7 @@ class Node:
     async def restore(self, job: str, snapshot: str = "", **more: object) -> JobReport:
         fields: dict[str, object] = {"into": f"db.{job}", "like": "db.1", **more}
         return await self.do(Restore(term=1, job=job, place=self.place(), snapshot=snapshot,
-                                     **fields))  # type: ignore[arg-type]  # names of its fields
+                                     **fields))
 
 
 @pytest.fixture

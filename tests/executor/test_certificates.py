@@ -70,7 +70,7 @@ class Certifying:
     async def agreed(self, **more: object) -> None:
         await self.desk.set(CertificatesBody(
             authority=self.front.directory, contact=("ops@example.com",), agree=True,
-            root=self.front.pebble.root, **more))  # type: ignore[arg-type]  # as named
+            root=self.front.pebble.root, **more))
 
     async def until(self, holds: object, host: str = HOST) -> Certified:
         """Wait for a fact of a host in the log."""
@@ -78,13 +78,13 @@ class Certifying:
         try:
             async with asyncio.timeout(60):
                 state = await ledger.until(
-                    lambda now: holds(now.certificates.get(host, Certified())))  # type: ignore[operator]  # a function
+                    lambda now: holds(now.certificates.get(host, Certified())))
         except TimeoutError:
             raise AssertionError(f"{ledger.state.certificates} {self.told()}") from None
         return state.certificates.get(host, Certified())
 
     def told(self) -> str:
-        now_ms = self.world.links.time_ms()  # type: ignore[union-attr]  # it leads
+        now_ms = self.world.links.time_ms()
         return "\n".join(troubles(self.world.ledger.state, now_ms).values())
 
     async def step(self, by: timedelta, *, authority: bool = True) -> None:
@@ -307,7 +307,7 @@ async def test_a_wildcard_is_certified_by_a_task_that_writes_into_dns(
         async for state in ledger.states():
             for run in state.runs.values():
                 spec = state.task_specs.get(run.spec_hash)
-                told = {one.key: one.value[0].text for one in spec.env} if spec else {}  # type: ignore[union-attr]  # plain texts
+                told = {one.key: one.value[0].text for one in spec.env} if spec else {}
                 asked = (told.get("ACME_ACTION", ""), told.get("ACME_NAME", ""))
                 if spec is not None and asked not in seen:
                     seen.append(asked)

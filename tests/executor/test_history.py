@@ -46,7 +46,7 @@ async def deploy(ledger: Ledger, number: int, states: dict[int, State]) -> None:
     steps: tuple[tuple[str, str], ...] = (
         ("pending", "starting"), ("starting", "running"), ("running", "healthy"))
     for was, status in steps:
-        await done(c.SetAllocStatus(alloc=alloc, status=status, was=was))  # type: ignore[arg-type]  # states' names
+        await done(c.SetAllocStatus(alloc=alloc, status=status, was=was))
     await done(c.CommitDeploy(deploy_id))
     await done(c.RouteDeploy(deploy_id))
     for old in [a for a in ledger.state.allocations.values() if a.status == "stopping"]:

@@ -68,7 +68,7 @@ async def test_an_older_cluster_encrypts_a_day_after_its_last_node_was_upgraded(
                 for name in NAMES:
                     tells(name, generation - 1, generation)
                 state = await ledger.until(
-                    lambda state, of=generation: bool(key_ring(state, of)))  # type: ignore[misc]  # bound now
+                    lambda state, of=generation: bool(key_ring(state, of)))
                 ring = key_ring(state, generation)
                 tells("node-1", generation - 1, generation, met=ring)
                 tells("node-2", generation - 1, generation, met="those of before")
@@ -76,7 +76,7 @@ async def test_an_older_cluster_encrypts_a_day_after_its_last_node_was_upgraded(
                     await asyncio.sleep(0)
                 assert ledger.state.keys == generation - 1
                 tells("node-2", generation - 1, generation, met=ring)
-                await ledger.until(lambda state, of=generation: state.keys == of)  # type: ignore[misc]  # bound now
+                await ledger.until(lambda state, of=generation: state.keys == of)
                 if generation == 1:
                     await ledger.propose(c.BeginKeys(2))
     finally:

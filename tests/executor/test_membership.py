@@ -56,7 +56,7 @@ async def test_leaders_that_die_while_it_grows_and_shrinks_are_followed_by_ones_
 
 async def _register_all(w: object) -> None:
     for number in (4, 5):
-        await w.register(number)  # type: ignore[attr-defined]  # a LogWorld
+        await w.register(number)
 
 
 async def test_a_founding_that_stops_in_the_middle_costs_no_voter(tmp_path: Path) -> None:

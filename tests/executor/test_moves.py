@@ -42,11 +42,11 @@ class Story:
             case "undrain":
                 self.machine.do(c.UndrainNode(node))
             case "down" | "ready":
-                self.machine.do(c.SetNodeStatus(node, what))  # type: ignore[arg-type]  # one of two
+                self.machine.do(c.SetNodeStatus(node, what))
             case "onward" | "sick" if allocs:
                 alloc = allocs[number % len(allocs)]
                 to = "running" if what == "sick" else ONWARD.get(alloc.status, "")
-                self.machine.do(c.SetAllocStatus(alloc=alloc.id, status=to, was=alloc.status))  # type: ignore[arg-type]  # a state's name
+                self.machine.do(c.SetAllocStatus(alloc=alloc.id, status=to, was=alloc.status))
             case "deploy":
                 self.deploy(number)
             case _:
@@ -129,7 +129,7 @@ class Story:
             for alloc in list(self.machine.state.allocations.values()):
                 if alloc.status in ONWARD:
                     self.machine.do(c.SetAllocStatus(
-                        alloc=alloc.id, status=ONWARD[alloc.status], was=alloc.status))  # type: ignore[arg-type]  # a state's name
+                        alloc=alloc.id, status=ONWARD[alloc.status], was=alloc.status))
             changed = self.decide()
             moving = any(a.status in ONWARD for a in self.machine.state.allocations.values())
             if not changed and not moving and self.machine.state.running_deploy() is None:

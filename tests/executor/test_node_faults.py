@@ -165,7 +165,7 @@ async def test_a_report_that_cannot_be_read_costs_one_session(tmp_path: Path) ->
         await w.ended(await w.deploy(service("web", replicas=3)))
         for node in w.nodes.values():
             assert node.server is not None
-            node.server.tell(Hello(1, "no report"))  # type: ignore[arg-type]  # that is the point
+            node.server.tell(Hello(1, "no report"))
         deploy = await w.deploy(service("api", replicas=3))
         assert (await w.ended(deploy)).outcome == "deployed"
 

@@ -348,7 +348,7 @@ async def test_what_runs_has_a_copy_more_and_starts_elsewhere_without_its_regist
     links["node-1"].images.add((name, one.digest))
     await cluster.keepers["node-1"].images.have(name, one.digest, None, lambda *_: None)
     keeper: Any = RunningImages(
-        leader, calls=cluster.keepers["node-1"].images.calls, links=links)  # type: ignore[arg-type]  # it behaves alike
+        leader, calls=cluster.keepers["node-1"].images.calls, links=links)
     running = asyncio.create_task(keeper.run(1))
 
     async def having() -> list[str]:
@@ -532,7 +532,7 @@ async def test_mill_push_sends_what_is_missing_and_keeps_the_digest(
     assert (first["name"], first["tag"], first["by"]) == ("web", "v1", "t-admin")
     store = cluster.keepers["node-2"].images.store
     receive, received = store.receive, []
-    store.receive = lambda *asked: received.append(asked) or receive(*asked)  # type: ignore[method-assign, func-returns-value]  # it is counted, not replaced
+    store.receive = lambda *asked: received.append(asked) or receive(*asked)
     assert (await mill_push("web:v2"))["digest"] == first["digest"]
     assert received == [], "not a byte of a layer is sent twice"
     other = docker_saved(tmp_path / "other.tar", ["web:v3"], arch="s390x")

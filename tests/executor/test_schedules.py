@@ -16,7 +16,7 @@ HOUR_MS = 3_600_000
 
 
 async def _until(w: World, name: str, holds: object) -> Task:
-    state = await w.until(lambda s: name in s.tasks and holds(s.tasks[name]))  # type: ignore[operator]  # a question to a task
+    state = await w.until(lambda s: name in s.tasks and holds(s.tasks[name]))
     return state.tasks[name]
 
 

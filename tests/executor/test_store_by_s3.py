@@ -101,5 +101,5 @@ async def test_a_bucket_is_made_where_there_is_none_in_the_region_that_was_said(
         await restic.ensure(place, new=False)
     await restic.ensure(place)
     await restic.ensure(place, new=False)
-    buckets = store.RequestHandlerClass.buckets  # type: ignore[attr-defined]  # it is a Store
+    buckets = store.RequestHandlerClass.buckets
     assert "mill/config" in buckets["shop"]

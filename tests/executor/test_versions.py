@@ -41,7 +41,7 @@ async def test_nodes_are_upgraded_one_by_one_and_one_goes_back() -> None:
             for name, (format_, version), then, warned in steps:
                 before = ledger.state.nodes[name]
                 agents[name].hear(Inventory(node=name, format=format_, version=version))
-                state = await ledger.until(lambda s, then=then: told(s) == then)  # type: ignore[misc]  # bound now
+                state = await ledger.until(lambda s, then=then: told(s) == then)
                 assert (state.nodes[name].log, state.nodes[name].agent) == ("a:3", before.agent)
                 warnings = list(version_warnings(state))
                 assert len(warnings) == warned

@@ -69,12 +69,12 @@ class Machine:
         """Move an allocation along these states."""
         for status in path:
             was = self.state.allocations[alloc].status
-            refused = self.do(c.SetAllocStatus(alloc=alloc, status=status, was=was))  # type: ignore[arg-type]  # a state's name
+            refused = self.do(c.SetAllocStatus(alloc=alloc, status=status, was=was))
             assert not refused, refused
 
     def deploy(self, *specs: ServiceSpec, nodes: int = 1, **kw: object) -> str:
         """A whole deploy, to its end."""
-        deploy = self.start(*specs, nodes=nodes, **kw)  # type: ignore[arg-type]  # as start's
+        deploy = self.start(*specs, nodes=nodes, **kw)
         for alloc in self.place(deploy):
             self.walk(alloc, "starting", "running", "healthy")
         assert not self.do(c.CommitDeploy(deploy))
@@ -87,7 +87,7 @@ class Machine:
 
 
 def service(name: str = "web", **fields: object) -> ServiceSpec:
-    return ServiceSpec(**{  # type: ignore[arg-type]  # the test names the fields
+    return ServiceSpec(**{
         "name": name, "image": f"registry/{name}:v1", "port": 80,
         "health": Health(kind="tcp"), **fields,
     })

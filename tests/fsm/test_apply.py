@@ -334,12 +334,12 @@ def _replace(machine: Machine) -> str:
 
 def _encoded(spec: object = None) -> bytes:
     from reconciler.language.spec import canonical
-    return canonical(spec or service())  # type: ignore[arg-type]  # a spec
+    return canonical(spec or service())
 
 
 def _hash(spec: object) -> str:
     from reconciler.language.spec import spec_hash
-    return spec_hash(spec)  # type: ignore[arg-type]  # a spec
+    return spec_hash(spec)
 
 
 def _manual() -> object:
@@ -349,12 +349,12 @@ def _manual() -> object:
 
 def _at(change: object, **fields: object) -> object:
     from msgspec.structs import replace
-    return replace(change, **fields)  # type: ignore[type-var]  # a Change
+    return replace(change, **fields)
 
 
 def _with(change: object, slots: tuple[Slot, ...]) -> object:
     from msgspec.structs import replace
-    return replace(change, slots=slots)  # type: ignore[type-var]  # a Change
+    return replace(change, slots=slots)
 
 
 def test_a_request_that_names_itself_is_carried_out_once_over_snapshots_and_leaders() -> None:

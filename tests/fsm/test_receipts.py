@@ -142,7 +142,7 @@ def test_a_file_that_is_not_what_was_signed_says_what_is_wrong_and_where(
 def test_a_file_of_a_later_version_is_checked_too(machine: Machine) -> None:
     deploy = next(iter(machine.state.deploys.values()))
     machine.state = with_receipt(machine.state, replace(
-        deploy, origin=Origin(kind="asked by a comet")))  # type: ignore[arg-type]  # not yet
+        deploy, origin=Origin(kind="asked by a comet")))
     assert len(verified(signed(machine.state.receipts, KEY))[1]) == 6
 
 

@@ -19,7 +19,7 @@ HOUR_MS = 3_600_000
 
 
 def task(name: str = "migrate", **fields: object) -> TaskSpec:
-    return TaskSpec(**{"name": name, "image": f"registry/{name}:v1", **fields})  # type: ignore[arg-type]  # the test names the fields
+    return TaskSpec(**{"name": name, "image": f"registry/{name}:v1", **fields})
 
 
 def store(machine: Machine, spec: TaskSpec) -> str:
@@ -55,7 +55,7 @@ def deployed(machine: Machine, *specs: TaskSpec, remove: tuple[str, ...] = ()) -
 
 def run(machine: Machine, spec: TaskSpec, run_id: str, **fields: object) -> str:
     """Ask for a run; why it was refused."""
-    return machine.do(c.StartRun(**{  # type: ignore[arg-type]  # the test names the fields
+    return machine.do(c.StartRun(**{
         "run": run_id, "name": spec.name, "spec_hash": spec_hash(spec), "digest": "sha256:1",
         "node": "node-1", **fields}))
 

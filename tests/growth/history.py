@@ -88,7 +88,7 @@ class History:
                                       deploy=deploy))
         for was, status in (("pending", "starting"), ("starting", "running"),
                             ("running", "healthy")):
-            await propose(c.SetAllocStatus(alloc=alloc, status=status, was=was))  # type: ignore[arg-type]  # names of states
+            await propose(c.SetAllocStatus(alloc=alloc, status=status, was=was))
         await propose(c.PassService(deploy, "web", 100))
         await propose(c.CommitDeploy(deploy))
         await propose(c.RouteDeploy(deploy))

@@ -70,7 +70,7 @@ class Behind:
     async def dial(
         self, name: str = "node-2", ca: object = CA
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        identity = issue(ca, name, (HOST,))  # type: ignore[arg-type]  # an Authority
+        identity = issue(ca, name, (HOST,))
         context = ssl.create_default_context(cadata=NODE.ca_pem.decode())
         context.set_alpn_protocols(["h2"])
         pair = self.path.with_name(f"{name}.pem")

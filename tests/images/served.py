@@ -175,7 +175,7 @@ class _Server(Server):
 @contextlib.contextmanager
 def served_registry(**settings: object) -> Iterator[ServedRegistry]:
     """Serve a registry on a free port of 127.0.0.1, in a thread, until the block ends."""
-    registry = ServedRegistry(**settings)  # type: ignore[arg-type]  # names are the fields'
+    registry = ServedRegistry(**settings)
     name = "{name:path}"
     routes = [
         Route("/token", registry.token),

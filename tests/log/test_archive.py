@@ -71,7 +71,7 @@ async def test_the_past_outlives_a_restart_and_a_change_of_leader(tmp_path: Path
         leader = await cluster.leader()
         items += await written(leader, 300)
         for replica in cluster.replicas.values():
-            await until(lambda r=replica: r.applied_index >= items[-1][0], "all is applied")  # type: ignore[misc]  # bound in its turn
+            await until(lambda r=replica: r.applied_index >= items[-1][0], "all is applied")
             for index in (1, 2, items[40][0], items[700][0], items[1200][0]):
                 past = await replica.history(index)
                 assert replayed(past) == [item for item in items if item[0] <= index]

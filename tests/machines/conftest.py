@@ -55,7 +55,7 @@ class Trio:
                 return False
             if number not in here.agents or here.agents[number].poll() is not None:
                 here.agent(number)
-            here.until(lambda number=number: bool(here.seen(number, "status")))  # type: ignore[misc]  # mypy does not infer a lambda's default
+            here.until(lambda number=number: bool(here.seen(number, "status")))
         for name, row in here.nodes().items():
             if row["status"] == "draining":
                 here.mill(1, "undrain", name)

@@ -287,7 +287,7 @@ class _NameServers:
         self._end.close()
         self._thread.join()
         for key in list(self._asked.get_map().values()):
-            key.fileobj.close()  # type: ignore[union-attr]  # sockets, all of them
+            key.fileobj.close()
         self._asked.close()
 
 

@@ -135,7 +135,7 @@ def _one_revision(here: Machines, asked_: int, image: str) -> None:
 
     here.until(whole)
     for number in (1, 2, 3):
-        here.until(lambda n=number: len(here.answering(n)) == 3)  # type: ignore[misc]  # mypy does not infer a lambda's default
+        here.until(lambda n=number: len(here.answering(n)) == 3)
 
 
 def test_the_leader_is_drained_while_people_write_and_no_write_fails(here: Machines) -> None:

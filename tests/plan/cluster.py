@@ -32,7 +32,7 @@ def service(name: str, **fields: object) -> ServiceSpec:
         "image": f"registry.example.com/{name}:v1", "port": 8080, "cpu_milli": 100,
         "memory_bytes": GIB // 8, "health": Health(kind="tcp"),
     }
-    return ServiceSpec(name=name, **{**defaults, **fields})  # type: ignore[arg-type]  # keywords of a struct
+    return ServiceSpec(name=name, **{**defaults, **fields})
 
 
 def routed(host: str, path: str = "/") -> tuple[Route, ...]:

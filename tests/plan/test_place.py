@@ -13,7 +13,7 @@ from reconciler.plan.reserved import NODE_ADDRESSES, Reserved
 
 def node(name: str, cpu: int = 1000, memory: int = 1000, status: str = "ready") -> Node:
     return Node(name=name, number=1, api="", agent="", cpu_milli=cpu, memory_bytes=memory,
-                status=status)  # type: ignore[arg-type]  # a status by name
+                status=status)
 
 
 def nodes_of(slots: tuple[Slot, ...]) -> list[str]:
@@ -102,7 +102,7 @@ def test_what_stands_on_a_node_that_is_down_or_gone_cannot_be_kept():
     def alloc(where: str, **fields: object) -> Allocation:
         return Allocation(id=f"web-{where}", service="web", revision=1, slot=0, node=where,
                           address="", deploy="d-1", image="", digest="", port=None, cpu_milli=1,
-                          memory_bytes=1, live=True, **fields)  # type: ignore[arg-type]  # a few
+                          memory_bytes=1, live=True, **fields)
 
     on = {n.name: n for n in (node("up"), node("out", status="draining"),
                               node("off", status="down"))}

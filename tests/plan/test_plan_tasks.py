@@ -18,7 +18,7 @@ REPORT = TaskSpec(name="report", image="r/report:1")
 
 def deployed(cluster: Cluster, spec: TaskSpec, owner: str = "manual", **more: object) -> str:
     """Deploy it; what the plan did to it."""
-    plan = make_plan([], cluster.state, owner=owner, tasks=[TaskWish(spec, "sha256:1")], **more)  # type: ignore[arg-type]  # as make_plan's
+    plan = make_plan([], cluster.state, owner=owner, tasks=[TaskWish(spec, "sha256:1")], **more)
     if not plan.tasks:
         return "unchanged"
     cluster.do(c.StoreSpec(spec_hash(spec), 0, 1, canonical(spec), kind="task"))

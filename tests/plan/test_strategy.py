@@ -14,7 +14,7 @@ from tests.plan.cluster import Cluster, Wish, digest, routed, service, three_nod
 
 def chosen(cluster: Cluster, *specs: ServiceSpec, strategy: str | None = None) -> dict[str, str]:
     wishes = [Wish(spec, digest(spec)) for spec in specs]
-    plan = make_plan(wishes, cluster.state, strategy=strategy)  # type: ignore[arg-type]  # a word
+    plan = make_plan(wishes, cluster.state, strategy=strategy)
     return {one.name: f"{one.strategy}: {one.reason}" for one in plan.view.services}
 
 

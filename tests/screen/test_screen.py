@@ -64,7 +64,7 @@ async def test_pages_have_words_for_what_is_of_no_service(cluster: Cluster) -> N
     ledger = cluster.nodes[0].ledger
     for kind in ("git", "manual"):
         await ledger.propose(c.StartDeploy(
-            changes=(), origin=Origin(kind=kind, author="ann"), budget_ms=60_000,  # type: ignore[arg-type]  # both are
+            changes=(), origin=Origin(kind=kind, author="ann"), budget_ms=60_000,
             alarms=(AlarmChange(alarm=kind, action="create", spec=AlarmSpec(name=kind)),)))
         deploy = ledger.state.running_deploys()[0].id
         visitor = await sign_in(cluster)
@@ -103,7 +103,7 @@ async def test_a_source_says_why_it_stands_still_and_what_to_do(cluster: Cluster
     propose, visitor = cluster.nodes[0].ledger.propose, await sign_in(cluster)
     await propose(c.PutSource(Source(name="app", url="https://git.example.com/app.git")))
     for status, does in (("failing", "Correct it and push."), ("unreachable", "See whether")):
-        await propose(c.ObserveSource(name="app", status=status, head="a" * 40,  # type: ignore[arg-type]  # both are
+        await propose(c.ObserveSource(name="app", status=status, head="a" * 40,
                                       reason="web.mill:3:7: unknown attribute prot"))
         page = (await visitor.get("/sources")).text
         assert "web.mill:3:7: unknown attribute prot." in page

@@ -207,7 +207,7 @@ class World:
         kept = tuple(Snapshot(id=f"s{days}", at_ms=now_ms - days * DAY_MS, bytes=400_000_000)
                      for days in (2, 1, 0))
         for kind in ("backup", "verify"):
-            await propose(c.BeginJob(job=f"{kind}-{volume}", kind=kind, volume=volume,  # type: ignore[arg-type]  # both are kinds
+            await propose(c.BeginJob(job=f"{kind}-{volume}", kind=kind, volume=volume,
                                      node=self.ledger.state.volumes[volume].node))
             await propose(c.EndJob(volume=volume, job=f"{kind}-{volume}", snapshots=kept,
                                    checked="s0" if kind == "verify" else ""))

@@ -261,7 +261,7 @@ def count_learners(replace: Replace) -> None:
 
 def stand_without_a_vote(replace: Replace) -> None:
     """Learners, and nodes that were removed, stand for election."""
-    replace(Members, "is_voter", property(lambda members: True))  # type: ignore[arg-type]  # a descriptor
+    replace(Members, "is_voter", property(lambda members: True))
 
 
 MUTANTS: tuple[Callable[[Replace], None], ...] = (

@@ -87,7 +87,7 @@ def spelled(kind: object) -> str:
         names = sorted({_member(one) for one in arguments})
         return " | ".join(names)
     if arguments:
-        return f"{typing.get_origin(kind).__name__}[{', '.join(map(spelled, arguments))}]"  # type: ignore[union-attr]  # it has arguments
+        return f"{typing.get_origin(kind).__name__}[{', '.join(map(spelled, arguments))}]"
     return "..." if kind is ... else getattr(kind, "__name__", str(kind))
 
 

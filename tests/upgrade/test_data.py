@@ -111,7 +111,7 @@ async def test_repositories_that_a_node_kept_are_found_and_whole(
 
 def test_a_manifest_that_did_not_change_is_unchanged(told: dict[str, Any]) -> None:
     state = state_of(told)
-    wishes = [Wish(spec, service.revision(service.live).digest)  # type: ignore[union-attr]  # it lives
+    wishes = [Wish(spec, service.revision(service.live).digest)
               for service in state.services.values()
               if (spec := state.live_spec(service.name)) is not None]
     assert len(wishes) == len(state.services) >= 3

@@ -40,7 +40,7 @@ async def test_a_node_stops_at_an_entry_that_it_cannot_read_and_never_goes_past_
         machine = StateMachine()
         replica = Replica(settings, machine)
         await replica.start()
-        await until(lambda r=replica: r.fatal.done(), "it stops again")  # type: ignore[misc]  # bound now
+        await until(lambda r=replica: r.fatal.done(), "it stops again")
         assert machine.state.cluster == "mill"
     with pytest.raises(Undecodable):
         await replica.fatal

@@ -54,7 +54,7 @@ class Older:
                 isinstance(one, type) and issubclass(one, msgspec.Struct))
                 or shapes.name(one) in self._shapes]
             return functools.reduce(operator.or_, map(self._type, known))
-        return typing.get_origin(kind)[tuple(map(self._type, arguments))]  # type: ignore[index]  # it has arguments
+        return typing.get_origin(kind)[tuple(map(self._type, arguments))]
 
     def _struct(self, kind: type[msgspec.Struct]) -> type:
         config, told = kind.__struct_config__, self._shapes[shapes.name(kind)]["fields"]

@@ -69,7 +69,7 @@ async def asking(*replies: Reply, delay_s: float = 0.0) -> AsyncIterator[
         for reply in replies:
             server = Server(reply, delay_s)
             transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(
-                lambda server=server: server, local_addr=(next_address(), 0))  # type: ignore[misc]  # mypy does not infer a lambda's default
+                lambda server=server: server, local_addr=(next_address(), 0))
             stack.callback(transport.close)
             servers.append(server)
             where.append("{}:{}".format(*transport.get_extra_info("sockname")))

@@ -98,7 +98,7 @@ class Desk:
             "env": ("PORT=3000", "MILL_SERVICE=web", f"MILL_ALLOC={name}"),
             "memory_bytes": 64 << 20,
         }
-        return ContainerSpec(**(settings | changes))  # type: ignore[arg-type]  # names of its fields
+        return ContainerSpec(**(settings | changes))
 
 
 @pytest.fixture

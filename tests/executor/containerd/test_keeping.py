@@ -24,7 +24,7 @@ async def test_a_daemon_that_ends_is_started_again_and_said_to_be_down(tmp_path:
     try:
         for dies in range(1, 3):
             os.kill(daemon.running_daemon(folder) or 0, signal.SIGKILL)
-            await until(lambda n=dies: told.count("") == n, "it is back")  # type: ignore[misc]  # mypy does not infer a lambda's default
+            await until(lambda n=dies: told.count("") == n, "it is back")
             assert "started again" in told[-2]
         assert daemon.running_daemon(folder) not in (None, first)
     finally:

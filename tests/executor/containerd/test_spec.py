@@ -31,7 +31,7 @@ def spec_with(**changes: object) -> ContainerSpec:
     settings: dict[str, object] = {
         "id": "web-1", "image": image, "cgroup": "/mill/web-1", "stdout": "", "stderr": "",
     }  # fmt: skip
-    return ContainerSpec(**(settings | changes))  # type: ignore[arg-type]  # names of its fields
+    return ContainerSpec(**(settings | changes))
 
 
 def told_to_runc(

@@ -124,7 +124,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def sh(script: str, **wishes: object) -> Exec:
-    return Exec(alloc="one", command=("sh", "-c", script), **wishes)  # type: ignore[arg-type]  # its fields
+    return Exec(alloc="one", command=("sh", "-c", script), **wishes)
 
 
 def running(command: str) -> bool:

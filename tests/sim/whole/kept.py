@@ -58,7 +58,7 @@ def _syncs() -> Iterator[list[int]]:
         found = os.fstat(descriptor)
         synced.append(0 if stat.S_ISDIR(found.st_mode) else found.st_ino)
 
-    os.fsync = watched  # type: ignore[assignment]  # of the two that it takes, the one used here
+    os.fsync = watched
     try:
         yield synced
     finally:
