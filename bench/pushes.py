@@ -9,7 +9,6 @@ a machine of its own.
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import os
 import resource
@@ -25,23 +24,11 @@ from bench.logs import cpu_s
 from reconciler.executor.containerd.daemon import running_daemon
 from tests.api.cluster import TOKENS
 from tests.executor.pushed import PushedTo, daemons
-from tests.images.build import Image, digest_of, image
+from tests.images.build import as_folder, digest_of, image
 from tests.images.registry import local_registry
 
 ROUNDS = 3
 LAYERS, LAYER_BYTES = 4, 50_000_000
-
-
-def as_folder(one: Image, folder: Path) -> None:
-    """An OCI folder with the image as `v1`."""
-    blobs = folder / "blobs/sha256"
-    blobs.mkdir(parents=True)
-    for digest, blob in {**one.blobs, one.digest: one.manifest}.items():
-        (blobs / digest.partition(":")[2]).write_bytes(blob)
-    (folder / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')
-    (folder / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [{
-        "mediaType": one.media_type, "digest": one.digest, "size": len(one.manifest),
-        "annotations": {"org.opencontainers.image.ref.name": "v1"}}]}))
 
 
 async def push(folder: Path, where: str) -> float:

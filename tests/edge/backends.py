@@ -7,7 +7,6 @@ import itertools
 import json
 import os
 import socket
-from collections.abc import Callable
 
 _HOSTS = itertools.count(2)
 
@@ -23,13 +22,6 @@ def free_port(address: str) -> int:
         probe.bind((address, 0))
         port: int = probe.getsockname()[1]
         return port
-
-
-async def until(fact: Callable[[], object]) -> None:
-    """A fact about another process sets no event."""
-    async with asyncio.timeout(60):
-        while not fact():
-            await asyncio.sleep(0.01)
 
 
 class Backend:

@@ -22,9 +22,10 @@ from reconciler.fsm.state import State
 from reconciler.identity.certificates import Identity, create_ca, issue
 from reconciler.language.spec import Route
 from reconciler.ledger.host_certificates import HostCertificates, RouteLogins
-from tests.edge.backends import Backend, Client, until
+from tests.edge.backends import Backend, Client
 from tests.edge.hosts import Visitor
 from tests.edge.states import KEY, Log, spec, with_alloc, with_live
+from tests.waiting import until
 
 HOST, PLAIN = "app.example.com", "plain.example.net"
 

@@ -18,10 +18,11 @@ from reconciler.edge.envoy import EnvoyProcess
 from reconciler.edge.listeners import HTTP3
 from reconciler.fsm.state import State
 from reconciler.language.spec import Route
-from tests.edge.backends import Backend, until
+from tests.edge.backends import Backend
 from tests.edge.http3 import Visitor, visiting
 from tests.edge.nodes import HOST, Ask, Load, Node
 from tests.edge.states import Log, spec, with_alloc, with_live
+from tests.waiting import until
 
 PORT = 18081
 

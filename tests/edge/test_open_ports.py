@@ -20,11 +20,12 @@ from reconciler.edge.listeners import Ingress
 from reconciler.fsm.records import AllocStatus
 from reconciler.fsm.state import State
 from reconciler.language.spec import Listen, ListenProtocol
-from tests.edge.backends import free_port, next_address, until
+from tests.edge.backends import free_port, next_address
 from tests.edge.conftest import new_ingress
 from tests.edge.nodes import Node
 from tests.edge.states import Log, spec, with_alloc, with_live
 from tests.edge.test_ports import Server, ask
+from tests.waiting import until
 
 EMPTY = State()
 

@@ -10,9 +10,10 @@ from reconciler.edge import envoy as envoy_module
 from reconciler.edge import envoys
 from reconciler.edge.envoy import LAST, EnvoyProcess
 from reconciler.edge.listeners import Ingress
-from tests.edge.backends import Backend, Client, free_port, next_address, until
+from tests.edge.backends import Backend, Client, free_port, next_address
 from tests.edge.nodes import Ask, Load, Node, one_web
 from tests.edge.states import Log, with_alloc
+from tests.waiting import until
 
 
 @pytest.fixture

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import shutil
 import tempfile
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,8 +19,8 @@ from reconciler.dev.cluster import Dev, Founding, Options, processes_with
 from reconciler.errors import Conflict, MillError
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
-from tests.points import pause_s
 from tests.ports import free_base
+from tests.waiting import until
 
 
 def needs_containers() -> str:
@@ -196,17 +194,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)
 
 
-async def eventually(holds: object, within_s: float = 60.0) -> None:
-    """Wait for a fact of another process: `holds` is called until it is true."""
-    began = time.monotonic()
-    async with asyncio.timeout(within_s):
-        while True:
-            result = holds()
-            if asyncio.iscoroutine(result):
-                result = await result
-            if result:
-                return
-            await asyncio.sleep(pause_s(time.monotonic() - began))
+async def eventually(holds: Callable[[], object], within_s: float = 60.0) -> None:
+    await until(holds, within_s=within_s)
 
 
 async def once_it_answers(holds: Callable[[], Awaitable[object]], within_s: float = 60.0) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import shutil
 import subprocess
 from collections.abc import AsyncIterator
@@ -15,7 +14,7 @@ import pytest
 from reconciler.api.connection import Refused
 from reconciler.api.types.rows import ImageRow
 from tests.end_to_end.conftest import Cluster, eventually
-from tests.images.build import Image, server_image
+from tests.images.build import Image, as_folder, server_image
 
 pytestmark = [
     pytest.mark.containers, pytest.mark.timeout(300),
@@ -27,19 +26,6 @@ APP = '''service "web" {
   port = 3000; per_node = true; cpu = 0.1; memory = "64M"
   health { path = "/health"; interval = "1s" }
 }'''
-
-
-def as_folder(one: Image, folder: Path) -> Path:
-    """An OCI folder with the image as `v1`."""
-    blobs = folder / "blobs/sha256"
-    blobs.mkdir(parents=True)
-    for digest, blob in {**one.blobs, one.digest: one.manifest}.items():
-        (blobs / digest.partition(":")[2]).write_bytes(blob)
-    (folder / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')
-    (folder / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [{
-        "mediaType": one.media_type, "digest": one.digest, "size": len(one.manifest),
-        "annotations": {"org.opencontainers.image.ref.name": "v1"}}]}))
-    return folder
 
 
 async def push_as_docker(cluster: Cluster, one: Image, folder: Path, node: str = "node-1") -> None:

@@ -15,7 +15,8 @@ from reconciler.language.spec import canonical, spec_hash
 from reconciler.ledger.ledger import MAX_STATES, History, Ledger, StateMachine
 from reconciler.log.replica import Replica
 from tests.fsm.machine import service
-from tests.log.cluster import Cluster, until
+from tests.log.cluster import Cluster
+from tests.waiting import until
 
 pytestmark = pytest.mark.stored_data
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import datetime
 import hashlib
@@ -108,17 +107,6 @@ async def cluster(folder: Path, nodes: int = 1, days: float = 365.0) -> AsyncIte
     finally:
         for agent in it.agents.values():
             await agent.server.stop()
-
-
-async def until(fact: object, what: str, within_s: float = 60.0) -> None:
-    """Wait for a fact; `fact` is called again and again."""
-    assert callable(fact)
-    try:
-        async with asyncio.timeout(within_s):
-            while not fact():
-                await asyncio.sleep(0.02)
-    except TimeoutError:
-        raise AssertionError(f"never happened: {what}") from None
 
 
 def days(seconds: float) -> float:

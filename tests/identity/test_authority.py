@@ -30,7 +30,8 @@ from reconciler.executor.nodes.authority import Refusal, fetch_cluster_key, rene
 from reconciler.executor.peers import LOGS
 from reconciler.fsm import commands as c
 from reconciler.identity.certificates import create_ca, create_key_and_csr, issue, public_key_sha256
-from tests.identity.cluster import HOST, KEY, Cluster, cluster, credentials, until
+from tests.identity.cluster import HOST, KEY, Cluster, cluster, credentials
+from tests.waiting import until
 
 
 @pytest.fixture

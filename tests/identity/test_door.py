@@ -17,9 +17,10 @@ from reconciler.executor.agent import listener
 from reconciler.executor.agent.listener import Listener, server_context
 from reconciler.executor.nodes.authority import Refusal, fetch_cluster_key
 from reconciler.identity.certificates import create_ca, issue
-from tests.identity.cluster import HOST, Cluster, closing, until
+from tests.identity.cluster import HOST, Cluster, closing
 from tests.identity.flood import GARBAGE, hello
 from tests.ports import free_port
+from tests.waiting import until
 
 CA = create_ca()
 NODE = issue(CA, "node-1", (HOST,))

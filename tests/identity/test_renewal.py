@@ -30,7 +30,8 @@ from reconciler.identity.certificates import (
     load_identity,
     write_identity,
 )
-from tests.identity.cluster import HOST, KEY, Agent, Cluster, cluster, credentials, days, until
+from tests.identity.cluster import HOST, KEY, Agent, Cluster, cluster, credentials, days
+from tests.waiting import until
 
 LIFE_S = 15.0
 

@@ -206,3 +206,16 @@ def _encode(value: object) -> bytes:
 if __name__ == "__main__":
     for name_and_tag, pin in publish_demo_images(sys.argv[1]).items():
         print(f"{name_and_tag} {pin}")
+
+
+def as_folder(one: Image, folder: Path) -> Path:
+    """An OCI folder with the image as `v1`."""
+    blobs = folder / "blobs/sha256"
+    blobs.mkdir(parents=True)
+    for digest, blob in {**one.blobs, one.digest: one.manifest}.items():
+        (blobs / digest.partition(":")[2]).write_bytes(blob)
+    (folder / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')
+    (folder / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [{
+        "mediaType": one.media_type, "digest": one.digest, "size": len(one.manifest),
+        "annotations": {"org.opencontainers.image.ref.name": "v1"}}]}))
+    return folder

@@ -10,7 +10,7 @@ import os
 import resource
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 from reconciler.log.replica import Member, Replica, Settings
@@ -18,6 +18,7 @@ from reconciler.log.settings import Timing
 from tests.log.certificates import Authority
 from tests.log.member import Ledger
 from tests.ports import free_port
+from tests.waiting import until
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 60.0  # generous: the machine may be busy with something else
@@ -27,16 +28,6 @@ def free_members(count: int) -> tuple[Member, ...]:
     """Members, each with a port of its own."""
     return tuple(Member(f"node-{number}", "127.0.0.1", free_port())
                  for number in range(1, count + 1))
-
-
-async def until(fact: Callable[[], object], what: str) -> None:
-    """Wait for a fact of this process; fails the test after DEADLINE_S."""
-    try:
-        async with asyncio.timeout(DEADLINE_S):
-            while not fact():
-                await asyncio.sleep(0.01)
-    except TimeoutError:
-        raise AssertionError(f"never happened: {what}") from None
 
 
 class Cluster:

@@ -15,7 +15,8 @@ from reconciler.log import journal
 from reconciler.log import snapshot as archive
 from reconciler.log.replica import Replica
 from reconciler.log.snapshot import Archive, NotHeld, Past
-from tests.log.cluster import Cluster, running, until
+from tests.log.cluster import Cluster, running
+from tests.waiting import until
 
 pytestmark = pytest.mark.stored_data
 

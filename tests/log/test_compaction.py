@@ -12,9 +12,10 @@ from reconciler.log import snapshot
 from reconciler.log.journal import Entry, Journal
 from reconciler.log.raft import Compaction
 from reconciler.log.replica import Replica
-from tests.log.cluster import Cluster, until
+from tests.log.cluster import Cluster
 from tests.log.member import Ledger
 from tests.sim.disk import SimDisk
+from tests.waiting import until
 
 pytestmark = pytest.mark.stored_data
 

@@ -13,10 +13,11 @@ import pytest
 from reconciler.errors import MillError
 from reconciler.log import journal, snapshot
 from reconciler.log.replica import LogClosed, LogDamaged, Replica, Settings, Timing
-from tests.log.cluster import Cluster, until
+from tests.log.cluster import Cluster
 from tests.log.faulty_disk import Faults, FaultyDisk
 from tests.log.member import Ledger
 from tests.points import some
+from tests.waiting import until
 
 pytestmark = pytest.mark.stored_data
 

@@ -27,7 +27,8 @@ from reconciler.log.replica import (
     Replica,
 )
 from reconciler.log.settings import Timing
-from tests.log.cluster import DEADLINE_S, Cluster, free_members, running, until
+from tests.log.cluster import DEADLINE_S, Cluster, free_members, running
+from tests.waiting import until
 
 
 def cluster_of(

@@ -11,8 +11,9 @@ from reconciler.log import journal, rejoin, snapshot
 from reconciler.log.disk import OsDisk
 from reconciler.log.journal import Journal
 from reconciler.log.replica import LogDamaged, LogFailed, Membership, Replica
-from tests.log.cluster import Cluster, free_members, running, until
+from tests.log.cluster import Cluster, free_members, running
 from tests.log.member import Ledger
+from tests.waiting import until
 
 pytestmark = pytest.mark.stored_data
 

@@ -21,8 +21,9 @@ from reconciler.log.replica import (
 )
 from reconciler.log.settings import Timing
 from reconciler.log.wire import MAX_COMMAND_BYTES
-from tests.log.cluster import Cluster, running, until
+from tests.log.cluster import Cluster, running
 from tests.log.member import Ledger
+from tests.waiting import until
 
 
 async def test_three_replicas_apply_the_same_commands_in_the_same_order(tmp_path: Path) -> None:

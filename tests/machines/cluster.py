@@ -35,7 +35,7 @@ from tests.images.build import publish_demo_images
 from tests.images.compile import HERE
 from tests.images.registry import local_registry
 from tests.machines.lab import Lab
-from tests.points import pause_s
+from tests.waiting import pause_s
 
 ROOT = Path(__file__).resolve().parents[2]
 WITHIN_S = 90.0

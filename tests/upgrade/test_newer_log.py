@@ -13,7 +13,8 @@ from reconciler.ledger.ledger import StateMachine
 from reconciler.log.disk import OutcomeUnknown
 from reconciler.log.replica import Replica
 from reconciler.stored import Undecodable
-from tests.log.cluster import Cluster, until
+from tests.log.cluster import Cluster
+from tests.waiting import until
 
 pytestmark = pytest.mark.stored_data
 OF_TOMORROW = bytes([codec.VERSION]) + msgspec.msgpack.encode([1, {"c": 4711, "needs": 99}])

@@ -130,8 +130,9 @@ class Box:
             assert self._process.poll() is None, self.said()
             mine = os.readlink("/proc/self/ns/pid")
             for child in children.read_text().split():
-                if os.readlink(f"/proc/{child}/ns/pid") != mine:
-                    return int(child)
+                with contextlib.suppress(FileNotFoundError):  # a step of the start has ended
+                    if os.readlink(f"/proc/{child}/ns/pid") != mine:
+                        return int(child)
             time.sleep(0.01)
         raise AssertionError(f"no namespaces were made\n{self.said()}")
 

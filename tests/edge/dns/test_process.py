@@ -18,9 +18,9 @@ import pytest
 
 from reconciler.edge.dns_feed import DnsFailed, DnsNotBound, DnsProcess, DnsSilent, Listener
 from reconciler.edge.dns_messages import Allocation, Service, Zone
-from tests.edge.backends import until
 from tests.edge.companions import command_line, deep, killed_after_a_line, processes
 from tests.ports import free_port
+from tests.waiting import until
 
 DEADLINE_S = 30.0
 HOST = "127.0.0.1"

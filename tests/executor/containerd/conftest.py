@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import secrets
 import subprocess
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -110,15 +109,6 @@ def desk(tmp_path: Path, pulled: PulledImage) -> Desk:
 def busybox() -> Image:
     """A shell, a folder with a file for its user, and two volumes, one without a folder."""
     return shell_image()
-
-
-async def until(fact: Callable[[], bool], what: str, deadline_s: float = 60.0) -> None:
-    """Wait until `fact` holds; fails with `what` when it does not by the deadline."""
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + deadline_s
-    while not fact():
-        assert loop.time() < deadline, f"{what}: not within {deadline_s} s"
-        await asyncio.sleep(0.02)
 
 
 def text(path: str) -> str:

@@ -22,7 +22,8 @@ from reconciler.executor.containerd.containers import (
 )
 from reconciler.executor.containerd.pull import list_snapshots
 from reconciler.executor.containerd.spec import Bind, Tmpfs
-from tests.executor.containerd.conftest import CGROUP, Desk, text, until
+from tests.executor.containerd.conftest import CGROUP, Desk, text
+from tests.waiting import until
 
 pytestmark = pytest.mark.containers
 DEADLINE_S = 60.0

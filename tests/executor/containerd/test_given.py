@@ -15,9 +15,10 @@ from reconciler.executor.containerd.containers import create_and_start, remove, 
 from reconciler.executor.containerd.pull import PulledImage
 from reconciler.executor.containerd.spec import Bind, GivenFile, Tmpfs
 from reconciler.language.spec import Device, Ulimit
-from tests.executor.containerd.conftest import Desk, text, unseen, until
+from tests.executor.containerd.conftest import Desk, text, unseen
 from tests.images.build import Image
 from tests.images.served import served_registry
+from tests.waiting import until
 
 pytestmark = pytest.mark.containers
 Run = Callable[..., Awaitable[int]]

@@ -11,7 +11,8 @@ from reconciler.executor.containerd import daemon, pull
 from reconciler.executor.containerd.client import Containerd
 from reconciler.executor.containerd.containers import create_and_start, list_all, open_root, remove
 from reconciler.executor.containerd.daemon import FILES_SOFT
-from tests.executor.containerd.conftest import Desk, lives, text, unseen, until
+from tests.executor.containerd.conftest import Desk, lives, text, unseen
+from tests.waiting import until
 
 pytestmark = pytest.mark.containers
 

@@ -10,7 +10,7 @@ import pytest
 from reconciler.errors import Unavailable
 from reconciler.executor.containerd import daemon
 from reconciler.executor.containerd.daemon import Keeper
-from tests.executor.containerd.conftest import until
+from tests.waiting import until
 
 pytestmark = pytest.mark.containers
 

@@ -19,8 +19,9 @@ from reconciler.executor.containerd.generated import containers_pb2
 from reconciler.executor.containerd.pull import list_snapshots
 from reconciler.executor.containerd.rpc import CONTAINER_DELETE
 from reconciler.processes import command_lines
-from tests.executor.containerd.conftest import Desk, lives, text, there, unseen, until
+from tests.executor.containerd.conftest import Desk, lives, text, there, unseen
 from tests.points import some
+from tests.waiting import until
 
 pytestmark = pytest.mark.containers
 DEADLINE_S = 60.0

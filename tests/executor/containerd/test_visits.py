@@ -34,9 +34,10 @@ from reconciler.frames import (
     frame,
     read,
 )
-from tests.executor.containerd.conftest import Desk, unseen, until
+from tests.executor.containerd.conftest import Desk, unseen
 from tests.images.build import File, Image, image, layer
 from tests.images.served import served_registry
+from tests.waiting import until
 
 pytestmark = pytest.mark.containers
 

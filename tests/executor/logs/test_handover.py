@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from reconciler.executor.agent.logs import LogStore
-from tests.edge.backends import until
 from tests.edge.companions import deep, killed_after_a_line, processes, tree_of
 from tests.executor.logs.test_logs import AGENT, ALLOC, said, silenced, speaker, until_logged, write
 from tests.upgrade.versions import following, released
+from tests.waiting import until
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ import pytest
 from reconciler.executor.agent.logfile import LogLine, decoded
 from reconciler.executor.agent.logs import LogsFailed, LogStore
 from reconciler.executor.agent.logwriter import PIPE_BYTES
-from tests.edge.backends import until
 from tests.edge.companions import command_line, deep, killed_after_a_line, processes
+from tests.waiting import until
 
 DEADLINE_S = 60.0
 ALLOC = "web-aaaaaa"

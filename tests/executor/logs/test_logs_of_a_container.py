@@ -12,9 +12,9 @@ import pytest
 
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.containerd.cgroups import remove_cgroup
-from tests.edge.backends import until
 from tests.edge.companions import processes
 from tests.executor.logs.test_logs import ALLOC, DEADLINE_S, said, until_logged
+from tests.waiting import until
 
 pytestmark = pytest.mark.containers
 
