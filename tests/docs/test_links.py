@@ -53,6 +53,16 @@ def test_every_behaviour_of_the_architecture_is_where_it_says() -> None:
     assert [file for file in files if not (ROOT / "reconciler" / file).exists()] == []
 
 
+def test_every_file_on_the_way_of_a_deploy_exists() -> None:
+    """A name without a folder lies beside the one before it, or directly in `reconciler/`."""
+    for row in table("docs/architecture.md", "", "where"):
+        folder = top = ROOT / "reconciler"
+        for code in inline(row["where"]):
+            found = (top if "/" in code else folder) / code
+            assert found.is_dir() or found.with_suffix(".py").is_file(), f"{code} in {row['where']}"
+            folder = found.parent
+
+
 def _anchors(page: Path) -> set[str]:
     """Headings as forges make anchors of them."""
     heads = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE)
