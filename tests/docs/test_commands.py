@@ -92,7 +92,8 @@ def test_every_command_that_is_written_can_be_called() -> None:
         module = importlib.import_module(f"reconciler.cli.{file.stem}")
         for word, value in vars(module).items():
             if isinstance(value, click.Command) and not word.startswith("_"):
-                assert value in called, f"{file.name}: {word}"
+                assert value in called, \
+                    f"{word} of cli/{file.name} is in no group, nor in SECTIONS of cli/main.py"
 
 
 def test_the_page_of_all_commands_has_each_of_them_once() -> None:

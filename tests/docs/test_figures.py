@@ -146,17 +146,28 @@ def test_the_api_page_lists_exactly_the_calls_that_there_are() -> None:
         (inline(row["call"])[0], row["role"], inline(row["query"]))
         for row in table("docs/api.md", "call", "role")
     ]
+    unlisted = {f"{call.method} {call.path}" for call in server.CALLS} - {row[0] for row in told}
+    assert not unlisted, f"docs/api.md has no row for {sorted(unlisted)}"
     assert sorted(told) == sorted(
         (f"{call.method} {call.path}", "—" if call.open else call.role,
          [query.name for query in call.query])
         for call in server.CALLS
-    )
+    ), "the table in docs/api.md and the CALLS of api/ differ"
 
 
 def test_every_file_of_calls_is_served() -> None:
     for file in (ROOT / "reconciler/api").glob("*.py"):
         calls = getattr(importlib.import_module(f"reconciler.api.{file.stem}"), "CALLS", ())
-        assert set(calls) <= set(server.CALLS), file.name
+        assert set(calls) <= set(server.CALLS), f"api/server.py lacks the CALLS of {file.name}"
+
+
+def test_every_handler_that_is_written_has_its_call() -> None:
+    served = {(call.handler.__module__, call.handler.__name__) for call in server.CALLS}
+    for file in (ROOT / "reconciler/api").glob("*.py"):
+        for name in re.findall(r"^async def ([a-z]\w*)\(_?asked: Asked\)", file.read_text(),
+                               re.MULTILINE):
+            assert (f"reconciler.api.{file.stem}", name) in served, \
+                f"{name} of api/{file.name} has no Call in CALLS"
 
 
 def test_who_may_do_what_is_told_as_the_doors_have_it() -> None:
