@@ -47,11 +47,12 @@ def test_every_kind_of_event_is_told_by_a_command() -> None:
 
 def test_every_class_of_an_event_is_in_the_union_and_is_made_somewhere() -> None:
     code = "".join(file.read_text() for file in (ROOT / "reconciler").rglob("*.py"))
+    made = set(re.findall(r"[ .(]([A-Z]\w+)\((?!Record)", code))
     for name, kind in vars(events).items():
         if isinstance(kind, type) and issubclass(kind, Record) \
                 and kind.__struct_config__.tag_field == "phase":
             assert kind in get_args(events.Data), f"{name} is not in Data of fsm/events.py"
-            assert re.search(rf"(?<!class )\b{name}\(", code), f"nothing emits {name}"
+            assert name in made, f"nothing emits {name}"
 
 
 def test_a_phase_of_a_deploy_is_in_the_manual_and_reaches_programs_and_people() -> None:
