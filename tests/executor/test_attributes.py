@@ -126,7 +126,8 @@ def test_an_attribute_has_an_effect_beside_being_shown(kind: str, name: str) -> 
         assert row.to in fields_read_in(READ_BY[f"{kind}.{name}"])
         return
     this, that = with_and_without(kind, name)
-    assert effects(this) != effects(that)
+    changes = effects(this) != effects(that)
+    assert changes, f"{kind}.{name} changes no container, route or schedule, and is not in READ_BY"
 
 
 @pytest.mark.parametrize(("kind", "name"), [
@@ -137,7 +138,8 @@ def test_a_change_starts_containers_again_only_where_they_are_told_of_it(
     this, that = with_and_without(kind, name)
     assert isinstance(this, ServiceSpec)
     assert isinstance(that, ServiceSpec)
-    assert runs_alike(this, that) or effects(this)[0] != effects(that)[0]
+    fits = runs_alike(this, that) or effects(this)[0] != effects(that)[0]
+    assert fits, f"{kind}.{name} restarts containers that are not told of it: see _bare in spec.py"
 
 
 def test_the_manual_names_all_whose_change_starts_nothing_again() -> None:
