@@ -29,7 +29,7 @@ from envoy.service.discovery.v3 import discovery_pb2
 
 from reconciler.errors import Conflict
 
-log = structlog.get_logger("mill.ads")
+log = structlog.get_logger()
 
 _PREFIX = "type.googleapis.com/"
 CDS = _PREFIX + "envoy.config.cluster.v3.Cluster"

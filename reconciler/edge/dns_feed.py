@@ -37,7 +37,7 @@ __all__ = ["DnsFailed", "DnsNotBound", "DnsProcess", "DnsSilent", "Listener"]
 ANSWER_DEADLINE_S = 5.0
 RETRY_S, RETRY_MOST_S = 0.05, 2.0
 
-log = structlog.get_logger("mill.dns")
+log = structlog.get_logger()
 _LOST = (OSError, ValueError, asyncio.IncompleteReadError, msgspec.MsgspecError)
 _Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 

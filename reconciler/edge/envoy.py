@@ -33,7 +33,7 @@ from reconciler.errors import MillError
 from reconciler.files import is_same_file, write_private
 from reconciler.processes import until_exit
 
-log = structlog.get_logger("mill.envoy")
+log = structlog.get_logger()
 
 XDS_SOCKET = "xds.sock"
 ADMIN_SOCKET = "admin.sock"

@@ -36,7 +36,7 @@ from reconciler.errors import MillError
 from reconciler.sockets import is_listening, share, steer, taken_over
 from reconciler.waits import first
 
-log = structlog.get_logger("mill.envoy")
+log = structlog.get_logger()
 
 RESTART_S, RESTART_LIMIT_S = 0.1, 5.0
 RENEW_AGAIN_S = 600.0

@@ -33,7 +33,7 @@ from reconciler.edge.table import Cluster, EdgeTable, Port
 from reconciler.edge.upstreams import HTTP_MARK, cluster, load_assignment
 from reconciler.language.spec import ListenProtocol
 
-log = structlog.get_logger("mill.edge")
+log = structlog.get_logger()
 
 NAMED = (route_pb2, udp_proxy_pb2, upstream_proxy_protocol_pb2, raw_buffer_pb2)
 """Types that the dictionaries below name in `@type`: found only once they are loaded."""

@@ -43,7 +43,7 @@ from reconciler.git.location import HEAD, Credentials, Location
 from reconciler.git.readers import Reader, Readers
 from reconciler.stored import UNREADABLE
 
-log = structlog.get_logger("mill.git")
+log = structlog.get_logger()
 
 DEFAULT_DEADLINE_S = 60.0
 FOLDER_DEADLINE_S = 300.0

@@ -29,7 +29,7 @@ from reconciler.git.location import Location, parse_location
 from reconciler.ledger.ledger import Ledger
 from reconciler.outbound import NoAnswer, retry_after_s, send_json
 
-log = structlog.get_logger("mill.git")
+log = structlog.get_logger()
 
 MAX_CHARS = 140
 """Of a description at GitHub, which has the shortest."""

@@ -26,7 +26,7 @@ from reconciler.language.spec import Workload
 from reconciler.language.values import newest, tag_of
 from reconciler.ledger.ledger import Ledger
 
-log = structlog.get_logger("mill.git")
+log = structlog.get_logger()
 
 LOOK_S = 300.0
 """Between two looks at the tags of what did not change."""

@@ -31,7 +31,7 @@ from reconciler.plan.plan import depends, waves
 if TYPE_CHECKING:
     from reconciler.executor.agent.supervise import Supervisor
 
-log = structlog.get_logger("mill.shutdown")
+log = structlog.get_logger()
 
 ASK_S = 5.0
 """systemd answers within milliseconds, also while it stops everything."""

@@ -31,7 +31,7 @@ from reconciler.executor.containerd.record import BEGUN
 from reconciler.machine.installation import Installation, agent_pid
 from reconciler.node.config import NodeConfig
 
-log = structlog.get_logger("mill.standstill")
+log = structlog.get_logger()
 
 GRACE_S = 10.0
 """Of a container whose order is lost."""

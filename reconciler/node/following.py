@@ -37,7 +37,7 @@ from reconciler.ledger.ledger import Ledger
 from reconciler.processes import until_exit
 from reconciler.waits import first
 
-log = structlog.get_logger("mill.network")
+log = structlog.get_logger()
 
 LOOK_S = 30.0
 """What others took away, such as the rules of a firewall that was flushed, is put back so often."""

@@ -26,7 +26,7 @@ from reconciler.executor.containerd.network_machine import foreign_routes
 from reconciler.executor.containerd.network_namespace import Layout
 from reconciler.executor.containerd.network_wireguard import TUNNEL_PORTS
 
-log = structlog.get_logger("mill.agent")
+log = structlog.get_logger()
 
 LOOK_S = 30.0
 """Firewalls are reloaded, settings of the kernel are written anew, and Docker or a VPN adds a

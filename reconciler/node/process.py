@@ -23,7 +23,7 @@ from reconciler.node.config import NodeConfig, load
 from reconciler.node.members import check_log
 from reconciler.node.node import Node, Parting
 
-log = structlog.get_logger("mill.node")
+log = structlog.get_logger()
 
 SWITCH_S = 0.0005
 YOUNG_OBJECTS = (700, 10, 10)

@@ -50,7 +50,7 @@ from reconciler.frames import (
     read,
 )
 
-log = structlog.get_logger("mill.exec")
+log = structlog.get_logger()
 
 MAX_VISITS = 100
 """At once on one node; each holds a few descriptors and up to 2 MiB in pipes."""

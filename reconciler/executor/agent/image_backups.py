@@ -29,7 +29,7 @@ from reconciler.fsm.records import Snapshot
 if TYPE_CHECKING:
     from reconciler.executor.images.store import Store
 
-log = structlog.get_logger("mill.backups")
+log = structlog.get_logger()
 
 IMAGE = "image="
 """Begins the tag that names an image: of its own snapshot, and of the clusters that need it."""

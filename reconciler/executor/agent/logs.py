@@ -39,7 +39,7 @@ FOLLOW_S = 0.1  # how late a follower may be
 BEHIND_S = 5.0
 """A reader who is so far behind hears of it, and again each time that it has doubled."""
 
-log = structlog.get_logger("mill.logs")
+log = structlog.get_logger()
 _ALLOCATION = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
 
 

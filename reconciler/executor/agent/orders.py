@@ -19,7 +19,7 @@ from reconciler.fsm.records import Snapshot
 from reconciler.language.spec import SHM_BYTES, Device, HostName, ListenProtocol, Seccomp, Ulimit
 from reconciler.stored import UNREADABLE, Stored, later
 
-log = structlog.get_logger("mill.agent")
+log = structlog.get_logger()
 
 SERVICE = "mill.agent.v1.Agent"
 SESSION = "Session"

@@ -62,7 +62,7 @@ from reconciler.stored import alike
 if TYPE_CHECKING:
     from reconciler.executor.images.pushing import Images
 
-log = structlog.get_logger("mill.agent")
+log = structlog.get_logger()
 
 _OWN = ("image", "env", "user", "workdir", "hostname", "tmpfs", "files", "init")
 """What a container is told otherwise than its agent; all else that both are told goes by its name.

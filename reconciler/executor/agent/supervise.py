@@ -27,7 +27,7 @@ from reconciler.executor.agent.probe import (
 )
 from reconciler.waits import first, in_time
 
-log = structlog.get_logger("mill.agent")
+log = structlog.get_logger()
 
 STARTS = max(4, 2 * (os.cpu_count() or 1))
 """Containers that one node starts at a time. More only wait for the same processors, and all of

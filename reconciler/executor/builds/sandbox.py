@@ -29,7 +29,7 @@ from reconciler.files import write_private
 from reconciler.language.texts import about
 from reconciler.outbound import ENVIRONMENT
 
-log = structlog.get_logger("mill.build")
+log = structlog.get_logger()
 
 PROGRAMS = {"slirp4netns": "slirp4netns", "nft": "nftables", "mkfs.ext4": "e2fsprogs",
             "runc": "runc", "git": "git"}

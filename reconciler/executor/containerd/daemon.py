@@ -38,7 +38,7 @@ from reconciler.language.container import CAPABILITIES
 from reconciler.processes import command_lines, until_exit
 from reconciler.waits import in_time
 
-log = structlog.get_logger("mill.containerd")
+log = structlog.get_logger()
 
 START_S = 60.0
 """It serves 15 ms after its start; after a crash with many dead tasks it first cleans up."""

@@ -38,7 +38,7 @@ from reconciler.executor.containerd.record import (
 )
 from reconciler.files import sync_folder, write_private
 
-log = structlog.get_logger("mill.left")
+log = structlog.get_logger()
 
 ABOUT, DATA = "about.json", "data"
 SERVICE = "mill.service"

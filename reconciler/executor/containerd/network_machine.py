@@ -48,7 +48,7 @@ from reconciler.executor.containerd.network_namespace import (
 from reconciler.executor.containerd.network_wireguard import VXLAN_ID, VXLAN_PORT, remove_clear
 from reconciler.processes import command_lines, end, until_exit
 
-log = structlog.get_logger("mill.network")
+log = structlog.get_logger()
 
 TUNNEL_BYTES = 80
 """What a packet grows by at most, by either kind: 80 in WireGuard over IPv6, 50 in VXLAN."""
