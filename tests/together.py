@@ -1,4 +1,4 @@
-"""Every test, in lanes of which five run side by side: clusters mostly wait, and everything else
+"""Every test, in lanes of which six run side by side: clusters mostly wait, and everything else
 computes.
 
 `python -m tests.together [PYTEST OPTIONS]` prints each lane as it ends, then what each took, and
@@ -48,10 +48,9 @@ LANES = {
 }
 """Folders, and files of such. Each lane forms its clusters once. What others wait for comes first,
 then the longest, and short ones last: so all end together, and no core is idle before."""
-AT_ONCE = 5
-"""Clusters mostly wait, for timers and for processes that start: a lane has work for less than half
-a core. More lanes only keep clusters alive for longer, which costs too. The last line says how
-busy they all kept the machine."""
+AT_ONCE = 6
+"""Clusters mostly wait, for timers and for processes that start: a lane has work for a third of a
+core. The last line says how busy they all kept the machine."""
 SLOWEST = 25
 AGAIN = 2
 """So many failures of a run are tried again."""
