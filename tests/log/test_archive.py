@@ -45,6 +45,17 @@ async def written(replica: Replica, count: int) -> list[tuple[int, bytes]]:
     return done
 
 
+async def written_to_all(cluster: Cluster, count: int) -> list[tuple[int, bytes]]:
+    """In steps that a journal keeps for who is behind: a follower that needs more is sent a
+    snapshot, and has no past before it."""
+    leader, done = await cluster.leader(), []
+    while len(done) < count:
+        done += await written(leader, 10)
+        await until(lambda last=done[-1][0]: all(
+            one.applied_index >= last for one in cluster.replicas.values()), "all is applied")
+    return done
+
+
 async def several_snapshots(cluster: Cluster) -> tuple[Replica, Path, list[tuple[int, bytes]]]:
     leader = await cluster.leader()
     name = cluster.name_of(leader)
@@ -65,14 +76,12 @@ async def test_the_state_at_every_index_is_that_of_the_commands_up_to_it(tmp_pat
 
 async def test_the_past_outlives_a_restart_and_a_change_of_leader(tmp_path: Path) -> None:
     async with running(tmp_path, 3, SMALL) as cluster:
-        _, _, items = await several_snapshots(cluster)
-        await cluster.agree()
+        items = await written_to_all(cluster, 1000)
+        assert all(len(files(tmp_path / name, "snapshot")) >= 3 for name in cluster.replicas)
         await cluster.stop()
         await cluster.start()
-        leader = await cluster.leader()
-        items += await written(leader, 300)
+        items += await written_to_all(cluster, 300)
         for replica in cluster.replicas.values():
-            await until(lambda r=replica: r.applied_index >= items[-1][0], "all is applied")
             for index in (1, 2, items[40][0], items[700][0], items[1200][0]):
                 past = await replica.history(index)
                 assert replayed(past) == [item for item in items if item[0] <= index]
