@@ -171,7 +171,9 @@ class Machines:
                 os.kill(pid, signal.SIGKILL)
         process.wait(30)
         for mount in sorted(_mounts_below(f"{data}/", f"/run/mill-{tag}/"), reverse=True):
-            subprocess.run(["umount", "--lazy", mount], check=True)
+            # A containerd that outlived a shim by a moment may be taking it away itself.
+            subprocess.run(["umount", "--lazy", mount], check=False)
+        assert not _mounts_below(f"{data}/", f"/run/mill-{tag}/")
         for path in Path("/run/netns").glob(f"mill-{tag}-*"):
             subprocess.run(["ip", "netns", "delete", path.name], check=True)
         shutil.rmtree(f"/run/mill-{tag}")

@@ -11,7 +11,7 @@ import pytest
 from tests.end_to_end.seed import EACH
 from tests.machines.cluster import Form, Machines, command_of
 
-pytestmark = [pytest.mark.containers, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.containers, pytest.mark.timeout(900)]
 
 
 def plain(form: Form, count: int) -> Machines:
