@@ -16,12 +16,14 @@ from tests.pebble import LOOPBACK, Pebble
 from tests.ports import free_base
 
 INFO = "/renewal-info"
+CHALLENGE, FINALIZE = "/chalZ/", "/finalize-order/"
 
 
 class Front:
     """`orders` counts what was ordered. `busy`: it asks that often to come again in a second.
     `broken`: a host that it stumbles over. With `knows_replaced` it takes each certificate for
-    replaced, as `conflicts` counts."""
+    replaced, as `conflicts` counts. `overtaken`: the steps of an order, by their paths, that it has
+    just taken at an earlier word, and so refuses."""
 
     def __init__(self, pebble: Pebble) -> None:
         self.pebble = pebble
@@ -33,6 +35,7 @@ class Front:
         self.broken = ""
         self.conflicts = 0
         self.knows_replaced = False
+        self.overtaken: set[str] = set()
         self.orders = 0
         front = self
 
@@ -109,6 +112,20 @@ class Front:
             window = {"start": begin.isoformat(), "end": (begin + timedelta(days=1)).isoformat()}
             return 200, {"Content-Type": "application/json"}, \
                 json.dumps({"suggestedWindow": window}).encode()
+        validated = self.pebble.validated()
+        status, headers, data = self._passed_on(asked, body)
+        step = next((one for one in self.overtaken if asked.path.startswith(one)), "")
+        if not step or status != 200:
+            return status, headers, data
+        self.overtaken.remove(step)
+        if step == FINALIZE:
+            return self._problem(403, "orderNotReady", "the order is not ready")
+        self.pebble.has_validated(validated + 1)
+        return self._problem(400, "malformed", "the challenge is no longer pending")
+
+    def _passed_on(
+        self, asked: BaseHTTPRequestHandler, body: bytes
+    ) -> tuple[int, dict[str, str], bytes]:
         inner = http.client.HTTPSConnection(LOOPBACK, self.pebble.port, context=self._inside)
         inner.request(asked.command, asked.path, body, dict(asked.headers))
         with inner.getresponse() as answer:

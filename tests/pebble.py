@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shutil
@@ -87,6 +88,14 @@ class Pebble:
         """How many certificates it has given out."""
         return self.log().count("Issued certificate serial")
 
+    def validated(self) -> int:
+        """How many challenges it has found answered."""
+        return self.log().count("set VALID by completed challenge")
+
+    def has_validated(self, count: int) -> None:
+        """Returns once they are so many."""
+        self._until(lambda: self.validated() >= count)
+
     def stop(self) -> None:
         """The authority forgets all, as its state is in memory; its names go on."""
         self._end(self._running.pop())
@@ -103,20 +112,18 @@ class Pebble:
         with urllib.request.urlopen(url, context=trust, timeout=30) as answer:
             return answer.read().decode()
 
-    def _named(self) -> None:
+    def _named(self) -> object:
         query = dns.message.make_query("app.example.com", "A")
-        dns.query.tcp(query, LOOPBACK, port=self.dns_port, timeout=5)
+        return dns.query.tcp(query, LOOPBACK, port=self.dns_port, timeout=5)
 
     def _until(self, works: Callable[[], object]) -> None:
         deadline = time.monotonic() + 60
         while True:
-            try:
-                works()
-                return
-            except OSError:
-                if time.monotonic() > deadline:
-                    raise
-                time.sleep(0.05)
+            with contextlib.suppress(OSError):
+                if works():
+                    return
+            assert time.monotonic() < deadline, self.log()
+            time.sleep(0.05)
 
     def _run(self, program: str, *arguments: str) -> None:
         path = shutil.which(os.environ.get(f"MILL_{program.upper().replace('-', '_')}", program))

@@ -29,7 +29,7 @@ from reconciler.executor.tasks.asked import Tasks
 from reconciler.fsm.records import AUTHORITY, Certified
 from reconciler.language.spec import Route
 from reconciler.ledger.host_certificates import HostCertificates
-from tests.authority_front import Front
+from tests.authority_front import CHALLENGE, FINALIZE, Front
 from tests.executor.world import World, patient, task, world
 from tests.pebble import Pebble
 from tests.ports import free_base
@@ -220,6 +220,16 @@ async def test_a_busy_authority_that_asks_for_a_second_gets_a_second(here: Certi
     await here.agreed()
     await here.until(lambda one: one.pair)
     assert here.front.busy == 0
+
+
+@pytest.mark.parametrize("step", [CHALLENGE, FINALIZE])
+async def test_a_step_that_the_authority_has_just_taken_fails_no_order(
+    here: Certifying, step: str
+) -> None:
+    here.front.overtaken = {step}
+    await here.agreed()
+    known = await here.until(lambda one: one.pair or one.error)
+    assert (known.error, here.front.overtaken) == ("", set())
 
 
 async def test_what_was_replaced_before_is_ordered_like_any_other(here: Certifying) -> None:

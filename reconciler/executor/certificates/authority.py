@@ -53,6 +53,9 @@ HTTP_01, DNS_01 = "http-01", "dns-01"
 LONGEST = ("classic", "tlsserver")
 """Profiles in the order in which they are chosen: the longer a certificate lasts, the longer the
 authority may be away. Without a name some give one of six days."""
+_TAKEN = ("processing", "valid")
+_OUT_OF_TURN = ("malformed", "conflict", "orderNotReady")
+"""How authorities refuse a step that is no longer the next one."""
 
 T = TypeVar("T")
 
@@ -76,6 +79,10 @@ class Directory(msgspec.Struct, rename="camel"):
 class _Problem(msgspec.Struct):
     type: str = ""
     detail: str = ""
+
+
+class _Standing(msgspec.Struct):
+    status: str
 
 
 class _Order(msgspec.Struct):
@@ -187,11 +194,11 @@ class Authority:
                 case "valid":
                     return str(self._post(order.certificate).text)
                 case "ready":
-                    self._post(order.finalize, Body(csr=_request(host, key_pem)))
+                    self._urge(order.finalize, Body(csr=_request(host, key_pem)), url, _TAKEN)
                 case "pending":
                     for challenge in self._challenges(order, "pending", host):
                         if challenge.status == "pending":
-                            self._post(challenge.url, Body())
+                            self._urge(challenge.url, Body(), challenge.url, (*_TAKEN, "invalid"))
                 case "invalid":
                     raise self._refusal(order, host)
                 case _:
@@ -224,6 +231,17 @@ class Authority:
             return Opened(url, answers=answers)
         return Opened(url, txt=tuple(  # RFC 8555, 8.4
             _base64url(hashlib.sha256(one.text.encode()).digest()) for one in answers))
+
+    def _urge(self, url: str, body: Body, look: str, taken: tuple[str, ...]) -> None:
+        """Ask for a step. Since our last look the authority may have taken it, at an earlier word
+        of ours or of the leader before, and then refuses: that is no failure where the status at
+        `look` is one of `taken`."""
+        try:
+            self._post(url, body)
+        except messages.Error as error:
+            if error.typ.rpartition(":")[2] not in _OUT_OF_TURN \
+                    or _read(self._post(look).content, _Standing).status not in taken:
+                raise
 
     def _challenges(self, order: _Order, status: str, host: str) -> list[_Challenge]:
         """The one that is answered, of each authorization in that status."""
