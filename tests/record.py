@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ import pytest
 FILE = "MILL_TEST_RECORD"
 GUARDS_DATA = "stored_data"
 """The marker of tests that guard what users have stored."""
+WHY_CHARS = 400
 
 
 def _tell(**fact: object) -> None:
@@ -22,13 +24,21 @@ def _tell(**fact: object) -> None:
         record.write(json.dumps(fact) + "\n")
 
 
+def _why(report: pytest.TestReport) -> str:
+    """The way from the test to the error, and its words: of a long log CI keeps only the end."""
+    text = report.longreprtext
+    way = re.findall(r"^(?:\S*/)?(\w+\.py:\d+):", text, re.MULTILINE)[:4]
+    crash = getattr(report.longrepr, "reprcrash", None)
+    return f"{' > '.join(way)}: {' '.join((crash.message if crash else text).split())[:WHY_CHARS]}"
+
+
 def pytest_collection_finish(session: pytest.Session) -> None:
     _tell(collected=len(session.items))
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     if report.failed:
-        _tell(failed=report.nodeid, guards_data=GUARDS_DATA in report.keywords)
+        _tell(failed=report.nodeid, why=_why(report), guards_data=GUARDS_DATA in report.keywords)
     if report.when == "setup" and report.skipped:
         _tell(skipped=report.nodeid)
     if report.when == "teardown":

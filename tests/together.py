@@ -1,10 +1,11 @@
-"""Every test, in lanes of which six run side by side: clusters mostly wait, and everything else
+"""Every test, in lanes of which some run side by side: clusters mostly wait, and everything else
 computes.
 
-`python -m tests.together [PYTEST OPTIONS]` prints each lane as it ends, then what each took, and
-last whether all passed. A test that failed is run again, alone, once all lanes are through: what
-fails only beside others is named as unsteady and does not fail the run. There is no second try for
-tests that guard stored data, for more than two failures, nor for a lane that broke off.
+`python -m tests.together [PYTEST OPTIONS]` prints each lane as it ends, then what each took, why
+a test failed, and last whether all passed. A test that failed is run again, alone, once all lanes
+are through: what fails only beside others is named as unsteady and does not fail the run. There is
+no second try for tests that guard stored data, for more than two failures, nor for a lane that
+broke off.
 """
 
 from __future__ import annotations
@@ -27,30 +28,36 @@ from tests.record import FILE
 
 ROOT = Path(__file__).parent.parent
 REST = "the rest"
-LANES = {
-    "machines": ("machines",),
+CLUSTERS = {
     "end_to_end": ("end_to_end",),
-    "faults": tuple(f"machines/test_{name}.py" for name in (
-        "faults", "raw_ports", "splits", "three_machines")),
-    "types": ("runner/test_types.py",),
-    "executor": ("executor",),
     "data": tuple(f"end_to_end/test_{name}.py" for name in (
         "backup", "builds", "failures", "previews", "pushes", "volume_backups", "volumes")),
+    "machines": ("machines",),
     "members": ("machines/test_learner.py", "machines/test_membership.py"),
+    "faults": tuple(f"machines/test_{name}.py" for name in (
+        "faults", "raw_ports", "splits", "three_machines")),
+    "upgrade": ("machines/test_reach.py", "machines/test_rolling.py", "vm", "upgrade"),
+}
+"""The lanes whose nodes are processes. Each forms its clusters once."""
+LANES = {
+    **CLUSTERS,
+    "types": ("runner/test_types.py",),
+    "executor": ("executor",),
     REST: (),
     "log": ("log", "proof"),
-    "upgrade": ("machines/test_reach.py", "machines/test_rolling.py", "vm", "upgrade"),
     "edge": ("edge", "identity"),
     "git": ("git",),
     "api": ("api", "cli", "screen", "alarms"),
     "containers": ("executor/containerd", "executor/logs", "executor/network"),
     "simulations": ("executor/test_leader_dies.py", "sim", "growth"),
 }
-"""Folders, and files of such. Each lane forms its clusters once. What others wait for comes first,
-then the longest, and short ones last: so all end together, and no core is idle before."""
-AT_ONCE = 6
-"""Clusters mostly wait, for timers and for processes that start: a lane has work for a third of a
-core. The last line says how busy they all kept the machine."""
+"""Folders, and files of such. What others wait for comes first, then the longest, and short ones
+last: so all end together, and no core is idle before."""
+AT_ONCE = 5
+"""Lanes wait much, for timers and for processes that start. The last line says how busy they all
+kept the machine."""
+CLUSTERS_AT_ONCE = 3
+"""Their nodes keep real time: beside more, one that restarts is so slow as to be taken for down."""
 SLOWEST = 25
 AGAIN = 2
 """So many failures of a run are tried again."""
@@ -59,6 +66,13 @@ LANE_S = 2700.0
 TIDY_S = 120.0
 """Lanes that are told to stop remove their containers in that time, all at once."""
 TELL_S = 30.0
+
+
+class Failure(NamedTuple):
+    """`why`: where and with what words, in one line; the lane's own output has the rest."""
+
+    why: str
+    guards_data: bool
 
 
 @dataclass
@@ -73,8 +87,7 @@ class Lane:
     collected: int = 0
     ended: set[str] = field(default_factory=set)
     skipped: set[str] = field(default_factory=set)
-    failed: dict[str, bool] = field(default_factory=dict)
-    """By test, whether it guards stored data."""
+    failed: dict[str, Failure] = field(default_factory=dict)
 
     def read(self, record: str) -> None:
         """Take in what the plugin has written; the last line may still be under way."""
@@ -83,8 +96,8 @@ class Lane:
                 match json.loads(line):
                     case {"collected": count}:
                         self.collected = count
-                    case {"failed": test, "guards_data": guards}:
-                        self.failed[test] = guards
+                    case {"failed": test, "why": why, "guards_data": guards}:
+                        self.failed.setdefault(test, Failure(why, guards))
                     case {"skipped": test}:
                         self.skipped.add(test)
                     case {"ended": test}:
@@ -129,10 +142,10 @@ def run(
     """Run the lanes beside each other, and what failed once more alone; the exit code."""
     began, worked = time.monotonic(), _ticks()
     _run(side_by_side, options, root, limit_s)
-    failed = {test: guards for lane in side_by_side for test, guards in lane.failed.items()}
+    failed = {test: how for lane in side_by_side for test, how in lane.failed.items()}
     well = not any(lane.broke_off for lane in side_by_side)
     unsteady = []
-    if well and len(failed) <= AGAIN and not any(failed.values()):
+    if well and len(failed) <= AGAIN and not any(how.guards_data for how in failed.values()):
         for test in failed:
             alone = Lane(f"again, alone: {test}", [test])
             _run([alone], options, root, limit_s)
@@ -140,9 +153,9 @@ def run(
                 break
             unsteady.append(test)
     print("\n" + "\n".join(map(str, side_by_side)))
-    for test, guards in failed.items():
+    for test, (why, guards) in failed.items():
         told = "unsteady, passed alone, trace it" if test in unsteady else "failed"
-        print(f"{told}: {test}{' (guards stored data: no second try)' if guards else ''}")
+        print(f"{told}: {test}{' (guards stored data: no second try)' if guards else ''}\n  {why}")
     well = well and len(unsteady) == len(failed)
     count = sum(len(lane.ended) for lane in side_by_side)
     busy, whole = (now - before for now, before in zip(_ticks(), worked, strict=True))
@@ -171,10 +184,20 @@ def _start(one: _Running, options: Sequence[str], root: Path) -> subprocess.Pope
     one.record.touch()
     words = [sys.executable, "-m", "pytest", "-q", f"--durations={SLOWEST}", "-p", "tests.record"]
     with one.said.open("w") as output:
+        # Linux shares the processors out by session (sched(7), autogroup), and every node has one:
+        # in a single session all lanes together would get as much as one node.
         return subprocess.Popen(
             [*words, *options, *one.lane.targets], cwd=root, stdin=subprocess.DEVNULL,
-            stdout=output, stderr=subprocess.STDOUT, process_group=0,
+            stdout=output, stderr=subprocess.STDOUT, start_new_session=True,
             env={**os.environ, FILE: str(one.record)})
+
+
+def next_lane(waiting: Sequence[Lane], running: Sequence[Lane]) -> Lane | None:
+    """The first for which there is room."""
+    if len(running) >= AT_ONCE:
+        return None
+    full = sum(lane.name in CLUSTERS for lane in running) >= CLUSTERS_AT_ONCE
+    return next((lane for lane in waiting if not (full and lane.name in CLUSTERS)), None)
 
 
 def _run(
@@ -187,8 +210,8 @@ def _run(
         running: dict[subprocess.Popen[bytes], _Running] = {}
         try:
             while running or waiting:
-                while waiting and len(running) < AT_ONCE:
-                    lane = waiting.pop(0)
+                while lane := next_lane(waiting, [one.lane for one in running.values()]):
+                    waiting.remove(lane)
                     one = _Running(lane, Path(kept, f"{len(waiting)}.txt"),
                                    Path(kept, f"{len(waiting)}.jsonl"), time.monotonic())
                     running[_start(one, options, root)] = one

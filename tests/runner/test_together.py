@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.together import ROOT, Lane, lanes, run
+from tests.together import AT_ONCE, CLUSTERS, CLUSTERS_AT_ONCE, ROOT, Lane, lanes, next_lane, run
 
 GOOD = "def test_good(): pass\n"
 ONCE = '''
@@ -66,8 +66,9 @@ def test_what_fails_beside_others_and_passes_alone_is_named_as_unsteady(
     assert both(root, ONCE.format(mark="", names=["a", "b"])) == 0
     lines = told(capfd)
     assert lines[-1].startswith("passed: ")
-    assert lines[-3:-1] == [f"unsteady, passed alone, trace it: test_other.py::test_once[{name}]"
-                            for name in "ab"]
+    assert lines[-5:-1:2] == [f"unsteady, passed alone, trace it: test_other.py::test_once[{name}]"
+                              for name in "ab"]
+    assert lines[-2].startswith("  test_other.py:11: AssertionError: assert 'x' != 'x'")
 
 
 @pytest.mark.parametrize(("mark", "names"), [
@@ -96,7 +97,7 @@ def test_a_run_fails_when_a_lane(
     assert both(root, text, limit_s=5.0 if "hangs" in text else 60.0) == 1
     lines = told(capfd)
     assert lines[-1].startswith("FAILED: ")
-    assert any(line.startswith(f"other: {why}") for line in lines[-4:])
+    assert any(line.startswith(f"other: {why}") for line in lines[-5:])
 
 
 HOLDS = '''
@@ -139,6 +140,17 @@ def test_ctrl_c_ends_all_lanes_at_once_and_a_second_one_cuts_none_off(root: Path
         running.stdout.read()
     assert running.returncode
     assert not any(one.exists() for one in made)
+
+
+def test_few_lanes_of_clusters_run_at_once_and_others_take_the_room_that_is_left() -> None:
+    waiting, running = lanes(), []
+    while lane := next_lane(waiting, running):
+        waiting.remove(lane)
+        running.append(lane)
+    assert len(running) == AT_ONCE
+    assert sum(lane.name in CLUSTERS for lane in running) == CLUSTERS_AT_ONCE
+    assert next_lane(waiting, running[1:]).name in CLUSTERS
+    assert next_lane(waiting, running[:-1]).name not in CLUSTERS
 
 
 def test_every_file_of_tests_is_in_one_lane() -> None:
