@@ -223,7 +223,8 @@ async def test_files_folders_and_names_are_as_ordered(
         env=("PORT=3000", "VERSION=changed"),
     )
     pid = await create_and_start(client, spec)
-    await until(lambda: "_LIBCONTAINER" not in text(f"/proc/{pid}/environ"),
+    # In the midst of the exchange the environment is empty.
+    await until(lambda: "PORT=3000" in text(f"/proc/{pid}/environ"),
                 "runc has given way to the container's own program")
     root = Path(f"/proc/{pid}/root")
     assert (root / "etc/hosts").read_text() == "10.77.0.9 db\n"
