@@ -20,7 +20,7 @@ from reconciler.errors import Conflict, MillError
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 from tests.ports import free_base
-from tests.waiting import until
+from tests.waiting import ahead_of_others, until
 
 
 def needs_containers() -> str:
@@ -53,6 +53,12 @@ class Cluster:
         (pid,) = processes_with(str(self.dev.data / node / "node.json"))
         return pid
 
+    def hurry(self) -> None:
+        """The nodes that run now go before the tests of other lanes."""
+        for name in self.dev.names:
+            for pid in processes_with(str(self.dev.data / name / "node.json")):
+                ahead_of_others(pid)
+
     async def status(self, asked: str = "node-1", *, stale: bool = False) -> StatusAnswer:
         async with self.client(asked) as client:
             return await client.status(stale=stale)
@@ -80,7 +86,9 @@ async def running(
               said.append)
     try:
         async with dev.up() as founding:
-            yield Cluster(dev, founding, registry, said)
+            cluster = Cluster(dev, founding, registry, said)
+            cluster.hurry()
+            yield cluster
     finally:
         await dev.reset(volumes=True)
 
@@ -127,6 +135,7 @@ class Kept:
         for name in here.dev.names:
             if not processes_with(str(here.dev.data / name / "node.json")):
                 await eventually(lambda name=name: started(here, name))
+        here.hurry()
         for name in here.dev.names:
             await eventually(lambda asked=name: sees_all(here, asked), 120.0)
 

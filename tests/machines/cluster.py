@@ -35,7 +35,7 @@ from tests.images.build import publish_demo_images
 from tests.images.compile import HERE
 from tests.images.registry import local_registry
 from tests.machines.lab import Lab
-from tests.waiting import pause_s
+from tests.waiting import ahead_of_others, pause_s
 
 ROOT = Path(__file__).resolve().parents[2]
 WITHIN_S = 90.0
@@ -156,6 +156,7 @@ class Machines:
         words = self.argv("agent", "--data", str(self.data(number)), *more)
         log = self.folder / f"agent-{number}.log"
         self.agents[number] = self.lab.spawn(number, [*self.env(number), *words], log)
+        ahead_of_others(self.agents[number].pid)
 
     def kill(self, number: int) -> None:
         """SIGKILL the agent; what it started goes on."""
@@ -233,6 +234,12 @@ class Machines:
             and not self.seen(asked, "status").get("warnings")
         )
 
+    def taken_for_down(self, after: int, asked: int = 1) -> set[str]:
+        """The nodes that were, at some time after that index. On a busy machine one that a test
+        brings back at once may be among them."""
+        rows = self.seen(asked, f"events?after={after}")["events"]
+        return {row["data"]["node"] for row in rows if row["data"].get("kind") == "node_down"}
+
     def allocations(self, asked: int = 1) -> dict[str, dict[str, Any]]:
         """Allocations of all services by id."""
         rows = self.seen(asked, "services")["services"]
@@ -253,15 +260,15 @@ class Machines:
         waits looks ten times a second."""
         told, code = self.api(number, f"/v1/{what}")
         if code == 503:  # nobody leads: what this node knows
-            told, code = self.api(number, f"/v1/{what}?stale=ok")
+            told, code = self.api(number, f"/v1/{what}{'&' if '?' in what else '?'}stale=ok")
         if code != 200:
             raise Failed(f"{what} of {number}: {code} {told}")
         return told
 
-    def curl(self, number: int, url: str, *more: str) -> str:
+    def curl(self, number: int, url: str, *more: str, timeout_s: float = 60.0) -> str:
         """Body and status, separated by a space, as asked from a machine."""
         return self.lab.run(
-            number, ["curl", "-s", "-m", "10", "-w", " %{http_code}", *more, url]
+            number, ["curl", "-s", "-m", "10", "-w", " %{http_code}", *more, url], timeout_s
         ).stdout
 
     def api(

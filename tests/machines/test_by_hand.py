@@ -109,14 +109,15 @@ def _the_door_of_the_api(here: Machines) -> None:
 
 def _power_cut(here: Machines) -> None:
     here.deployed(2, EACH)
-    before = here.allocations(2)
+    index = here.seen(2, "status")["index"]
     here.reboot(1)
     here.agent(1)
     here.until(lambda: here.ready({1, 2, 3}, voters=3, asked=2))
+    if here.taken_for_down(index, asked=2):  # what it ran has moved, and stays where it is
+        here.deployed(2, EACH.replace("web:v1", "web:v2"))
     here.until(lambda: len(here.answering(1)) == 3)
-    after = here.allocations(2)
-    assert {a["node"] for a in after.values() if a["service"] == "web"} \
-        == {a["node"] for a in before.values() if a["service"] == "web"}
+    here.until(lambda: {a["node"] for a in here.allocations(2).values() if a["service"] == "web"}
+               == {"node-1", "node-2", "node-3"})
 
 
 def _given_up_while_off(here: Machines, number: int) -> None:

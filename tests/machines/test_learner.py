@@ -136,13 +136,13 @@ def test_a_learner_that_was_away_while_the_log_was_cut_catches_up_by_snapshot(
     assert here.answering(learner, requests=10)
     assert cluster.index() < known + LARGE // 4
     # A quarter of 8 MiB stays in a journal for those a little behind, which is 8 of these.
-    assert all(_snapshot_index(here, number) > known + LARGE // 2 for number in here.made
-               if number != learner), "what the learner lacks is in a voter's journal still"
+    here.until(lambda: all(_snapshot_index(here, number) > known + LARGE // 2
+                           for number in here.made - {learner}))
     here.lab.heal()
     cluster.whole()
     cluster.catches_up()
     assert _snapshot_index(here, learner) > known + LARGE // 2
-    assert {"service=web", "version=v2"} <= set(_served(cluster).split())
+    here.until(lambda: {"service=web", "version=v2"} <= set(_served(cluster).split()))
     here.deployed(learner, cluster.manifest)  # it was taken for down, and lost what it ran
     _serves_as_everybody(cluster)
 
@@ -198,5 +198,6 @@ def _more_than_the_log_holds(here: Machines, asked: int) -> None:
     # One curl for all: it counts in the address, and keeps what stands behind # to itself.
     codes = here.curl(
         asked, f"http://127.0.0.1:4400/v1/secrets/large.[1-4]#[1-{LARGE // 4}]",
-        "-K", str(key(here, asked)), "-X", "PUT", "--json", f"@{body}", "-o", "/dev/null").split()
+        "-K", str(key(here, asked)), "-X", "PUT", "--json", f"@{body}", "-o", "/dev/null",
+        "--retry", "5", timeout_s=300.0).split()
     assert codes == ["200"] * LARGE

@@ -182,8 +182,7 @@ def _nobody_was_sent_away_and_nothing_restarted(
 ) -> None:
     """Every visit was answered, and all containers are those of before; but on a machine that was
     away for so long as to be taken for down."""
-    rows = here.api(1, f"/v1/events?after={was.index}")[0]["events"]
-    down = {row["data"]["node"] for row in rows if row["data"].get("kind") == "node_down"}
+    down = here.taken_for_down(was.index)
     stayed = [number for number in EVERYWHERE if f"node-{number}" not in down]
     assert not [visit for number in stayed for visit in calling[number].sent_away()]
     _all_run(here, was, stayed)
