@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
+
+CGROUP_ROOT = Path("/sys/fs/cgroup")
 
 
 def age_s(pid: int) -> float:
@@ -31,6 +32,15 @@ def command_lines() -> Iterator[tuple[int, list[str]]]:
             yield int(name), os.fsdecode(line).split("\0")
 
 
+def in_cgroup(cgroup: str) -> list[int]:
+    """The processes of a container, as the host numbers them; none where its cgroup is gone."""
+    relative = cgroup.strip("/")
+    for folder in (CGROUP_ROOT / "memory" / relative, CGROUP_ROOT / relative) if relative else ():
+        with suppress(OSError):
+            return [int(line) for line in (folder / "cgroup.procs").read_text().split()]
+    return []
+
+
 async def end(pids: Iterable[int]) -> None:
     """Ask each to end, and return once it has."""
     for pid in pids:
@@ -41,6 +51,8 @@ async def end(pids: Iterable[int]) -> None:
 
 async def until_exit(pid: int) -> None:
     """Return once the process has ended; at once where there is none."""
+    import asyncio  # megabytes, in a log process that never waits so
+
     try:
         descriptor = os.pidfd_open(pid)
     except ProcessLookupError:

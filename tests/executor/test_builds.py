@@ -28,7 +28,7 @@ from reconciler.executor.builds.sandbox import (
     secluded,
 )
 from reconciler.executor.containerd import network_namespace as namespace
-from reconciler.executor.containerd.cgroups import processes, remove_cgroup
+from reconciler.executor.containerd.cgroups import remove_cgroup
 from reconciler.executor.containerd.content import read_blob
 from reconciler.executor.containerd.images import read_config, read_parts
 from reconciler.executor.containerd.network_namespace import Layout, ip
@@ -38,6 +38,7 @@ from reconciler.fsm.step import seal
 from reconciler.git.on_disk import OnDisk
 from reconciler.language.build import image_of
 from reconciler.language.spec import Build, BuildArg
+from reconciler.processes import in_cgroup
 from tests.executor.pushed import PushedTo, daemons, push_as_docker
 from tests.images.build import HERE, File, Image, image, index, layer, push
 from tests.images.registry import PASSWORD, USER, local_registry
@@ -432,7 +433,7 @@ async def test_a_build_ends_with_the_process_that_began_it(tmp_path: Path, tag: 
         async with asyncio.timeout(60):
             while b"serves" not in await child.stdout.readline():
                 pass
-        begun = processes(f"/mill-{tag}/build-1")
+        begun = in_cgroup(f"/mill-{tag}/build-1")
         assert begun
         assert _mounted(tmp_path / "buildkit")
     finally:

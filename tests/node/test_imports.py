@@ -32,6 +32,26 @@ def test_a_node_imports_nothing_that_it_never_needs() -> None:
     assert not loaded & UNNEEDED
 
 
+OVERDUE = """
+import sys
+from pathlib import Path
+from reconciler.executor.agent import deadline, logwriter
+home = Path(sys.argv[1])
+deadline.promise(home / "lease", 0.0)
+deadline.mark(home, home / "lease", "/mill-none/none")
+before = set(sys.modules)
+deadline.end_overdue(home, 60.0)
+print(sorted(set(sys.modules) - before), "asyncio" in before)
+"""
+
+
+def test_the_log_process_is_small_and_loads_nothing_to_end_a_singleton(tmp_path: Path) -> None:
+    """It has a second for that, before another one starts elsewhere."""
+    told = subprocess.run([sys.executable, "-c", OVERDUE, tmp_path], check=True, text=True,
+                          capture_output=True)
+    assert told.stdout == "[] False\n"
+
+
 PACKAGE = Path(reconciler.__file__).parent
 LOW = {"identity", "companion", "log"}
 """They stand on the files without a room alone, as `language` does."""

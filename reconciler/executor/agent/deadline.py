@@ -13,9 +13,11 @@ from functools import cache
 from pathlib import Path
 
 from reconciler.files import private
+from reconciler.processes import in_cgroup
 
 OVERDUE_S = 3.5
-"""So much later, when the agent's own SIGKILL has not come either."""
+"""So much later, when the agent's own SIGKILL has not come either. That leaves a second until
+another one may start: too little to import anything."""
 LOOK_S = 0.5
 NEVER = float("-inf")
 _MARK = "leased"
@@ -54,9 +56,7 @@ def end_overdue(home: Path, now: float) -> None:
         lease, cgroup = (home / _MARK).read_text().splitlines()
         if now <= promised(Path(lease)) + OVERDUE_S:
             return
-        from reconciler.executor.containerd.cgroups import processes  # much, and hardly ever used
-
-        for pid in processes(cgroup):
+        for pid in in_cgroup(cgroup):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 

@@ -21,13 +21,14 @@ import structlog
 
 from reconciler.errors import MillError
 from reconciler.executor.containerd import network_namespace as namespace
-from reconciler.executor.containerd.cgroups import CGROUP_ROOT, host_cgroup_version, remove_cgroup
+from reconciler.executor.containerd.cgroups import host_cgroup_version, remove_cgroup
 from reconciler.executor.containerd.network_machine import NETWORK, own_addresses, says_ready
 from reconciler.executor.containerd.network_namespace import Layout, NetworkFailed, ip, run
 from reconciler.executor.images.images import FREE_BYTES, FREE_SHARE, Declined
 from reconciler.files import write_private
 from reconciler.language.texts import about
 from reconciler.outbound import ENVIRONMENT
+from reconciler.processes import CGROUP_ROOT
 
 log = structlog.get_logger()
 

@@ -20,8 +20,8 @@ from reconciler.executor.containerd import rpc
 from reconciler.executor.containerd.client import Containerd, RuntimeFailed
 from reconciler.executor.containerd.generated import cgroups1_pb2, cgroups2_pb2
 from reconciler.executor.containerd.generated import tasks_pb2 as pb
+from reconciler.processes import CGROUP_ROOT
 
-CGROUP_ROOT = Path("/sys/fs/cgroup")
 _KERNEL_LINES = ("boot/firmware/cmdline.txt", "boot/cmdline.txt")
 """Of a Raspberry Pi: since Debian 12, and before."""
 
@@ -95,15 +95,6 @@ def oom_kills(cgroup: str, root: Path = CGROUP_ROOT) -> int:
             found = re.search(r"^oom_kill (\d+)$", file.read_text(), re.MULTILINE)
             return int(found[1]) if found else 0
     return 0
-
-
-def processes(cgroup: str, root: Path = CGROUP_ROOT) -> list[int]:
-    """The processes of a container, as the host numbers them; none where its cgroup is gone."""
-    relative = cgroup.strip("/")
-    for folder in (root / "memory" / relative, root / relative) if relative else ():
-        with contextlib.suppress(OSError):
-            return [int(line) for line in (folder / "cgroup.procs").read_text().split()]
-    return []
 
 
 def limit_cpu(cgroup: str, quota_us: int | None) -> None:

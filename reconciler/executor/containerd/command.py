@@ -25,12 +25,12 @@ from google.protobuf import any_pb2
 
 from reconciler.errors import printable
 from reconciler.executor.containerd import rpc
-from reconciler.executor.containerd.cgroups import processes
 from reconciler.executor.containerd.client import Absent, Containerd, RuntimeFailed
 from reconciler.executor.containerd.containers import Exit, exit_of, wait
 from reconciler.executor.containerd.generated import tasks_pb2 as pb
 from reconciler.executor.containerd.record import CGROUP, Layers, find_user, get_mounts, get_record
 from reconciler.executor.containerd.spec import User
+from reconciler.processes import in_cgroup
 
 PIPE_BYTES = 1024 * 1024
 HANG_UP_S = 5.0
@@ -349,7 +349,7 @@ async def _delete(client: Containerd, container_id: str, exec_id: str) -> None:
 def _signal_session(cgroup: str, leader: int, number: int) -> int:
     """Of the container's own processes alone: an id may be somebody else's by now."""
     count = 0
-    for pid in processes(cgroup):
+    for pid in in_cgroup(cgroup):
         with contextlib.suppress(OSError):
             told = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
             if int(told[3]) == leader and told[0] != "Z":  # proc(5): the session, the state

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.containerd.cgroups import CGROUP_ROOT, held_still, host_cgroup_version
+from reconciler.executor.containerd.cgroups import held_still, host_cgroup_version
+from reconciler.processes import CGROUP_ROOT
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="cgroups need root")
 DEADLINE_S = 60.0
