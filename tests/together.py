@@ -45,10 +45,10 @@ LANES = {
     "executor": ("executor",),
     REST: (),
     "log": ("log", "proof"),
+    "containers": ("executor/containerd", "executor/logs", "executor/network"),
     "edge": ("edge", "identity"),
     "git": ("git",),
     "api": ("api", "cli", "screen", "alarms"),
-    "containers": ("executor/containerd", "executor/logs", "executor/network"),
     "simulations": ("executor/test_leader_dies.py", "sim", "growth"),
 }
 """Folders, and files of such. What others wait for comes first, then the longest, and short ones

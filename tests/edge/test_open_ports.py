@@ -68,6 +68,8 @@ async def is_refused(where: tuple[str, int]) -> bool:
         _, writer = await asyncio.open_connection(*where)
     except ConnectionRefusedError:
         return True
+    except ConnectionResetError:  # it was still there, and closed at this very moment
+        return False
     writer.close()
     return False
 
