@@ -107,6 +107,8 @@ def _leave(machines: list[Box]) -> None:
     """What a service needs moves along, and what nobody needs now stays where it is."""
     first, second, _ = machines
     here = second.run("hostname").strip()
+    for box in machines:  # each has rebooted since
+        serve_images(box)
     for name in ("db", "old"):
         deploy(first, KEPT.replace("NAME", name))
         first.run(f"mill exec {name} -- /bin/busybox sh -c 'echo rows of {name} >/data/rows'")
