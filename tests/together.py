@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -84,6 +85,7 @@ class Lane:
     took_s: float = 0.0
     code: int = -1
     late: bool = False
+    crash: str = ""
     collected: int = 0
     ended: set[str] = field(default_factory=set)
     skipped: set[str] = field(default_factory=set)
@@ -119,7 +121,15 @@ class Lane:
     def __str__(self) -> str:
         told = self.broke_off or (f"{len(self.failed)} failed" if self.failed else "passed")
         skipped = f", {len(self.skipped)} of them skipped" if self.skipped else ""
-        return f"{self.name}: {told}; {len(self.ended)} tests in {self.took_s:.0f} s{skipped}"
+        more = f"{skipped}\n  {self.crash}" if self.crash else skipped
+        return f"{self.name}: {told}; {len(self.ended)} tests in {self.took_s:.0f} s{more}"
+
+
+def _crash(said: str) -> str:
+    """What a Python says as a signal ends it, in one line: of a long log CI keeps only the end."""
+    _, fatal, told = said.rpartition("Fatal Python error: ")
+    way = re.findall(r'([^/"]+)", line (\d+)', told.partition("Current thread")[2] or told)[:8]
+    return fatal and f"{told.splitlines()[0]}: {' < '.join(map(':'.join, way))}"
 
 
 def lanes() -> list[Lane]:
@@ -225,7 +235,9 @@ def _run(
                         del running[child]
                         lane.code = child.returncode
                         lane.read(record.read_text())
-                        print(f"\n-- {lane.name}\n{said.read_text(errors='replace')}", flush=True)
+                        text = said.read_text(errors="replace")
+                        lane.crash = _crash(text) if lane.code < 0 else ""
+                        print(f"\n-- {lane.name}\n{text}", flush=True)
                 if running and time.monotonic() - told > TELL_S:
                     told = time.monotonic()
                     print(f"{told - began:4.0f} s:", "; ".join(

@@ -100,6 +100,16 @@ def test_a_run_fails_when_a_lane(
     assert any(line.startswith(f"other: {why}") for line in lines[-5:])
 
 
+def test_the_last_lines_say_where_a_lane_crashed(
+    root: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert both(root, "import ctypes\ndef test_crashes():\n    ctypes.string_at(0)\n") == 1
+    lane, why, _ = told(capfd)[-3:]
+    assert lane.startswith("other: broke off with exit code -11")
+    assert why.startswith("  Segmentation fault: __init__.py:")
+    assert " < test_other.py:3 < " in why
+
+
 HOLDS = '''
 import os, time, pytest
 
