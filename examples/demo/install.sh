@@ -45,8 +45,12 @@ fi
   || missing "$PYTHON lacks os.pidfd_open, as builds for older systems do: make install PYTHON=/usr/bin/python3"
 [ -x .venv/bin/python ] || "$PYTHON" -m venv .venv || missing "python3-venv does not work"
 echo "installing Python packages into .venv (a minute the first time)"
-.venv/bin/python -m pip install -qq --disable-pip-version-check --no-deps --require-hashes \
-  -r requirements.lock || missing "pip could not install requirements.lock"
+locked=(.venv/bin/python -m pip install -qq --disable-pip-version-check --no-deps --require-hashes)
+# pysyncobj comes as source, and the lock's setuptools builds it: left alone pip takes the newest,
+# whose makers have announced that it will refuse that package.
+{ "${locked[@]}" -r <(sed -n '/^setuptools==/,/^ *#/p' requirements.lock) \
+  && "${locked[@]}" --no-build-isolation --use-pep517 -r requirements.lock; } \
+  || missing "pip could not install requirements.lock"
 # Editable, by a path file: what runs is this checkout.
 site=$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
 pwd > "$site/mill.pth"
