@@ -151,7 +151,8 @@ async def test_an_image_for_another_processor_says_so(cluster: Cluster) -> None:
     foreign = image([layer([File("server", bytes(program), mode=0o755)])],
                     {"Entrypoint": ["/server"]})
     push(f"http://{cluster.registry}", "foreign", "v1", foreign)
-    seen = await cluster.deploy('service "foreign" { image = "REG/foreign:v1" }')
+    # With a port: a worker is healthy once it runs, and on a busy machine that is before it fails.
+    seen = await cluster.deploy('service "foreign" { image = "REG/foreign:v1"; port = 3000 }')
     step = seen[-1][1]
     assert "its program is for another processor" in step.reason
 
