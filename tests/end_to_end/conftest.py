@@ -31,6 +31,15 @@ def needs_containers() -> str:
     return f"needs {', '.join(lacking)}" if lacking else ""
 
 
+class Ahead(Dev):
+    """`mill dev`, whose nodes go before the tests of other lanes from each start on."""
+
+    async def _spawn(self, name: str) -> None:
+        await super()._spawn(name)
+        if child := self._children.get(name):
+            ahead_of_others(child.pid)
+
+
 @dataclass
 class Cluster:
     """A running `mill dev`, and its registry."""
@@ -52,12 +61,6 @@ class Cluster:
     def pid(self, node: str) -> int:
         (pid,) = processes_with(str(self.dev.data / node / "node.json"))
         return pid
-
-    def hurry(self) -> None:
-        """The nodes that run now go before the tests of other lanes."""
-        for name in self.dev.names:
-            for pid in processes_with(str(self.dev.data / name / "node.json")):
-                ahead_of_others(pid)
 
     async def status(self, asked: str = "node-1", *, stale: bool = False) -> StatusAnswer:
         async with self.client(asked) as client:
@@ -82,13 +85,11 @@ async def running(
     folder: Path, registry: str, nodes: int = 3, cpu_milli: int = 0
 ) -> AsyncIterator[Cluster]:
     said: list[str] = []
-    dev = Dev(Options(nodes=nodes, data=folder, base_port=free_base(nodes), cpu_milli=cpu_milli),
-              said.append)
+    dev = Ahead(Options(nodes=nodes, data=folder, base_port=free_base(nodes), cpu_milli=cpu_milli),
+                said.append)
     try:
         async with dev.up() as founding:
-            cluster = Cluster(dev, founding, registry, said)
-            cluster.hurry()
-            yield cluster
+            yield Cluster(dev, founding, registry, said)
     finally:
         await dev.reset(volumes=True)
 
@@ -135,7 +136,6 @@ class Kept:
         for name in here.dev.names:
             if not processes_with(str(here.dev.data / name / "node.json")):
                 await eventually(lambda name=name: started(here, name))
-        here.hurry()
         for name in here.dev.names:
             await eventually(lambda asked=name: sees_all(here, asked), 120.0)
 

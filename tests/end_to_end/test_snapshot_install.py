@@ -52,7 +52,12 @@ async def test_every_watcher_is_right_after_a_snapshot_install_on_a_quiet_cluste
     found = snapshot.decode(installed.read_bytes(), str(installed))
     assert decode_state(found.state).index > before  # it could not have come entry by entry
     await eventually(lambda: _serves_late(cluster, sleeper))
-    assert len(await answering(cluster.http(sleeper))) == 3
+
+    async def all_three() -> bool:
+        """One that slept for 15 s was down, and its replica is on its way elsewhere."""
+        return len(await answering(cluster.http(sleeper))) == 3
+
+    await eventually(all_three)
     async with cluster.client(sleeper) as client:
         names = [s.name for s in (await client.services(stale=True)).services]
         assert names == ["api", "late", "web"]

@@ -11,7 +11,8 @@ import pytest
 from reconciler.dev.cluster import Dev, Options, command, processes_with
 from reconciler.errors import Conflict, MillError, Unavailable
 from reconciler.machine.installation import Installation
-from tests.end_to_end.conftest import Cluster, eventually, sees_all
+from reconciler.processes import command_lines
+from tests.end_to_end.conftest import Ahead, Cluster, eventually, once_it_answers, sees_all
 from tests.end_to_end.seed import PLAIN, answering
 from tests.ports import free_base
 
@@ -22,7 +23,7 @@ async def test_a_cluster_comes_back_with_its_services_and_leaves_nothing_once_fo
     tmp_path: Path, registry: str
 ) -> None:
     said: list[str] = []
-    dev = Dev(Options(data=tmp_path / "dev", base_port=free_base()), said.append)
+    dev = Ahead(Options(data=tmp_path / "dev", base_port=free_base()), said.append)
     try:
         async with dev.up() as founding:
             cluster = Cluster(dev, founding, registry, said)
@@ -36,7 +37,7 @@ async def test_a_cluster_comes_back_with_its_services_and_leaves_nothing_once_fo
         async with dev.up():
             await _one_is_missing_and_comes_back(cluster)
         async with dev.up():
-            await eventually(lambda: _all_serve(cluster), 120.0)
+            await once_it_answers(lambda: _all_serve(cluster), 120.0)
         assert sum("did not start" in line for line in said) == 1
         for name in ("node-2", "node-3"):
             damage(dev, name)
@@ -93,10 +94,7 @@ def damage(dev: Dev, name: str) -> None:
 
 def traces(tag: str) -> list[str]:
     """All that carries the tag on this host: processes, mounts, namespaces, cgroups, links."""
-    processes = [
-        entry.name for entry in Path("/proc").iterdir() if entry.name.isdigit()
-        and tag.encode() in _bytes(entry / "cmdline")
-    ]
+    processes = [line for _, words in command_lines() if tag in (line := " ".join(words))]
     mounts = [line for line in Path("/proc/self/mounts").read_text().splitlines() if tag in line]
     names = [str(p) for p in Path("/run").iterdir() if tag in p.name]
     names += [str(p) for p in Path("/run/netns").iterdir() if tag in p.name]
@@ -104,10 +102,3 @@ def traces(tag: str) -> list[str]:
     links = subprocess.run(["ip", "-o", "link"], capture_output=True, text=True, check=True)
     return [*processes, *mounts, *names, *cgroups,
             *(line for line in links.stdout.splitlines() if tag in line)]
-
-
-def _bytes(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except OSError:
-        return b""
