@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.processes import command_lines
 from tests.end_to_end.conftest import Cluster
 from tests.images.build import File, image, layer, push
 
@@ -108,11 +109,7 @@ class Terminal:
 
 def sleeps(seconds: str) -> bool:
     """Whether a container's `busybox sleep` of so long runs."""
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with contextlib.suppress(OSError):
-            if path.read_bytes() == f"busybox\0sleep\0{seconds}\0".encode():
-                return True
-    return False
+    return any(words == ["busybox", "sleep", seconds, ""] for _, words in command_lines())
 
 
 def until(fact: Callable[[], bool], what: str) -> None:
@@ -239,4 +236,3 @@ async def test_logs_of_the_run_that_crashed_are_found_before_and_after_the_next_
             _, out, _ = await mill.run("logs", "box", "--previous")
             assert b"begins\nlast words\n".startswith(out)  # its last may be on their way
     assert (await mill.run("logs", "box", "--previous"))[1] == b"begins\nlast words\n"
-

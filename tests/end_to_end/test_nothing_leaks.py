@@ -139,7 +139,7 @@ def processes(cluster: Cluster) -> list[tuple[int, str]]:
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and int(entry.name) != os.getpid():
             try:
-                command = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode()
+                command = os.fsdecode((entry / "cmdline").read_bytes()).replace("\0", " ")
                 environment = (entry / "environ").read_bytes().decode(errors="replace")
                 works_in = str((entry / "cwd").readlink())
             except OSError:  # it has ended meanwhile

@@ -20,21 +20,25 @@ from reconciler.git.readers import Readers
 from tests.git.git_fixtures import WEB, DrippingServer, GitServer, Repository, git, look, read
 
 
-def below(process: int | str) -> set[int]:
-    """The children of a process that have not ended."""
-    found = set()
-    for task in Path(f"/proc/{process}/task").iterdir():
-        with contextlib.suppress(FileNotFoundError):  # a thread, or a child, that ended just now
-            for pid in (task / "children").read_text().split():
-                if Path(f"/proc/{pid}/cmdline").read_bytes():
-                    found.add(int(pid))
-    return found
+def _said(path: str) -> bytes:
+    """Nothing, of a thread or a process that ended just now."""
+    with contextlib.suppress(OSError):
+        return Path(path).read_bytes()
+    return b""
+
+
+def below(process: int | str, mark: bytes = b"\0") -> set[int]:
+    """The children of a process that have not ended, and have that in their command line."""
+    with contextlib.suppress(OSError):
+        return {int(pid) for task in os.listdir(f"/proc/{process}/task")
+                for pid in _said(f"/proc/{process}/task/{task}/children").split()
+                if mark in _said(f"/proc/{int(pid)}/cmdline")}
+    return set()
 
 
 def children() -> set[int]:
     """The reading children of this process: those of the first one, whose copies they are."""
-    return set().union(*(below(pid) for pid in below("self")
-                         if b"reconciler.git.readers" in Path(f"/proc/{pid}/cmdline").read_bytes()))
+    return set().union(*map(below, below("self", b"reconciler.git.readers")))
 
 
 async def left(count: int) -> None:

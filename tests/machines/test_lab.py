@@ -17,6 +17,7 @@ import pytest
 
 from reconciler.executor.containerd.network_namespace import socket_in
 from tests.machines import lab as labs
+from tests.machines.cluster import command_of
 from tests.machines.lab import OUTSIDE, Lab
 
 pytestmark = pytest.mark.containers
@@ -171,7 +172,7 @@ def test_a_killed_runs_lab_is_swept_and_a_live_ones_is_not(lab: Lab, tmp_path: P
     id_, pid = done.stdout.split()
     assert Path(f"/proc/{pid}").exists()
     assert id_ in labs.sweep()
-    assert not Path(f"/proc/{pid}").exists() or "Z" in Path(f"/proc/{pid}/stat").read_text()
+    assert not command_of(int(pid)), "it is gone, or a zombie"
     assert not list(Path("/run/netns").glob(f"mlab-{id_}-*"))
     assert reaches(lab, 1, 2)
 

@@ -130,7 +130,7 @@ class Box:
             assert self._process.poll() is None, self.said()
             mine = os.readlink("/proc/self/ns/pid")
             for child in children.read_text().split():
-                with contextlib.suppress(FileNotFoundError):  # a step of the start has ended
+                with contextlib.suppress(OSError):  # a step of the start has ended
                     if os.readlink(f"/proc/{child}/ns/pid") != mine:
                         return int(child)
             time.sleep(0.01)

@@ -123,4 +123,7 @@ def there(path: str) -> bool:
 
 def lives(pid: int) -> bool:
     """Whether the process runs; a zombie does not."""
-    return Path(f"/proc/{pid}/exe").is_symlink() and "State:\tZ" not in text(f"/proc/{pid}/status")
+    try:
+        return "State:\tZ" not in text(f"/proc/{pid}/status")
+    except OSError:
+        return False

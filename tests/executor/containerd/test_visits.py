@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import io
 import tarfile
 from collections.abc import AsyncIterator
@@ -34,6 +33,7 @@ from reconciler.frames import (
     frame,
     read,
 )
+from reconciler.processes import command_lines
 from tests.executor.containerd.conftest import Desk, unseen
 from tests.images.build import File, Image, image, layer
 from tests.images.served import served_registry
@@ -130,11 +130,7 @@ def sh(script: str, **wishes: object) -> Exec:
 
 def running(command: str) -> bool:
     """Whether a process of this machine has it in its command line."""
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with contextlib.suppress(OSError):
-            if command in path.read_text(errors="replace").replace("\0", " "):
-                return True
-    return False
+    return any(command in " ".join(words) for _, words in command_lines())
 
 
 async def begins(command: str) -> None:
