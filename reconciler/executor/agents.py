@@ -237,10 +237,10 @@ class Agent(msgspec.Struct):
         return whose
 
     def _said(self) -> tuple[object, ...]:
-        """What heartbeats tell."""
+        """What heartbeats tell that somebody waits for."""
         beat = self.beat
         return self.heard, self.edge_index, beat.edge_error, beat.log_error, set(beat.busy), \
-            beat.righted, beat.tunnels
+            beat.righted, beat.tunnels, beat.space.left if beat.space else ()
 
 
 class Agents:

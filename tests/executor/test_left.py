@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from reconciler.clock import RealClock
 from reconciler.errors import NotFound
+from reconciler.executor.agent.orders import Beat, LeftFolder, VolumeSpace
 from reconciler.executor.agent.volumes import KEPT_MS, too_much
+from reconciler.executor.agents import Agent
 from reconciler.executor.containerd.leftover import ABOUT, DATA, About
 from reconciler.executor.volumes.service import Volumes
 from reconciler.files import write_private
 from reconciler.language.spec import Volume
 from reconciler.ledger.ledger import CommandRefused
 from tests.executor.world import World, service, world
+from tests.waiting import until
 
 GIB = 1 << 30
 NOW = 10 * KEPT_MS
@@ -30,6 +33,23 @@ def test_the_oldest_go_first_where_it_is_too_much(disk: int, free: int, gone: li
     found = [("c", NOW - 1, 20 * GIB), ("old", NOW - KEPT_MS, 1), ("b", NOW - 2, 9 * GIB),
              ("a", NOW - 3, 30 * GIB)]
     assert too_much(found, NOW, disk * GIB, free * GIB) == gone
+
+
+LEFT = LeftFolder(id="db.1", service="db", path="/data", bytes=1, until_ms=NOW)
+
+
+@pytest.mark.parametrize(("before", "after", "wakes"), [
+    pytest.param((), (LEFT,), 1, id="one more"),
+    pytest.param((LEFT,), (), 1, id="one less"),
+    pytest.param((LEFT,), (LEFT,), 0, id="only the room on the disk"),
+])
+def test_a_heartbeat_with_news_of_what_is_left_wakes_who_waits_for_it(before, after, wakes) -> None:
+    woken = []
+    link = Agent("node-1", "", RealClock(), lambda: woken.append(True))
+    link.hear(Beat(at_ms=0, space=VolumeSpace(folder="/v", free_bytes=2, left=before)))
+    woken.clear()
+    link.hear(Beat(at_ms=1, space=VolumeSpace(folder="/v", free_bytes=1, left=after)))
+    assert len(woken) == wakes
 
 
 async def leave(w: World, node: str, name: str) -> None:
@@ -53,9 +73,7 @@ async def test_what_is_left_becomes_the_data_of_the_services_volume(tmp_path: Pa
         other = next(name for name in w.nodes if name != node)
         await leave(w, node, "db.1")
         await leave(w, other, "db.2")
-        async with asyncio.timeout(20):
-            while len(desk.left()) < 2:
-                await asyncio.sleep(0.01)
+        await until(lambda: len(desk.left()) == 2)
         with pytest.raises(CommandRefused, match=f"volume data is on {node}, and this on {other}"):
             await desk.keep("db.2", "")
         one, name, where = await desk.keep("db.1", "")
@@ -78,15 +96,18 @@ async def test_data_that_was_set_aside_is_deleted_alone_by_its_folders_name(tmp_
         (first,) = w.containers()
         before, desk = w.ledger.state.volumes["data"], Volumes(w.ledger, w.volumes)
         await leave(w, before.node, "db.1")
-        await w.volumes.links.within(20, desk.left)
+        await until(desk.left)
         await desk.keep("db.1", "")
-        await w.ledger.until(lambda s: s.allocations[first].status == "stopped")
+        await w.ledger.until(lambda s: any(
+            a.status == "healthy" and a.id != first for a in s.of_service("db")))
+        (second,) = w.containers()
         now, folders = w.ledger.state.volumes["data"], w.nodes[before.node].volumes.mounts.folder
         with pytest.raises(NotFound, match="no older copy"):
             await desk.delete(now.folder)
         assert (folders / before.folder).is_dir()
         await desk.delete(before.folder)
         assert not (folders / before.folder).exists()
-        assert (folders / now.folder / "rows").read_text() == "1"
+        assert (folders / now.folder / "rows").read_text() == f"1{second}\n", \
+            "what was left, and what the next container wrote"
         after = w.ledger.state.volumes["data"]
         assert (after.folder, after.copies) == (now.folder, ())
