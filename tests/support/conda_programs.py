@@ -1,0 +1,39 @@
+"""Programs that tests need and Debian 12 does not package, installed from conda-forge."""
+
+from __future__ import annotations
+
+import fcntl
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+CONDA_PACKAGES = {"sops": "go-sops=3.13.1", "gitea": "gitea=1.25.5"}
+INSTALL_TIMEOUT_S = 300
+
+
+def require_program(name: str) -> Path:
+    """Return the path of a program, installing it below `.venv` with micromamba on first use.
+
+    Skips the calling test if neither the program nor micromamba is installed.
+    """
+    if on_path := shutil.which(name):
+        return Path(on_path)
+    prefix = Path(sys.prefix) / "conda" / name
+    program = prefix / "bin" / name
+    prefix.parent.mkdir(exist_ok=True)
+    with (prefix.parent / f"{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not program.exists():
+            micromamba = shutil.which("micromamba")
+            if micromamba is None:
+                pytest.skip(f"{name} is not installed; install it, or install micromamba")
+            create = [micromamba, "create", "--quiet", "--yes", "--prefix", str(prefix)]
+            subprocess.run(
+                [*create, "--channel", "conda-forge", CONDA_PACKAGES[name]],
+                check=True,
+                timeout=INSTALL_TIMEOUT_S,
+            )
+    return program
