@@ -669,6 +669,12 @@ class Source(Record, frozen=True, kw_only=True):
     hold: SourceHold | None = added_in(6, None)
     resumed: tuple[str, ...] = added_in(6, ())
     """The services of a released hold, until a commit has replaced their rollback."""
+    environment: str = added_in(7, "")
+    """The suffix of the names that the source deploys, such as `staging`; "" keeps the names."""
+    environment_host: str = added_in(7, "")
+    """The host name that replaces the manifest's hosts in an environment."""
+    shared_secrets: tuple[str, ...] = added_in(7, ())
+    """Patterns of the production secrets that an environment uses instead of its own."""
 
 
 class PreviewDecision(Record, frozen=True, since=4):

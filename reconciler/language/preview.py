@@ -7,7 +7,6 @@ anything that is running. Inside the preview the original names still work: DNS 
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase
@@ -37,12 +36,10 @@ from reconciler.language.spec import (
     referenced_resources,
     referenced_service_names,
 )
+from reconciler.language.suffixed_names import SHORT_HASH_CHARS, short_hash, suffixed_name
 
-MAX_NAME_CHARS = 40
-"""The maximum length of a service, volume or network name: see `limits.NAME_RE`."""
 MAX_DNS_LABEL_CHARS = 63
 """The maximum length of one label of a host name (RFC 1035)."""
-SHORT_HASH_CHARS = 4
 WILDCARD_HOST = "*"
 _WorkloadT = TypeVar("_WorkloadT", ServiceSpec, TaskSpec)
 
@@ -79,18 +76,6 @@ class PreviewManifest(NamedTuple):
     reading: ManifestReadResult
     problems: tuple[Problem, ...]
     volumes: dict[str, str]
-
-
-def suffixed_name(name: str, suffix: str, max_chars: int = MAX_NAME_CHARS) -> str:
-    """Return `name-suffix`. If that is too long, truncate it and add a hash to keep it unique."""
-    full_name = f"{name}-{suffix}"
-    if len(full_name) <= max_chars:
-        return full_name
-    digest = _short_hash(full_name)
-    prefix_chars = max_chars - SHORT_HASH_CHARS - 2 - len(suffix)
-    if prefix_chars < 1:
-        return f"{full_name[: max_chars - SHORT_HASH_CHARS - 1].rstrip('-')}-{digest}"
-    return f"{name[:prefix_chars].rstrip('-')}-{digest}-{suffix}"
 
 
 def rewrite_for_preview(
@@ -173,7 +158,7 @@ def map_preview_hosts(manifest_hosts: Iterable[str], namespace: PreviewNamespace
         )
         preview_host = f"{_preview_dns_label(namespace.slug, rest)}.{namespace.domain}"
         if preview_host in mapping.values():  # `a-b.example.com` collides with `a.b.example.com`
-            hashed_name = f"{rest}-{_short_hash(host)}".strip("-")
+            hashed_name = f"{rest}-{short_hash(host)}".strip("-")
             preview_host = f"{_preview_dns_label(namespace.slug, hashed_name)}.{namespace.domain}"
         mapping[host] = preview_host
     return mapping
@@ -208,12 +193,7 @@ def _preview_dns_label(slug: str, rest: str) -> str:
     if len(full_name) <= MAX_DNS_LABEL_CHARS:
         return full_name
     truncated = full_name[: MAX_DNS_LABEL_CHARS - SHORT_HASH_CHARS - 1].rstrip("-")
-    return f"{truncated}-{_short_hash(full_name)}"
-
-
-def _short_hash(text: str) -> str:
-    """Return a short hash that distinguishes truncated names."""
-    return hashlib.sha256(text.encode()).hexdigest()[:SHORT_HASH_CHARS]
+    return f"{truncated}-{short_hash(full_name)}"
 
 
 class _PreviewSpecRewriter:

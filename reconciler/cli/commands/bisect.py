@@ -244,7 +244,7 @@ async def _test_commit(
     """
     from reconciler.api.client.connection import NoAnswer, Refused
     from reconciler.api.sse import cancel_and_wait
-    from reconciler.language.preview import suffixed_name
+    from reconciler.language.suffixed_names import suffixed_name
 
     try:
         async with aclosing(client.try_commit(job.source, commit)) as events:
