@@ -9,15 +9,14 @@ from msgspec.structs import replace
 
 from reconciler.language.limits import NAME_RE
 from reconciler.language.preview import (
-    MAX_NAME_CHARS,
     PreviewManifest,
     PreviewNamespace,
     map_preview_hosts,
     rewrite_for_preview,
-    suffixed_name,
 )
 from reconciler.language.read import read_manifest
 from reconciler.language.spec import AddressRef, SecretRef, ServiceSpec, Template, Text
+from reconciler.language.suffixed_names import MAX_NAME_CHARS, suffixed_name
 
 NAMESPACE = PreviewNamespace(
     name="app-login",
