@@ -47,6 +47,7 @@ from reconciler.api.server.handlers import (
     deploys,
     health,
     history,
+    hotfixes,
     images,
     ingress_routes,
     logs,
@@ -54,11 +55,13 @@ from reconciler.api.server.handlers import (
     metrics,
     nodes,
     placement,
+    previews,
     secrets,
     sources,
     tasks,
     tokens,
     volumes,
+    webhooks,
 )
 from reconciler.api.server.handlers.git_http import GIT_PATH_PREFIX as GIT_ROOT
 from reconciler.api.server.handlers.git_http import GitServer, git_push_audit_action
@@ -120,7 +123,10 @@ _DOCUMENTED_ENDPOINTS = (
     *logs.CALLS,
     *tasks.CALLS,
     *secrets.CALLS,
+    *webhooks.CALLS,
     *sources.CALLS,
+    *previews.CALLS,
+    *hotfixes.CALLS,
     *ingress_routes.CALLS,
     *tokens.CALLS,
     *volumes.CALLS,

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import os
-import shlex
-import shutil
-import subprocess
-import sys
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 import click
 
-from reconciler.api.address import base_url
-from reconciler.cli import contexts
+from reconciler.cli.commands.git_remote import HOSTED_URL_SCHEME, credential, remote
+from reconciler.cli.commands.previews import allow, previews
 from reconciler.cli.commands.rollback import rollback_source, wait
 from reconciler.cli.commands.status import SOURCE_HEADERS, format_source_table_row
 from reconciler.cli.contexts import (
@@ -26,29 +20,18 @@ from reconciler.cli.contexts import (
 from reconciler.cli.options import CliSettings, MillGroup, RenamedOption, pass_settings
 from reconciler.cli.output import (
     format_age,
-    format_table,
     print_json,
     print_lines,
-    print_notice,
     print_result,
-    print_success,
     print_table,
     sanitize_line,
-    warn,
 )
 from reconciler.cli.sync_status import describe_drift, sync_status
-from reconciler.errors import Conflict, Malformed, MillError, NotFound, Unavailable, Unprocessable
+from reconciler.errors import Unprocessable
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
-    from reconciler.api.types.sources import (
-        ForgeBody,
-        PreviewsBody,
-        PreviewsRow,
-        SourceAnswer,
-        SourceList,
-        SourceRow,
-    )
+    from reconciler.api.types.sources import ForgeBody, SourceAnswer, SourceList
 
 
 @click.group(cls=MillGroup)
@@ -66,6 +49,10 @@ def git() -> None:
 
 git.add_command(rollback_source)
 git.add_command(wait)
+git.add_command(previews)
+git.add_command(allow)
+git.add_command(remote)
+git.add_command(credential)
 
 
 @git.command("add")
@@ -566,413 +553,3 @@ def _format_source_details(source: SourceAnswer) -> list[str]:
         for key, value in sorted(source.variables.items())
     ]
     return output
-
-
-# -- previews: separate services and data for each branch ------------------------------------------
-
-
-PREVIEW_HEADERS = ("PREVIEW", "BRANCH", "STATUS", "ADDRESS", "REASON")
-_PREVIEW_SETTING_NAMES = (
-    "host",
-    "branches",
-    "most",
-    "lifetime",
-    "secrets",
-    "room",
-    "volumes",
-    "tls_secret",
-)
-
-
-@git.command("previews")
-@click.argument("name")
-@click.option(
-    "--host", metavar="HOST", help="Wildcard host of the previews, such as *.preview.example.com"
-)
-@click.option(
-    "--branches", metavar="PATTERNS", help="Branch patterns, such as feature/*,fix/* (default: all)"
-)
-@click.option(
-    "--max", "most", type=int, metavar="N", help="Maximum number of previews at a time (default: 5)"
-)
-@click.option(
-    "--lifetime",
-    metavar="TIME",
-    help="Time that a preview lives after its last commit (default: 7d)",
-)
-@click.option(
-    "--secrets",
-    metavar="NAMES",
-    help="Secrets that previews may use, such as db.url,preview.* (default: none)",
-)
-@click.option(
-    "--volumes",
-    type=click.Choice(("backup", "empty")),
-    help="Initial data of volumes: production's latest backup, or empty",
-)
-@click.option(
-    "--max-capacity",
-    "--room",
-    "room",
-    cls=RenamedOption,
-    type=int,
-    metavar="PERCENT",
-    help="Percentage of the cluster's capacity that all previews together may use (default: 25)",
-)
-@click.option("--tls-secret", metavar="NAME", help="Secret with a wildcard certificate for HOST")
-@click.option(
-    "--auth",
-    metavar="SECRET",
-    help="Secret with the USER:PASSWORD lines that every preview requires; '' for none",
-)
-@click.option(
-    "--off", is_flag=True, help="Disable previews, and delete the running ones with their data"
-)
-@pass_settings
-def previews(settings: CliSettings, /, name: str, off: bool, **given: str | int | None) -> None:
-    """Show or configure preview environments for branches.
-
-    Each preview has its own services and data. Without options, lists the previews.
-
-    Arguments:
-      NAME: Source name
-
-    Examples:
-      mill git previews shop --host '*.preview.example.com'
-      mill git previews shop
-
-    See also:
-      docs/previews.md
-    """
-    updates = {
-        key: _parse_preview_option(key, value) for key, value in given.items() if value is not None
-    }
-    if off and updates:
-        raise click.UsageError("--off cannot be combined with other options")
-
-    async def work(client: Client) -> SourceAnswer:
-        if off:
-            return await client.end_previews(name)
-        return await client.set_previews(
-            name, _merge_preview_settings((await client.source(name)).previews, updates)
-        )
-
-    response = (
-        run_with_client(settings, work)
-        if off or updates
-        else fetch_api_resource(settings, "sources", name)
-    )
-    if settings.json:
-        print_json(response)
-    elif off:
-        print_notice(
-            settings,
-            f"  {name}: previews disabled; running previews and their data are being removed",
-        )
-    elif settings.quiet:
-        print_lines(
-            [sanitize_line(item) for item in response.previews.running] if response.previews else []
-        )
-    else:
-        print_lines(_format_previews(response, fetch_api_resource(settings, "sources"), settings))
-
-
-@git.command("allow")
-@click.argument("name")
-@click.argument("pull_request")
-@click.option(
-    "--commit",
-    default="",
-    metavar="ID",
-    help="Commit that you reviewed; fails if more has been pushed since",
-)
-@pass_settings
-def allow(settings: CliSettings, name: str, pull_request: str, commit: str) -> None:
-    """Approve the preview of a pull request.
-
-    The approval covers the pull request's current commit. Also restarts a branch's expired preview.
-
-    Arguments:
-      NAME: Source name
-      PULL_REQUEST: Pull request number, or branch name
-
-    Examples:
-      mill git allow shop 17 --commit 9ec33af
-    """
-    send_change_and_print_result(
-        settings,
-        lambda client: client.allow_preview(name, ref=pull_request, commit=commit),
-        lambda _: (
-            f"{sanitize_line(pull_request)}: starting its preview; check it with: mill git "
-            "previews "
-            f"{sanitize_line(name)}"
-        ),
-    )
-
-
-def _parse_preview_option(key: str, value: str | int) -> object:
-    if key in ("branches", "secrets"):
-        return tuple(filter(None, (item.strip() for item in str(value).split(","))))
-    return value
-
-
-def _merge_preview_settings(
-    current: PreviewsRow | object, updates: dict[str, object]
-) -> PreviewsBody:
-    """Return the current preview settings with the updates applied."""
-    import msgspec
-
-    from reconciler.api.types.sources import PreviewsBody, PreviewsRow
-
-    existing = (
-        {key: getattr(current, key) for key in _PREVIEW_SETTING_NAMES}
-        if isinstance(current, PreviewsRow)
-        else {}
-    )
-    if not existing and "host" not in updates:
-        raise click.UsageError(
-            "a preview host is required, for example: --host '*.preview.example.com'"
-        )
-    return msgspec.convert(existing | updates, PreviewsBody)
-
-
-def _format_previews(
-    source: SourceAnswer, all_sources: SourceList, settings: CliSettings
-) -> list[str]:
-    config = source.previews
-    if not config:
-        return [
-            f"{sanitize_line(source.name)}: previews are disabled; enable them with: "
-            f"mill git previews {sanitize_line(source.name)} --host '*.preview.example.com'"
-        ]
-    output = [
-        f"{sanitize_line(source.name)}: previews at {sanitize_line(config.host)} for "
-        f"{sanitize_line(', '.join(config.branches))}, {config.most} at a time, for "
-        f"{config.lifetime} after "
-        "the last commit",
-        f"  secrets  {sanitize_line(', '.join(config.secrets)) or 'none'}",
-        "  volumes  "
-        + ("start from the latest backup" if config.volumes == "backup" else "start empty"),
-        f"  capacity {config.room} % of the cluster",
-    ]
-    output += [f"  password from secret {sanitize_line(config.auth)}"] if config.auth else []
-    output += [f"  waiting  {sanitize_line(', '.join(config.waiting))}"] if config.waiting else []
-    output += [f"  warning  {sanitize_line(config.reason)}"] if config.reason else []
-    rows = [_preview_row(item) for item in all_sources.sources if item.name in config.running]
-    return output + (
-        ["", *format_table(PREVIEW_HEADERS, rows, width=settings.terminal_width)] if rows else []
-    )
-
-
-def _preview_row(source: SourceRow) -> tuple[str, ...]:
-    preview = source.preview
-    branch, urls = (preview.branch, preview.urls) if preview else ("", ())
-    return (
-        source.name,
-        branch,
-        sync_status(source),
-        " ".join(urls) or "-",
-        source.reason.replace("\n", "; "),
-    )
-
-
-# -- `git push mill main`: configure a repository with the cluster's address, CA and token ---------
-
-
-HOSTED_URL_SCHEME = "mill://"
-LIVENESS_TIMEOUT_S = 3.0
-GIT_USERNAME = "mill"
-
-
-@git.command("remote")
-@click.argument("name", default="")
-@click.option(
-    "--remote-name",
-    "--as",
-    "called",
-    cls=RenamedOption,
-    default="mill",
-    show_default=True,
-    metavar="NAME",
-    help="Name of the git remote",
-)
-@pass_settings
-def remote(settings: CliSettings, name: str, called: str) -> None:
-    """Add the cluster as a remote of this git repository.
-
-    Afterwards, `git push mill main` deploys.
-
-    Arguments:
-      NAME: Source whose repository the cluster hosts
-
-    Examples:
-      mill git remote shop
-      mill git remote shop --remote-name production
-    """
-    git_dir = Path(run_git("rev-parse", "--path-format=absolute", "--git-common-dir"))
-    cluster = contexts.resolve_cluster(settings)
-    remote_url = run_git("remote", "get-url", called, check=False)
-    current_repository = (
-        remote_url.rpartition("/git/")[2].removesuffix(".git") if "/git/" in remote_url else ""
-    )
-
-    async def work(client: Client) -> tuple[SourceRow, str]:
-        from reconciler.api.client.connection import is_node_alive
-
-        source = _select_hosted_source((await client.sources()).sources, name, current_repository)
-        for address in cluster.addresses:
-            if await is_node_alive(base_url(address), LIVENESS_TIMEOUT_S):
-                return source, base_url(address)
-        raise Unavailable(
-            "cannot choose a node to push the cluster's hosted repository to: no node is "
-            "responding",
-            hint="check the nodes with: mill nodes",
-        )
-
-    source, base = run_with_client(settings, work)
-    url = f"{base}/git/{source.url.removeprefix(HOSTED_URL_SCHEME)}.git"
-    run_git("remote", *(("set-url", called) if remote_url else ("add", called)), url)
-    ca = cluster.ca_pem()
-    if ca is not None and base.startswith("https:"):
-        file = git_dir / f"{called}-ca.pem"
-        file.write_bytes(ca)
-        run_git("config", f"http.{base}/.sslCAInfo", str(file))
-        if os.environ.get("GIT_SSL_CAINFO"):
-            warn(
-                "GIT_SSL_CAINFO is set, and git trusts only that file: unset it before you "
-                f"push here, or add {file} to it",
-                settings,
-            )
-    key = f"credential.{base}.helper"
-    run_git("config", "--replace-all", key, "")  # an empty value disables other helpers
-    # git also calls the helper with store and erase; the shell ignores those faster than Python.
-    run_git(
-        "config",
-        "--add",
-        key,
-        f'!f() {{ if test "$1" = get; then exec {_mill_shell_command(settings)} '
-        "git credential get; fi; }; f",
-    )
-    print_success(
-        settings,
-        {"remote": called, "url": url, "branch": source.branch},
-        lambda: [
-            f"  {sanitize_line(called)}: {sanitize_line(url)}",
-            f"  {_format_push_hint(called, source.branch)}",
-        ],
-    )
-
-
-@git.command("credential", hidden=True)
-@click.argument("action")
-@pass_settings
-def credential(settings: CliSettings, action: str) -> None:
-    """Supply the context's token to git.
-
-    This is a credential helper, see gitcredentials(7). `mill git remote` configures git to call it.
-
-    Arguments:
-      ACTION: Operation that git requests: get, store or erase
-
-    Examples:
-      mill git credential get
-    """
-    request = dict(line.rstrip("\n").partition("=")[::2] for line in sys.stdin)
-    if action != "get":
-        return  # the context already stores the token, and git reports a rejected one
-    address = f"{request.get('protocol', '')}://{request.get('host', '')}"
-    try:
-        cluster = contexts.resolve_cluster(
-            replace(settings, address="" if settings.context else address)
-        )
-    except MillError as error:
-        click.echo(f"mill: {sanitize_line(str(error))}", err=True)
-        return
-    if cluster.token and (not settings.context or address in map(base_url, cluster.addresses)):
-        click.echo(f"username={GIT_USERNAME}\npassword={cluster.token}")
-
-
-def _select_hosted_source(
-    sources: tuple[SourceRow, ...], name: str, current_repository: str
-) -> SourceRow:
-    """Return the named git source among those whose repository the cluster itself hosts.
-
-    Without a name, return the one that this repository already pushes to, or else the cluster's
-    only hosted source.
-    """
-    hosted = [
-        source
-        for source in sources
-        if source.url.startswith(HOSTED_URL_SCHEME) and not source.preview
-    ]
-    matches = (
-        [source for source in hosted if source.name == name]
-        if name
-        else [source for source in hosted if source.url == HOSTED_URL_SCHEME + source.name]
-    )
-    if not name:
-        matches = [source for source in matches if source.name == current_repository] or matches
-    if len(matches) == 1:
-        return matches[0]
-    if name and any(source.name == name for source in sources):
-        raise Conflict(
-            f"source {name} uses an external repository: push to that repository instead",
-            hint="to host a repository in the cluster, run: mill git add OTHER",
-        )
-    if matches:
-        raise Conflict(
-            "the cluster hosts several repositories",
-            hint=f"specify one of: {', '.join(source.name for source in matches)}",
-        )
-    raise NotFound(
-        f"the cluster hosts no repository {name}".rstrip(),
-        hint=f"create one with: mill git add {name or 'NAME'}",
-    )
-
-
-def _format_push_hint(remote_name: str, branch: str) -> str:
-    """Format the git commands that the user should run next in this repository."""
-    push = f"push with: git push {remote_name} "
-    current_branch = run_git("symbolic-ref", "--short", "-q", "HEAD", check=False)
-    if not run_git("rev-parse", "-q", "--verify", "HEAD", check=False):
-        return (
-            f"nothing is committed yet: git add . && git commit -m first; then {push}"
-            + _push_refspec(current_branch, branch)
-        )
-    return push + _push_refspec(current_branch, branch)
-
-
-def _push_refspec(current_branch: str, branch: str) -> str:
-    if branch in (current_branch, "HEAD"):
-        return current_branch or "HEAD:main"
-    return f"{shlex.quote(current_branch or 'HEAD')}:{shlex.quote(branch)}"
-
-
-def _mill_shell_command(settings: CliSettings) -> str:
-    """Return a shell command that runs mill by absolute path, so that git does not depend
-    on PATH.
-    """
-    program = shutil.which(sys.argv[0])
-    argv = (
-        [str(Path(program).absolute())]
-        if program
-        else [sys.executable, "-m", "reconciler.cli.main"]
-    )
-    context = ["--context", settings.context] if settings.context else []
-    return shlex.join([*argv, *context])
-
-
-def run_git(*args: str, check: bool = True, hint: str = "") -> str:
-    """Run git and return its output. Raises Malformed if git fails and `check` is set."""
-    try:
-        result = subprocess.run(["git", *args], capture_output=True, text=True, check=False)
-    except FileNotFoundError as error:
-        raise NotFound("git is not installed", hint="install git") from error
-    if result.returncode and check:
-        if "not a git repository" in result.stderr:
-            raise Malformed(
-                "the current directory is not a git repository",
-                hint=hint or "run git init, then git add . and git commit -m first",
-            )
-        raise Malformed(f"git {args[0]}: {result.stderr.strip() or 'it failed'}", hint=hint)
-    return result.stdout.strip()

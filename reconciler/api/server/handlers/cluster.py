@@ -24,7 +24,7 @@ from reconciler.api.server.handlers.alarms import (
 from reconciler.api.server.handlers.deploys import build_deploy_record
 from reconciler.api.server.handlers.ingress_routes import build_listen_port_rows, live_route_rows
 from reconciler.api.server.handlers.nodes import build_node_encryption_status, build_node_rows
-from reconciler.api.server.handlers.sources import build_source_row
+from reconciler.api.server.handlers.source_responses import build_source_row
 from reconciler.api.types.rows import (
     AllocationRow,
     Replicas,

@@ -33,7 +33,7 @@ from reconciler.api.server.handlers.logs import (
     follow_deploy_with_build_output,
     parse_last_event_id,
 )
-from reconciler.api.server.handlers.sources import require_source
+from reconciler.api.server.handlers.source_responses import require_source
 from reconciler.api.server.problems import ForbiddenError, error_to_problem_details
 from reconciler.api.server.source_permissions import check_source_in_token_scope
 from reconciler.api.sse import cancel_and_wait, encode_sse_event, interleave_streams

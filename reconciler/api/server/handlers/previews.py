@@ -1,0 +1,217 @@
+"""Handlers for branch previews: their settings, and approval of untrusted pull requests."""
+
+from __future__ import annotations
+
+import re
+
+from msgspec import UNSET
+from starlette.responses import Response
+
+from reconciler.api.server.endpoint import (
+    Endpoint,
+    QueryParam,
+    RequestContext,
+    parse_bounded_duration_ms,
+)
+from reconciler.api.server.handlers.source_responses import (
+    build_git_source_response,
+    require_source,
+)
+from reconciler.api.types.sources import PreviewsBody, SourceAnswer
+from reconciler.errors import Conflict, NotFound, Unprocessable
+from reconciler.fsm.apply_sources import (
+    BRANCH_PREFIX,
+    PULL_REQUEST_PREFIXES,
+    git_ref_display_name,
+    is_preview,
+    is_pull_request_ref,
+)
+from reconciler.fsm.commands import RecordPreviewDecision, SetPreviews
+from reconciler.fsm.records import PreviewSettings
+from reconciler.fsm.sealing import generated_secret_names
+from reconciler.fsm.state import State
+from reconciler.git.decide import SyncOptions
+from reconciler.git.location import HEAD, validate_branch_name
+from reconciler.language.limits import SECRET_NAME_RE
+from reconciler.language.routes import normalize_host
+
+MAX_PREVIEW_LIMIT = 100
+MAX_PATTERNS = 50
+_BRANCH_GLOB_RE = re.compile(r"[!-~]{1,200}")
+_PULL_REQUEST_RE = re.compile(
+    r"[#!]?([0-9]{1,12})|https?://\S+/(?:pulls?|merge_requests)/([0-9]{1,12})(?:[/?#]\S*)?"
+)
+"""Matches a pull request's number, such as `#12` or `!12`, or its URL."""
+_SECRET_GLOB_RE = re.compile(r"[A-Za-z0-9*?._-]{1,128}")
+
+
+async def set_previews(ctx: RequestContext) -> Response:
+    """Enable branch previews for a source, or change their settings."""
+    state, source = ctx.state, require_source(ctx.state, ctx.path_param("name"))
+    body = ctx.decode_body(PreviewsBody)
+    if is_preview(state, source.name):
+        raise Conflict(
+            f"cannot configure previews for {source.name}: it is a preview itself",
+            hint=f"configure them on its source, {state.previewed[source.name].of}",
+        )
+    if source.url.startswith("dir:"):
+        raise Unprocessable(
+            f"source {source.name} is a plain directory, which has no branches to preview",
+            hint="add a git repository with: mill git add NAME URL",
+        )
+    if source.branch == HEAD:
+        raise Unprocessable(
+            f"cannot enable previews: source {source.name} tracks HEAD instead of a fixed branch",
+            hint="set a branch with: mill git add NAME URL --branch main",
+        )
+    previews = _validate_preview_settings(body, _resolve_preview_auth(state, source.name, body))
+    for name, other in sorted(state.previews.items()):
+        if other.host == previews.host and name != source.name:
+            raise Conflict(
+                f"*.{other.host} is already used by the previews of {name}",
+                hint=f"use another host, such as *.{source.name}.{other.host}",
+            )
+    await ctx.backend.ledger.propose(SetPreviews(source.name, previews))
+    return build_git_source_response(ctx, ctx.state, source.name)
+
+
+async def disable_previews(ctx: RequestContext) -> Response:
+    """Turn off a source's previews and delete the existing ones."""
+    source = require_source(ctx.state, ctx.path_param("name"))
+    if source.name in ctx.state.previews:
+        await ctx.backend.ledger.propose(SetPreviews(source.name, None))
+    return build_git_source_response(ctx, ctx.state, source.name)
+
+
+async def allow_preview(ctx: RequestContext) -> Response:
+    """Allow a preview of a pull request at its current commit, or of a branch whose preview was
+    removed.
+    """
+    source = require_source(ctx.state, ctx.path_param("name"))
+    if source.name not in ctx.state.previews:
+        raise Unprocessable(
+            f"previews are not enabled for source {source.name}",
+            hint=f"enable them with: mill git previews {source.name} --host HOST",
+        )
+    ref_name, commit = ctx.query_text("ref"), ctx.query_text("commit").lower()
+    if not ref_name:
+        raise Unprocessable(
+            "cannot allow a preview: no pull request or branch was given",
+            hint="pass a pull request number or a branch name",
+        )
+    pull = _PULL_REQUEST_RE.fullmatch(ref_name)
+    refs = (
+        tuple(f"{prefix}{pull[1] or pull[2]}/head" for prefix in PULL_REQUEST_PREFIXES)
+        if pull
+        else (BRANCH_PREFIX + validate_branch_name(ref_name),)
+    )
+    commits = await ctx.backend.sources.resolve_refs(source.name, refs)
+    matched_ref = next((ref for ref in refs if ref in commits), "")
+    if not matched_ref:
+        kind = "pull request" if is_pull_request_ref(refs[0]) else "branch"
+        raise NotFound(f"{kind} {ref_name[:80]} not found in the repository")
+    if not commits[matched_ref].startswith(commit):
+        raise Conflict(
+            f"{git_ref_display_name(matched_ref)} is now at commit {commits[matched_ref]}, not at "
+            f"{commit[:64]}",
+            hint="review the new commits, then allow the latest one",
+        )
+    await ctx.backend.ledger.propose(
+        RecordPreviewDecision(source.name, matched_ref, commits[matched_ref], True)
+    )
+    for name, preview in sorted(ctx.state.previewed.items()):
+        if (preview.of, preview.ref) == (source.name, matched_ref):
+            await ctx.backend.sources.sync(name, SyncOptions(forced=True))
+    return build_git_source_response(ctx, ctx.state, source.name)
+
+
+def _resolve_preview_auth(state: State, source: str, body: PreviewsBody) -> str:
+    """Return the previews' password secret. Older clients omit it, and must not remove it."""
+    if body.auth is UNSET:
+        return state.previews[source].auth if source in state.previews else ""
+    if body.auth and body.auth not in state.secrets.keys() - generated_secret_names(state):
+        raise Unprocessable(
+            f"cannot protect the previews of {source}: secret {body.auth[:80]!r} does not exist or "
+            "is an internal key",
+            hint="create one first: printf 'USER:PASSWORD' | mill secret set NAME",
+        )
+    return body.auth
+
+
+def _validate_preview_settings(body: PreviewsBody, auth: str) -> PreviewSettings:
+    domain, host_error = normalize_host(body.host.removeprefix("*."))
+    if host_error or "*" in domain or "." not in domain:
+        raise Unprocessable(
+            f"invalid preview host {body.host[:80]!r}",
+            hint="use a wildcard such as *.preview.example.com whose DNS points to the cluster",
+        )
+    lifetime_ms = parse_bounded_duration_ms(body.lifetime)
+    if lifetime_ms is None:
+        raise Unprocessable(
+            f"invalid preview lifetime {body.lifetime[:40]!r}",
+            hint="use a duration such as 7d, at most 30d",
+        )
+    if not 1 <= body.most <= MAX_PREVIEW_LIMIT or not 1 <= body.room <= 100:
+        raise Unprocessable(
+            "the maximum number of previews or their share of capacity is out of range",
+            hint=f"allow 1 to {MAX_PREVIEW_LIMIT} previews at a time, and 1 to 100 % of the "
+            "cluster's capacity",
+        )
+    if (
+        len({*body.branches, *body.secrets}) > MAX_PATTERNS
+        or not body.branches
+        or not all(map(_BRANCH_GLOB_RE.fullmatch, body.branches))
+        or not all(map(_SECRET_GLOB_RE.fullmatch, body.secrets))
+        or (body.tls_secret and not SECRET_NAME_RE.fullmatch(body.tls_secret))
+    ):
+        raise Unprocessable(
+            "cannot configure previews: invalid branch or secret pattern",
+            hint="use names or patterns such as feature/* and preview.*",
+        )
+    return PreviewSettings(
+        host=domain,
+        branches=tuple(sorted(set(body.branches))),
+        most=body.most,
+        lifetime_ms=lifetime_ms,
+        secrets=tuple(sorted(set(body.secrets))),
+        room_percent=body.room,
+        filled=body.volumes == "backup",
+        tls_secret=body.tls_secret,
+        auth=auth,
+    )
+
+
+CALLS = (
+    Endpoint(
+        "PUT",
+        "/v1/sources/{name}/previews",
+        set_previews,
+        "Enable or configure branch previews",
+        role="admin",
+        served_by="lead",
+        response_type=SourceAnswer,
+        body_type=PreviewsBody,
+    ),
+    Endpoint(
+        "DELETE",
+        "/v1/sources/{name}/previews",
+        disable_previews,
+        "Turn off previews and delete them with their data",
+        role="admin",
+        served_by="lead",
+        response_type=SourceAnswer,
+    ),
+    Endpoint(
+        "POST",
+        "/v1/sources/{name}/allow",
+        allow_preview,
+        "Allow a preview of the current commit of a pull request",
+        role="deploy",
+        served_by="lead",
+        response_type=SourceAnswer,
+        query=(
+            QueryParam("ref", "Pull request number or branch name"),
+            QueryParam("commit", "Reject the request unless the ref is still at this commit"),
+        ),
+    ),
+)

@@ -1,0 +1,143 @@
+"""Build the API responses that describe a git source."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec import UNSET, UnsetType
+from starlette.responses import Response
+
+from reconciler.api.server import responses
+from reconciler.api.server.backend import ApiBackend
+from reconciler.api.server.endpoint import RequestContext
+from reconciler.api.server.handlers.ingress_routes import live_route_rows
+from reconciler.api.server.sync_status import (
+    describe_source_deploy_hold,
+    list_out_of_sync_workloads,
+)
+from reconciler.api.types.sources import PreviewRow, PreviewsRow, SourceAnswer, SourceRow
+from reconciler.errors import NotFound
+from reconciler.fsm.apply_sources import git_ref_display_name, workloads_owned_by_source
+from reconciler.fsm.records import Source, hosted_repository_name
+from reconciler.fsm.sealing import decrypt_latest_secret_version, deploy_key_secret_name
+from reconciler.fsm.state import State
+from reconciler.fsm.stored_message_wording import format_stored_reason_for_display
+from reconciler.git.ssh_keys import format_public_key
+from reconciler.language.render import format_duration
+
+
+def build_source_row(source: Source, state: State, backend: ApiBackend) -> SourceRow:
+    """Build the API description of a git source, with its settings and sync status."""
+    hosted_repository = state.repositories.get(hosted_repository_name(source.url))
+    next_ms = None if source.status == "suspended" else backend.sources.next_poll_ms(source.name)
+    return SourceRow(
+        name=source.name,
+        url=source.url,
+        branch=source.branch,
+        path=source.path,
+        poll=format_duration(source.poll_ms),
+        secret_ref=source.secret_ref,
+        services=source.services,
+        hosts=source.hosts,
+        variables=dict(source.variables),
+        status=source.status,
+        reason=format_stored_reason_for_display(source.reason),
+        since=responses.rfc3339_or_none(source.since_ms),
+        head=source.head,
+        applied=source.applied,
+        next_poll=responses.rfc3339_or_none(next_ms),
+        images=backend.sources.image_update_status(source.name),
+        rewritten=source.rewritten,
+        rewritten_at=responses.rfc3339_or_none(source.rewritten_ms),
+        forge=source.forge_url,
+        forge_problem=backend.sources.commit_status_error(source.name) or UNSET,
+        no_rewrites=source.no_rewrites,
+        require_signed=source.require_signed,
+        privileged=source.privileged,
+        previews=build_preview_settings_row(source, state, backend),
+        preview=build_preview_row(source, state, backend),
+        kept_on=hosted_repository.nodes if hosted_repository else UNSET,
+        hold=describe_source_deploy_hold(source),
+        out_of_sync=list_out_of_sync_workloads(state, source) or UNSET,
+    )
+
+
+def require_source(state: State, name: str) -> Source:
+    """Return the source with this name. Raises NotFound if there is none."""
+    source = state.sources.get(name)
+    if source is None:
+        raise NotFound(f"source {name} not found", hint="list them with: mill git list")
+    return source
+
+
+def build_git_source_response(
+    ctx: RequestContext, state: State, name: str, status: int = 200, secret: str = ""
+) -> Response:
+    """Build the response that all endpoints for a single source return."""
+    row = build_source_row(require_source(state, name), state, ctx.backend)
+    return responses.json_response(
+        SourceAnswer(
+            **msgspec.structs.asdict(row),
+            index=state.index,
+            stale=responses.stale_read_flag(ctx),
+            webhook_secret=secret or UNSET,
+            deploy_key=_public_deploy_key(ctx, name) or UNSET,
+        ),
+        status,
+    )
+
+
+def _public_deploy_key(ctx: RequestContext, source: str) -> str:
+    """Return the public half of the source's generated deploy key, or "" if it has none."""
+    stored = ctx.state.secrets.get(deploy_key_secret_name(source))
+    return (
+        format_public_key(
+            decrypt_latest_secret_version(ctx.backend.cluster_key, stored), f"mill-{source}"
+        )
+        if stored
+        else ""
+    )
+
+
+def build_preview_settings_row(
+    source: Source, state: State, backend: ApiBackend
+) -> PreviewsRow | UnsetType:
+    """Return a source's preview settings and running previews, or UNSET if previews are off."""
+    stored = state.previews.get(source.name)
+    if stored is None:
+        return UNSET
+    waiting, reason = backend.sources.branches_waiting_for_preview(source.name)
+    return PreviewsRow(
+        host=f"*.{stored.host}",
+        branches=stored.branches,
+        most=stored.most,
+        lifetime=format_duration(stored.lifetime_ms),
+        secrets=stored.secrets,
+        room=stored.room_percent,
+        volumes="backup" if stored.filled else "empty",
+        tls_secret=stored.tls_secret,
+        auth=stored.auth or UNSET,
+        running=tuple(
+            sorted(name for name, preview in state.previewed.items() if preview.of == source.name)
+        ),
+        waiting=waiting,
+        reason=reason,
+    )
+
+
+def build_preview_row(source: Source, state: State, backend: ApiBackend) -> PreviewRow | UnsetType:
+    """Return a preview's parent source, branch and URLs, or UNSET if the source is not
+    a preview.
+    """
+    preview = state.previewed.get(source.name)
+    if preview is None:
+        return UNSET
+    urls = {
+        row.host: row.url
+        for item in workloads_owned_by_source(state, source.name)
+        for row in reversed(live_route_rows(state, backend, item.name))
+    }
+    return PreviewRow(
+        of=preview.of,
+        branch=git_ref_display_name(preview.ref),
+        urls=tuple(urls[item] for item in sorted(urls)),
+    )

@@ -1,0 +1,118 @@
+"""Handlers for the webhooks of git sources: a push triggers a poll immediately."""
+
+from __future__ import annotations
+
+from starlette.responses import Response
+
+from reconciler.api.server import responses
+from reconciler.api.server.endpoint import Endpoint, RequestContext
+from reconciler.api.server.handlers.source_responses import require_source
+from reconciler.api.types.sources import HookMade, Taken
+from reconciler.errors import MillError
+from reconciler.fsm.commands import SetSecret
+from reconciler.fsm.sealing import (
+    NONCE_BYTES,
+    decrypt_latest_secret_version,
+    encrypt_secret_value,
+    webhook_secret_name,
+)
+from reconciler.git.webhooks import is_webhook_authentic, make_webhook_secret, parse_pushed_branch
+
+MAX_WEBHOOK_BODY_BYTES = 4 * 1024 * 1024
+"""Large enough for a push of 2,000 commits, the most that a forge lists."""
+WEBHOOK_SECRET_BYTES = 32
+
+
+class WebhookSignatureError(MillError):
+    """A webhook request has no valid signature (401)."""
+
+    problem_type = "unsigned"
+    status = 401
+
+
+async def store_generated_secret(ctx: RequestContext, name: str, value: str) -> None:
+    """Encrypt a generated value and store it as an ordinary secret."""
+    backend = ctx.backend
+    nonce = backend.random_bytes(NONCE_BYTES)
+    await backend.ledger.propose(
+        SetSecret(name, nonce, encrypt_secret_value(backend.cluster_key, nonce, name, value))
+    )
+
+
+async def generate_webhook_secret(ctx: RequestContext, source: str) -> str:
+    """Generate and store a source's webhook secret, replacing the previous one. Return it in plain
+    text.
+    """
+    secret = make_webhook_secret(ctx.backend.random_bytes(WEBHOOK_SECRET_BYTES))
+    await store_generated_secret(ctx, webhook_secret_name(source), secret)
+    return secret
+
+
+async def receive_webhook(ctx: RequestContext) -> Response:
+    """Verify a webhook's signature and trigger a poll of the source.
+
+    Irrelevant events are also accepted, because forges disable a webhook after a few errors. An
+    unknown source and a bad signature get the same response, so that source names do not leak.
+    """
+    name = ctx.path_param("name")
+    source, stored = ctx.state.sources.get(name), ctx.state.secrets.get(webhook_secret_name(name))
+    headers = {name.lower(): value for name, value in ctx.request.headers.items()}
+    secret = (
+        decrypt_latest_secret_version(ctx.backend.cluster_key, stored)
+        if stored
+        else make_webhook_secret(ctx.backend.random_bytes(WEBHOOK_SECRET_BYTES))
+    )
+    signed = is_webhook_authentic(headers, ctx.body, secret, ctx.backend.clock.wall_ms() / 1000)
+    if source is None or not signed:
+        raise WebhookSignatureError(
+            f"the webhook is not signed with the secret of source {name[:64]}, or the "
+            "source does not exist",
+            hint=f"create a new secret with: mill git webhook {name[:64]}",
+        )
+    branch = parse_pushed_branch(headers, ctx.body)
+    polls_on_any_push = source.branch == "HEAD" or source.name in ctx.state.previews
+    triggers_poll = polls_on_any_push or (branch is not None and branch in ("", source.branch))
+    if triggers_poll and source.status != "suspended":
+        ctx.backend.sources.schedule_poll(source.name)
+    return responses.json_response(Taken(looks=triggers_poll), 202)
+
+
+async def rotate_webhook_secret(ctx: RequestContext) -> Response:
+    """Create a new webhook secret for a source, which invalidates the previous one."""
+    source = require_source(ctx.state, ctx.path_param("name"))
+    return responses.json_response(
+        HookMade(
+            name=source.name,
+            path=f"/v1/hooks/{source.name}",
+            webhook_secret=await generate_webhook_secret(ctx, source.name),
+        ),
+        201,
+    )
+
+
+CALLS = (
+    Endpoint(
+        "POST",
+        "/v1/hooks/{name}",
+        receive_webhook,
+        "Receive a push webhook from a forge (signed; needs no token)",
+        role="read",
+        served_by="lead",
+        response_type=Taken,
+        status=202,
+        public=True,
+        upload_media_type="application/json",
+        max_body_bytes=MAX_WEBHOOK_BODY_BYTES,
+        error_statuses=(401,),
+    ),
+    Endpoint(
+        "POST",
+        "/v1/sources/{name}/webhook",
+        rotate_webhook_secret,
+        "Create a new webhook secret for a source",
+        role="admin",
+        served_by="lead",
+        response_type=HookMade,
+        status=201,
+    ),
+)

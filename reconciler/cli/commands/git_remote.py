@@ -1,0 +1,223 @@
+"""`mill git remote` and its credential helper: push to a repository that the cluster hosts."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from reconciler.api.address import base_url
+from reconciler.cli import contexts
+from reconciler.cli.contexts import run_with_client
+from reconciler.cli.options import CliSettings, MillCommand, RenamedOption, pass_settings
+from reconciler.cli.output import print_success, sanitize_line, warn
+from reconciler.errors import Conflict, Malformed, MillError, NotFound, Unavailable
+
+if TYPE_CHECKING:
+    from reconciler.api.client import Client
+    from reconciler.api.types.sources import SourceRow
+
+HOSTED_URL_SCHEME = "mill://"
+LIVENESS_TIMEOUT_S = 3.0
+GIT_USERNAME = "mill"
+
+
+@click.command("remote", cls=MillCommand)
+@click.argument("name", default="")
+@click.option(
+    "--remote-name",
+    "--as",
+    "called",
+    cls=RenamedOption,
+    default="mill",
+    show_default=True,
+    metavar="NAME",
+    help="Name of the git remote",
+)
+@pass_settings
+def remote(settings: CliSettings, name: str, called: str) -> None:
+    """Add the cluster as a remote of this git repository.
+
+    Afterwards, `git push mill main` deploys.
+
+    Arguments:
+      NAME: Source whose repository the cluster hosts
+
+    Examples:
+      mill git remote shop
+      mill git remote shop --remote-name production
+    """
+    git_dir = Path(run_git("rev-parse", "--path-format=absolute", "--git-common-dir"))
+    cluster = contexts.resolve_cluster(settings)
+    remote_url = run_git("remote", "get-url", called, check=False)
+    current_repository = (
+        remote_url.rpartition("/git/")[2].removesuffix(".git") if "/git/" in remote_url else ""
+    )
+
+    async def work(client: Client) -> tuple[SourceRow, str]:
+        from reconciler.api.client.connection import is_node_alive
+
+        source = _select_hosted_source((await client.sources()).sources, name, current_repository)
+        for address in cluster.addresses:
+            if await is_node_alive(base_url(address), LIVENESS_TIMEOUT_S):
+                return source, base_url(address)
+        raise Unavailable(
+            "cannot choose a node to push the cluster's hosted repository to: no node is "
+            "responding",
+            hint="check the nodes with: mill nodes",
+        )
+
+    source, base = run_with_client(settings, work)
+    url = f"{base}/git/{source.url.removeprefix(HOSTED_URL_SCHEME)}.git"
+    run_git("remote", *(("set-url", called) if remote_url else ("add", called)), url)
+    ca = cluster.ca_pem()
+    if ca is not None and base.startswith("https:"):
+        file = git_dir / f"{called}-ca.pem"
+        file.write_bytes(ca)
+        run_git("config", f"http.{base}/.sslCAInfo", str(file))
+        if os.environ.get("GIT_SSL_CAINFO"):
+            warn(
+                "GIT_SSL_CAINFO is set, and git trusts only that file: unset it before you "
+                f"push here, or add {file} to it",
+                settings,
+            )
+    key = f"credential.{base}.helper"
+    run_git("config", "--replace-all", key, "")  # an empty value disables other helpers
+    # git also calls the helper with store and erase; the shell ignores those faster than Python.
+    run_git(
+        "config",
+        "--add",
+        key,
+        f'!f() {{ if test "$1" = get; then exec {_mill_shell_command(settings)} '
+        "git credential get; fi; }; f",
+    )
+    print_success(
+        settings,
+        {"remote": called, "url": url, "branch": source.branch},
+        lambda: [
+            f"  {sanitize_line(called)}: {sanitize_line(url)}",
+            f"  {_format_push_hint(called, source.branch)}",
+        ],
+    )
+
+
+@click.command("credential", cls=MillCommand, hidden=True)
+@click.argument("action")
+@pass_settings
+def credential(settings: CliSettings, action: str) -> None:
+    """Supply the context's token to git.
+
+    This is a credential helper, see gitcredentials(7). `mill git remote` configures git to call it.
+
+    Arguments:
+      ACTION: Operation that git requests: get, store or erase
+
+    Examples:
+      mill git credential get
+    """
+    request = dict(line.rstrip("\n").partition("=")[::2] for line in sys.stdin)
+    if action != "get":
+        return  # the context already stores the token, and git reports a rejected one
+    address = f"{request.get('protocol', '')}://{request.get('host', '')}"
+    try:
+        cluster = contexts.resolve_cluster(
+            replace(settings, address="" if settings.context else address)
+        )
+    except MillError as error:
+        click.echo(f"mill: {sanitize_line(str(error))}", err=True)
+        return
+    if cluster.token and (not settings.context or address in map(base_url, cluster.addresses)):
+        click.echo(f"username={GIT_USERNAME}\npassword={cluster.token}")
+
+
+def _select_hosted_source(
+    sources: tuple[SourceRow, ...], name: str, current_repository: str
+) -> SourceRow:
+    """Return the named git source among those whose repository the cluster itself hosts.
+
+    Without a name, return the one that this repository already pushes to, or else the cluster's
+    only hosted source.
+    """
+    hosted = [
+        source
+        for source in sources
+        if source.url.startswith(HOSTED_URL_SCHEME) and not source.preview
+    ]
+    matches = (
+        [source for source in hosted if source.name == name]
+        if name
+        else [source for source in hosted if source.url == HOSTED_URL_SCHEME + source.name]
+    )
+    if not name:
+        matches = [source for source in matches if source.name == current_repository] or matches
+    if len(matches) == 1:
+        return matches[0]
+    if name and any(source.name == name for source in sources):
+        raise Conflict(
+            f"source {name} uses an external repository: push to that repository instead",
+            hint="to host a repository in the cluster, run: mill git add OTHER",
+        )
+    if matches:
+        raise Conflict(
+            "the cluster hosts several repositories",
+            hint=f"specify one of: {', '.join(source.name for source in matches)}",
+        )
+    raise NotFound(
+        f"the cluster hosts no repository {name}".rstrip(),
+        hint=f"create one with: mill git add {name or 'NAME'}",
+    )
+
+
+def _format_push_hint(remote_name: str, branch: str) -> str:
+    """Format the git commands that the user should run next in this repository."""
+    push = f"push with: git push {remote_name} "
+    current_branch = run_git("symbolic-ref", "--short", "-q", "HEAD", check=False)
+    if not run_git("rev-parse", "-q", "--verify", "HEAD", check=False):
+        return (
+            f"nothing is committed yet: git add . && git commit -m first; then {push}"
+            + _push_refspec(current_branch, branch)
+        )
+    return push + _push_refspec(current_branch, branch)
+
+
+def _push_refspec(current_branch: str, branch: str) -> str:
+    if branch in (current_branch, "HEAD"):
+        return current_branch or "HEAD:main"
+    return f"{shlex.quote(current_branch or 'HEAD')}:{shlex.quote(branch)}"
+
+
+def _mill_shell_command(settings: CliSettings) -> str:
+    """Return a shell command that runs mill by absolute path, so that git does not depend
+    on PATH.
+    """
+    program = shutil.which(sys.argv[0])
+    argv = (
+        [str(Path(program).absolute())]
+        if program
+        else [sys.executable, "-m", "reconciler.cli.main"]
+    )
+    context = ["--context", settings.context] if settings.context else []
+    return shlex.join([*argv, *context])
+
+
+def run_git(*args: str, check: bool = True, hint: str = "") -> str:
+    """Run git and return its output. Raises Malformed if git fails and `check` is set."""
+    try:
+        result = subprocess.run(["git", *args], capture_output=True, text=True, check=False)
+    except FileNotFoundError as error:
+        raise NotFound("git is not installed", hint="install git") from error
+    if result.returncode and check:
+        if "not a git repository" in result.stderr:
+            raise Malformed(
+                "the current directory is not a git repository",
+                hint=hint or "run git init, then git add . and git commit -m first",
+            )
+        raise Malformed(f"git {args[0]}: {result.stderr.strip() or 'it failed'}", hint=hint)
+    return result.stdout.strip()

@@ -1,0 +1,230 @@
+"""`mill git previews` and `mill git allow`: separate services and data for each branch."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from reconciler.cli.contexts import (
+    fetch_api_resource,
+    run_with_client,
+    send_change_and_print_result,
+)
+from reconciler.cli.options import CliSettings, MillCommand, RenamedOption, pass_settings
+from reconciler.cli.output import format_table, print_json, print_lines, print_notice, sanitize_line
+from reconciler.cli.sync_status import sync_status
+
+if TYPE_CHECKING:
+    from reconciler.api.client import Client
+    from reconciler.api.types.sources import (
+        PreviewsBody,
+        PreviewsRow,
+        SourceAnswer,
+        SourceList,
+        SourceRow,
+    )
+
+PREVIEW_HEADERS = ("PREVIEW", "BRANCH", "STATUS", "ADDRESS", "REASON")
+_PREVIEW_SETTING_NAMES = (
+    "host",
+    "branches",
+    "most",
+    "lifetime",
+    "secrets",
+    "room",
+    "volumes",
+    "tls_secret",
+)
+
+
+@click.command("previews", cls=MillCommand)
+@click.argument("name")
+@click.option(
+    "--host", metavar="HOST", help="Wildcard host of the previews, such as *.preview.example.com"
+)
+@click.option(
+    "--branches", metavar="PATTERNS", help="Branch patterns, such as feature/*,fix/* (default: all)"
+)
+@click.option(
+    "--max", "most", type=int, metavar="N", help="Maximum number of previews at a time (default: 5)"
+)
+@click.option(
+    "--lifetime",
+    metavar="TIME",
+    help="Time that a preview lives after its last commit (default: 7d)",
+)
+@click.option(
+    "--secrets",
+    metavar="NAMES",
+    help="Secrets that previews may use, such as db.url,preview.* (default: none)",
+)
+@click.option(
+    "--volumes",
+    type=click.Choice(("backup", "empty")),
+    help="Initial data of volumes: production's latest backup, or empty",
+)
+@click.option(
+    "--max-capacity",
+    "--room",
+    "room",
+    cls=RenamedOption,
+    type=int,
+    metavar="PERCENT",
+    help="Percentage of the cluster's capacity that all previews together may use (default: 25)",
+)
+@click.option("--tls-secret", metavar="NAME", help="Secret with a wildcard certificate for HOST")
+@click.option(
+    "--auth",
+    metavar="SECRET",
+    help="Secret with the USER:PASSWORD lines that every preview requires; '' for none",
+)
+@click.option(
+    "--off", is_flag=True, help="Disable previews, and delete the running ones with their data"
+)
+@pass_settings
+def previews(settings: CliSettings, /, name: str, off: bool, **given: str | int | None) -> None:
+    """Show or configure preview environments for branches.
+
+    Each preview has its own services and data. Without options, lists the previews.
+
+    Arguments:
+      NAME: Source name
+
+    Examples:
+      mill git previews shop --host '*.preview.example.com'
+      mill git previews shop
+
+    See also:
+      docs/previews.md
+    """
+    updates = {
+        key: _parse_preview_option(key, value) for key, value in given.items() if value is not None
+    }
+    if off and updates:
+        raise click.UsageError("--off cannot be combined with other options")
+
+    async def work(client: Client) -> SourceAnswer:
+        if off:
+            return await client.end_previews(name)
+        return await client.set_previews(
+            name, _merge_preview_settings((await client.source(name)).previews, updates)
+        )
+
+    response = (
+        run_with_client(settings, work)
+        if off or updates
+        else fetch_api_resource(settings, "sources", name)
+    )
+    if settings.json:
+        print_json(response)
+    elif off:
+        print_notice(
+            settings,
+            f"  {name}: previews disabled; running previews and their data are being removed",
+        )
+    elif settings.quiet:
+        print_lines(
+            [sanitize_line(item) for item in response.previews.running] if response.previews else []
+        )
+    else:
+        print_lines(_format_previews(response, fetch_api_resource(settings, "sources"), settings))
+
+
+@click.command("allow", cls=MillCommand)
+@click.argument("name")
+@click.argument("pull_request")
+@click.option(
+    "--commit",
+    default="",
+    metavar="ID",
+    help="Commit that you reviewed; fails if more has been pushed since",
+)
+@pass_settings
+def allow(settings: CliSettings, name: str, pull_request: str, commit: str) -> None:
+    """Approve the preview of a pull request.
+
+    The approval covers the pull request's current commit. Also restarts a branch's expired preview.
+
+    Arguments:
+      NAME: Source name
+      PULL_REQUEST: Pull request number, or branch name
+
+    Examples:
+      mill git allow shop 17 --commit 9ec33af
+    """
+    send_change_and_print_result(
+        settings,
+        lambda client: client.allow_preview(name, ref=pull_request, commit=commit),
+        lambda _: (
+            f"{sanitize_line(pull_request)}: starting its preview; check it with: mill git "
+            "previews "
+            f"{sanitize_line(name)}"
+        ),
+    )
+
+
+def _parse_preview_option(key: str, value: str | int) -> object:
+    if key in ("branches", "secrets"):
+        return tuple(filter(None, (item.strip() for item in str(value).split(","))))
+    return value
+
+
+def _merge_preview_settings(
+    current: PreviewsRow | object, updates: dict[str, object]
+) -> PreviewsBody:
+    """Return the current preview settings with the updates applied."""
+    import msgspec
+
+    from reconciler.api.types.sources import PreviewsBody, PreviewsRow
+
+    existing = (
+        {key: getattr(current, key) for key in _PREVIEW_SETTING_NAMES}
+        if isinstance(current, PreviewsRow)
+        else {}
+    )
+    if not existing and "host" not in updates:
+        raise click.UsageError(
+            "a preview host is required, for example: --host '*.preview.example.com'"
+        )
+    return msgspec.convert(existing | updates, PreviewsBody)
+
+
+def _format_previews(
+    source: SourceAnswer, all_sources: SourceList, settings: CliSettings
+) -> list[str]:
+    config = source.previews
+    if not config:
+        return [
+            f"{sanitize_line(source.name)}: previews are disabled; enable them with: "
+            f"mill git previews {sanitize_line(source.name)} --host '*.preview.example.com'"
+        ]
+    output = [
+        f"{sanitize_line(source.name)}: previews at {sanitize_line(config.host)} for "
+        f"{sanitize_line(', '.join(config.branches))}, {config.most} at a time, for "
+        f"{config.lifetime} after "
+        "the last commit",
+        f"  secrets  {sanitize_line(', '.join(config.secrets)) or 'none'}",
+        "  volumes  "
+        + ("start from the latest backup" if config.volumes == "backup" else "start empty"),
+        f"  capacity {config.room} % of the cluster",
+    ]
+    output += [f"  password from secret {sanitize_line(config.auth)}"] if config.auth else []
+    output += [f"  waiting  {sanitize_line(', '.join(config.waiting))}"] if config.waiting else []
+    output += [f"  warning  {sanitize_line(config.reason)}"] if config.reason else []
+    rows = [_preview_row(item) for item in all_sources.sources if item.name in config.running]
+    return output + (
+        ["", *format_table(PREVIEW_HEADERS, rows, width=settings.terminal_width)] if rows else []
+    )
+
+
+def _preview_row(source: SourceRow) -> tuple[str, ...]:
+    preview = source.preview
+    branch, urls = (preview.branch, preview.urls) if preview else ("", ())
+    return (
+        source.name,
+        branch,
+        sync_status(source),
+        " ".join(urls) or "-",
+        source.reason.replace("\n", "; "),
+    )
