@@ -628,6 +628,13 @@ SourceStatus = Literal[
 ]
 
 
+class GitTag(Record, frozen=True, since=7):
+    """A git tag, and the commit that it pointed to when a source first chose it."""
+
+    name: str
+    commit: str
+
+
 class Source(Record, frozen=True, kw_only=True):
     """A git repository whose manifests the cluster deploys, and its sync status.
 
@@ -675,6 +682,10 @@ class Source(Record, frozen=True, kw_only=True):
     """The host name that replaces the manifest's hosts in an environment."""
     shared_secrets: tuple[str, ...] = added_in(7, ())
     """Patterns of the production secrets that an environment uses instead of its own."""
+    tags: str = added_in(7, "")
+    """A pattern such as `v*.*.*`. If set, the highest matching tag replaces `branch`."""
+    seen_tags: tuple[GitTag, ...] = added_in(7, ())
+    """The tags that the source has chosen; the last is the current one."""
 
 
 class PreviewDecision(Record, frozen=True, since=4):
@@ -803,6 +814,7 @@ def sources_tracking_ref(state: State, repository: HostedRepository, ref: str) -
         source
         for _, source in sorted(state.sources.items())
         if hosted_repository_name(source.url) == repository.name
+        and not source.tags
         and resolve_branch_ref(repository, source.branch) == ref
     ]
 

@@ -20,6 +20,7 @@ from reconciler.net import outbound as way
 MAX_URL_CHARS = 2048
 MAX_BRANCH_BYTES = 255
 MAX_PATH_CHARS = 1024
+TAG_REF_PREFIX = "refs/tags/"
 HEAD = "HEAD"
 """The branch name that follows whatever branch the repository has checked out."""
 

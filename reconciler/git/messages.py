@@ -50,6 +50,7 @@ class GitQuery(msgspec.Struct, frozen=True, kw_only=True):
     `edits`: new contents of existing files, to commit on top of `commit` with `message`; no branch
     is moved if `branch` is "".
     `below`: list the refs with these prefixes instead of reading the branch.
+    `tags`: list only the highest tag that matches this pattern, instead of reading the branch.
     `times_of`: return the timestamps of these commits.
     `folder`: send the files of the build context with this content hash.
     """
@@ -66,6 +67,7 @@ class GitQuery(msgspec.Struct, frozen=True, kw_only=True):
     edits: dict[str, bytes] = {}
     message: str = ""
     below: tuple[str, ...] = ()
+    tags: str = ""
     times_of: tuple[str, ...] = ()
     folder: str = ""
 

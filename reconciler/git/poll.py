@@ -274,13 +274,24 @@ class RepositoryPoller:
         credentials: GitCredentials | None = None,
     ) -> RefListing | RepositoryUnreachable:
         """Return the commit of each ref whose full name starts with one of `prefixes`."""
+        return await self._query_refs(
+            GitQuery(location=location, branch=HEAD, credentials=credentials, below=tuple(prefixes))
+        )
+
+    async def find_highest_tag(
+        self, location: GitLocation, pattern: str, *, credentials: GitCredentials | None = None
+    ) -> RefListing | RepositoryUnreachable:
+        """Return the highest tag that matches `pattern` with its commit, or an empty listing."""
+        return await self._query_refs(
+            GitQuery(location=location, branch=HEAD, credentials=credentials, tags=pattern)
+        )
+
+    async def _query_refs(self, target: GitQuery) -> RefListing | RepositoryUnreachable:
         try:
-            location = await self._resolve_location(location)
+            location = await self._resolve_location(target.location)
         except MillError as error:
             return RepositoryUnreachable(error.what)
-        target = GitQuery(
-            location=location, branch=HEAD, credentials=credentials, below=tuple(prefixes)
-        )
+        target = msgspec.structs.replace(target, location=location)
         async with self._poll_slots:
             result = await self._run_head_query(target, self._limits.head_s)
         assert isinstance(result, RefListing | RepositoryUnreachable), "refs were asked for"

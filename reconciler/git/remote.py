@@ -32,7 +32,7 @@ from dulwich.repo import MemoryRepo, Repo
 from reconciler.git import messages
 from reconciler.git.build_inputs import DirectoryAsCommit, add_referenced_files
 from reconciler.git.dulwich_clients import HttpClient, SshClient
-from reconciler.git.location import HEAD, GitCredentials, split_manifest_path
+from reconciler.git.location import HEAD, TAG_REF_PREFIX, GitCredentials, split_manifest_path
 from reconciler.git.messages import (
     BranchHead,
     BranchOrPathMissing,
@@ -70,6 +70,8 @@ MAX_TAG_DEPTH = 5
 MAX_LISTED_BRANCHES = 10
 """The number of branch names listed in an error message."""
 _BRANCH_REF_PREFIX = b"refs/heads/"
+PEELED_SUFFIX = b"^{}"
+"""A server lists the commit of an annotated tag under the tag's name with this suffix."""
 
 
 class FetchTooLargeError(Exception):
@@ -249,11 +251,21 @@ def resolve_commit_in_local_repo(repo: Repo, target: GitQuery) -> ObjectID | Non
     """Return the requested commit or the branch's head, or None if it does not exist."""
     if target.commit:
         sha = ObjectID(target.commit.encode())
-        return sha if sha in repo.object_store else None
+        return peel_tag(repo.object_store.__getitem__, sha) if sha in repo.object_store else None
     try:
         return read_refs(repo)[full_ref_name(target)]
     except KeyError:
         return None
+
+
+def peel_tag(lookup: ObjectLookup, sha: ObjectID) -> ObjectID:
+    """Return the id of the object that an annotated tag points to; return other ids unchanged."""
+    for _ in range(MAX_TAG_DEPTH):
+        git_object = lookup(sha)
+        if not isinstance(git_object, Tag):
+            break
+        sha = git_object.object[1]
+    return sha
 
 
 def list_remote_refs(target: GitQuery, *prefixes: bytes) -> dict[Ref, ObjectID]:
@@ -310,7 +322,14 @@ def fetch_pack(
             if target.commit
             else [sha for name, sha in refs.items() if name == full_ref_name(target)]
         )
-        return heads
+        # Over protocol v0, a server sends only what a ref points to directly, so the commit of an
+        # annotated tag must be requested through the tag.
+        tags_by_commit = {
+            sha: refs.get(Ref(name.removesuffix(PEELED_SUFFIX)), sha)
+            for name, sha in refs.items()
+            if name.endswith(PEELED_SUFFIX)
+        }
+        return [tags_by_commit.get(sha, sha) for sha in heads]
 
     def keep(data: bytes) -> int:
         if pack.tell() + len(data) > limits.fetched_bytes:
@@ -356,13 +375,10 @@ def _unpack_objects(
 def _load_commit_manifests(
     lookup: ObjectLookup, sha: ObjectID, target: GitQuery, limits: GitReadLimits
 ) -> messages.CommitManifests:
-    git_object = lookup(sha)
-    for _ in range(MAX_TAG_DEPTH):
-        if not isinstance(git_object, Tag):
-            break
-        git_object = lookup(git_object.object[1])
+    git_object = lookup(peel_tag(lookup, sha))
     if not isinstance(git_object, Commit):
-        raise TreeRejectedError("the branch does not point at a commit")
+        kind = "tag" if target.branch.startswith(TAG_REF_PREFIX) else "branch"
+        raise TreeRejectedError(f"the {kind} does not point at a commit")
     if target.signers and (problem := find_signature_problem(git_object, target.signers)):
         raise TreeRejectedError(f"commit {sha.decode()[:7]} was rejected: {problem}")
     files = read_manifests(lookup, git_object, split_manifest_path(target.path), limits)

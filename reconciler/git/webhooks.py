@@ -1,4 +1,4 @@
-"""Verify the signatures of forge webhooks, and read the pushed branch."""
+"""Verify the signatures of forge webhooks, and read the pushed ref."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from collections.abc import Mapping
 import msgspec
 
 from reconciler.fsm.apply_sources import BRANCH_PREFIX
+from reconciler.fsm.records import Source
+from reconciler.git.tag_selection import is_matching_tag_ref
 
 # A webhook only triggers a poll; its content is never trusted. Forges sign as follows:
 #
@@ -113,6 +115,24 @@ def parse_pushed_branch(headers: Mapping[str, str], body: bytes) -> str | None:
     Return "" if the body does not say, in which case the caller should poll. Return None for other
     events, such as a tag, a comment or the test of a new hook.
     """
+    ref = parse_pushed_ref(headers, body)
+    if ref and not ref.startswith(BRANCH_PREFIX):
+        return None
+    return ref and ref.removeprefix(BRANCH_PREFIX)
+
+
+def is_push_of_followed_tag(source: Source, headers: Mapping[str, str], body: bytes) -> bool:
+    """Return True if the source follows tags, and a webhook may report the push of one of them."""
+    if not source.tags:
+        return False
+    ref = parse_pushed_ref(headers, body)
+    return ref is not None and (not ref or is_matching_tag_ref(source, ref))
+
+
+def parse_pushed_ref(headers: Mapping[str, str], body: bytes) -> str | None:
+    """Return the full name of the pushed ref, "" if the body does not say, or None if the webhook
+    reports no push.
+    """
     event = next(
         (
             headers[name]
@@ -127,10 +147,9 @@ def parse_pushed_branch(headers: Mapping[str, str], body: bytes) -> str | None:
         ),
         "push",
     )
-    if event.lower() not in ("push", "push hook", "system hook"):
+    if event.lower() not in ("push", "push hook", "tag push hook", "system hook"):
         return None
     try:
-        ref = msgspec.json.decode(_extract_json_payload(headers, body), type=_PushPayload).ref
+        return msgspec.json.decode(_extract_json_payload(headers, body), type=_PushPayload).ref
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return ""
-    return ref.removeprefix(BRANCH_PREFIX) if ref.startswith(BRANCH_PREFIX) or not ref else None

@@ -48,6 +48,7 @@ from reconciler.git.remote import (
     sanitize_first_line,
     unreachable_result_from_error,
 )
+from reconciler.git.remote_tags import read_highest_tag
 from reconciler.git.transport import first_error_line
 from reconciler.git.tree import (
     CommitCheckout,
@@ -75,6 +76,8 @@ def run_query(target: GitQuery, limits: GitReadLimits, mode: ReaderMode) -> GitQ
             return _write_commit(target, limits)
         if target.below:
             return _read_refs(target)
+        if target.tags:
+            return read_highest_tag(target)
         if target.times_of:
             return _read_commit_times(target, limits)
         return read_branch_head(target, limits) if mode == "heads" else read_commit(target, limits)

@@ -1,0 +1,36 @@
+"""Find a repository's highest matching tag, inside a git reader process.
+
+The choice is made here, so that the reply stays small however many tags there are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from dulwich.refs import Ref
+
+from reconciler.git.location import TAG_REF_PREFIX
+from reconciler.git.messages import GitQuery, RefListing
+from reconciler.git.reftable import read_refs
+from reconciler.git.remote import PEELED_SUFFIX, list_remote_refs, open_local_repo, peel_tag
+from reconciler.language.image_tags import newest_matching_tag
+
+
+def read_highest_tag(target: GitQuery) -> RefListing:
+    """Return the highest tag that matches `target.tags` with its commit, or an empty listing."""
+    if target.location.kind == "local":
+        with open_local_repo(target) as repo:
+            local_refs = read_refs(repo)
+            ref = _find_highest_ref(target.tags, local_refs.allkeys())
+            commit = peel_tag(repo.object_store.__getitem__, local_refs[ref]) if ref else None
+    else:
+        refs = list_remote_refs(target, (TAG_REF_PREFIX + target.tags.partition("*")[0]).encode())
+        ref = _find_highest_ref(target.tags, refs)
+        commit = refs.get(Ref(ref + PEELED_SUFFIX), refs[ref]) if ref else None
+    return RefListing({ref.decode(): commit.decode()} if ref and commit else {})
+
+
+def _find_highest_ref(pattern: str, refs: Iterable[Ref]) -> Ref | None:
+    names = (ref.decode(errors="replace") for ref in refs)
+    name = newest_matching_tag(TAG_REF_PREFIX + pattern, names)
+    return Ref(name.encode()) if name else None

@@ -1,0 +1,99 @@
+"""Choose the git tag that a source with `--tags` deploys. Pure.
+
+The highest matching tag wins. The cluster remembers the commit of each tag that it has chosen, so a
+tag that was moved is rejected by every leader, and deleting a deployed tag causes no downgrade.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from reconciler.errors import Unprocessable
+from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS
+from reconciler.fsm.records import GitTag, Source
+from reconciler.git.location import TAG_REF_PREFIX
+from reconciler.language.image_tags import FOLLOW_PATTERN, match_tag_numbers, newest_matching_tag
+
+TAGS_FORMAT = 7
+"""The first data format with sources that follow tags."""
+
+
+def validate_tag_pattern(pattern: str) -> str:
+    """Return a pattern such as `v*.*.*` or `api/v*.*`. Raises Unprocessable if it is invalid."""
+    segments = pattern.split("/")
+    if (
+        not re.fullmatch(FOLLOW_PATTERN, "_".join(segments))
+        or not all(segments)
+        or pattern.startswith("refs/")
+    ):
+        raise Unprocessable(
+            f"invalid tag pattern {pattern[:80]!r}",
+            hint="write a tag's name with * in place of each number, such as 'v*.*.*', and quote "
+            "it so that the shell does not expand it",
+        )
+    return pattern
+
+
+def is_matching_tag_ref(source: Source, ref: str) -> bool:
+    """Return True if the source follows tags, and `ref` is the full name of a matching tag."""
+    return (
+        bool(source.tags)
+        and ref.startswith(TAG_REF_PREFIX)
+        and match_tag_numbers(source.tags, ref.removeprefix(TAG_REF_PREFIX)) is not None
+    )
+
+
+def is_winning_tag_ref(source: Source, ref: str, all_refs: Iterable[str]) -> bool:
+    """Return True if `ref` is the tag that the source chooses in a repository with `all_refs`."""
+    if not is_matching_tag_ref(source, ref):
+        return False
+    deployed = find_deployed_tag(source)
+    names = [
+        other.removeprefix(TAG_REF_PREFIX)
+        for other in (ref, *all_refs)
+        if other.startswith(TAG_REF_PREFIX)
+    ]
+    names += [deployed.name] if deployed else []
+    return TAG_REF_PREFIX + newest_matching_tag(source.tags, names) == ref
+
+
+def find_followed_tag(source: Source) -> GitTag | None:
+    """Return the tag that the source has chosen last, which may not be deployed yet."""
+    tag = source.seen_tags[-1] if source.tags and source.seen_tags else None
+    return tag if tag and match_tag_numbers(source.tags, tag.name) is not None else None
+
+
+def find_deployed_tag(source: Source) -> GitTag | None:
+    """Return the highest matching tag of the source's deployed commit, or None."""
+    if not source.tags:
+        return None
+    names = [tag.name for tag in source.seen_tags if tag.commit == source.applied]
+    name = newest_matching_tag(source.tags, names)
+    return GitTag(name, source.applied) if name else None
+
+
+def choose_tag(source: Source, highest: GitTag | None) -> GitTag | None:
+    """Return the tag to follow, given the highest matching tag that the repository has now.
+
+    A deployed tag counts even if it was deleted. A tag that was deleted before it was deployed is
+    withdrawn.
+    """
+    deployed = find_deployed_tag(source)
+    if deployed is None or highest is None:
+        return highest or deployed
+    winner = newest_matching_tag(source.tags, [highest.name, deployed.name])
+    return highest if winner == highest.name else deployed
+
+
+def describe_moved_tag(source: Source, tag: GitTag) -> str:
+    """Return why `tag` is rejected if the source has seen it at another commit, or else ""."""
+    seen = next((other for other in source.seen_tags if other.name == tag.name), None)
+    if seen is None or seen.commit == tag.commit:
+        return ""
+    old, new = seen.commit[:SHORT_COMMIT_CHARS], tag.commit[:SHORT_COMMIT_CHARS]
+    return (
+        f"tag {tag.name} was moved from {old} to {new}, and a moved tag is not deployed; to "
+        f"release {new}, push a higher tag, or move this one back with: git push --force REMOTE "
+        f"{old}:{TAG_REF_PREFIX}{tag.name}"
+    )
