@@ -193,6 +193,10 @@ NOTES: dict[str, str] = {
     "source_waiting": "a commit is waiting for capacity, or for a resource that another source "
     "holds",
     "source_held": "a commit is waiting for approval",
+    "source_gated": "a commit is waiting at a release gate; `message`: the closed gates",
+    "gates_set": "a source's release gates changed; `message`: the new gates",
+    "commit_approved": "a user approved a commit; `message`: the commit",
+    "gates_bypassed": "an admin let a commit bypass the release gates; `message`: the commit",
     "source_resumed": "its hold was released",
     "source_rewritten": "the source's branch was force-pushed, and the new history is used",
     "source_suspended": "a user suspended the source",

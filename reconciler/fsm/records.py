@@ -406,6 +406,10 @@ class DeployTrigger(Record, frozen=True, kw_only=True):
     token: str = ""
     no_cache: bool = added_in(6, False)
     """Build every image of the deploy again, without cached steps."""
+    approved_by: str = added_in(7, "")
+    """The user who approved the commit, if its source requires approval."""
+    gates_bypassed_by: str = added_in(7, "")
+    """The admin who deployed the commit regardless of its source's release gates."""
 
 
 class DeployFailure(Record, frozen=True, kw_only=True):
@@ -624,8 +628,76 @@ class SealedClusterCa(Record, frozen=True):
 
 ForgeKind = Literal["", "github", "gitlab", "gitea"]
 SourceStatus = Literal[
-    "synced", "deploying", "failing", "unreachable", "waiting", "held", "suspended"
+    "synced", "deploying", "failing", "unreachable", "waiting", "held", "suspended", "gated"
 ]
+register_added_literal_values(SourceStatus, 7, "gated")
+GateKind = Literal["checks", "after", "window", "approval"]
+
+
+class ReleaseGates(Record, frozen=True, kw_only=True, since=7):
+    """The conditions that a commit must meet before a source deploys it.
+
+    - `checks`: the names of the checks that must have passed at the forge.
+    - `after`: the source that must have run the commit successfully.
+    - `window`: a cron expression for the minutes in which a deploy may start, in `timezone` ("" for
+      UTC).
+    - `approval`: a user must approve the commit.
+    """
+
+    checks: tuple[str, ...] = ()
+    after: str = ""
+    window: str = ""
+    timezone: str = ""
+    approval: bool = False
+
+
+class CommitApproval(Record, frozen=True, since=7):
+    """A user's permission to deploy one commit."""
+
+    commit: str
+    by: str
+    at_ms: int
+
+
+class GateState(Record, frozen=True, since=7):
+    """The state of one release gate for a commit, and a phrase that explains it."""
+
+    gate: GateKind
+    is_open: bool
+    detail: str
+
+
+class GateVerdict(Record, frozen=True, kw_only=True, since=7):
+    """The leader's evaluation of all gates for the commit that a source would deploy next.
+
+    - `branch_head`: differs from `commit` if `after` has selected an earlier commit.
+    - `valid_until_ms`: if all gates are open, the time by which the deploy must start.
+    - `forge_error_since_ms`: since when the checks cannot be read; 0 if they can.
+    """
+
+    commit: str
+    subject: str = ""
+    author: str = ""
+    branch_head: str = ""
+    states: tuple[GateState, ...] = ()
+    valid_until_ms: int = 0
+    forge_error_since_ms: int = 0
+
+    @property
+    def is_open(self) -> bool:
+        """Whether every gate is open."""
+        return all(state.is_open for state in self.states)
+
+
+class GateProgress(Record, frozen=True, kw_only=True, since=7):
+    """The progress of commits through a source's gates.
+
+    `approvals` are oldest first. `bypass` is an admin's unused permission to ignore the gates.
+    """
+
+    approvals: tuple[CommitApproval, ...] = ()
+    bypass: CommitApproval | None = None
+    verdict: GateVerdict | None = None
 
 
 class GitTag(Record, frozen=True, since=7):
@@ -686,6 +758,8 @@ class Source(Record, frozen=True, kw_only=True):
     """A pattern such as `v*.*.*`. If set, the highest matching tag replaces `branch`."""
     seen_tags: tuple[GitTag, ...] = added_in(7, ())
     """The tags that the source has chosen; the last is the current one."""
+    gates: ReleaseGates | None = added_in(7, None)
+    gate_progress: GateProgress = added_in(7, GateProgress())
 
 
 class PreviewDecision(Record, frozen=True, since=4):

@@ -30,6 +30,8 @@ log = structlog.get_logger()
 MAX_DESCRIPTION_CHARS = 140
 """GitHub's limit for a status description, the lowest of all forges."""
 MAX_FORGE_ERROR_CHARS = 200
+OWN_STATUS_PREFIX = "mill/"
+"""The start of the name of every commit status that mill reports."""
 RETRY_DELAY_S, MAX_RETRY_DELAY_S = 5.0, 600.0
 _FORGE_KIND_BY_HOST = {"github.com": "github", "gitlab.com": "gitlab", "codeberg.org": "gitea"}
 _HOST_ALIASES = {
@@ -52,6 +54,7 @@ _COMMIT_STATES: dict[
     "deploying": ("pending", "running"),
     "waiting": ("pending", "pending"),
     "held": ("pending", "pending"),
+    "gated": ("pending", "pending"),
 }
 
 _TOKEN_ERROR_STATUSES = frozenset({401, 403, 404})
@@ -146,7 +149,7 @@ def build_status_request(
     ):  # the reason is a deploy id, meaningless on its own
         text = f"mill deploy-show {text}"
     text = text if len(text) <= MAX_DESCRIPTION_CHARS else text[: MAX_DESCRIPTION_CHARS - 1] + "…"
-    context = f"mill/{source.name}{commit_status.context_suffix}"
+    context = f"{OWN_STATUS_PREFIX}{source.name}{commit_status.context_suffix}"
     link = {"target_url": commit_status.url} if commit_status.url else {}
     if source.forge_kind == "gitlab":
         return CommitStatusRequest(

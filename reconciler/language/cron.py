@@ -40,24 +40,28 @@ def read_schedule(cursor: ReadCursor, value: SyntaxValue) -> str:
     """Read a cron expression and normalize it: lower case, single spaces, macros such as `@daily`
     expanded.
     """
-    raw = read_string(cursor, value)
+    return normalize_schedule(read_string(cursor, value), value.start)
+
+
+def normalize_schedule(raw: str, offset: int = 0) -> str:
+    """Validate and normalize a cron expression. Raises InvalidValueError, located at `offset`."""
     normalized = raw.strip().lower()
     if normalized.startswith("@") and normalized not in _CRON_MACROS:
         raise InvalidValueError(
-            value.start,
+            offset,
             f"uses an unknown cron macro: {quote_for_message(raw)}",
             f'use one of {", ".join(_CRON_MACROS)}; to run with each deploy, write run = "after"',
         )
     fields = _CRON_MACROS.get(normalized, normalized).split()
     if len(fields) == len(_CRON_FIELDS) + 1 and len(raw) <= 200:
         raise InvalidValueError(
-            value.start,
+            offset,
             f"has six fields instead of five: {quote_for_message(raw)}",
             "remove the first field: seconds are not supported",
         )
     if len(raw) > 200 or len(fields) != len(_CRON_FIELDS):
         raise InvalidValueError(
-            value.start,
+            offset,
             f"must be a cron expression with five fields, not {quote_for_message(raw)}",
             _CRON_HINT,
         )
@@ -65,14 +69,14 @@ def read_schedule(cursor: ReadCursor, value: SyntaxValue) -> str:
         for term in field.split(","):
             if not _is_valid_cron_term(term, low, high, names):
                 raise InvalidValueError(
-                    value.start,
+                    offset,
                     f"has an invalid {name}: {quote_for_message(term)}",
                     f"use {low} to {high}, `*`, a range such as {low}-{low + 3}, or a step "
                     "such as */5",
                 )
     if fields[4] == "*" and not has_possible_date(fields[2], fields[3]):
         raise InvalidValueError(
-            value.start,
+            offset,
             f"never runs, because the date does not exist: {quote_for_message(raw)}",
             'instead of the last day of each month, use the first: "0 0 1 * *"',
         )
@@ -115,13 +119,20 @@ def read_timezone(cursor: ReadCursor, value: SyntaxValue) -> str:
     name.
     """
     raw = read_string(cursor, value)
+    check_timezone(raw, value.start, cursor)
+    return raw
+
+
+def check_timezone(raw: str, offset: int = 0, cursor: ReadCursor | None = None) -> None:
+    """Raise InvalidValueError, located at `offset`, unless `raw` names a time zone."""
     zones = _available_timezones()
     if raw in zones or (not zones and _TIMEZONE_RE.fullmatch(raw)):
-        return raw
+        return
     raise InvalidValueError(
-        value.start,
+        offset,
         f'must be a time zone such as "UTC" or "Europe/Berlin", not {quote_for_message(raw)}',
-        suggestions.suggest_timezone(raw, zones) or cursor.symbols.suggest_similar_name(raw, zones),
+        suggestions.suggest_timezone(raw, zones)
+        or (cursor.symbols.suggest_similar_name(raw, zones) if cursor else ""),
     )
 
 

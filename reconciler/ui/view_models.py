@@ -274,6 +274,7 @@ SOURCE_STATUS_DISPLAY = {
         "Held: the latest commit needs approval.",
         "Review the reason, then approve or revert.",
     ),
+    "gated": ("busy", "Gated: the latest commit is waiting at a release gate.", ""),
     "suspended": ("meant", "Suspended: new commits are not deployed.", ""),
 }
 """The icon, summary and advice for each status of a source."""

@@ -250,7 +250,7 @@ def audit_request(
             path=endpoint.path if endpoint else request.scope["path"][:MAX_FIELD_CHARS],
             what=summary,
             name=(name or deploy)[:MAX_FIELD_CHARS],
-            detail=detail,
+            detail=detail or _format_audited_params(request, endpoint),
             deploy=deploy,
             services=tuple(
                 change.service for change in deploy_record.changes if change.action != "unchanged"
@@ -261,6 +261,15 @@ def audit_request(
             why=unquote(request.headers.get(REASON, ""))[:MAX_FIELD_CHARS],
         )
     )
+
+
+def _format_audited_params(request: Request, endpoint: Endpoint | None) -> str:
+    """Return the query parameters that belong in an audit record, such as `now=true`."""
+    return " ".join(
+        f"{param.name}={request.query_params[param.name]}"
+        for param in (endpoint.query if endpoint else ())
+        if param.is_audited and param.name in request.query_params
+    )[:MAX_FIELD_CHARS]
 
 
 def build_client_address_header(

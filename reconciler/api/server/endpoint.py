@@ -74,7 +74,7 @@ class ForwardToLeaderError(MillError):
 
 class QueryParam(msgspec.Struct, frozen=True):
     """A query parameter of an endpoint. `values` lists the allowed strings; `minimum` and `maximum`
-    bound an integer.
+    bound an integer. With `is_audited`, the audit record contains the value.
     """
 
     name: str
@@ -83,6 +83,7 @@ class QueryParam(msgspec.Struct, frozen=True):
     values: tuple[str, ...] = ()
     minimum: int = 0
     maximum: int = 0
+    is_audited: bool = False
 
 
 STALE_PARAM = QueryParam(

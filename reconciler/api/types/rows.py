@@ -81,7 +81,7 @@ class DeployService(msgspec.Struct, frozen=True, rename={"from_": "from"}):
 class DeployOrigin(msgspec.Struct, frozen=True, kw_only=True):
     """Who or what triggered a deploy, such as a git commit or a user's token.
 
-    All fields are always present, except `no_cache` if it is false.
+    All fields are always present, except the last three if they are false or empty.
     """
 
     kind: OriginKind
@@ -91,6 +91,8 @@ class DeployOrigin(msgspec.Struct, frozen=True, kw_only=True):
     subject: str
     token: str
     no_cache: bool | UnsetType = UNSET
+    approved_by: str | UnsetType = UNSET
+    gates_bypassed_by: str | UnsetType = UNSET
 
 
 class WhyRow(msgspec.Struct, frozen=True, kw_only=True):

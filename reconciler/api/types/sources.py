@@ -8,6 +8,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from reconciler.api.types.answers import Answer
+from reconciler.api.types.release_gates import GatesRow, WaitingCommitRow
 from reconciler.fsm.records import FieldChange, SourceStatus
 
 
@@ -165,6 +166,8 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     kept_on: tuple[str, ...] | UnsetType = UNSET
     forge_problem: str | UnsetType = UNSET
     hold: HoldRow | UnsetType = UNSET
+    gates: GatesRow | UnsetType = UNSET
+    gated: WaitingCommitRow | UnsetType = UNSET
     out_of_sync: tuple[OutOfSyncRow, ...] | UnsetType = UNSET
 
 

@@ -10,6 +10,7 @@ import click
 
 from reconciler.cli.commands.git_remote import HOSTED_URL_SCHEME, credential, remote
 from reconciler.cli.commands.previews import allow, previews
+from reconciler.cli.commands.release_gates import approve_commit, configure_gates, format_gates
 from reconciler.cli.commands.rollback import rollback_source, wait
 from reconciler.cli.commands.status import SOURCE_HEADERS, format_source_table_row
 from reconciler.cli.contexts import (
@@ -49,6 +50,8 @@ def git() -> None:
 
 git.add_command(rollback_source)
 git.add_command(wait)
+git.add_command(configure_gates)
+git.add_command(approve_commit)
 git.add_command(previews)
 git.add_command(allow)
 git.add_command(remote)
@@ -361,6 +364,9 @@ def show(settings: CliSettings, name: str) -> None:
     is_flag=True,
     help="Rebuild every image of the newest commit without the build cache",
 )
+@click.option(
+    "--now", is_flag=True, help="Deploy the newest commit despite its release gates (admin)"
+)
 @pass_settings
 def sync(
     settings: CliSettings,
@@ -369,6 +375,7 @@ def sync(
     retry: bool,
     discard_hotfix: bool,
     no_cache: bool,
+    now: bool,
 ) -> None:
     """Fetch and deploy a source now.
 
@@ -378,6 +385,7 @@ def sync(
     Examples:
       mill git sync shop
       mill git sync shop --retry
+      mill git sync prod --now
 
     See also:
       docs/images.md#when-an-image-is-rebuilt
@@ -390,6 +398,7 @@ def sync(
             retry=retry,
             discard_hotfix=discard_hotfix,
             no_cache=no_cache,
+            now=now,
         ),
         "sync requested; check it with: mill git show",
     )
@@ -536,6 +545,7 @@ def _format_source_details(source: SourceAnswer) -> list[str]:
         f"  poll       every {source.poll}",
         f"  next poll  {source.next_poll or '-'}",
     ]
+    output += format_gates(source)
     output += [f"  stored on  {', '.join(source.kept_on)}"] if source.kept_on else []
     output += [f"  images     {sanitize_line(source.images)}"] if source.images else []
     if source.forge_problem:

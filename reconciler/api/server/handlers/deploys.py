@@ -134,7 +134,9 @@ def _unbuilt_workloads(deploy: Deploy) -> tuple[str, ...]:
 
 def deploy_trigger_to_api_origin(origin: DeployTrigger) -> DeployOrigin:
     """Convert the record of who or what triggered a deploy to its API representation."""
-    return DeployOrigin(**msgspec.structs.asdict(origin) | {"no_cache": origin.no_cache or UNSET})
+    fields = msgspec.structs.asdict(origin)
+    optional = ("no_cache", "approved_by", "gates_bypassed_by")
+    return DeployOrigin(**fields | {name: fields[name] or UNSET for name in optional})
 
 
 async def start_deploy(ctx: RequestContext) -> Response:

@@ -9,6 +9,7 @@ from starlette.responses import Response
 from reconciler.api.server import responses
 from reconciler.api.server.backend import ApiBackend
 from reconciler.api.server.endpoint import RequestContext
+from reconciler.api.server.gate_rows import build_gates_row, build_waiting_commit_row
 from reconciler.api.server.handlers.ingress_routes import live_route_rows
 from reconciler.api.server.sync_status import (
     describe_source_deploy_hold,
@@ -57,6 +58,8 @@ def build_source_row(source: Source, state: State, backend: ApiBackend) -> Sourc
         preview=build_preview_row(source, state, backend),
         kept_on=hosted_repository.nodes if hosted_repository else UNSET,
         hold=describe_source_deploy_hold(source),
+        gates=build_gates_row(source),
+        gated=build_waiting_commit_row(source),
         out_of_sync=list_out_of_sync_workloads(state, source) or UNSET,
     )
 

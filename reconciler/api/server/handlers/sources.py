@@ -11,6 +11,7 @@ from reconciler.api.server.endpoint import (
     RequestContext,
     parse_bounded_duration_ms,
 )
+from reconciler.api.server.gate_bypass import bypass_gates_for_head
 from reconciler.api.server.handlers.source_responses import (
     build_git_source_response,
     build_source_row,
@@ -131,6 +132,8 @@ async def sync_source(ctx: RequestContext) -> Response:
     no_cache = ctx.query_flag("no_cache")
     if no_cache:
         check_nodes_support_no_cache(ctx.state)
+    if ctx.query_flag("now"):
+        await bypass_gates_for_head(ctx, ctx.state.sources[name])
     await ctx.backend.sources.sync(
         name,
         SyncOptions(
@@ -295,6 +298,9 @@ CALLS = (
             QueryParam("retry", "Deploy even a version that was rolled back", "flag"),
             QueryParam("discard_hotfix", "Discard manual changes (hotfixes)", "flag"),
             QueryParam("no_cache", "Rebuild every image without the build cache", "flag"),
+            QueryParam(
+                "now", "Bypass the release gates once (role admin)", "flag", is_audited=True
+            ),
         ),
     ),
     Endpoint(

@@ -1,0 +1,59 @@
+"""Request and response types for the release gates of a source."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from reconciler.fsm.records import GateKind
+
+
+class GatesBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The request body that changes a source's gates (`PUT /v1/sources/{name}/gates`).
+
+    A field that is omitted keeps its value. An empty or false value turns that gate off.
+    """
+
+    checks: tuple[str, ...] | UnsetType = UNSET
+    after: str | UnsetType = UNSET
+    window: str | UnsetType = UNSET
+    timezone: str | UnsetType = UNSET
+    approval: bool | UnsetType = UNSET
+
+
+class GatesRow(msgspec.Struct, frozen=True, kw_only=True):
+    """The conditions that a commit must meet before a source deploys it.
+
+    `checks`: the names of the checks that must have passed at the forge. `after`: the source that
+    must have run the commit. `window`: a cron expression for the minutes in which a deploy may
+    start, in `timezone`. `approval`: a user must approve the commit.
+    """
+
+    checks: tuple[str, ...]
+    after: str
+    window: str
+    timezone: str
+    approval: bool
+
+
+class GateStateRow(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of one gate for the waiting commit, with a phrase that explains it."""
+
+    gate: GateKind
+    open: bool
+    detail: str
+
+
+class WaitingCommitRow(msgspec.Struct, frozen=True, kw_only=True):
+    """The commit that waits at a source's gates, and the state of each gate.
+
+    `approved_by` is "" if the commit has no approval. `forge_unreachable_since` is null unless
+    the checks cannot be read.
+    """
+
+    commit: str
+    subject: str
+    author: str
+    gates: tuple[GateStateRow, ...]
+    approved_by: str
+    forge_unreachable_since: str | None

@@ -1,0 +1,191 @@
+"""`mill git gate` and `mill git approve`: decide when a source deploys a commit."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from reconciler.cli.contexts import (
+    fetch_api_resource,
+    run_with_client,
+    send_change_and_print_result,
+)
+from reconciler.cli.options import CliSettings, pass_settings
+from reconciler.cli.output import print_result, print_success, sanitize_line
+
+if TYPE_CHECKING:
+    from reconciler.api.types.release_gates import GatesBody
+    from reconciler.api.types.sources import SourceAnswer, SourceRow
+
+
+@click.command("gate")
+@click.argument("name")
+@click.option(
+    "--checks",
+    multiple=True,
+    metavar="NAMES",
+    help="Checks that must have passed at the forge, such as test,lint (repeatable)",
+)
+@click.option("--no-checks", is_flag=True, help="Stop waiting for checks")
+@click.option("--after", metavar="SOURCE", help="Source that must have run the commit successfully")
+@click.option("--no-after", is_flag=True, help="Stop waiting for another source")
+@click.option(
+    "--window",
+    metavar="CRON",
+    help="Minutes in which a deploy may start, such as '* 9-15 * * 1-4'",
+)
+@click.option("--no-window", is_flag=True, help="Deploy at any time")
+@click.option("--timezone", metavar="ZONE", help="Time zone of the window (default: UTC)")
+@click.option("--approval", is_flag=True, help="Require `mill git approve` for each commit")
+@click.option("--no-approval", is_flag=True, help="Stop requiring approval")
+@click.option("--off", is_flag=True, help="Turn off all gates")
+@pass_settings
+def configure_gates(
+    settings: CliSettings,
+    name: str,
+    checks: tuple[str, ...],
+    no_checks: bool,
+    after: str | None,
+    no_after: bool,
+    window: str | None,
+    no_window: bool,
+    timezone: str | None,
+    approval: bool,
+    no_approval: bool,
+    off: bool,
+) -> None:
+    """Show or set the conditions for deploying a commit.
+
+    A commit is deployed once all gates are open. Each option changes one gate and keeps the others.
+    Without options, shows the gates and the commit that waits at them.
+
+    Arguments:
+      NAME: Source name
+
+    Examples:
+      mill git gate prod --checks test,lint --after staging
+      mill git gate prod --window '* 9-15 * * 1-4' --timezone Europe/Berlin
+      mill git gate prod --approval
+      mill git gate prod --no-window
+
+    See also:
+      docs/gates.md
+    """
+    changes: dict[str, object] = {} if timezone is None else {"timezone": timezone}
+    for gate, value, is_turned_off, empty in (
+        ("checks", _split_check_names(checks) if checks else None, no_checks, ()),
+        ("after", after, no_after, ""),
+        ("window", window, no_window, ""),
+        ("approval", approval or None, no_approval, False),
+    ):
+        if is_turned_off and value is not None:
+            raise click.UsageError(f"--{gate} cannot be combined with --no-{gate}")
+        # An unset shell variable must not open a gate.
+        if value is not None and not value:
+            raise click.UsageError(f"--{gate} is empty; to turn that gate off, use --no-{gate}")
+        if is_turned_off or value is not None:
+            changes[gate] = empty if is_turned_off else value
+    if off and changes:
+        raise click.UsageError("--off cannot be combined with other options")
+    if not off and not changes:
+        source: SourceAnswer = fetch_api_resource(settings, "sources", name)
+        print_result(settings, source, lambda: _format_gates_report(source))
+        return
+    changed = run_with_client(
+        settings,
+        lambda client: (
+            client.remove_gates(name) if off else client.set_gates(name, _build_gates_body(changes))
+        ),
+    )
+    print_success(settings, changed, lambda: _format_gates_report(changed))
+
+
+def _split_check_names(values: tuple[str, ...]) -> tuple[str, ...]:
+    """Split comma-separated names. Commas in parentheses belong to a name: `test (3.12, arm)`."""
+    import re
+
+    names = (name for value in values for name in re.split(r",(?![^()]*\))", value))
+    return tuple(filter(None, map(str.strip, names)))
+
+
+def _build_gates_body(changes: dict[str, object]) -> GatesBody:
+    import msgspec
+
+    from reconciler.api.types.release_gates import GatesBody
+
+    return msgspec.convert(changes, GatesBody)
+
+
+def _format_gates_report(source: SourceRow) -> list[str]:
+    name = sanitize_line(source.name)
+    if not source.gates:
+        return [f"{name}: no gates; every commit is deployed at once"]
+    return [f"{name}: a commit is deployed once these gates are open", *format_gates(source)]
+
+
+def format_gates(source: SourceRow) -> list[str]:
+    """Format a source's gates, and the state of each for the waiting commit."""
+    gates, waiting = source.gates, source.gated
+    if not gates:
+        return []
+    settings = {
+        "checks": ", ".join(gates.checks),
+        "after": gates.after,
+        "window": gates.window and f"{gates.window} ({gates.timezone})",
+        "approval": "required" if gates.approval else "",
+    }
+    output = [f"  {gate:<10} {sanitize_line(value)}" for gate, value in settings.items() if value]
+    if waiting:
+        output.append(
+            f"  waiting    {waiting.commit[:7]} {sanitize_line(waiting.subject)}".rstrip()
+        )
+        output += [
+            f"    {state.gate:<8} {'open' if state.open else 'closed':<6}  "
+            + sanitize_line(state.detail)
+            for state in waiting.gates
+        ]
+    return output
+
+
+@click.command("approve")
+@click.argument("name")
+@click.option(
+    "--commit",
+    metavar="ID",
+    help="Commit that you reviewed; fails if another one is next (default: the waiting commit)",
+)
+@pass_settings
+def approve_commit(settings: CliSettings, name: str, commit: str | None) -> None:
+    """Approve a commit that waits for approval.
+
+    The approval covers only that commit, which is deployed once its other gates are open too.
+
+    Arguments:
+      NAME: Source name
+
+    Examples:
+      mill git approve prod
+      mill git approve prod --commit 9f3c1d2
+
+    See also:
+      docs/gates.md#approval
+    """
+    if commit == "":
+        raise click.UsageError("--commit is empty; name a commit, or omit the option")
+    send_change_and_print_result(
+        settings,
+        lambda client: client.approve_commit(name, commit=commit),
+        lambda source: _describe_approval(source, (commit or source.head).lower()),
+    )
+
+
+def _describe_approval(source: SourceRow, commit: str) -> str:
+    name, waiting = sanitize_line(source.name), source.gated
+    states = waiting.gates if waiting and waiting.commit.startswith(commit) else ()
+    closed = "; ".join(state.detail for state in states if not state.open)
+    return f"{name}: approved {commit[:7]}; " + (
+        f"it is still gated: {sanitize_line(closed)}"
+        if closed
+        else f"follow it with: mill git wait {name}"
+    )

@@ -1,0 +1,196 @@
+"""Apply the commands for release gates, and reject the deploy of a commit that has not passed them.
+
+Checks and deploy windows depend on a forge and a time zone database, so the leader evaluates the
+gates and records its verdict. Every deploy of a commit then needs a current verdict in its favour.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from reconciler.fsm import commands as c
+from reconciler.fsm.events import Note
+from reconciler.fsm.records import (
+    CommitApproval,
+    DeployTrigger,
+    GateProgress,
+    GateVerdict,
+    ReleaseGates,
+    Source,
+)
+from reconciler.fsm.state import State
+from reconciler.fsm.transition import (
+    CommandRejectedError,
+    ResourceMissingError,
+    copy_mapping_with_key,
+    emit_event,
+)
+from reconciler.fsm.verified_commits import find_verified_commits
+
+MAX_APPROVALS = 20
+"""The number of approvals that a source keeps. Only the newest commits can still be deployed."""
+BYPASS_LIFETIME_MS = 3_600_000
+"""How long `mill git sync --now` lasts if the deploy cannot start, as for lack of capacity. Without
+a limit, the commit could go out days later with nobody watching."""
+
+
+def set_release_gates(state: State, command: c.SetReleaseGates) -> State:
+    """Replace a source's gates. The verdict on the waiting commit no longer counts."""
+    source, gates = _require_source(state, command.source), command.gates
+    if source.gates != command.was:
+        raise CommandRejectedError(
+            f"cannot set the gates of {source.name}: another request has just changed them",
+            "try again",
+        )
+    if gates == source.gates:
+        return state
+    if gates is not None and gates.after:
+        _check_no_cycle(state, source.name, gates.after)
+    approvals = source.gate_progress.approvals if gates and gates.approval else ()
+    source = replace(source, gates=gates, gate_progress=GateProgress(approvals=approvals))
+    if source.status == "gated":
+        source = replace(source, status="waiting", reason="", since_ms=state.time_ms)
+    note = Note(kind="gates_set", subject=source.name, message=describe_gates(gates), by=command.by)
+    return emit_event(_put_source(state, source), "", note)
+
+
+def _check_no_cycle(state: State, name: str, after: str) -> None:
+    chain = [name, after]
+    while chain[-1] not in chain[:-1]:
+        source = state.sources.get(chain[-1])
+        if source is None or source.gates is None or not source.gates.after:
+            return
+        chain.append(source.gates.after)
+    raise CommandRejectedError(
+        f"cannot deploy {name} after {after}: the sources would wait for each other "
+        f"({' after '.join(chain)})",
+        f"remove one of these gates with: mill git gate {after} --no-after",
+    )
+
+
+def approve_commit(state: State, command: c.ApproveCommit) -> State:
+    """Record a user's approval of one commit. The first approval of a commit is kept."""
+    source = _require_source(state, command.source)
+    if source.gates is None or not source.gates.approval:
+        raise CommandRejectedError(
+            f"cannot approve a commit: source {source.name} does not require approval",
+            f"to require it, run: mill git gate {source.name} --approval",
+        )
+    if find_approval(source, command.commit) is not None:
+        return state
+    approval = CommitApproval(command.commit, command.by, state.time_ms)
+    approvals = (*source.gate_progress.approvals, approval)[-MAX_APPROVALS:]
+    note = Note(kind="commit_approved", subject=source.name, message=command.commit, by=command.by)
+    return emit_event(
+        _put_progress(state, source, replace(source.gate_progress, approvals=approvals)), "", note
+    )
+
+
+def bypass_release_gates(state: State, command: c.BypassReleaseGates) -> State:
+    """Let the next deploy of one commit start although its gates are closed."""
+    source = _require_source(state, command.source)
+    if source.gates is None:
+        return state
+    bypass = CommitApproval(command.commit, command.by, state.time_ms)
+    note = Note(kind="gates_bypassed", subject=source.name, message=command.commit, by=command.by)
+    return emit_event(
+        _put_progress(state, source, replace(source.gate_progress, bypass=bypass)), "", note
+    )
+
+
+def record_gate_verdict(state: State, command: c.RecordGateVerdict) -> State:
+    """Record the state of each gate for the commit that a source would deploy next."""
+    source = _require_source(state, command.source)
+    if source.gates != command.gates:
+        raise CommandRejectedError(
+            f"cannot record the state of the gates of {source.name}: they have just been changed"
+        )
+    return _put_progress(state, source, replace(source.gate_progress, verdict=command.verdict))
+
+
+def admit_deploy_through_gates(state: State, origin: DeployTrigger) -> tuple[State, DeployTrigger]:
+    """Check the gates for a deploy that is about to start, and use up a bypass.
+
+    Returns the new state, and `origin` with the user who approved the commit or bypassed the gates.
+    Raises CommandRejectedError if a gate is closed. Manual deploys, rollbacks and repeated deploys
+    of the running commit have no gates.
+    """
+    source = state.sources.get(origin.source)
+    if source is None or source.gates is None or origin.kind != "git" or not origin.commit:
+        return state, origin
+    if approval := find_approval(source, origin.commit):
+        origin = replace(origin, approved_by=approval.by)
+    if bypass := find_bypass(source, origin.commit, state.time_ms):
+        state = _put_progress(state, source, replace(source.gate_progress, bypass=None))
+        return state, replace(origin, gates_bypassed_by=bypass.by)
+    if origin.commit != source.applied and not _are_gates_open(state, source, origin.commit):
+        raise CommandRejectedError(
+            f"cannot deploy {origin.commit[:7]}: the release gates of {source.name} must be "
+            "checked again"
+        )
+    return state, origin
+
+
+def _are_gates_open(state: State, source: Source, commit: str) -> bool:
+    gates, verdict = source.gates, source.gate_progress.verdict
+    assert gates is not None
+    return (
+        verdict is not None
+        and verdict.commit == commit
+        and verdict.is_open
+        and state.time_ms < verdict.valid_until_ms
+        and (not gates.approval or find_approval(source, commit) is not None)
+        and (
+            not gates.after
+            or commit in find_verified_commits(state, gates.after, state.time_ms).commits
+        )
+    )
+
+
+def find_approval(source: Source, commit: str) -> CommitApproval | None:
+    """Return the approval of a source's commit, or None."""
+    return next((item for item in source.gate_progress.approvals if item.commit == commit), None)
+
+
+def find_bypass(source: Source, commit: str, now_ms: int) -> CommitApproval | None:
+    """Return the unused bypass of a source's gates if it is for `commit` and has not expired."""
+    bypass = source.gate_progress.bypass
+    if bypass is None or bypass.commit != commit or now_ms >= bypass.at_ms + BYPASS_LIFETIME_MS:
+        return None
+    return bypass
+
+
+def find_waiting_verdict(source: Source) -> GateVerdict | None:
+    """Return the verdict on the commit that waits at a source's gates, or None if none waits."""
+    verdict = source.gate_progress.verdict
+    if verdict is None or verdict.is_open or source.status in ("synced", "deploying", "failing"):
+        return None
+    return verdict if verdict.commit == source.head != source.applied else None
+
+
+def describe_gates(gates: ReleaseGates | None) -> str:
+    """Summarize gates in one line. The text is stored in events: do not reword it."""
+    if gates is None:
+        return "none"
+    parts = (
+        gates.checks and f"checks {', '.join(gates.checks)}",
+        gates.after and f"after {gates.after}",
+        gates.window and f"window {gates.window} ({gates.timezone or 'UTC'})",
+        "approval" if gates.approval else "",
+    )
+    return "; ".join(part for part in parts if part)
+
+
+def _require_source(state: State, name: str) -> Source:
+    source = state.sources.get(name)
+    if source is None:
+        raise ResourceMissingError(f"source {name} not found")
+    return source
+
+
+def _put_source(state: State, source: Source) -> State:
+    return replace(state, sources=copy_mapping_with_key(state.sources, source.name, source))
+
+
+def _put_progress(state: State, source: Source, progress: GateProgress) -> State:
+    return _put_source(state, replace(source, gate_progress=progress))
