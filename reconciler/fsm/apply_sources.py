@@ -58,10 +58,11 @@ def put_source(state: State, command: c.PutSource) -> State:
     if source.name in state.sources:
         raise CommandRejectedError(
             f"cannot add the git source: source {source.name} already exists",
-            f"inspect it with: mill git show {source.name}",
+            f"change it with: mill git set {source.name}, or inspect it with: mill git show "
+            f"{source.name}",
         )
     source = replace(source, since_ms=state.time_ms)
-    state = _update_repository_tracking(
+    state = update_repository_tracking(
         replace(state, sources=copy_mapping_with_key(state.sources, source.name, source)),
         source.url,
     )
@@ -70,7 +71,7 @@ def put_source(state: State, command: c.PutSource) -> State:
 
 def record_source_poll(state: State, command: c.RecordSourcePoll) -> State:
     """Record the result of polling a source. `since_ms` changes only when the status does."""
-    source = _require_source(state, command.name)
+    source = require_source(state, command.name)
     if source.hold is not None:  # the observation may be older than the hold
         status, reason = source_status_with_hold(source, command.status, command.reason)
         command = replace(command, status=status, reason=reason, applied="")
@@ -95,6 +96,8 @@ def record_source_poll(state: State, command: c.RecordSourcePoll) -> State:
         quarantined=quarantined,
         resumed=() if command.status == "synced" else source.resumed,
     )
+    if command.applied and command.redeployed and command.redeployed == source.redeploy_index:
+        updated = replace(updated, redeploy_index=0, history_changed=False)
     if command.rewritten:
         updated = replace(updated, rewritten=command.rewritten, rewritten_ms=state.time_ms)
         state = replace(state, sources=copy_mapping_with_key(state.sources, updated.name, updated))
@@ -124,7 +127,7 @@ def release_source_hold(state: State, command: c.ReleaseSourceHold) -> State:
     """Let a source whose deploys were paused after a rollback deploy again. Does nothing if it is
     not paused.
     """
-    source = _require_source(state, command.source)
+    source = require_source(state, command.source)
     if source.hold is None:
         return state
     source = replace(source, resumed=source.hold.services)
@@ -137,7 +140,7 @@ def record_image_updates(state: State, command: c.RecordImageUpdates) -> State:
     """Record the image updates that mill committed to a source's branch, keeping only the most
     recent.
     """
-    source = _require_source(state, command.source)
+    source = require_source(state, command.source)
     followed = tuple(dict.fromkeys((*source.followed, *command.images)))[
         -MAX_RECORDED_IMAGE_UPDATES:
     ]
@@ -153,7 +156,7 @@ def remove_source(state: State, command: c.RemoveSource) -> State:
     """Remove a git source. Its services and tasks keep running, and are managed manually from then
     on.
     """
-    source = _require_source(state, command.name)
+    source = require_source(state, command.name)
     generated = secrets_generated_for_source(state, source.name) if command.release else []
     services = {
         name: replace(s, owner="manual", diverged=False) if s.owner == command.name else s
@@ -170,7 +173,7 @@ def remove_source(state: State, command: c.RemoveSource) -> State:
         tasks=tasks,
         previews=copy_mapping_without_keys(state.previews, command.name),
     )
-    state = _update_repository_tracking(state, source.url)
+    state = update_repository_tracking(state, source.url)
     if command.release:
         state = release_orphaned_workloads(
             replace(state, secrets=copy_mapping_without_keys(state.secrets, *generated)),
@@ -252,7 +255,8 @@ def _abandoned_repositories(state: State) -> list[HostedRepository]:
     ]
 
 
-def _require_source(state: State, name: str) -> Source:
+def require_source(state: State, name: str) -> Source:
+    """Return the source with this name. Raises ResourceMissingError if there is none."""
     source = state.sources.get(name)
     if source is None:
         raise ResourceMissingError(f"source {name} not found")
@@ -363,7 +367,7 @@ def delete_hosted_repository(state: State, command: c.DeleteHostedRepository) ->
     return replace(state, repositories=copy_mapping_without_keys(state.repositories, command.name))
 
 
-def _update_repository_tracking(state: State, url: str) -> State:
+def update_repository_tracking(state: State, url: str) -> State:
     """Update whether the hosted repository at `url`, if there is one, is tracked after a source was
     added or removed.
     """
@@ -484,7 +488,7 @@ def set_previews(state: State, command: c.SetPreviews) -> State:
     An update keeps users' earlier decisions on refs.
     """
     name = command.source
-    _require_source(state, name)
+    require_source(state, name)
     if is_preview(state, name):
         raise CommandRejectedError(
             f"cannot configure previews for {name}: it is itself a preview",
@@ -511,7 +515,7 @@ def record_preview_decision(state: State, command: c.RecordPreviewDecision) -> S
     """
     previews = state.previews.get(command.source)
     if previews is None:
-        _require_source(state, command.source)
+        require_source(state, command.source)
         raise CommandRejectedError(
             f"previews are not enabled for source {command.source}",
             f"enable them with: mill git previews {command.source} --host HOST",

@@ -185,6 +185,8 @@ NOTES: dict[str, str] = {
     "token_revoked": "a token was revoked",
     "pages_set": "the web UI settings changed; `message`: the sign-in provider",
     "source_added": "a source was added; `message`: its URL",
+    "source_changed": "a source's settings were changed; `message`: which ones",
+    "source_released": "a service or task is moving to another source; `message`: which, and where",
     "source_removed": "a source was removed",
     "source_synced": "the cluster matches the source's branch",
     "source_deploying": "a commit is being deployed",

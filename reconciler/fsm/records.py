@@ -583,6 +583,8 @@ class Token(Record, frozen=True, kw_only=True):
     used_ms: int = added_in(3, 0)
     without: tuple[TokenPermission, ...] = added_in(5, ())
     issuer: str = added_in(5, "")
+    sets_secrets: bool = added_in(7, False)
+    """The token may set secrets although it is not an admin's."""
 
 
 UiRole = Literal["admin", "deploy", "read"]
@@ -707,6 +709,13 @@ class GitTag(Record, frozen=True, since=7):
     commit: str
 
 
+class WorkloadMove(Record, frozen=True, order=True, since=7):
+    """A service or task that its source no longer declares, and keeps for the source `receiver`."""
+
+    workload: str
+    receiver: str
+
+
 class Source(Record, frozen=True, kw_only=True):
     """A git repository whose manifests the cluster deploys, and its sync status.
 
@@ -760,6 +769,14 @@ class Source(Record, frozen=True, kw_only=True):
     """The tags that the source has chosen; the last is the current one."""
     gates: ReleaseGates | None = added_in(7, None)
     gate_progress: GateProgress = added_in(7, GateProgress())
+
+    redeploy_index: int = added_in(7, 0)
+    """The log index of a change that requires deploying the head again; 0 once that is done."""
+    history_changed: bool = added_in(7, False)
+    """The URL, branch or tags changed after `applied`, so the head need not descend from it."""
+    has_deploy_key: bool = added_in(7, False)
+    """Its generated deploy key stays internal, even while its settings do not use the key."""
+    moves: tuple[WorkloadMove, ...] = added_in(7, ())
 
 
 class PreviewDecision(Record, frozen=True, since=4):
@@ -825,9 +842,7 @@ MAX_REPOSITORIES = 200
 MAX_REFS = 1_000
 """The maximum number of refs per repository; each ref adds to every snapshot."""
 UNUSED_REPOSITORY_RETENTION_MS = 7 * 86_400_000
-"""How long a repository is kept after its last source is removed. Changing a source's options
-requires removing the source and adding it again.
-"""
+"""How long a repository is kept after its last source is removed, or moves to another URL."""
 
 
 ObjectFormat = Literal["sha1", "sha256"]

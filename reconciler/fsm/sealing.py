@@ -117,7 +117,7 @@ def generated_secret_names(state: State) -> frozenset[str]:
     names |= {
         deploy_key_secret_name(source.name)
         for source in state.sources.values()
-        if not source.secret_ref and _is_ssh_url(source.url)
+        if source.has_deploy_key or (not source.secret_ref and _is_ssh_url(source.url))
     }
     return frozenset(names & state.secrets.keys())
 

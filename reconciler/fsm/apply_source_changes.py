@@ -1,0 +1,110 @@
+"""Apply the commands that change a source's settings, or hand its workloads to another source."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from reconciler.fsm import commands as c
+from reconciler.fsm.apply_sources import require_source, update_repository_tracking
+from reconciler.fsm.events import Note
+from reconciler.fsm.records import Source
+from reconciler.fsm.sealing import deploy_key_secret_name, generated_secret_names
+from reconciler.fsm.state import State
+from reconciler.fsm.transition import CommandRejectedError, copy_mapping_with_key, emit_event
+
+CONNECTION_SETTINGS = frozenset(
+    {
+        "poll_ms",
+        "secret_ref",
+        "known_hosts",
+        "no_rewrites",
+        "forge_kind",
+        "forge_url",
+        "forge_secret",
+    }
+)
+"""The settings that cannot change what a commit deploys. A change of any other redeploys it."""
+HISTORY_SETTINGS = frozenset({"url", "branch", "tags"})
+"""The settings that select the commits that a source follows."""
+MANIFEST_SETTINGS = frozenset({"path", "variables", "environment_host", "shared_secrets"})
+"""The settings that make the same commit deploy other versions."""
+INHERITED_SETTINGS = frozenset(
+    {
+        "url",
+        "path",
+        "variables",
+        "known_hosts",
+        "require_signed",
+        "forge_kind",
+        "forge_url",
+        "forge_secret",
+        "environment_host",
+        "shared_secrets",
+    }
+)
+"""The settings that a preview copies from its source."""
+CHANGEABLE_SETTINGS = (
+    CONNECTION_SETTINGS
+    | HISTORY_SETTINGS
+    | MANIFEST_SETTINGS
+    | {"services", "hosts", "require_signed", "privileged"}
+)
+
+
+def update_source(state: State, command: c.UpdateSource) -> State:
+    """Change the named settings of a source and its previews, and keep everything else."""
+    source = require_source(state, command.source.name)
+    if unknown := sorted(set(command.settings) - CHANGEABLE_SETTINGS):
+        raise CommandRejectedError(f"cannot change {unknown[0]} of source {source.name}")
+    values = {name: getattr(command.source, name) for name in command.settings}
+    updated = _with_settings(state, source, values)
+    if deploy_key_secret_name(source.name) in generated_secret_names(state):
+        updated = replace(updated, has_deploy_key=True)
+    sources = copy_mapping_with_key(state.sources, source.name, updated)
+    inherited = {name: value for name, value in values.items() if name in INHERITED_SETTINGS}
+    inherited["secret_ref"] = command.preview_secret_ref
+    for name, preview in state.previewed.items():
+        if preview.of == source.name and name in sources:
+            sources[name] = _with_settings(state, sources[name], inherited)
+    state = update_repository_tracking(replace(state, sources=sources), source.url)
+    if updated.url != source.url:
+        state = update_repository_tracking(state, updated.url)
+    return emit_event(
+        state, "", Note(kind="source_changed", subject=source.name, message=command.summary)
+    )
+
+
+def _with_settings(state: State, source: Source, values: Mapping[str, object]) -> Source:
+    """Return the source with new settings, without the sync status that they make obsolete."""
+    changed = {name for name, value in values.items() if getattr(source, name) != value}
+    source = replace(source, **values)
+    if changed <= CONNECTION_SETTINGS:
+        return source
+    source = replace(source, redeploy_index=state.index)
+    if changed & MANIFEST_SETTINGS:
+        # Admission still rejects the very versions that were rolled back.
+        source = replace(source, quarantined=())
+    if changed & HISTORY_SETTINGS:
+        source = replace(source, head="", rewritten="", rewritten_ms=0, history_changed=True)
+    if source.status == "suspended" or source.hold is not None:
+        return source
+    return replace(source, status="waiting", reason="", since_ms=state.time_ms)
+
+
+def record_workload_moves(state: State, command: c.RecordWorkloadMoves) -> State:
+    """Replace the list of services and tasks that a source keeps running for other sources."""
+    source = require_source(state, command.source)
+    for move in command.moves:
+        if move not in source.moves:
+            message = f"{move.workload} to source {move.receiver}"
+            state = emit_event(
+                state, "", Note(kind="source_released", subject=source.name, message=message)
+            )
+    source = replace(
+        source,
+        moves=command.moves,
+        redeploy_index=state.index if command.redeploy else source.redeploy_index,
+    )
+    return replace(state, sources=copy_mapping_with_key(state.sources, source.name, source))
