@@ -29,7 +29,7 @@ _ROUTINE_WAIT_RE = re.compile(
 """Stored reasons of a `waiting` source that end without help. An event without a reason has the
 head commit in its place."""
 _HINTS_BY_STATUS = {
-    "failing": "fix the cause and push to {branch}",
+    "failing": "fix the cause and push {target}",
     "unreachable": "check that the repository is reachable and accepts the source's credentials",
     "held": "confirm the change with mill git sync, or push a fix",
     "waiting": "fix the cause; the commit is then deployed automatically",
@@ -88,7 +88,9 @@ def source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             told=(f"{summary} since {format_rfc3339(since_ms)}: {reason}",),
             who="none: the previous version is still running",
             line=f"mill git show {name}",
-            hint=_HINTS_BY_STATUS[source.status].format(branch=source.branch),
+            hint=_HINTS_BY_STATUS[source.status].format(
+                target="a higher tag" if source.tags else f"to {source.branch}"
+            ),
         )
 
 
@@ -96,7 +98,7 @@ def _has_no_push(source: Source) -> bool:
     if source.head:
         return False
     return source.reason == _EMPTY_REPOSITORY or (
-        source.status == "waiting" and bool(hosted_repository_name(source.url))
+        source.status == "waiting" and bool(source.tags or hosted_repository_name(source.url))
     )
 
 

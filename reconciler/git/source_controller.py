@@ -56,6 +56,8 @@ from reconciler.git.superseded_builds import (
     find_building_deploy,
     make_supersede_deploy_command,
 )
+from reconciler.git.tag_poller import TagPoller
+from reconciler.git.tag_selection import resolve_followed_ref
 from reconciler.ledger.ledger import Ledger
 
 log = structlog.get_logger()
@@ -157,12 +159,14 @@ class SourceController:
         read_secret: ReadSecret,
         *,
         chance: Callable[[], float] = random.random,
+        tag_poller: TagPoller | None = None,
     ) -> None:
         self._ledger = ledger
         self._poll_branch = poll_branch
         self._deploy_commit = deploy_commit
         self._read_secret = read_secret
         self._random = chance
+        self._tag_poller = tag_poller
         self._poll_states: dict[str, _SourcePollState] = {}
         self.image_update_status: dict[str, str] = {}
         """The latest result of automatic image updates, by source (`image_updates.py`)."""
@@ -301,6 +305,8 @@ class SourceController:
         """
         source = self._get_source(name)
         location = parse_location(source.url)
+        if source.tags and not branch:
+            branch, commit = resolve_followed_ref(source, commit)
         poll_result = await reader(
             location,
             branch or source.branch,
@@ -530,6 +536,9 @@ class SourceController:
             credentials = load_source_credentials(source, location, self._read_secret)
         except MillError as error:
             return CommitRejected(format_error_with_hint(error))
+        if source.tags:
+            assert self._tag_poller is not None, "a controller for tag sources needs a tag poller"
+            return await self._tag_poller.poll(source, location, credentials, last)
         return await self._poll_branch(
             location,
             source.branch,
@@ -689,6 +698,7 @@ def _source_identity(source: Source) -> tuple[str, ...]:
         rewritten_ms=0,
         hold=None,
         resumed=(),
+        seen_tags=(),
     )
     return tuple(map(str, msgspec.structs.astuple(settings)))
 

@@ -9,14 +9,28 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from reconciler.errors import Unprocessable
+from reconciler.errors import NotFound, Unprocessable
 from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS
 from reconciler.fsm.records import GitTag, Source
 from reconciler.git.location import TAG_REF_PREFIX
 from reconciler.language.image_tags import FOLLOW_PATTERN, match_tag_numbers, newest_matching_tag
 
-TAGS_FORMAT = 7
-"""The first data format with sources that follow tags."""
+
+def validate_tag_settings(pattern: str, branch: str, url: str) -> str:
+    """Return a source's tag pattern, which may be "". Raises Unprocessable if it is invalid or
+    contradicts the source's other settings.
+    """
+    if not pattern:
+        return ""
+    if branch != "main":  # the default, which clients always send
+        raise Unprocessable(
+            "a source follows either a branch or tags", hint="omit --branch or --tags"
+        )
+    if url.startswith("dir:"):
+        raise Unprocessable(
+            "cannot follow tags: a plain directory has none", hint="use a git repository's URL"
+        )
+    return validate_tag_pattern(pattern)
 
 
 def validate_tag_pattern(pattern: str) -> str:
@@ -62,6 +76,26 @@ def find_followed_tag(source: Source) -> GitTag | None:
     """Return the tag that the source has chosen last, which may not be deployed yet."""
     tag = source.seen_tags[-1] if source.tags and source.seen_tags else None
     return tag if tag and match_tag_numbers(source.tags, tag.name) is not None else None
+
+
+def resolve_followed_ref(source: Source, commit: str = "") -> tuple[str, str]:
+    """Return the ref and the commit to read for a source that follows tags: `commit` if it is
+    given, or else that of its tag. Raises NotFound if there is neither.
+    """
+    tag = find_followed_tag(source)
+    if tag is not None:
+        return TAG_REF_PREFIX + tag.name, commit or tag.commit
+    if not commit:
+        raise NotFound(
+            f"source {source.name} has no tag that matches {source.tags} yet",
+            hint="push a tag, or name a branch or commit",
+        )
+    return source.branch, commit
+
+
+def describe_followed_refs(source: Source) -> str:
+    """Return the source's branch, or its tag pattern as in `tags v*.*.*`."""
+    return f"tags {source.tags}" if source.tags else source.branch
 
 
 def find_deployed_tag(source: Source) -> GitTag | None:

@@ -16,6 +16,7 @@ from reconciler.git.decide import CommitDeployer
 from reconciler.git.messages import PollResult
 from reconciler.git.poll import RepositoryPoller
 from reconciler.git.source_controller import SourceController
+from reconciler.git.tag_poller import TagPoller
 from reconciler.ledger.ledger import Ledger
 from tests.git.git_fixtures import GitWorkTree
 from tests.git.small_cluster import InstantReplica, ScriptedExecutor, live_service_images
@@ -122,6 +123,7 @@ def create_leader(
             counting_poll,
             CommitDeployer(ledger, executor.start, executor.count_services),
             SECRETS.get,
+            tag_poller=TagPoller(ledger, poller),
         ),
     )
     return harness

@@ -37,6 +37,7 @@ from reconciler.git.decide import CommitDeployer
 from reconciler.git.forkserver import GitForkServer
 from reconciler.git.poll import RepositoryPoller
 from reconciler.git.source_controller import SourceController
+from reconciler.git.tag_poller import TagPoller
 from reconciler.language.source import InvalidManifestError, Problem
 from reconciler.ledger.ledger import Ledger
 from reconciler.node.leadership import HostedRepositoryAccess, PushValidator
@@ -170,7 +171,13 @@ class PushCluster(ApiTestCluster):
         loops = [
             asyncio.create_task(work)
             for work in (
-                SourceController(ledger, first.poller.poll, deployer, lambda _: None).run(),
+                SourceController(
+                    ledger,
+                    first.poller.poll,
+                    deployer,
+                    lambda _: None,
+                    tag_poller=TagPoller(ledger, first.poller),
+                ).run(),
                 RepositoryReplicator(ledger, rpc_client=first.repositories.rpc_client).run(1),
             )
         ]

@@ -44,6 +44,7 @@ class SourceBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     require_signed: str = ""
     privileged: bool = False
     object_format: Literal["sha1", "sha256"] | UnsetType = UNSET
+    tags: str | UnsetType = UNSET
 
 
 class PreviewsBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -169,6 +170,12 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     gates: GatesRow | UnsetType = UNSET
     gated: WaitingCommitRow | UnsetType = UNSET
     out_of_sync: tuple[OutOfSyncRow, ...] | UnsetType = UNSET
+    tags: str | UnsetType = UNSET
+    """The pattern of the tags that the source follows instead of `branch`."""
+    tag: str | UnsetType = UNSET
+    """The highest matching tag."""
+    applied_tag: str | UnsetType = UNSET
+    """The tag of the commit `applied`."""
 
 
 class SourceAnswer(SourceRow, frozen=True, kw_only=True):

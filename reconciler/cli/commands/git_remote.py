@@ -103,7 +103,10 @@ def remote(settings: CliSettings, name: str, called: str) -> None:
         {"remote": called, "url": url, "branch": source.branch},
         lambda: [
             f"  {sanitize_line(called)}: {sanitize_line(url)}",
-            f"  {_format_push_hint(called, source.branch)}",
+            f"  release with: git tag NAME && git push {called} NAME, where NAME matches "
+            + sanitize_line(source.tags)
+            if source.tags
+            else f"  {_format_push_hint(called, source.branch)}",
         ],
     )
 

@@ -27,6 +27,11 @@ from reconciler.cli.output import (
     print_table,
     sanitize_line,
 )
+from reconciler.cli.source_refs import (
+    describe_followed_refs,
+    format_commit_with_tag,
+    format_followed_ref_lines,
+)
 from reconciler.cli.sync_status import describe_drift, sync_status
 from reconciler.errors import Unprocessable
 
@@ -67,6 +72,12 @@ git.add_command(credential)
     show_default=True,
     metavar="BRANCH",
     help="Branch to deploy; HEAD follows the checked-out branch",
+)
+@click.option(
+    "--tags",
+    default="",
+    metavar="PATTERN",
+    help="Deploy the highest tag that matches, such as 'v*.*.*', instead of a branch",
 )
 @click.option(
     "--path",
@@ -146,6 +157,7 @@ def add(
     name: str,
     url: str,
     branch: str,
+    tags: str,
     folder: str,
     poll: str,
     secret_ref: str,
@@ -167,6 +179,7 @@ def add(
 
     Examples:
       mill git add shop
+      mill git add release https://git.example.com/team/shop.git --tags 'v*.*.*'
       mill git add shop https://git.example.com/team/shop.git --path deploy --secret-ref git.token
 
     See also:
@@ -181,6 +194,7 @@ def add(
         name=name,
         url=_resolve_local_path(url) if url else HOSTED_URL_SCHEME + name,
         branch=branch,
+        tags=tags or UNSET,
         path=folder,
         poll=poll,
         secret_ref=secret_ref,
@@ -197,19 +211,20 @@ def add(
         print_json(response)
     elif not settings.quiet and response.url.startswith(HOSTED_URL_SCHEME):
         click.echo(
-            f"  {sanitize_line(response.name)}: follows {sanitize_line(response.branch)} of a "
+            f"  {sanitize_line(response.name)}: follows {describe_followed_refs(response)} of a "
             "repository in the "
             "cluster; in your app's directory, run:"
         )
         print_lines(
             [
                 f"    mill git remote {sanitize_line(response.name)}",
-                f"    git push mill {sanitize_line(response.branch)}",
+                "    git push mill "
+                + ("--tags" if response.tags else sanitize_line(response.branch)),
             ]
         )
     elif not settings.quiet:
         click.echo(
-            f"  {sanitize_line(response.name)}: follows {sanitize_line(response.branch)} of "
+            f"  {sanitize_line(response.name)}: follows {describe_followed_refs(response)} of "
             f"{sanitize_line(response.url)}; check it with: mill git show "
             f"{sanitize_line(response.name)}"
         )
@@ -537,11 +552,11 @@ def _format_source_details(source: SourceAnswer) -> list[str]:
     )
     output += [
         f"  url        {sanitize_line(source.url)}",
-        f"  branch     {sanitize_line(source.branch)}",
+        *format_followed_ref_lines(source),
         *_format_preview_info(source),
         f"  path       {sanitize_line(source.path)}",
         f"  head       {source.head or '-'}",
-        f"  applied    {source.applied or '-'}",
+        f"  applied    {format_commit_with_tag(source.applied, source.applied_tag)}",
         f"  poll       every {source.poll}",
         f"  next poll  {source.next_poll or '-'}",
     ]

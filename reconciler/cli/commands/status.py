@@ -39,6 +39,7 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
+from reconciler.cli.source_refs import format_commit_with_tag
 from reconciler.cli.sync_status import describe_drift, sync_status
 from reconciler.errors import NotFound
 
@@ -375,8 +376,8 @@ def format_source_table_row(row: SourceRow) -> tuple[str, ...]:
         row.name,
         sync_status(row),
         format_age(row.since),
-        row.applied[:SHORT_COMMIT_CHARS] or "-",
-        row.head[:SHORT_COMMIT_CHARS] or "-",
+        format_commit_with_tag(row.applied[:SHORT_COMMIT_CHARS], row.applied_tag),
+        format_commit_with_tag(row.head[:SHORT_COMMIT_CHARS], row.tag),
         message.replace("\n", "; "),
     )
 

@@ -58,6 +58,7 @@ from reconciler.fsm.records import (
     BRANCH_REF_PREFIX,
     HOSTED_URL_SCHEME,
     Deploy,
+    GitTag,
     HostedRepository,
     RefUpdate,
     Source,
@@ -66,7 +67,7 @@ from reconciler.fsm.records import (
 )
 from reconciler.fsm.state import State
 from reconciler.git.decide import filter_preview_refs
-from reconciler.git.location import parse_location, validate_branch_name
+from reconciler.git.location import TAG_REF_PREFIX, parse_location, validate_branch_name
 from reconciler.git.messages import (
     BranchOrPathMissing,
     CommitManifests,
@@ -74,6 +75,12 @@ from reconciler.git.messages import (
     RepositoryUnreachable,
 )
 from reconciler.git.source_controller import ReadCommit
+from reconciler.git.tag_selection import (
+    describe_followed_refs,
+    describe_moved_tag,
+    is_matching_tag_ref,
+    is_winning_tag_ref,
+)
 
 log = structlog.get_logger()
 
@@ -431,6 +438,9 @@ class GitPushSession(msgspec.Struct, frozen=True):
     repository: HostedRepository
     token: Token
     closing: asyncio.Event
+    _pushed_refs: list[str] = []
+    _commits_by_ref: dict[str, str] = {}
+    """The commit of each validated ref; an annotated tag points to a tag object instead."""
 
     async def run(self, release_slot: Callable[[], Awaitable[None]]) -> None:
         """Process one `git push`: read its ref updates from git's proc-receive hook, apply them and
@@ -524,11 +534,12 @@ class GitPushSession(msgspec.Struct, frozen=True):
                         "fetch first: the branch was updated by another push",
                         hint="run git pull, then push again",
                     )
+            self._pushed_refs.extend(move.ref for move in moves if move.new)
             for move in moves:
                 for source in self._sources_for_ref(state, move.ref) if move.new else ():
                     await self._run_with_progress(
                         f"checking the manifests of {source.name}",
-                        self._validate_commit(source, move.new),
+                        self._validate_commit(source, move),
                     )
             await self._run_with_progress(
                 "replicating the push to a second node",
@@ -546,6 +557,23 @@ class GitPushSession(msgspec.Struct, frozen=True):
             for source in sources_tracking_ref(state, self.repository, ref)
             if (preview := state.previewed.get(source.name)) is None
             or not is_commit_ref(preview.ref)
+        ] + self._sources_choosing_tag(state, ref)
+
+    def _sources_choosing_tag(self, state: State, ref: str) -> list[Source]:
+        """Return the sources for which `ref` is the highest matching tag after this push."""
+        stored = state.repositories.get(self.repository.name, self.repository).refs
+        return [
+            source
+            for source in self._sources_matching_tag(state, ref)
+            if is_winning_tag_ref(source, ref, [*self._pushed_refs, *(r.name for r in stored)])
+        ]
+
+    def _sources_matching_tag(self, state: State, ref: str) -> list[Source]:
+        return [
+            source
+            for _, source in sorted(state.sources.items())
+            if source.url == HOSTED_URL_SCHEME + self.repository.name
+            and is_matching_tag_ref(source, ref)
         ]
 
     async def _run_with_progress(self, activity: str, work: Coroutine[None, None, None]) -> None:
@@ -577,15 +605,15 @@ class GitPushSession(msgspec.Struct, frozen=True):
                 hint=f"remove the source first with: mill git remove {sources[0].name}",
             )
 
-    async def _validate_commit(self, source: Source, commit: str) -> None:
+    async def _validate_commit(self, source: Source, move: RefUpdate) -> None:
         """Print the manifest errors and raise Unprocessable if the source would reject
         the commit.
         """
         result = await self.read_commit(
             parse_location(source.url),
-            source.branch,
+            move.ref if source.tags else source.branch,
             source.path,
-            commit,
+            move.new,
             since=source.applied if source.no_rewrites else "",
             linear=source.no_rewrites,
             signers=source.require_signed,
@@ -593,7 +621,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
         )
         match result:
             case CommitManifests():
-                pass
+                self._commits_by_ref[move.ref] = result.sha
             case BranchOrPathMissing(reason) | CommitRejected(reason):
                 raise Unprocessable(reason)
             case RepositoryUnreachable(reason):
@@ -603,6 +631,12 @@ class GitPushSession(msgspec.Struct, frozen=True):
                     "internal error, this line cannot be reached: no previous commit was given for "
                     "comparison"
                 )
+        tag = GitTag(move.ref.removeprefix(TAG_REF_PREFIX), result.sha)
+        if source.tags and describe_moved_tag(source, tag):
+            raise Conflict(
+                f"cannot move tag {tag.name}: source {source.name} has used it for another commit",
+                hint="push a higher tag instead",
+            )
         if not result.files:
             self.hook.send_message(
                 f"  {source.name}: no .mill file found in {sanitize_line(source.path)}; create "
@@ -626,12 +660,18 @@ class GitPushSession(msgspec.Struct, frozen=True):
         sources = self._sources_for_ref(state, move.ref)
         if not sources and move.ref.startswith(BRANCH_REF_PREFIX):
             self.hook.send_message(f"  {self._describe_untracked_branch(state, move)}")
+        elif not sources and self._sources_matching_tag(state, move.ref):
+            name = move.ref.removeprefix(TAG_REF_PREFIX)
+            self.hook.send_message(f"  {name} is not deployed: it is not the highest tag")
         for source in sources:
             reason = await self._wait_for_outcome(source.name, move, index)
             if reason:
-                return sanitize_line(f"{reason}; the branch was updated, so push a fix")[
-                    :MAX_REASON_CHARS
-                ]
+                advice = (
+                    "the tag was stored, so push a fix with a higher tag"
+                    if source.tags
+                    else "the branch was updated, so push a fix"
+                )
+                return sanitize_line(f"{reason}; {advice}")[:MAX_REASON_CHARS]
         return ""
 
     def _describe_untracked_branch(self, state: State, move: RefUpdate) -> str:
@@ -646,7 +686,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
             previews = state.previews.get(source.name)
             if previews is not None and filter_preview_refs(source, previews, {move.ref: move.new}):
                 return f"a preview will be deployed; check it with: mill git previews {source.name}"
-        branches = sorted({source.branch for source in repo_sources})
+        branches = sorted({describe_followed_refs(source) for source in repo_sources})
         return (
             (f"nothing is deployed: the cluster deploys only from {', '.join(branches)}")
             if branches
@@ -658,12 +698,13 @@ class GitPushSession(msgspec.Struct, frozen=True):
         deployed or superseded.
         """
         ledger, reported = self.backend.ledger, {""}
+        commit = self._commits_by_ref.get(move.ref, move.new)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + COMMIT_PROGRESS_TIMEOUT_S
         while True:
             state = ledger.state
             source = state.sources.get(name)
-            deploy = _newest_deploy(state, name, move.new, index)
+            deploy = _newest_deploy(state, name, commit, index)
             if source is None:
                 return ""
             if deploy is not None and deploy.id not in reported:
@@ -677,7 +718,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
                     f"  {name} is suspended: nothing is deployed until mill git resume {name}"
                 )
                 return ""
-            if source.head == move.new:
+            if source.head == commit:
                 if source.status == "held" and source.hold is not None:
                     self.hook.send_message(f"  {name} is {sanitize_line(source.reason)}")
                     return f"{name} is held after a rollback"
@@ -691,11 +732,11 @@ class GitPushSession(msgspec.Struct, frozen=True):
             elif (
                 state.repositories.get(self.repository.name, self.repository).resolve_ref(move.ref)
                 != move.new
-            ):
+            ) or (source.tags and source not in self._sources_choosing_tag(state, move.ref)):
                 self.hook.send_message("  superseded by a newer push")
                 return ""
             is_blocked = source.status == "unreachable" or (
-                source.status == "waiting" and source.head == move.new
+                source.status == "waiting" and source.head == commit
             )
             if is_blocked and source.reason not in reported:
                 reported.add(source.reason)

@@ -23,6 +23,7 @@ from reconciler.fsm.sealing import decrypt_latest_secret_version, deploy_key_sec
 from reconciler.fsm.state import State
 from reconciler.fsm.stored_message_wording import format_stored_reason_for_display
 from reconciler.git.ssh_keys import format_public_key
+from reconciler.git.tag_selection import find_deployed_tag, find_followed_tag
 from reconciler.language.render import format_duration
 
 
@@ -30,10 +31,14 @@ def build_source_row(source: Source, state: State, backend: ApiBackend) -> Sourc
     """Build the API description of a git source, with its settings and sync status."""
     hosted_repository = state.repositories.get(hosted_repository_name(source.url))
     next_ms = None if source.status == "suspended" else backend.sources.next_poll_ms(source.name)
+    tag, applied_tag = find_followed_tag(source), find_deployed_tag(source)
     return SourceRow(
         name=source.name,
         url=source.url,
         branch=source.branch,
+        tags=source.tags or UNSET,
+        tag=tag.name if tag else UNSET,
+        applied_tag=applied_tag.name if applied_tag else UNSET,
         path=source.path,
         poll=format_duration(source.poll_ms),
         secret_ref=source.secret_ref,

@@ -40,6 +40,7 @@ from reconciler.git.location import (
 )
 from reconciler.git.signers import normalize_allowed_signers
 from reconciler.git.ssh_keys import check_host_known, generate_deploy_key
+from reconciler.git.tag_selection import validate_tag_settings
 from reconciler.language.limits import NAME_RE
 
 URL_USER_SINCE = 6
@@ -208,6 +209,7 @@ def _validate_source(state: State, body: SourceBody) -> Source:
         name=body.name,
         url=body.url,
         branch=validate_branch_name(body.branch),
+        tags=validate_tag_settings(body.tags or "", body.branch, body.url),
         path=body.path,
         poll_ms=poll_ms,
         secret_ref=body.secret_ref,

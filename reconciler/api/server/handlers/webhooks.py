@@ -16,7 +16,12 @@ from reconciler.fsm.sealing import (
     encrypt_secret_value,
     webhook_secret_name,
 )
-from reconciler.git.webhooks import is_webhook_authentic, make_webhook_secret, parse_pushed_branch
+from reconciler.git.webhooks import (
+    is_push_of_followed_tag,
+    is_webhook_authentic,
+    make_webhook_secret,
+    parse_pushed_branch,
+)
 
 MAX_WEBHOOK_BODY_BYTES = 4 * 1024 * 1024
 """Large enough for a push of 2,000 commits, the most that a forge lists."""
@@ -71,7 +76,11 @@ async def receive_webhook(ctx: RequestContext) -> Response:
         )
     branch = parse_pushed_branch(headers, ctx.body)
     polls_on_any_push = source.branch == "HEAD" or source.name in ctx.state.previews
-    triggers_poll = polls_on_any_push or (branch is not None and branch in ("", source.branch))
+    triggers_poll = (
+        polls_on_any_push
+        or is_push_of_followed_tag(source, headers, ctx.body)
+        or (not source.tags and branch in ("", source.branch))
+    )
     if triggers_poll and source.status != "suspended":
         ctx.backend.sources.schedule_poll(source.name)
     return responses.json_response(Taken(looks=triggers_poll), 202)

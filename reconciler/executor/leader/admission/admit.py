@@ -53,6 +53,7 @@ from reconciler.executor.leader.admission.image_resolver import (
     moved_tag_warnings,
     resolve_images,
 )
+from reconciler.executor.leader.admission.tag_sources import follow_with_tags_problems
 from reconciler.executor.requests import DEFAULT_PULL_BUDGET_MS, MAX_KEY_CHARS, DeployRequest
 from reconciler.fsm.apply_deploys import CONCURRENT_DEPLOYS_FORMAT, RETAINED_REVISIONS
 from reconciler.fsm.codec import (
@@ -421,6 +422,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             [
                 *missing_build_context_problems(reading),
                 *source_scope_problems(reading, state, request.owner),
+                *follow_with_tags_problems(reading, state, request.owner),
                 *internal_secret_use_problems(reading, state),
                 *manifest_reference_problems(reading, state, removed),
                 *alarm_authorization_problems(reading, state, request),
