@@ -15,6 +15,8 @@ from reconciler.compat import min_data_format_version_for as needed
 from reconciler.language.blocks import read_alarm, validate_block_name
 from reconciler.language.env_file import MissingFileReason
 from reconciler.language.schema import read_block_label
+from reconciler.language.secret_blocks import SecretDeclaration, read_secret_blocks
+from reconciler.language.sops_file import SopsFile
 from reconciler.language.source import (
     DiagnosticError,
     InvalidManifestError,
@@ -87,7 +89,8 @@ class ManifestReadResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     `manifest` holds the services and tasks that are individually valid, so it may be deployed only
     if `problems` is empty: see `require_valid`. `problems` holds the first 50 in file order, and
     `omitted` counts the rest. `positions` maps a block name to the positions of its fields; the
-    field "" is the block header.
+    field "" is the block header. `secrets` holds the valid `secret` blocks, and `sops_files` the
+    files that they refer to, still encrypted.
     """
 
     manifest: Manifest
@@ -95,6 +98,8 @@ class ManifestReadResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     omitted: int = 0
     positions: dict[str, dict[str, SourcePosition]] = {}
     references: tuple[ManifestReference, ...] = ()
+    secrets: tuple[SecretDeclaration, ...] = ()
+    sops_files: dict[str, SopsFile] = {}
 
     def require_valid(self) -> Manifest:
         """Return the manifest. Raises InvalidManifestError if it has problems."""
@@ -154,9 +159,11 @@ def read_manifest(
     blocks = collect_top_level_blocks(symbols, parse_manifest_files(symbols, manifests, documents))
     declare_variables(symbols, blocks, variables)
     _declare_blocks(symbols, blocks)
-    manifest = _read_blocks(symbols, blocks)
+    manifest = _read_blocks(symbols, [entry for entry in blocks if entry.block.kind != "secret"])
+    secrets, sops_files = read_secret_blocks(blocks)
     check_cross_references(symbols)
-    return _build_result(symbols, manifest)
+    result = _build_result(symbols, manifest)
+    return msgspec.structs.replace(result, secrets=secrets, sops_files=sops_files)
 
 
 _MAX_BLOCKS_BY_KIND: dict[str, int] = {

@@ -454,7 +454,9 @@ TOP_LEVEL_MIGRATION_HINTS = {
     "configs": MigrationHint("", "put a `file` block in the service instead"),
     "locals": MigrationHint('variables { NAME = "value" }'),
     "networks": _NETWORK_HINT,
-    "secrets": MigrationHint("", "store secrets with `mill secret set NAME`"),
+    "secrets": MigrationHint(
+        'secret "NAME" { generate = 32 }', "or store a secret with `mill secret set NAME`"
+    ),
     "variable": MigrationHint('variables { NAME = "value" }'),
     "version": MigrationHint(),
     "volumes": MigrationHint("", "put a `volume` block in the service instead"),

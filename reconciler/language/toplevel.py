@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from typing import NamedTuple, assert_never
 
 from reconciler.language.build import DEFAULT_DOCKERFILE, build_context_key, read_context_path
@@ -133,7 +134,7 @@ def collect_top_level_blocks(
     return blocks
 
 
-_LABEL_COUNT_BY_KIND = {"service": 1, "task": 1, "alarm": 1, "variables": 0}
+_LABEL_COUNT_BY_KIND = {"service": 1, "task": 1, "alarm": 1, "secret": 1, "variables": 0}
 _SERVICE_KEYWORDS = frozenset([*SERVICE_SCHEMA.attributes, *SERVICE_SCHEMA.blocks])
 
 
@@ -154,7 +155,7 @@ def _check_top_level_statement(cursor: ReadCursor, statement: Statement) -> Diag
                 return DiagnosticError(
                     start,
                     f"unknown block {quote_for_message(kind)}",
-                    hint or "use a service, task, alarm or variables block",
+                    hint or "use a service, task, alarm, secret or variables block",
                 )
             if len(labels) != _LABEL_COUNT_BY_KIND[kind]:
                 form = (
@@ -322,14 +323,17 @@ def find_referenced_files(
         except DiagnosticError:
             continue
         references.setdefault(f"{reference.path}{reference.dockerfile}", reference)
-    for cursor, value in _iter_file_references(blocks):
+    for cursor, value, offset in chain(
+        ((cursor, value, value.start) for cursor, value in _iter_file_references(blocks)),
+        _iter_sops_file_references(blocks),
+    ):
         try:
             path = resolve_referenced_path(cursor, value)
         except DiagnosticError:
             continue
         references.setdefault(
             path,
-            ReferencedFile(path, cursor.source.file, *cursor.source.line_and_column(value.start)),
+            ReferencedFile(path, cursor.source.file, *cursor.source.line_and_column(offset)),
         )
     return tuple(references.values())
 
@@ -356,6 +360,16 @@ def _build_context_reference(cursor: ReadCursor, block: Block) -> ReferencedFile
         *cursor.source.line_and_column((context_attribute or block).start),
         read_dockerfile(cursor, dockerfile.value) if dockerfile else DEFAULT_DOCKERFILE,
     )
+
+
+def _iter_sops_file_references(
+    blocks: Iterable[TopLevelBlock],
+) -> Iterator[tuple[ReadCursor, SyntaxValue, int]]:
+    """Yield the `from` of each `secret` block, and the block's offset, where its errors belong."""
+    for cursor, block in blocks:
+        for item in block.body if block.kind == "secret" else ():
+            if isinstance(item, Attribute) and item.name == "from":
+                yield cursor, item.value, block.start
 
 
 def _iter_file_references(

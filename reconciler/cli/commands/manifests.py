@@ -112,6 +112,7 @@ def validate(
         counts = [format_count(len(manifest.services), "service")]
         counts += [format_count(len(manifest.tasks), "task")] if manifest.tasks else []
         counts += [format_count(len(manifest.alarms), "alarm")] if manifest.alarms else []
+        counts += [format_count(len(reading.secrets), "secret")] if reading.secrets else []
         click.echo(f"  valid: {', '.join(counts)} in {format_count(len(collected), 'file')}")
     return 0
 

@@ -1,0 +1,174 @@
+"""Read the top-level `secret` blocks of a manifest, and the SOPS files that they refer to.
+
+Everything that needs no key is checked here, so that `mill validate` finds it too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from reconciler.language.env_file import read_referenced_file, resolve_referenced_path
+from reconciler.language.limits import SECRET_NAME_RE
+from reconciler.language.schema import AttributeSchema, BlockSchema, read_block, read_block_label
+from reconciler.language.sops_file import SopsFile, SopsFileError, SopsValue, parse_sops_file
+from reconciler.language.source import DiagnosticError, Problem, quote_for_message
+from reconciler.language.symbols import FileOffset, ReadCursor
+from reconciler.language.syntax import Attribute, Block
+from reconciler.language.toplevel import TopLevelBlock
+from reconciler.language.values import integer_reader
+
+MAX_DECLARED_SECRETS = 1_000
+MIN_GENERATED_CHARS, MAX_GENERATED_CHARS = 8, 1_024
+
+SECRET_SCHEMA = BlockSchema(
+    "a secret",
+    {
+        "generate": AttributeSchema(
+            "generated_chars", integer_reader(MIN_GENERATED_CHARS, MAX_GENERATED_CHARS), "32"
+        ),
+        "from": AttributeSchema("sops_file", resolve_referenced_path, '"secrets.yaml"'),
+    },
+)
+
+
+class SecretDeclaration(msgspec.Struct, frozen=True, kw_only=True):
+    """A `secret` block and its position. Either `generated_chars` or `sops_file` is set."""
+
+    name: str
+    file: str
+    line: int
+    column: int
+    generated_chars: int = 0
+    sops_file: str = ""
+
+    def to_problem(self, message: str, hint: str) -> Problem:
+        """Create a `Problem` at the block's position."""
+        return Problem(self.file, self.line, self.column, message, hint)
+
+
+def read_secret_blocks(
+    blocks: Iterable[TopLevelBlock],
+) -> tuple[tuple[SecretDeclaration, ...], dict[str, SopsFile]]:
+    """Return the valid `secret` blocks in file order, and their SOPS files by path."""
+    reader = _SecretBlockReader()
+    secret_blocks = (entry for entry in blocks if entry.block.kind == "secret")
+    for count, (cursor, block) in enumerate(secret_blocks):
+        if count == MAX_DECLARED_SECRETS:
+            cursor.report_error(
+                DiagnosticError(
+                    block.start,
+                    f"the manifest exceeds the limit of {MAX_DECLARED_SECRETS} secrets",
+                    "split it into several sources",
+                )
+            )
+            break
+        with cursor.collecting_errors():
+            reader.read(cursor, block)
+    return tuple(reader.declarations), reader.sops_files
+
+
+class _SecretBlockReader:
+    """Reads `secret` blocks. Each SOPS file is parsed once, and its errors are reported once."""
+
+    def __init__(self) -> None:
+        self.declarations: list[SecretDeclaration] = []
+        self.sops_files: dict[str, SopsFile] = {}
+        self._locations: dict[str, FileOffset] = {}
+        self._values_by_file: dict[str, dict[str, list[SopsValue]]] = {}
+
+    def read(self, cursor: ReadCursor, block: Block) -> None:
+        errors_before = len(cursor.symbols.diagnostics)
+        contents = read_block(cursor, block, SECRET_SCHEMA)
+        name = self._declare_name(cursor, block)
+        if len(cursor.symbols.diagnostics) > errors_before:
+            return
+        if len(contents.values) != 1:
+            raise DiagnosticError(
+                block.start,
+                "a secret cannot have both `generate` and `from`"
+                if contents.values
+                else "a secret requires `generate` or `from`",
+                'write either generate = 32 or from = "secrets.yaml"',
+            )
+        line, column = cursor.source.line_and_column(block.start)
+        position = {"file": cursor.source.file, "line": line, "column": column}
+        declaration = msgspec.convert(
+            {"name": name, **position, **contents.values}, SecretDeclaration
+        )
+        if path := declaration.sops_file:
+            if path not in self._values_by_file:
+                self._load_file(cursor, block, path)
+            if path not in self.sops_files:
+                return
+            _check_entry(cursor, block, declaration, self._values_by_file[path])
+        self.declarations.append(declaration)
+
+    def _declare_name(self, cursor: ReadCursor, block: Block) -> str:
+        label = block.labels[0]
+        name = read_block_label(cursor, label)
+        if not SECRET_NAME_RE.fullmatch(name):
+            raise DiagnosticError(
+                label.start,
+                f"invalid secret name {quote_for_message(name)}",
+                "use up to 128 letters, digits, `.`, `_` and `-`, starting with a letter or digit",
+            )
+        location = cursor.to_file_offset(block.start)
+        if (first_location := self._locations.setdefault(name, location)) != location:
+            raise DiagnosticError(
+                label.start,
+                f"secret `{name}` is already declared at "
+                f"{cursor.symbols.format_location(first_location)}",
+                "remove one of them",
+            )
+        return name
+
+    def _load_file(self, cursor: ReadCursor, block: Block, path: str) -> None:
+        values = self._values_by_file[path] = {}
+        attribute = next(item for item in block.body if isinstance(item, Attribute))
+        try:
+            self.sops_files[path] = parse_sops_file(*read_referenced_file(cursor, attribute.value))
+        except DiagnosticError as error:
+            raise DiagnosticError(block.start, error.message, error.hint) from None
+        except SopsFileError as error:
+            raise DiagnosticError(
+                block.start, f"cannot read {path}: {error.what}", error.hint.replace("FILE", path)
+            ) from None
+        for value in self.sops_files[path].values:
+            values.setdefault(value.name, []).append(value)
+
+
+def _check_entry(
+    cursor: ReadCursor,
+    block: Block,
+    declaration: SecretDeclaration,
+    values_by_name: dict[str, list[SopsValue]],
+) -> None:
+    """Raise DiagnosticError unless the file has exactly one encrypted value for the secret."""
+    name, path = declaration.name, declaration.sops_file
+    values, edit = values_by_name.get(name, []), f"sops edit {path}"
+    entry = f"entry `{name}` of {path}"
+    if not values and any(other.startswith(f"{name}.") for other in values_by_name):
+        message = f"{entry} is a mapping, not a single value"
+        hint = f'declare each value in it, as in: secret "{name}.KEY"'
+    elif not values:
+        message = f"{path} has no entry `{name}`"
+        hint = cursor.symbols.suggest_similar_name(name, values_by_name) or f"add it with: {edit}"
+    elif any(value.is_in_list for value in values):
+        message = f"{entry} is a list or is inside one, so it is not a single value"
+        hint = f"make it a string with: {edit}"
+    elif len(values) > 1:
+        message = f"{path} has {len(values)} entries named `{name}`"
+        hint = f"keep only one of them: {edit}"
+    elif values[0].type == "null":
+        message, hint = f"{entry} has no value", f'set one, or "" for an empty value: {edit}'
+    elif not values[0].iv and values[0].data:  # SOPS never encrypts an empty string
+        message = f"{entry} is not encrypted"
+        hint = (
+            f"replace the value, which is now in git, with: {edit}; check that "
+            "`encrypted_regex` and `unencrypted_suffix` do not exclude it"
+        )
+    else:
+        return
+    raise DiagnosticError(block.start, message, hint)
