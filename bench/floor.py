@@ -1,8 +1,15 @@
 """The workloads of the deploy benchmarks, and their lower bound: plain `ctr run`.
 
-This baseline starts all containers concurrently on the host network, through the same private
-containerd that mill uses, and waits until each responds. It has no planning, no log, no container
-network and no routes.
+This baseline starts all containers concurrently, through the same private containerd that mill
+uses and with the same seccomp profile, and polls until each responds once. It lacks everything else
+that mill gives a container:
+
+- a network namespace, a veth pair and an address: it uses the host's network
+- logs: its output is discarded
+- limits on memory and processes, a CPU share, and an AppArmor profile where the host has AppArmor
+- health checks after the first response, and a second check from the leader
+- a DNS name, a service address and a route, on each of three nodes
+- a plan, and a replicated record of each step
 """
 
 from __future__ import annotations
@@ -14,6 +21,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
+
+from reconciler.executor.containerd.spec import build_seccomp_profile
+from reconciler.language.container import DEFAULT_CAPABILITIES
 from tests.support.ports import free_port
 
 READY_AFTER_MS = 100
@@ -67,6 +78,9 @@ class CtrClient:
     def __init__(self, socket: Path, runc_root: Path) -> None:
         self._base_argv = ["ctr", "--address", str(socket), "--namespace", NAMESPACE]
         self._runc_root = runc_root
+        self._seccomp_profile = runc_root.with_name("floor-seccomp.json")
+        bounding = [f"CAP_{name}" for name in DEFAULT_CAPABILITIES]
+        self._seccomp_profile.write_bytes(msgspec.json.encode(build_seccomp_profile(bounding)))
 
     async def pull(self, reference: str) -> None:
         await self._run_ctr("images", "pull", "--plain-http", reference)
@@ -101,6 +115,9 @@ class CtrClient:
             "--detach",
             "--null-io",
             "--net-host",
+            "--seccomp",
+            "--seccomp-profile",
+            str(self._seccomp_profile),
             "--runc-root",
             str(self._runc_root),
             "--env",
