@@ -112,8 +112,9 @@ class ServiceNatController:
         async with self._lock:
             try:
                 while self._applied != (desired := self._desired):
-                    self._applied = None  # unknown if the command fails or is cancelled
-                    await ensure_service_nat(self._layout, desired)
+                    # The rules are unknown if the command fails or is cancelled.
+                    loaded, self._applied = self._applied, None
+                    await ensure_service_nat(self._layout, desired, loaded)
                     self._applied = desired
             except (MillError, OSError) as error:
                 warning = (

@@ -1,8 +1,8 @@
 """Network namespaces, wrappers for iproute2, and the names and addresses of a node's network.
 
 Namespaces are mounted in `/run/netns`, as iproute2 does, so `ip -n NAME` and `ip netns` work on
-them. Python 3.11 has neither `os.setns` nor `os.unshare`, so ctypes makes those calls. They always
-run in a short-lived thread, because a namespace is a property of the thread.
+them. Python 3.11 has neither `os.setns` nor `os.unshare`, so ctypes makes those calls. A namespace
+is a property of the thread, so they run in a short-lived thread, or the thread returns immediately.
 """
 
 from __future__ import annotations
@@ -113,13 +113,27 @@ def run_in_namespace(path: Path, work: Callable[[], _T]) -> _T:
 
 
 def create_socket_in_namespace(
-    netns_path: str, family: int, error_type: int, protocol: int = 0
+    netns_path: str, family: int, kind: int, protocol: int = 0
 ) -> socket.socket:
     """Create a socket in the namespace at `netns_path`, for use from any thread.
 
-    Raises `NetworkSetupError` if the namespace does not exist or cannot be entered.
+    The calling thread enters the namespace and returns, which is much cheaper than a new thread.
+    Do not call this in a node's main thread: `/proc/self/net` shows that thread's namespace to all
+    others. Raises `NetworkSetupError` if the namespace does not exist or cannot be entered.
     """
-    return run_in_namespace(Path(netns_path), lambda: socket.socket(family, error_type, protocol))
+    path = Path(netns_path)
+    origin = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        if _libc.setns(origin, _CLONE_NEWNET):  # the thread would have no permission to return
+            return run_in_namespace(path, lambda: socket.socket(family, kind, protocol))
+        try:
+            _enter_namespace(path)
+            return socket.socket(family, kind, protocol)
+        finally:
+            if _libc.setns(origin, _CLONE_NEWNET):
+                raise _error_from_errno("cannot leave the network namespace", path)
+    finally:
+        os.close(origin)
 
 
 def write_sysctl(name: str, setting: str, value: int) -> None:

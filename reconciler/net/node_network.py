@@ -21,9 +21,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import assert_never
 
+from reconciler.net import container_link, wireguard
 from reconciler.net import netns as namespace
 from reconciler.net import uplink as machine
-from reconciler.net import wireguard
 from reconciler.net.netns import (
     DeviceMissingError,
     HubOverlay,
@@ -126,23 +126,12 @@ async def ensure_container_network(layout: NodeNetworkLayout, alloc: str, addres
         raise ValueError(
             f"address {address} of {alloc} is outside the subnet {layout.subnet} of {layout.node}"
         )
-    name, link = layout.container_netns(alloc), layout.container_veth_name(alloc)
-    await asyncio.to_thread(namespace.create_namespace, name)
-    mtu = await asyncio.to_thread(machine.read_bridge_mtu, layout)
-    await _ensure_veth(
-        name,
-        layout.node_netns,
-        f"link add eth0 mtu {mtu} address {mac_from_ipv4(address)} "
-        f"type veth peer name {link} mtu {mtu} netns {layout.node_netns}",
-        link,
-        (
-            "link set lo up",
-            f"addr replace {address}/24 dev eth0",
-            "link set eth0 addrgenmode none up",
-            f"route replace default via {layout.gateway}",
-        ),
-    )
-    await run_ip(layout.node_netns, f"link set {link} addrgenmode none master {layout.bridge} up")
+
+    def create_and_connect() -> None:
+        namespace.create_namespace(layout.container_netns(alloc))
+        container_link.connect_container(layout, alloc, address)
+
+    await asyncio.to_thread(create_and_connect)
     return layout.container_netns_path(alloc)
 
 
@@ -152,7 +141,7 @@ async def ensure_isolated_network(layout: NodeNetworkLayout, alloc: str) -> str:
     """
     name = layout.container_netns(alloc)
     await asyncio.to_thread(namespace.create_namespace, name)
-    await run_ip(name, "link set lo up")
+    await asyncio.to_thread(container_link.enable_loopback, layout.container_netns_path(alloc))
     return layout.container_netns_path(alloc)
 
 
@@ -160,7 +149,7 @@ async def remove_container_network(layout: NodeNetworkLayout, alloc: str) -> Non
     """Remove an allocation's link and network namespace, if they exist. Stop its task first."""
     path = Path(layout.container_netns_path(alloc))
     if namespace.is_namespace(Path(layout.node_netns_path)):
-        await delete_link(layout.node_netns, layout.container_veth_name(alloc))
+        await asyncio.to_thread(container_link.disconnect_container, layout, alloc)
     await asyncio.to_thread(namespace.remove_namespace, path)
 
 

@@ -9,14 +9,22 @@ them as to any other packet.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import socket
+import struct
 from collections.abc import Iterable
 
 import msgspec
 
 from reconciler.net.conntrack import delete_udp_flows
 from reconciler.net.netns import NodeNetworkLayout, run_network_command
+from reconciler.net.nft_elements import SetElements, update_set_elements
 
-NAT_TABLE = "ip services"
+_TABLE_NAME = "services"
+NAT_TABLE = f"ip {_TABLE_NAME}"
+PRELOADED_REPLICA_COUNTS = range(1, 9)
+"""The replica counts whose chains always exist, so that most changes affect only elements."""
+_PROTOCOL_NUMBERS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 
 
 class ServiceNat(msgspec.Struct, frozen=True):
@@ -30,11 +38,25 @@ class ServiceNat(msgspec.Struct, frozen=True):
     proxied: frozenset[tuple[str, str, int]] = frozenset()
 
 
-async def ensure_service_nat(layout: NodeNetworkLayout, nat: ServiceNat) -> None:
+async def ensure_service_nat(
+    layout: NodeNetworkLayout, nat: ServiceNat, loaded: ServiceNat | None = None
+) -> None:
     """Replace the node's DNAT rules from service IPs to containers, in one nftables transaction.
 
-    Open connections keep their allocation. Raises `NetworkSetupError`.
+    If the rules that are `loaded` are known, only the differences are sent. If the kernel rejects
+    them, for example because a chain is missing, the whole table is loaded. Open connections keep
+    their allocation. Raises `NetworkSetupError`.
     """
+    if loaded is not None:
+        with contextlib.suppress(OSError):
+            await asyncio.to_thread(
+                update_set_elements,
+                layout.node_netns_path,
+                _TABLE_NAME,
+                _encode_elements(loaded),
+                _encode_elements(nat),
+            )
+            return
     await run_network_command(
         "nsenter",
         f"--net={layout.node_netns_path}",
@@ -68,8 +90,6 @@ def build_service_nat_rules(layout: NodeNetworkLayout, nat: ServiceNat) -> list[
     the table nor the time per connection grows much with their number.
     """
     lines = [f"add table {NAT_TABLE}", f"delete table {NAT_TABLE}"]
-    if not nat.backends:
-        return lines
     node_addresses = f"{layout.gateway}, {layout.overlay_address}"
     chains = {
         # Envoy's connections are not tracked: a busy node would fill the conntrack table.
@@ -105,7 +125,7 @@ def build_service_nat_rules(layout: NodeNetworkLayout, nat: ServiceNat) -> list[
     for name, (hook, *rules) in chains.items():
         lines.append(f"add chain {NAT_TABLE} {name} {{ {hook}; }}")
         lines += [f"add rule {NAT_TABLE} {name} {rule}" for rule in rules]
-    for count in sorted({len(addresses) for addresses in nat.backends.values()}):
+    for count in sorted({*PRELOADED_REPLICA_COUNTS, *map(len, nat.backends.values())}):
         lines += [
             f"add chain {NAT_TABLE} choose_{count}",
             f"add rule {NAT_TABLE} choose_{count} meta mark set numgen random mod {count} "
@@ -121,6 +141,26 @@ def build_service_nat_rules(layout: NodeNetworkLayout, nat: ServiceNat) -> list[
             (f"{vip} . {index} : {ip}" for vip, ips in backends for index, ip in enumerate(ips)),
         ),
     ]
+
+
+def _encode_elements(nat: ServiceNat) -> dict[str, SetElements]:
+    """Return the elements that `build_service_nat_rules` adds, in the kernel's encoding.
+
+    Each part of a concatenated key is padded to 4 bytes. A mark is in host byte order.
+    """
+    pack_ip = socket.inet_aton
+    return {
+        "proxied": {
+            pack_ip(vip) + struct.pack("!B3xH2x", _PROTOCOL_NUMBERS[protocol], port): None
+            for vip, protocol, port in nat.proxied
+        },
+        "replicas": {pack_ip(vip): f"choose_{len(ips)}" for vip, ips in nat.backends.items()},
+        "backends": {
+            pack_ip(vip) + struct.pack("=I", index): pack_ip(ip)
+            for vip, ips in nat.backends.items()
+            for index, ip in enumerate(ips)
+        },
+    }
 
 
 def _add_elements(name: str, elements: Iterable[str]) -> list[str]:

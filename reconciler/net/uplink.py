@@ -17,13 +17,11 @@ allow `mTAGup` in both directions, and UDP from the peers.
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import os
 import re
 import select
 import shutil
 import socket
-import struct
 from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 
@@ -53,7 +51,6 @@ TUNNEL_OVERHEAD_BYTES = 80
 """The largest tunnel overhead per packet: 80 bytes for WireGuard over IPv6, 50 for VXLAN."""
 
 _UPLINK_NAME_RE = re.compile(r"m[0-9a-z]{1,8}up")
-_SIOCGIFMTU = 0x8921
 _IP_MTU = 14  # ip(7); Python has no constant for it
 
 
@@ -136,22 +133,6 @@ async def clean_host_namespace(layout: NodeNetworkLayout) -> None:
             for reason in ("No such file", "not supported", "not found in PATH")
         ):
             raise
-
-
-def read_bridge_mtu(layout: NodeNetworkLayout) -> int:
-    """Return the MTU of the node's bridge, which its containers' links also use."""
-    with namespace.create_socket_in_namespace(
-        layout.node_netns_path, socket.AF_INET, socket.SOCK_DGRAM
-    ) as sock:
-        request = struct.pack("16si12x", layout.bridge.encode(), 0)
-        try:
-            response = fcntl.ioctl(sock, _SIOCGIFMTU, request)
-        except OSError as error:
-            raise NetworkSetupError(
-                f"cannot read network bridge {layout.bridge}: {error.strerror}",
-                at=layout.node_netns,
-            ) from error
-    return int(struct.unpack("16si12x", response)[1])
 
 
 class _AddressRow(msgspec.Struct, frozen=True):

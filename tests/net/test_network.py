@@ -279,3 +279,40 @@ async def test_ipv6_options_are_omitted_on_kernel_without_ipv6(
     output = ip("-n", layout.node_netns, "-details", "link", "show", layout.bridge)
     assert "UP" in output
     assert "addrgenmode none" not in output
+    await node_network.ensure_container_network(layout, "web-1", "10.77.1.2")
+    output = ip("-n", layout.container_netns("web-1"), "-details", "link", "show", "eth0")
+    assert "UP" in output
+    assert "addrgenmode none" not in output
+
+
+async def test_container_link_is_set_up_and_removed_without_running_a_program(
+    tag: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    layout = NodeNetworkLayout(tag, "node-1", 1)
+    await node_network.ensure_node_network(layout)
+    ip("-n", layout.node_netns, "link", "set", layout.bridge, "mtu", "1400")
+    with monkeypatch.context() as patch:
+        patch.setenv("PATH", "")
+        await node_network.ensure_container_network(layout, "web-1", "10.77.1.2")
+        await node_network.ensure_container_network(layout, "web-2", "10.77.1.3")
+        await node_network.remove_container_network(layout, "web-2")
+    inside = ("-n", layout.container_netns("web-1"))
+    container_end = ip(*inside, "address", "show", "eth0")
+    assert "mtu 1400" in container_end
+    assert "link/ether 02:4d:0a:4d:01:02" in container_end
+    assert "inet 10.77.1.2/24" in container_end
+    assert "inet6" not in container_end
+    assert "default via 10.77.1.1 dev eth0" in ip(*inside, "route")
+    node_ends = ip("-n", layout.node_netns, "address", "show", "master", layout.bridge)
+    assert layout.container_veth_name("web-1") in node_ends
+    assert layout.container_veth_name("web-2") not in node_ends
+    assert "mtu 1400" in node_ends
+    assert "inet6" not in node_ends
+
+
+async def test_missing_bridge_is_named_in_the_error(tag: str) -> None:
+    layout = NodeNetworkLayout(tag, "node-1", 1)
+    await node_network.ensure_node_network(layout)
+    ip("-n", layout.node_netns, "link", "del", layout.bridge)
+    with pytest.raises(NetworkSetupError, match=f"bridge {layout.bridge}: No such device"):
+        await node_network.ensure_container_network(layout, "web-1", "10.77.1.2")

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import subprocess
 from contextlib import ExitStack
+from itertools import pairwise
 
 import pytest
 
-from reconciler.net.netns import create_socket_in_namespace
+from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
 from reconciler.net.service_nat import ServiceNat, delete_stale_udp_flows, ensure_service_nat
 from reconciler.net.uplink import ensure_network_policy
 from tests.net.test_network_policy import (
@@ -135,3 +137,49 @@ async def test_udp_flow_follows_the_service_and_tcp_connection_keeps_its_allocat
         assert_round_trip(connection, old_tcp)
         await load(containers, ServiceNat())
         assert_refused(stack, caller, TCP)
+
+
+def run_nft(layout: NodeNetworkLayout, *args: str) -> str:
+    command = ["nsenter", f"--net={layout.node_netns_path}", "nft", *args]
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+
+
+def list_rules(layout: NodeNetworkLayout) -> list[str]:
+    """Return the sorted words of the NAT table, because elements are listed in hash order."""
+    return sorted(run_nft(layout, "list", "table", "ip", "services").replace(",", " ").split())
+
+
+async def test_incremental_update_equals_a_full_load_and_runs_no_program(
+    containers: ListeningContainers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    layout = containers.layouts[0]
+    many = {f"10.97.{n // 200 + 1}.{n % 200 + 1}": (SHOP_ON_NODE_2,) for n in range(600)}
+    steps = [
+        ServiceNat(),
+        ServiceNat({VIP: (SHOP_ON_NODE_1,)}, frozenset({(VIP, "tcp", PORT)})),
+        ServiceNat({VIP: (SHOP_ON_NODE_2, SHOP_ON_NODE_1), **many}, frozenset({(VIP, "udp", 53)})),
+        ServiceNat(),
+    ]
+    await ensure_service_nat(layout, steps[0])
+    for loaded, desired in pairwise(steps):
+        with monkeypatch.context() as patch:
+            patch.setenv("PATH", "")
+            await ensure_service_nat(layout, desired, loaded)
+        updated = list_rules(layout)
+        await ensure_service_nat(layout, desired)
+        assert updated == list_rules(layout)
+
+
+async def test_whole_table_is_loaded_if_a_chain_or_the_table_is_missing(
+    containers: ListeningContainers,
+) -> None:
+    layout = containers.layouts[0]
+    large = ServiceNat({VIP: tuple(f"10.77.2.{n}" for n in range(10, 30))})
+    await ensure_service_nat(layout, ServiceNat())
+    await ensure_service_nat(layout, large, ServiceNat())
+    assert "choose_20" in list_rules(layout)
+    run_nft(layout, "delete", "table", "ip", "services")
+    await ensure_service_nat(layout, ServiceNat({VIP: (SHOP_ON_NODE_1,)}), large)
+    with ExitStack() as stack:
+        server = serve(stack, containers.paths[SHOP_ON_NODE_1], TCP, SHOP_ON_NODE_1)
+        assert_round_trip(connect(stack, containers.paths[DEFAULT_ON_NODE_1], TCP), server)

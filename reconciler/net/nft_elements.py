@@ -1,0 +1,85 @@
+"""Change the elements of existing nftables sets and maps in one transaction, through netlink."""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections.abc import Iterator, Mapping
+from typing import TypeAlias
+
+from reconciler.net import netlink
+from reconciler.net.netlink import pack_attribute, pack_message, pack_nested
+
+SetElements: TypeAlias = Mapping[bytes, bytes | str | None]
+"""The elements of a set or map by key, in the kernel's encoding. A value is data, the name of a
+chain to go to, or None in a set.
+"""
+
+_MAX_ELEMENTS_PER_MESSAGE = 500
+"""An attribute holds at most 64 KiB."""
+
+# From linux/netfilter/nfnetlink.h and linux/netfilter/nf_tables.h.
+_BATCH_BEGIN, _BATCH_END = 16, 17
+_NFTABLES = 10
+_NEW_ELEMENTS, _DELETE_ELEMENTS = _NFTABLES << 8 | 12, _NFTABLES << 8 | 14
+_LIST_TABLE, _LIST_SET, _LIST_ELEMENTS, _LIST_ITEM = 1, 2, 3, 1
+_ELEMENT_KEY, _ELEMENT_DATA = 1, 2
+_DATA_VALUE, _DATA_VERDICT = 1, 2
+_VERDICT_CODE, _VERDICT_CHAIN = 1, 2
+_GOTO = struct.pack("!i", -4)
+_BATCH_HEADER = struct.pack("!BBH", socket.AF_UNSPEC, 0, _NFTABLES)  # nfgenmsg
+_IPV4_HEADER = struct.pack("!BBH", socket.AF_INET, 0, 0)
+
+
+def update_set_elements(
+    netns_path: str,
+    table: str,
+    current: Mapping[str, SetElements],
+    desired: Mapping[str, SetElements],
+) -> None:
+    """Change the named sets and maps of an `ip` table from `current` to `desired`. Blocks.
+
+    Raises `NetworkSetupError`, or OSError if the kernel rejects the transaction, as it does if the
+    table or a chain is missing or the change is too large for one message.
+    """
+    requests = []
+    for name, elements in desired.items():
+        existing = current[name]
+        removed = [_pack_element(key, None) for key, _ in existing.items() - elements.items()]
+        added = [_pack_element(*element) for element in elements.items() - existing.items()]
+        requests += [(_DELETE_ELEMENTS, 0, body) for body in _pack_lists(table, name, removed)]
+        requests += [(_NEW_ELEMENTS, netlink.CREATE, b) for b in _pack_lists(table, name, added)]
+    if not requests:
+        return
+    batch = (
+        pack_message(_BATCH_BEGIN, 0, _BATCH_HEADER),
+        *(pack_message(kind, flags | netlink.ACK, body) for kind, flags, body in requests),
+        pack_message(_BATCH_END, 0, _BATCH_HEADER),
+    )
+    with netlink.open_netlink_socket(netns_path, netlink.NETLINK_NETFILTER) as kernel:
+        kernel.send(b"".join(batch))
+        for _ in requests:  # a failed commit is reported before the acknowledgements
+            list(netlink.read_response(kernel))
+
+
+def _pack_element(key: bytes, value: bytes | str | None) -> bytes:
+    attributes = [pack_nested(_ELEMENT_KEY, pack_attribute(_DATA_VALUE, key))]
+    if isinstance(value, str):
+        verdict = pack_attribute(_VERDICT_CODE, _GOTO), pack_attribute(_VERDICT_CHAIN, value)
+        attributes.append(pack_nested(_ELEMENT_DATA, pack_nested(_DATA_VERDICT, *verdict)))
+    elif value is not None:
+        attributes.append(pack_nested(_ELEMENT_DATA, pack_attribute(_DATA_VALUE, value)))
+    return pack_nested(_LIST_ITEM, *attributes)
+
+
+def _pack_lists(table: str, name: str, elements: list[bytes]) -> Iterator[bytes]:
+    """Yield the message bodies that list `elements`. Yields none for no elements, because deleting
+    an empty list would flush the set.
+    """
+    for first in range(0, len(elements), _MAX_ELEMENTS_PER_MESSAGE):
+        yield (
+            _IPV4_HEADER
+            + pack_attribute(_LIST_TABLE, table)
+            + pack_attribute(_LIST_SET, name)
+            + pack_nested(_LIST_ELEMENTS, *elements[first : first + _MAX_ELEMENTS_PER_MESSAGE])
+        )
