@@ -35,6 +35,7 @@ from reconciler.edge.table import (
     build_dns_zone_with_previews,
     build_edge_table,
     exclude_endpoints_in_networks,
+    has_dns_aliases,
     routable_endpoints,
     serves_undeclared_ports,
     service_dns_records,
@@ -458,7 +459,7 @@ class IncrementalEdgeConfig:
             services = service_dns_records(
                 state
             )  # a new service is named after its first healthy replica
-        if names_changed or services != self.zone.services or state.previewed:
+        if names_changed or services != self.zone.services or has_dns_aliases(state):
             self._update_zone(state, services, names)
 
     def _update_zone(
@@ -479,7 +480,7 @@ class IncrementalEdgeConfig:
         for key, run in after.items():
             if before.get(key) is not run:
                 names_changed |= _set_or_remove(names, key, allocation_dns_record(run))
-        if names_changed or state.previewed:
+        if names_changed or has_dns_aliases(state):
             self._update_zone(state, self.zone.services, names)
 
     def _update_clusters(self, touched: set[str]) -> None:

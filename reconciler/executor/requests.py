@@ -84,6 +84,7 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     the request is only planned and no credentials are sent.
     `privileged`: containers may access their host.
     `allowed_services`: the services that the caller is limited to; empty means all.
+    `environment_source`: for a manual deploy to an environment, the source with its settings.
     """
 
     files: dict[str, bytes]
@@ -101,6 +102,7 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     privileged: bool = False
     allowed_services: tuple[str, ...] = ()
     preview: PreviewNamespace | None = None
+    environment_source: str = ""
 
 
 class DeployQueued(msgspec.Struct, frozen=True, tag_field="phase", tag="waiting"):

@@ -18,6 +18,7 @@ import structlog
 
 from reconciler.errors import MillError
 from reconciler.fsm.commands import RecordImageUpdates
+from reconciler.fsm.environment_names import stored_secret_name, stored_workload_name
 from reconciler.fsm.records import Source
 from reconciler.fsm.state import State
 from reconciler.git.location import GitCredentials, GitLocation, parse_location
@@ -252,12 +253,16 @@ class ImageUpdateController:
             )
             cache_key = repository, spec.registry_auth
             if cache_key not in tags_cache:
-                auth = self._read_secret(spec.registry_auth) if spec.registry_auth else None
+                auth = (
+                    self._read_secret(stored_secret_name(source, spec.registry_auth))
+                    if spec.registry_auth
+                    else None
+                )
                 tags_cache[cache_key] = await self._list_tags(spec.image, auth)
             tags = [
                 tag
                 for tag in tags_cache[cache_key]
-                if (spec.name, f"{repository}:{tag}") not in failed
+                if (stored_workload_name(source, spec.name), f"{repository}:{tag}") not in failed
             ]
             best = newest_matching_tag(spec.follow, [old, *tags])
             new = newest_matching_tag(

@@ -7,41 +7,42 @@ anything that is running. Inside the preview the original names still work: DNS 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping
-from fnmatch import fnmatchcase
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from reconciler.language.build import built_image_name
+from reconciler.language.environment import unshared_build_secret_problems
 from reconciler.language.read import ManifestReadResult
-from reconciler.language.routes import parse_redirect_target
 from reconciler.language.source import Problem
 from reconciler.language.spec import (
-    AddressRef,
-    Build,
-    EnvVar,
     Manifest,
     PreviewAlias,
     Route,
-    SecretRef,
     ServiceSpec,
     TaskSpec,
-    Template,
-    Text,
-    Volume,
     Workload,
     referenced_resources,
     referenced_service_names,
 )
-from reconciler.language.suffixed_names import SHORT_HASH_CHARS, short_hash, suffixed_name
+from reconciler.language.spec_rewriter import (
+    SpecRewriter,
+    WorkloadT,
+    problem_at_reference,
+    redirects_to_other_host,
+)
+from reconciler.language.suffixed_names import (
+    SHORT_HASH_CHARS,
+    environment_secret_name,
+    matches_any_pattern,
+    short_hash,
+    suffixed_name,
+)
 
 MAX_DNS_LABEL_CHARS = 63
 """The maximum length of one label of a host name (RFC 1035)."""
 WILDCARD_HOST = "*"
-_WorkloadT = TypeVar("_WorkloadT", ServiceSpec, TaskSpec)
 
 
 class PreviewNamespace(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,7 +51,9 @@ class PreviewNamespace(msgspec.Struct, frozen=True, kw_only=True):
 
     `name`: the preview's source. `parent_source`: the source that it previews. `slug`: the suffix
     of its names. `ref`: the branch, for display. `domain`: the parent domain of its hosts.
-    `secrets`: glob patterns of the secrets that it may use.
+    `secrets`: glob patterns of the secrets that it may use. `environment` and `shared_secrets` are
+    those of the parent source: the preview of an environment uses that environment's secrets and
+    data, not production's.
     """
 
     name: str
@@ -61,6 +64,8 @@ class PreviewNamespace(msgspec.Struct, frozen=True, kw_only=True):
     secrets: tuple[str, ...] = ()
     tls_secret: str = ""
     capacity_percent: int = 100
+    environment: str = ""
+    shared_secrets: tuple[str, ...] = ()
 
     @property
     def host(self) -> str:
@@ -69,8 +74,8 @@ class PreviewNamespace(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PreviewManifest(NamedTuple):
-    """A manifest rewritten for a preview. `volumes` maps each persistent volume's new name to the
-    original.
+    """A manifest rewritten for a preview. `volumes` maps each persistent volume's new name to its
+    name in the parent source.
     """
 
     reading: ManifestReadResult
@@ -87,23 +92,14 @@ def rewrite_for_preview(
     The result also lists the references to secrets and services that previews may not use.
     """
     manifest = reading.manifest
-    names = {
-        item.name: suffixed_name(item.name, namespace.slug)
-        for item in (*manifest.services, *manifest.tasks)
-    }
     hosts = map_preview_hosts(
         (
             route.host
             for item in manifest.services
             for route in item.routes
-            if not _redirects_to_other_host(route)
+            if not redirects_to_other_host(route)
         ),
         namespace,
-    )
-    rewriter = _PreviewSpecRewriter(namespace, names, hosts)
-    specs = Manifest(
-        tuple(sorted(map(rewriter.rewrite_service, manifest.services), key=lambda item: item.name)),
-        tuple(sorted(map(rewriter.rewrite_task, manifest.tasks), key=lambda item: item.name)),
     )
     persistent_volumes = {
         item.name
@@ -111,22 +107,16 @@ def rewrite_for_preview(
         for item in spec.volumes
         if not item.ephemeral
     }
+    environment = namespace.environment
     return PreviewManifest(
-        replace(
-            reading,
-            manifest=specs,
-            positions={names.get(name, name): fields for name, fields in reading.positions.items()},
-            references=tuple(
-                replace(
-                    item,
-                    owner=names.get(item.owner, item.owner),
-                    name=names.get(item.name, item.name) if item.kind == "service" else item.name,
-                )
-                for item in reading.references
-            ),
-        ),
-        tuple(_find_forbidden_references(reading, namespace, names)),
-        {suffixed_name(name, namespace.slug): name for name in sorted(persistent_volumes)},
+        _PreviewSpecRewriter(manifest, namespace, hosts).rewrite_manifest(reading),
+        tuple(_find_forbidden_references(reading, namespace)),
+        {
+            suffixed_name(name, namespace.slug): suffixed_name(name, environment)
+            if environment
+            else name
+            for name in sorted(persistent_volumes)
+        },
     )
 
 
@@ -169,14 +159,6 @@ def _is_preview_host(host: str, namespace: PreviewNamespace) -> bool:
     return rest == namespace.domain and f"-{namespace.slug}-" in f"-{label}-"
 
 
-def _redirects_to_other_host(route: Route) -> bool:
-    """Return True if the route redirects to another host, such as `www` to the apex. Previews omit
-    these.
-    """
-    target = parse_redirect_target(route.redirect) if route.redirect else None
-    return target is not None and target.host not in ("", route.host)
-
-
 def _reversed_dns_labels(host: str) -> tuple[str, ...]:
     """Return a host's labels from right to left, with characters that are invalid in
     DNS replaced.
@@ -196,153 +178,72 @@ def _preview_dns_label(slug: str, rest: str) -> str:
     return f"{truncated}-{short_hash(full_name)}"
 
 
-class _PreviewSpecRewriter:
+class _PreviewSpecRewriter(SpecRewriter):
     """Rewrites service and task specs for one preview."""
 
     def __init__(
-        self, namespace: PreviewNamespace, names: Mapping[str, str], hosts: Mapping[str, str]
+        self, manifest: Manifest, namespace: PreviewNamespace, hosts: Mapping[str, str]
     ) -> None:
+        default_env = {
+            "MILL_PREVIEW": namespace.slug,
+            "MILL_BRANCH": namespace.ref,
+            "MILL_HOST": namespace.host,
+        }
+        super().__init__(manifest, namespace.slug, hosts, default_env)
         self._namespace = namespace
-        self._names = names
-        self._hosts = hosts
-        # Match longer hosts first: one host may be a suffix of another.
-        literal_hosts = sorted((host for host in hosts if "*" not in host), key=len, reverse=True)
-        self._host_re = (
-            re.compile(
-                rf"(?<![\w.@-])(?:{'|'.join(map(re.escape, literal_hosts))})(?![\w-]|\.\w)", re.I
-            )
-            if literal_hosts
-            else None
-        )
 
     def rewrite_service(self, spec: ServiceSpec) -> ServiceSpec:
-        """Rewrite a service to have at most one replica and no raw ports, which belong to
-        production.
-        """
-        routes = {
-            (route.host, route.path): route
-            for route in map(self._rewrite_route, spec.routes)
-            if route is not None
-        }
+        """Rewrite a service to have at most one replica and no watch period."""
         return replace(
-            self._rewrite_workload(spec),
+            super().rewrite_service(spec),
             replicas=1 if spec.per_node else min(spec.replicas, 1),
             per_node=False,
-            routes=tuple(routes[key] for key in sorted(routes)),
-            listens=(),
             watch_ms=0,
             watch_errors=0,
-            depends_on=self._rewrite_dependencies(spec.depends_on),
         )
 
     def rewrite_task(self, spec: TaskSpec) -> TaskSpec:
         """Rewrite a task and drop its schedule: a scheduled task might email customers
         every night.
         """
-        return replace(
-            self._rewrite_workload(spec),
-            schedule="",
-            depends_on=self._rewrite_dependencies(spec.depends_on),
-        )
+        return replace(super().rewrite_task(spec), schedule="")
 
-    def _rewrite_workload(self, spec: _WorkloadT) -> _WorkloadT:
+    def rename_secret(self, name: str) -> str:
+        """Return the name that the preview's parent source uses for a secret."""
         namespace = self._namespace
-        spec_env = {item.key: item for item in spec.env}
-        preview_env = {
-            "MILL_PREVIEW": namespace.slug,
-            "MILL_BRANCH": namespace.ref,
-            "MILL_HOST": namespace.host,
-        }
-        env = {key: EnvVar(key, (Text(text),)) for key, text in preview_env.items()} | {
-            key: replace(item, value=self._rewrite_template(item.value))
-            for key, item in spec_env.items()
-        }
-        build = self._rewrite_build(spec.build) if spec.build else None
+        if not namespace.environment:
+            return name
+        return environment_secret_name(name, namespace.environment, namespace.shared_secrets)
+
+    def isolate_workload(self, spec: WorkloadT, original_name: str) -> WorkloadT:
+        preview = self._namespace.name
         return replace(
             spec,
-            image=built_image_name(build) if build else spec.image,
-            build=build,
-            name=self._names[spec.name],
-            guise=PreviewAlias(namespace.name, spec.name),
+            guise=PreviewAlias(preview, original_name),
             follow="",
             folders=(),  # they hold production's files
-            network=suffixed_name(spec.network, namespace.name) if spec.network else namespace.name,
-            env=tuple(env[key] for key in sorted(env)),
-            files=tuple(
-                replace(item, content=self._rewrite_template(item.content)) for item in spec.files
-            ),
-            volumes=tuple(map(self._rewrite_volume, spec.volumes)),
+            network=suffixed_name(spec.network, preview) if spec.network else preview,
+            volumes=tuple(replace(volume, backup=None) for volume in spec.volumes),
         )
 
-    def _rewrite_build(self, build: Build) -> Build:
-        """Replace production hosts in build arguments, because browsers may end up requesting them.
-        Otherwise the build is unchanged, so its image is shared.
-        """
-        return replace(
-            build,
-            args=tuple(replace(arg, value=self._replace_hosts(arg.value)) for arg in build.args),
-        )
-
-    def _rewrite_volume(self, volume: Volume) -> Volume:
-        if volume.ephemeral:
-            return volume
-        return replace(volume, name=suffixed_name(volume.name, self._namespace.slug), backup=None)
-
-    def _rewrite_template(self, template: Template) -> Template:
-        """Point a template's service references and host names at the preview instead of
-        production.
-        """
-
-        def rewrite_part(part: Text | SecretRef | AddressRef) -> Text | SecretRef | AddressRef:
-            if isinstance(part, AddressRef):
-                return AddressRef(self._names.get(part.service, part.service))
-            return Text(self._replace_hosts(part.text)) if isinstance(part, Text) else part
-
-        return tuple(map(rewrite_part, template))
-
-    def _replace_hosts(self, text: str) -> str:
-        if self._host_re is None:
-            return text
-        return self._host_re.sub(lambda match: self._hosts[match[0].lower()], text)
-
-    def _rewrite_route(self, route: Route) -> Route | None:
-        if _redirects_to_other_host(route):
-            return None
-        return replace(
-            route,
-            host=self._hosts[route.host],
-            tls_secret=self._namespace.tls_secret,
-            redirect=self._replace_hosts(route.redirect),
-            forward_auth=self._rewrite_forward_auth(route),
-            split=tuple(
-                replace(share, service=self._names[share.service])
-                for share in route.split
-                if share.service in self._names
-            ),
-        )
-
-    def _rewrite_forward_auth(self, route: Route) -> str:
-        """Point `forward_auth` at the preview's own copy of the authentication service."""
-        target = route.forward_auth_target
-        if target is None:
-            return ""
-        return replace(target, service=self._names.get(target.service, target.service)).url
-
-    def _rewrite_dependencies(self, services: tuple[str, ...]) -> tuple[str, ...]:
-        return tuple(sorted(self._names[name] for name in services if name in self._names))
+    def rewrite_route(self, route: Route) -> Route | None:
+        rewritten = None if redirects_to_other_host(route) else super().rewrite_route(route)
+        return replace(rewritten, tls_secret=self._namespace.tls_secret) if rewritten else None
 
 
 def _find_forbidden_references(
-    reading: ManifestReadResult, namespace: PreviewNamespace, names: Mapping[str, str]
+    reading: ManifestReadResult, namespace: PreviewNamespace
 ) -> Iterable[Problem]:
     """Yield a problem for each secret not allowed in previews and each service of
     another manifest.
     """
-    for spec in (*reading.manifest.services, *reading.manifest.tasks):
+    specs = (*reading.manifest.services, *reading.manifest.tasks)
+    names = {spec.name for spec in specs}
+    for spec in specs:
         required = _required_secrets(spec)
         for name in sorted(required):
-            if not any(fnmatchcase(name, pattern) for pattern in namespace.secrets):
-                yield _problem_at_reference(
+            if not matches_any_pattern(name, namespace.secrets):
+                yield problem_at_reference(
                     reading,
                     spec.name,
                     required[name],
@@ -352,9 +253,13 @@ def _find_forbidden_references(
                     f"allow it with: mill git previews {namespace.parent_source} --secrets "
                     + ",".join((*namespace.secrets, name)),
                 )
+        if namespace.environment:
+            yield from unshared_build_secret_problems(
+                reading, spec, namespace.parent_source, namespace.shared_secrets
+            )
         auth_services = spec.forward_auth_services if isinstance(spec, ServiceSpec) else ()
-        for name in sorted({*referenced_service_names(spec), *auth_services} - names.keys()):
-            yield _problem_at_reference(
+        for name in sorted({*referenced_service_names(spec), *auth_services} - names):
+            yield problem_at_reference(
                 reading,
                 spec.name,
                 "",
@@ -374,23 +279,3 @@ def _required_secrets(spec: Workload) -> dict[str, str]:
         if resource.kind == "secret" and resource.use not in ("certificate", "backup"):
             secrets.setdefault(resource.name, field)
     return secrets
-
-
-def _problem_at_reference(
-    reading: ManifestReadResult,
-    owner: str,
-    field: str,
-    name: str,
-    kind: str,
-    message: str,
-    hint: str,
-) -> Problem:
-    position = next(
-        (
-            reference.position
-            for reference in reading.references
-            if (reference.owner, reference.name, reference.kind) == (owner, name, kind)
-        ),
-        reading.field_position(owner, field),
-    )
-    return position.to_problem(message, hint)

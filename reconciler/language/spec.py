@@ -325,6 +325,16 @@ class PreviewAlias(Stored, frozen=True, forbid_unknown_fields=True, since=4):
     called: str
 
 
+class EnvironmentAlias(Stored, frozen=True, forbid_unknown_fields=True, since=7):
+    """The environment that a workload was renamed to run in, and its name in the manifest.
+
+    `original_name` still resolves inside the environment `name`.
+    """
+
+    name: str
+    original_name: str
+
+
 class Workload(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The container settings shared by services and tasks.
 
@@ -370,6 +380,15 @@ class Workload(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True):
     folders: tuple[FolderMount, ...] = added_in(6, ())
     memory_max_bytes: int = added_in(6, 0)
     sysctls: tuple[Sysctl, ...] = added_in(6, ())
+    environment: EnvironmentAlias | None = added_in(7, None)
+    """Set for the workloads of an environment such as staging, never by a manifest."""
+
+    @property
+    def name_in_manifest(self) -> str:
+        """The workload's name before it was renamed for a preview or an environment."""
+        if self.environment:
+            return self.environment.original_name
+        return self.guise.called if self.guise else self.name
 
     @property
     def memory_limit_bytes(self) -> int:

@@ -105,8 +105,8 @@ def test_attribute_example_is_valid_and_appears_in_plan(kind: str, name: str) ->
 @pytest.mark.parametrize(
     ("spec_type", "schema", "label"),
     [
-        (ServiceSpec, SERVICE_SCHEMA, {"name", "guise"}),
-        (TaskSpec, TASK_SCHEMA, {"name", "guise"}),
+        (ServiceSpec, SERVICE_SCHEMA, {"name", "guise", "environment"}),
+        (TaskSpec, TASK_SCHEMA, {"name", "guise", "environment"}),
         (Health, blocks.HEALTH_SCHEMA, {"kind"}),
         (Route, routes.ROUTE_SCHEMA, {"host"}),
         (Volume, blocks.VOLUME_SCHEMA, {"name"}),

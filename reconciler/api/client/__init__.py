@@ -85,6 +85,7 @@ class DeployOptions:
 
     An empty `strategy` or `timeout` selects the default. `wait`: queue behind conflicting deploys
     instead of failing; plans never wait. `no_cache`: rebuild every image without cached steps.
+    `environment`: deploy to this environment, such as staging; None means production.
     """
 
     prune: bool = False
@@ -93,12 +94,14 @@ class DeployOptions:
     variables: Mapping[str, str] | None = None
     wait: bool = False
     no_cache: bool = False
+    environment: str | None = None
 
     def params(self) -> list[tuple[str, str]]:
         """Return the options as query parameters."""
         params = [("prune", "true")] if self.prune else []
         params += [("strategy", self.strategy)] if self.strategy else []
         params += [("no_cache", "true")] if self.no_cache else []
+        params += [] if self.environment is None else [("environment", self.environment)]
         params += [("timeout", self.timeout)] if self.timeout else []
         params += [("var", f"{name}={value}") for name, value in (self.variables or {}).items()]
         return params
@@ -572,17 +575,20 @@ class Client:
         response = await self._connection.request("POST", "/v1/restore", body=data, headers=headers)
         return msgspec.json.decode(response, type=Restored)
 
-    def volume_job(self, volume: str, work: str, snapshot: str = "") -> AsyncGenerator[Step, None]:
+    def volume_job(
+        self, volume: str, work: str, snapshot: str = "", *, from_volume: str | None = None
+    ) -> AsyncGenerator[Step, None]:
         """Back up, restore or verify a volume, and yield progress steps, reconnecting after a
         failover.
 
         `work` is `backup`, `restore` or `verify`. The last step's phase is `done` or `failed`.
+        With `from_volume`, a restore reads a backup of that volume instead.
         """
+        params = [("at", snapshot)] if snapshot else []
+        params += [] if from_volume is None else [("from", from_volume)]
         key = secrets.token_hex(16)  # retries reuse the key, so they attach to the same job
         return self._api.follow_job_progress(
-            lambda: self._api.open_idempotent(
-                api_path("volumes", volume, work), None, [("at", snapshot)] if snapshot else [], key
-            )
+            lambda: self._api.open_idempotent(api_path("volumes", volume, work), None, params, key)
         )
 
 

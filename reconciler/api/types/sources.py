@@ -45,6 +45,12 @@ class SourceBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     privileged: bool = False
     object_format: Literal["sha1", "sha256"] | UnsetType = UNSET
     tags: str | UnsetType = UNSET
+    environment: str | UnsetType = UNSET
+    """The suffix of the source's services, volumes and secrets, such as `staging`."""
+    environment_host: str | UnsetType = UNSET
+    """The host name that replaces the manifest's hosts in the environment."""
+    secrets: tuple[str, ...] | UnsetType = UNSET
+    """Names or patterns of the production secrets that the environment may use."""
 
 
 class PreviewsBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -176,6 +182,13 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     """The highest matching tag."""
     applied_tag: str | UnsetType = UNSET
     """The tag of the commit `applied`."""
+    environment: str | UnsetType = UNSET
+    """The source's environment. This field and the next three are present only if it has one."""
+    environment_host: str | UnsetType = UNSET
+    secrets: tuple[str, ...] | UnsetType = UNSET
+    """Names or patterns of the production secrets that the environment may use."""
+    urls: tuple[str, ...] | UnsetType = UNSET
+    """One URL for each host that the environment serves."""
 
 
 class SourceAnswer(SourceRow, frozen=True, kw_only=True):

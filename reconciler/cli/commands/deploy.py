@@ -64,6 +64,11 @@ def _manifest_options(command: F) -> F:
                 metavar="NAME=VALUE",
                 help="Value for `${var.NAME}` (repeatable)",
             ),
+            click.option(
+                "--environment",
+                metavar="NAME",
+                help="Environment to use instead of production, such as staging",
+            ),
         )
     ):
         command = option(command)
@@ -89,6 +94,7 @@ def deploy(
     strategy: str | None,
     timeout: str | None,
     pairs: tuple[str, ...],
+    environment: str | None,
     allow_empty: bool,
     detach: bool,
     no_wait: bool,
@@ -105,13 +111,21 @@ def deploy(
       mill deploy
       mill deploy app.mill --var tag=v2
       mill deploy deploy/ --prune
+      mill deploy --environment staging
 
     See also:
       docs/deploys.md#concurrent-deploys
       docs/images.md#when-an-image-is-rebuilt
     """
     texts, options = _build_deploy_request(
-        (*given, *paths), prune, strategy, timeout, pairs, wait=not no_wait, no_cache=no_cache
+        (*given, *paths),
+        prune,
+        strategy,
+        timeout,
+        pairs,
+        environment,
+        wait=not no_wait,
+        no_cache=no_cache,
     )
     with attach_manifest_excerpts_to_errors(texts):
         if prune and not allow_empty and settings.is_interactive and sys.stdin.isatty():
@@ -146,6 +160,7 @@ def plan(
     strategy: str | None,
     timeout: str | None,
     pairs: tuple[str, ...],
+    environment: str | None,
     source: str,
     branch: str,
     commit: str,
@@ -163,9 +178,10 @@ def plan(
       mill plan --source shop --branch feature/cart
     """
     if source:
-        if given or paths or prune or strategy or timeout or pairs:
+        if given or paths or prune or strategy or timeout or pairs or environment:
             raise click.UsageError(
-                "--source cannot be combined with paths, --prune, --strategy, --timeout or --var"
+                "--source cannot be combined with paths, --prune, --strategy, --timeout, "
+                "--var or --environment"
             )
         response = run_with_client(
             settings,
@@ -174,7 +190,9 @@ def plan(
     elif branch or commit or post:
         raise click.UsageError("--branch, --commit and --post require --source")
     else:
-        texts, options = _build_deploy_request((*given, *paths), prune, strategy, timeout, pairs)
+        texts, options = _build_deploy_request(
+            (*given, *paths), prune, strategy, timeout, pairs, environment
+        )
         with attach_manifest_excerpts_to_errors(texts):
             response = run_with_client(settings, lambda client: client.plan(texts, options))
     print_result(settings, response, lambda: format_plan(response))
@@ -191,6 +209,7 @@ def rehearse(
     strategy: str | None,
     timeout: str | None,
     pairs: tuple[str, ...],
+    environment: str | None,
 ) -> int:
     """Simulate a deploy and the failures that could hit it.
 
@@ -206,7 +225,9 @@ def rehearse(
     See also:
       docs/deploys.md#dry-run-rehearse-a-deploy
     """
-    texts, options = _build_deploy_request((*given, *paths), prune, strategy, timeout, pairs)
+    texts, options = _build_deploy_request(
+        (*given, *paths), prune, strategy, timeout, pairs, environment
+    )
 
     def on_progress(partial_result: RehearsalReport) -> None:
         if settings.is_interactive:
@@ -364,6 +385,7 @@ def _build_deploy_request(
     strategy: str | None,
     timeout: str | None,
     pairs: Sequence[str],
+    environment: str | None,
     *,
     wait: bool = False,
     no_cache: bool = False,
@@ -378,6 +400,7 @@ def _build_deploy_request(
         variables=variables,
         wait=wait,
         no_cache=no_cache,
+        environment=environment,
     )
 
 

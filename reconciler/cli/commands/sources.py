@@ -151,6 +151,26 @@ git.add_command(credential)
     type=click.Choice(("sha1", "sha256")),
     help="Hash algorithm of a hosted repository; it must match your clone (default: sha1)",
 )
+@click.option(
+    "--environment",
+    metavar="NAME",
+    help="Deploy as a separate environment with its own names, volumes, secrets and network: `web` "
+    "runs as `web-NAME`",
+)
+@click.option(
+    "--environment-host",
+    default="",
+    metavar="HOST",
+    help="With --environment: host name that replaces the manifest's, such as staging.example.com",
+)
+@click.option(
+    "--secrets",
+    "shared_secrets",
+    default="",
+    metavar="NAMES",
+    help="With --environment: production secrets that it may use, such as registry,smtp.* "
+    "(default: none)",
+)
 @pass_settings
 def add(
     settings: CliSettings,
@@ -170,6 +190,9 @@ def add(
     pairs: tuple[str, ...],
     privileged: bool,
     object_format: Literal["sha1", "sha256"] | None,
+    environment: str | None,
+    environment_host: str,
+    shared_secrets: str,
 ) -> None:
     """Add a git repository as a source.
 
@@ -181,8 +204,10 @@ def add(
       mill git add shop
       mill git add release https://git.example.com/team/shop.git --tags 'v*.*.*'
       mill git add shop https://git.example.com/team/shop.git --path deploy --secret-ref git.token
+      mill git add staging mill://shop --environment staging --environment-host staging.example.com
 
     See also:
+      docs/environments.md
       docs/gitops.md#host-a-repository-in-the-cluster
     """
     from msgspec import UNSET
@@ -190,6 +215,8 @@ def add(
     from reconciler.api.types.sources import SourceBody
     from reconciler.cli.commands import manifests
 
+    if environment == "":  # an unset shell variable must not deploy to production
+        raise click.UsageError("--environment requires a name, such as staging")
     body = SourceBody(
         name=name,
         url=_resolve_local_path(url) if url else HOSTED_URL_SCHEME + name,
@@ -205,6 +232,9 @@ def add(
         require_signed=_read_optional_file(require_signed),
         privileged=privileged,
         object_format=object_format or UNSET,
+        environment=environment or UNSET,
+        environment_host=environment_host or UNSET,
+        secrets=tuple(shared_secrets.replace(",", " ").split()) or UNSET,
     )
     response = run_with_client(settings, lambda client: client.add_source(body))
     if settings.json:
@@ -519,6 +549,20 @@ def _resolve_local_path(url: str) -> str:
     return url
 
 
+def _format_environment_info(source: SourceAnswer) -> list[str]:
+    """Format the lines of `mill git show` about the source's environment, if it has one."""
+    if not source.environment:
+        return []
+    host = f", at {source.environment_host}" if source.environment_host else ""
+    lines = [
+        f"  deploys to environment {source.environment}{host}",
+        *(f"  address    {url}" for url in source.urls or ()),
+        f"  secrets    its own, named NAME-{source.environment}; of production: "
+        + (", ".join(source.secrets or ()) or "none"),
+    ]
+    return list(map(sanitize_line, lines))
+
+
 def _format_preview_info(source: SourceAnswer) -> list[str]:
     """Format the lines of `mill git show` about preview environments: the source's parent and URLs
     if it is a preview, and its running previews.
@@ -553,6 +597,7 @@ def _format_source_details(source: SourceAnswer) -> list[str]:
     output += [
         f"  url        {sanitize_line(source.url)}",
         *format_followed_ref_lines(source),
+        *_format_environment_info(source),
         *_format_preview_info(source),
         f"  path       {sanitize_line(source.path)}",
         f"  head       {source.head or '-'}",

@@ -368,9 +368,11 @@ def _node_row(row: NodeRow, unresponsive: frozenset[str]) -> tuple[str, ...]:
 def format_source_table_row(row: SourceRow) -> tuple[str, ...]:
     """Return a git source's row for the sources table.
 
-    For a preview without problems, the last column has its URLs.
+    For a preview without problems, the last column has its URLs; for an environment, also its name.
     """
     message = row.reason or (" ".join(row.preview.urls) if row.preview else "")
+    if row.environment and not message:
+        message = " ".join((f"environment {row.environment}", *(row.urls or ())))
     message = "; ".join(filter(None, (describe_drift(row), message)))
     return (
         row.name,

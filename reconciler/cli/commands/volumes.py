@@ -518,8 +518,22 @@ def backup(settings: CliSettings, name: str) -> int:
     is_flag=True,
     help="Restore every volume that has a backup, each from its newest",
 )
+@click.option(
+    "--from",
+    "from_volume",
+    metavar="VOLUME",
+    help="Restore a backup of this other volume, such as production's; that volume is unchanged",
+)
+@_yes_option
 @pass_settings
-def restore(settings: CliSettings, name: str | None, snapshot: str, every: bool) -> int:
+def restore(
+    settings: CliSettings,
+    name: str | None,
+    snapshot: str,
+    every: bool,
+    from_volume: str | None,
+    yes: bool,
+) -> int:
     """Restore a volume from a backup.
 
     Its services keep running until the data is ready, and then restart. The replaced data stays on
@@ -531,15 +545,24 @@ def restore(settings: CliSettings, name: str | None, snapshot: str, every: bool)
 
     Examples:
       mill volume restore db
+      mill volume restore db-staging --from db
       mill volume restore --all
     """
-    if every == (name is not None) or (every and snapshot):
+    if every == (name is not None) or (every and (snapshot or from_volume is not None)):
         raise Malformed(
-            "specify either one volume or --all; --at requires a single volume",
+            "specify either one volume or --all; --at and --from require a single volume",
             hint="list volumes with: mill volume list",
         )
     if name is not None:
-        return _run_volume_job(settings, name, "restore", snapshot)
+        if from_volume and from_volume != name:
+            _confirm_data_loss(
+                settings,
+                yes,
+                name,
+                f"This replaces the data of {name} with a backup of {from_volume}, and restarts "
+                f"the services that use {name}.",
+            )
+        return _run_volume_job(settings, name, "restore", snapshot, from_volume)
     backup_store: StoreAnswer = fetch_api_resource(settings, "store")
     if not backup_store.volumes:
         raise NotFound(
@@ -571,10 +594,16 @@ def verify(settings: CliSettings, name: str, snapshot: str) -> int:
     return _run_volume_job(settings, name, "verify", snapshot)
 
 
-def _run_volume_job(settings: CliSettings, volume: str, operation: str, snapshot: str) -> int:
+def _run_volume_job(
+    settings: CliSettings,
+    volume: str,
+    operation: str,
+    snapshot: str,
+    from_volume: str | None = None,
+) -> int:
     return run_operation_with_progress(
         settings,
-        lambda client: client.volume_job(volume, operation, snapshot),
+        lambda client: client.volume_job(volume, operation, snapshot, from_volume=from_volume),
         lambda step: [format_backup_job_step(step, volume, operation)],
         f"the {operation} of {volume} continues; check the result with: mill volume show {volume}",
     )

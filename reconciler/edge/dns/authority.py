@@ -45,15 +45,18 @@ _Labels = tuple[bytes, ...]
 
 
 def zone_with_preview_aliases(zone: Zone, namespace: str) -> Zone:
-    """Return the DNS zone for the containers of one preview (a temporary branch environment), with
-    that preview's service name aliases added.
+    """Return the DNS zone for the containers of one preview or environment, with its service name
+    aliases added.
+
+    An alias whose service is not ready yet hides production's service of that name, whose address a
+    program might otherwise cache.
     """
-    aliases = {
-        name: zone.services[real]
-        for name, real in zone.worlds.get(namespace, {}).items()
-        if real in zone.services
+    aliases = zone.worlds.get(namespace, {})
+    services = {name: service for name, service in zone.services.items() if name not in aliases}
+    services |= {
+        name: zone.services[real] for name, real in aliases.items() if real in zone.services
     }
-    return msgspec.structs.replace(zone, services=zone.services | aliases)
+    return msgspec.structs.replace(zone, services=services)
 
 
 class _NameRecords(NamedTuple):

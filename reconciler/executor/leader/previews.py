@@ -37,7 +37,7 @@ def preview_namespace(state: State, name: str) -> PreviewNamespace:
     secrets and share of capacity.
     """
     preview = state.previewed[name]
-    previews = state.previews[preview.of]
+    previews, parent = state.previews[preview.of], state.sources[preview.of]
     return PreviewNamespace(
         name=name,
         parent_source=preview.of,
@@ -47,6 +47,8 @@ def preview_namespace(state: State, name: str) -> PreviewNamespace:
         secrets=previews.secrets,
         tls_secret=previews.tls_secret,
         capacity_percent=previews.room_percent,
+        environment=parent.environment,
+        shared_secrets=parent.shared_secrets,
     )
 
 

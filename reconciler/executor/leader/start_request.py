@@ -194,7 +194,7 @@ def _container_hostname(spec: Workload) -> str:
         return spec.hostname
     if spec.per_node or spec.replicas > 1:
         return ""
-    return spec.hostname or (spec.guise.called if spec.guise else spec.name)
+    return spec.hostname or spec.name_in_manifest
 
 
 def _are_volumes_local(state: State, alloc: AllocOrRun, spec: Workload) -> bool:

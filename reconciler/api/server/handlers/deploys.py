@@ -52,6 +52,7 @@ from reconciler.api.types.rows import (
 from reconciler.api.types.sources import SourceRollbackBody
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable, Unprocessable
 from reconciler.executor.leader.admission.admit import AdmittedDeploy
+from reconciler.executor.leader.admission.environments import find_environment_source
 from reconciler.executor.leader.admission.operations import find_deploy_by_idempotency_key
 from reconciler.executor.leader.admission.predeploy_builds import ProgressCallback
 from reconciler.executor.leader.rehearsal.verdict import RehearsalReport
@@ -394,9 +395,11 @@ async def cancel_deploy(ctx: RequestContext) -> Response:
 async def _parse_deploy_request(ctx: RequestContext) -> DeployRequest:
     strategy = ctx.query_text("strategy")
     files = await read_manifest_files(ctx.request.headers, ctx.body)
+    source = _requested_environment_source(ctx)
     return DeployRequest(
         files=files,
-        variables=_parse_variables(ctx),
+        variables=dict(source.variables if source else ()) | _parse_variables(ctx),
+        environment_source=source.name if source else "",
         prune=ctx.query_flag("prune"),
         strategy=_STRATEGIES[strategy] if strategy else None,
         pull_budget_ms=ctx.query_int("timeout", DEFAULT_PULL_BUDGET_MS),
@@ -405,6 +408,18 @@ async def _parse_deploy_request(ctx: RequestContext) -> DeployRequest:
         privileged=ctx.token is not None and ctx.token.role == "admin",
         allowed_services=token_service_scope(ctx),
     )
+
+
+def _requested_environment_source(ctx: RequestContext) -> Source | None:
+    """Return the source of the environment that a manual deploy targets, or None for production."""
+    if "environment" not in ctx.query:
+        return None
+    if ctx.query_flag("prune"):  # it would remove the manually deployed services of production
+        raise Unprocessable(
+            "cannot prune in a manual deploy to an environment",
+            hint="omit --prune, and remove the service from the environment's repository",
+        )
+    return find_environment_source(ctx.state, ctx.query_text("environment"))
 
 
 async def _parse_dry_run_request(ctx: RequestContext) -> DeployRequest:
@@ -815,6 +830,7 @@ _MANIFEST_PARAMS = (
     QueryParam("timeout", "Timeout for image pulls, such as 5m", "duration"),
     QueryParam("var", "NAME=VALUE, which sets ${var.NAME}; may be repeated", "list"),
     QueryParam("no_cache", "Rebuild every image without the build cache", "flag"),
+    QueryParam("environment", "Environment to deploy to, such as staging (default: production)"),
 )
 _deploy_endpoint = partial(
     Endpoint,

@@ -17,6 +17,7 @@ from reconciler.api.server.handlers.source_responses import (
     build_git_source_response,
     require_source,
 )
+from reconciler.api.server.source_environments import SECRET_PATTERN_RE
 from reconciler.api.types.sources import PreviewsBody, SourceAnswer
 from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.fsm.apply_sources import (
@@ -42,7 +43,6 @@ _PULL_REQUEST_RE = re.compile(
     r"[#!]?([0-9]{1,12})|https?://\S+/(?:pulls?|merge_requests)/([0-9]{1,12})(?:[/?#]\S*)?"
 )
 """Matches a pull request's number, such as `#12` or `!12`, or its URL."""
-_SECRET_GLOB_RE = re.compile(r"[A-Za-z0-9*?._-]{1,128}")
 
 
 async def set_previews(ctx: RequestContext) -> Response:
@@ -161,7 +161,7 @@ def _validate_preview_settings(body: PreviewsBody, auth: str) -> PreviewSettings
         len({*body.branches, *body.secrets}) > MAX_PATTERNS
         or not body.branches
         or not all(map(_BRANCH_GLOB_RE.fullmatch, body.branches))
-        or not all(map(_SECRET_GLOB_RE.fullmatch, body.secrets))
+        or not all(map(SECRET_PATTERN_RE.fullmatch, body.secrets))
         or (body.tls_secret and not SECRET_NAME_RE.fullmatch(body.tls_secret))
     ):
         raise Unprocessable(

@@ -10,14 +10,14 @@ from reconciler.api.server import responses
 from reconciler.api.server.backend import ApiBackend
 from reconciler.api.server.endpoint import RequestContext
 from reconciler.api.server.gate_rows import build_gates_row, build_waiting_commit_row
-from reconciler.api.server.handlers.ingress_routes import live_route_rows
+from reconciler.api.server.source_environments import list_source_urls
 from reconciler.api.server.sync_status import (
     describe_source_deploy_hold,
     list_out_of_sync_workloads,
 )
 from reconciler.api.types.sources import PreviewRow, PreviewsRow, SourceAnswer, SourceRow
 from reconciler.errors import NotFound
-from reconciler.fsm.apply_sources import git_ref_display_name, workloads_owned_by_source
+from reconciler.fsm.apply_sources import git_ref_display_name
 from reconciler.fsm.records import Source, hosted_repository_name
 from reconciler.fsm.sealing import decrypt_latest_secret_version, deploy_key_secret_name
 from reconciler.fsm.state import State
@@ -32,6 +32,7 @@ def build_source_row(source: Source, state: State, backend: ApiBackend) -> Sourc
     hosted_repository = state.repositories.get(hosted_repository_name(source.url))
     next_ms = None if source.status == "suspended" else backend.sources.next_poll_ms(source.name)
     tag, applied_tag = find_followed_tag(source), find_deployed_tag(source)
+    is_environment = bool(source.environment) and source.name not in state.previewed
     return SourceRow(
         name=source.name,
         url=source.url,
@@ -59,6 +60,10 @@ def build_source_row(source: Source, state: State, backend: ApiBackend) -> Sourc
         no_rewrites=source.no_rewrites,
         require_signed=source.require_signed,
         privileged=source.privileged,
+        environment=source.environment if is_environment else UNSET,
+        environment_host=source.environment_host if is_environment else UNSET,
+        secrets=source.shared_secrets if is_environment else UNSET,
+        urls=list_source_urls(state, backend, source.name) if is_environment else UNSET,
         previews=build_preview_settings_row(source, state, backend),
         preview=build_preview_row(source, state, backend),
         kept_on=hosted_repository.nodes if hosted_repository else UNSET,
@@ -139,13 +144,8 @@ def build_preview_row(source: Source, state: State, backend: ApiBackend) -> Prev
     preview = state.previewed.get(source.name)
     if preview is None:
         return UNSET
-    urls = {
-        row.host: row.url
-        for item in workloads_owned_by_source(state, source.name)
-        for row in reversed(live_route_rows(state, backend, item.name))
-    }
     return PreviewRow(
         of=preview.of,
         branch=git_ref_display_name(preview.ref),
-        urls=tuple(urls[item] for item in sorted(urls)),
+        urls=list_source_urls(state, backend, source.name),
     )

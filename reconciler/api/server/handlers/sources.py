@@ -18,6 +18,7 @@ from reconciler.api.server.handlers.source_responses import (
     require_source,
 )
 from reconciler.api.server.handlers.webhooks import generate_webhook_secret, store_generated_secret
+from reconciler.api.server.source_environments import with_validated_environment
 from reconciler.api.server.source_permissions import check_token_may_resume_source
 from reconciler.api.types.answers import Removed
 from reconciler.api.types.sources import SourceAnswer, SourceBody, SourceList
@@ -73,7 +74,13 @@ async def show_source(ctx: RequestContext) -> Response:
 async def add_source(ctx: RequestContext) -> Response:
     """Add a git source to the cluster, and check it for commits immediately."""
     body = ctx.decode_body(SourceBody)
-    source = _validate_source(ctx.state, body)
+    source = with_validated_environment(
+        ctx.state,
+        _validate_source(ctx.state, body),
+        body.environment or "",
+        body.environment_host or "",
+        body.secrets or (),
+    )
     location = parse_location(source.url)
     if body.object_format and location.kind != "own":
         raise Unprocessable(

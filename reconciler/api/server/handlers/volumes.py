@@ -399,6 +399,7 @@ async def _start_backup_job(ctx: RequestContext, kind: BackupJobKind) -> Respons
         ctx.query_text("at"),
         idempotent_request_id(ctx).partition("\n")[0],
         ctx.caller_name,
+        ctx.query_text("from") if "from" in ctx.query else None,
     )
     return responses.job_progress_stream_response(ctx, operations.follow_job(volume, job))
 
@@ -563,7 +564,10 @@ CALLS = (
         role="admin",
         served_by="lead",
         streams="backup",
-        query=(_BACKUP_ID_PARAM,),
+        query=(
+            _BACKUP_ID_PARAM,
+            QueryParam("from", "Another volume whose backup to restore; that volume is unchanged"),
+        ),
     ),
     Endpoint(
         "POST",

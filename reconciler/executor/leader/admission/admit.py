@@ -41,6 +41,12 @@ from reconciler.executor.leader.admission.checks import (
     route_certificate_problems,
     unresolved_image_problems,
 )
+from reconciler.executor.leader.admission.environments import (
+    check_hotfix_has_all_routes,
+    environment_collision_problems,
+    environment_of_request,
+    omitted_from_environment_warnings,
+)
 from reconciler.executor.leader.admission.git_deploy_guards import (
     check_git_commit_is_deployable,
     with_source_spec_hash,
@@ -79,6 +85,7 @@ from reconciler.fsm.source_holds import (
 )
 from reconciler.fsm.state import State
 from reconciler.fsm.transition import add_running_deploy
+from reconciler.language.environment import rewrite_for_environment
 from reconciler.language.limits import MAX_REPLICAS
 from reconciler.language.preview import rewrite_for_preview
 from reconciler.language.read import ManifestReadResult, required_data_format
@@ -183,8 +190,9 @@ class DeployAdmission(msgspec.Struct, frozen=True):
 
         Raises the same errors as `admit`, but ignores running deploys.
         """
-        reading = await self._parse_and_validate(request)
+        await self._parse(request)  # parsing may be slow, so read the state after it
         state = await self.read_state()
+        reading = await self._parse_and_validate(request, state)
         plan = await self._plan(request, reading, state, inspect_images=True)
         return add_git_commits_to_plan(plan.view, state, request.origin)
 
@@ -200,7 +208,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         InvalidManifestError and Unprocessable (422), OwnershipConflictError, RouteConflictError and
         InsufficientCapacityError (409).
         """
-        reading = await self._parse_and_validate(request)
+        reading = await self._parse_and_validate(request, state)
         while True:
             plan = await self._plan(request, reading, state, built_digests=built_digests)
             newest = await self.read_state()
@@ -220,7 +228,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         """Validate and plan a deploy for a rehearsal (simulated deploy). Unlike `admit`, this does
         not need uploaded build contexts.
         """
-        plan = await self._plan(request, await self._parse_and_validate(request), state)
+        plan = await self._plan(request, await self._parse_and_validate(request, state), state)
         return _build_admitted_deploy(plan, state, request.origin, request.pull_budget_ms)
 
     async def scale(
@@ -391,10 +399,17 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             request.files, request.variables, request.origin.source or request.origin.token
         )
 
-    async def _parse_and_validate(self, request: DeployRequest) -> ManifestReadResult:
-        """Parse the manifest, raise if it is invalid, and rewrite it if it is for a preview."""
+    async def _parse_and_validate(self, request: DeployRequest, state: State) -> ManifestReadResult:
+        """Parse the manifest, raise if it is invalid, and rewrite it if it is for a preview or an
+        environment.
+        """
         reading = await self._parse(request)
         reading.require_valid()
+        if environment := environment_of_request(state, request):
+            reading, problems = rewrite_for_environment(reading, environment)
+            raise_if_problems(problems)
+            if request.environment_source:
+                check_hotfix_has_all_routes(reading.manifest, state, environment)
         if request.preview is None:
             return reading
         rewritten = rewrite_for_preview(reading, request.preview)
@@ -423,6 +438,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
                 *missing_build_context_problems(reading),
                 *source_scope_problems(reading, state, request.owner),
                 *follow_with_tags_problems(reading, state, request.owner),
+                *environment_collision_problems(reading, state, request),
                 *internal_secret_use_problems(reading, state),
                 *manifest_reference_problems(reading, state, removed),
                 *alarm_authorization_problems(reading, state, request),
@@ -432,6 +448,9 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         _check_nodes_support(reading.manifest, state)
         check_nodes_support_build_options([*specs, *tasks], state, request.origin)
         port_warnings = self.port_checker.check(specs, state)
+        if environment := environment_of_request(state, request):
+            original = (await self._parse(request)).manifest
+            port_warnings += tuple(omitted_from_environment_warnings(original, state, environment))
         route_warnings = tuple(missing_certificate_warnings(reading, state))
         if not request.is_untrusted:
             cert_problems, cert_warnings = route_certificate_problems(

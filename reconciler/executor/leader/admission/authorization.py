@@ -13,6 +13,7 @@ from typing import assert_never
 
 from reconciler.errors import Malformed
 from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.environment_names import is_shared_production_secret
 from reconciler.fsm.images import is_repository_named_after_service, strip_cluster_registry_prefix
 from reconciler.fsm.records import DeployTrigger, Source
 from reconciler.fsm.sealing import generated_secret_names
@@ -166,6 +167,9 @@ def _foreign_resource_problems(
             owner = (
                 ""
                 if resource.kind in ("host", "port")
+                or (
+                    resource.kind == "secret" and is_shared_production_secret(source, resource.name)
+                )
                 or _can_use_resource(resource, spec, state, own_names, in_use)
                 else next(
                     (

@@ -17,6 +17,7 @@ from reconciler.executor.leader.volumes.backups import (
     BackupJobFailedError,
     backup_repository_config,
 )
+from reconciler.executor.leader.volumes.seeding import check_volume_can_be_seeded, seeding_warnings
 from reconciler.executor.requests import BackupStep
 from reconciler.executor.rpc.messages import FetchClusterBackupRequest, OpenStoreRequest
 from reconciler.fsm import commands as c
@@ -119,16 +120,25 @@ class BackupOperations(msgspec.Struct, frozen=True):
         await self.ledger.propose(c.SetBackupStore(None))
 
     async def start_job(
-        self, kind: BackupJobKind, volume: str, snapshot: str = "", request: str = "", by: str = ""
+        self,
+        kind: BackupJobKind,
+        volume: str,
+        snapshot: str = "",
+        request: str = "",
+        by: str = "",
+        from_volume: str | None = None,
     ) -> BackupJob:
         """Start a backup, restore or verification, and return its job. The same `request` returns
-        the same job.
+        the same job. With `from_volume`, a restore reads a backup of that volume.
         """
         job = hashlib.sha256(request.encode()).hexdigest()[:8] if request else self.random(4).hex()
         backups = self.ledger.state.backups.get(volume, VolumeBackups())
         if (existing := _find_job(backups, job)) is not None:
             return existing
         command = self._begin_job_command(kind, volume, snapshot.strip(), job, backups)
+        if from_volume is not None and from_volume != volume:
+            check_volume_can_be_seeded(self.ledger.state, volume, from_volume, command.snapshot)
+            command = replace(command, like=from_volume)
         await self.ledger.propose(replace(command, by=by) if kind == "restore" else command)
         started = _find_job(self.ledger.state.backups[volume], job)
         assert started is not None, "it was applied"
@@ -139,12 +149,18 @@ class BackupOperations(msgspec.Struct, frozen=True):
         clock, last_progress = self.ledger.clock, ""
         yield BackupStep(phase="begun", volume=volume, node=job.node, message=job.kind)
         if job.kind == "restore":
-            for warning in restore_warnings(self.ledger.state, volume, job.snapshot):
+            state = self.ledger.state
+            for warning in (
+                seeding_warnings(state, volume, job.like)
+                if job.like
+                else restore_warnings(state, volume, job.snapshot)
+            ):
                 yield BackupStep(phase="doing", volume=volume, message=f"warning: {warning}")
         while True:
             backups = self.ledger.state.backups.get(volume, VolumeBackups())
             if backups.last is not None and backups.last.id == job.id:
-                yield _final_step(volume, backups, backups.last)
+                snapshot_owner = self.ledger.state.backups.get(job.like or volume, backups)
+                yield _final_step(volume, snapshot_owner, backups.last)
                 return
             if backups.job is None or backups.job.id != job.id:
                 raise NotFound(

@@ -287,8 +287,13 @@ class BackupLoop(msgspec.Struct):
         await self.ledger.wait_until_or_timeout(
             JOB_WAIT_TIMEOUT_S, lambda current: not deploy_using_volumes(current, [volume])
         )
+        lineage, record = report.line, self.ledger.state.volumes.get(volume)
+        if _is_seeded_by_user(job):
+            # With the other volume's lineage, scheduled backups would take this volume's earlier
+            # backups for those of a lost volume, and stop.
+            lineage = volume_lineage(self.ledger.state, volume) if record and record.made_ms else ""
         try:
-            await self.ledger.propose(c.ActivateRestoredVolume(volume, job.id, report.line))
+            await self.ledger.propose(c.ActivateRestoredVolume(volume, job.id, lineage))
         except ProposalRejectedError as rejection:
             return replace(report, error=_format_error(rejection))
         return report
@@ -307,6 +312,11 @@ class BackupLoop(msgspec.Struct):
                 "previous data is still listed in mill volume show"
             )
         return ""
+
+
+def _is_seeded_by_user(job: BackupJob) -> bool:
+    """Return True for `mill volume restore --from`, as opposed to the seeding of a new preview."""
+    return bool(job.like) and not job.preview
 
 
 def _fingerprint(state: State) -> str:
@@ -443,7 +453,7 @@ def build_backup_job_request(
     Raises BackupJobNotReadyError if it has to wait, such as for a service, and Unprocessable if it
     cannot run.
     """
-    backups = state.backups.get(volume, VolumeBackups())
+    backups = state.backups.get(job.like if _is_seeded_by_user(job) else volume, VolumeBackups())
     place = backup_repository_config(state, job.like or volume, backups.location, backups.secret)
     if volume == CLUSTER_BACKUP_KEY:
         return ClusterBackupRequest(
@@ -528,10 +538,10 @@ def _build_backup_request(
 def _build_restore_request(
     state: State, volume: str, job: BackupJob, place: RepositoryConfig, term: int
 ) -> VolumeRestoreRequest:
-    config, record = (
-        find_backup_policy(state, job.like or volume),
-        state.volumes.get(job.like or volume),
-    )
+    # A dump is loaded by the volume's own service, so that the database gets that service's
+    # password. A new preview has no service yet, and borrows the one of the original volume.
+    loaded_as = job.like if job.preview else volume
+    config, record = find_backup_policy(state, loaded_as), state.volumes.get(loaded_as)
     if config is not None and config.service in services_awaiting_image_restore(state):
         raise ImageRestorePendingError(
             f"the image of {config.service} must be restored from backup first"

@@ -1,0 +1,191 @@
+"""Admit a manifest to an environment, such as staging, and keep it apart from everything else."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from reconciler.errors import NotFound, Unprocessable
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.records import Source
+from reconciler.fsm.state import State
+from reconciler.language.environment import EnvironmentSettings
+from reconciler.language.read import ManifestReadResult
+from reconciler.language.source import Problem
+from reconciler.language.spec import (
+    Manifest,
+    ResourceRef,
+    ServiceSpec,
+    Workload,
+    referenced_resources,
+)
+from reconciler.plan.diff import describe_owner
+
+_EXCLUSIVE_RESOURCE_KINDS = ("host", "volume")
+"""The resources that an environment shares with nothing outside it, even by path or `shared`."""
+
+
+def find_environment_source(state: State, name: str) -> Source:
+    """Return the source of the environment `name`, for a manual deploy to that environment.
+
+    If several sources deploy to one environment, `name` has to be the name of one of them.
+    """
+    sources = [
+        source
+        for _, source in sorted(state.sources.items())
+        if source.environment and source.name not in state.previewed
+    ]
+    matches = [source for source in sources if source.environment == name]
+    if len(matches) != 1:
+        matches = [source for source in sources if source.name == name] or matches
+    if not matches:
+        names = ", ".join(sorted({source.environment for source in sources}))
+        raise NotFound(
+            f"environment {name[:60]!r} not found",
+            hint=f"use one of: {names}"
+            if names
+            else "create one with: mill git add NAME URL --environment ENVIRONMENT",
+        )
+    if len(matches) > 1:
+        raise Unprocessable(
+            f"environment {name} has several sources, each with its own settings",
+            hint="pass the source's name as --environment: "
+            + " or ".join(source.name for source in matches),
+        )
+    return matches[0]
+
+
+def environment_of_request(state: State, request: DeployRequest) -> EnvironmentSettings | None:
+    """Return the environment that a request deploys to, or None for production and previews."""
+    source = state.sources.get(request.environment_source or request.owner)
+    if source is None and request.environment_source:  # never fall back to production
+        raise NotFound(
+            f"cannot deploy to the environment: source {request.environment_source} was removed",
+            hint="list sources with: mill git list",
+        )
+    if source is None or not source.environment or source.name in state.previewed:
+        return None
+    return EnvironmentSettings(
+        name=source.environment,
+        source=source.name,
+        host=source.environment_host,
+        shared_secrets=source.shared_secrets,
+    )
+
+
+def check_hotfix_has_all_routes(
+    manifest: Manifest, state: State, environment: EnvironmentSettings
+) -> None:
+    """Raise Unprocessable if a manual deploy to an environment omits a service that has routes.
+
+    The environment's hosts are derived from all hosts of the manifest. A part of the manifest would
+    get different hosts, and could keep production's URLs in its variables.
+    """
+    included = {spec.name for spec in manifest.services}
+    missing = [
+        spec.environment.original_name
+        for name, service in sorted(state.services.items())
+        if service.owner == environment.source
+        and name not in included
+        and (spec := state.live_spec(name)) is not None
+        and spec.routes
+        and spec.environment
+    ]
+    if missing:
+        raise Unprocessable(
+            f"cannot deploy to environment {environment.name}: the manifests do not contain "
+            f"{', '.join(missing)}, whose routes determine the environment's hosts",
+            hint=f"pass all manifests of source {environment.source}",
+        )
+
+
+def environment_collision_problems(
+    reading: ManifestReadResult, state: State, request: DeployRequest
+) -> Iterator[Problem]:
+    """Yield a problem for each name, host or volume that a manifest would share across the border
+    of an environment, in either direction.
+
+    Without this check, a service named `web-staging` in production's manifest would replace
+    staging's `web`, outside its private network. A source's own workloads are exempt, because its
+    deploy replaces them all.
+    """
+    specs = reading.specs_in_source_order()
+    if not specs:
+        return
+    environment = _environment_name(specs[0])  # the same for the whole manifest
+    outsiders = {
+        spec.name: (spec, owner)
+        for spec, owner in _running_workloads(state)
+        if _environment_name(spec) != environment
+        and not (request.origin.kind == "git" and owner == request.owner)
+    }
+    users = {
+        (resource.kind, resource.name): name
+        for name, (spec, _) in outsiders.items()
+        for resource in referenced_resources(spec)
+        if resource.kind in _EXCLUSIVE_RESOURCE_KINDS
+    }
+    for spec in specs if outsiders else ():
+        if spec.name in outsiders:
+            other, owner = outsiders[spec.name]
+            yield reading.field_position(spec.name).to_problem(
+                f"{spec.name} already exists {_describe_location(other, owner)}",
+                f"to change it, deploy the manifest that names it "
+                f"{other.environment.original_name} with: mill deploy --environment "
+                f"{other.environment.name}"
+                if other.environment and not environment
+                else f"remove or rename that {spec.name}, or use another environment name",
+            )
+        for resource, field in referenced_resources(spec).items():
+            user = users.get((resource.kind, resource.name), spec.name)
+            if user != spec.name:
+                yield reading.field_position(spec.name, field).to_problem(
+                    f"{resource.kind} {resource.name} of {spec.name} is already used by {user} "
+                    f"{_describe_location(*outsiders[user])}",
+                    _resource_collision_hint(resource),
+                )
+
+
+def omitted_from_environment_warnings(
+    manifest: Manifest, state: State, environment: EnvironmentSettings
+) -> Iterator[str]:
+    """Yield a warning for each raw port and alarm of the original manifest that has no effect."""
+    for spec in manifest.services:
+        for listen in spec.listens:
+            yield (
+                f"{listen.protocol} port {listen.port} of {spec.name} is not published in "
+                f"environment {environment.name}, because a raw port belongs to production"
+            )
+    for alarm in manifest.alarms:
+        if alarm.name not in state.alarms:
+            yield (
+                f"alarm {alarm.name} is not deployed by environment {environment.name}, because an "
+                "alarm covers the whole cluster; deploy it with production"
+            )
+
+
+def _running_workloads(state: State) -> Iterator[tuple[Workload, str]]:
+    """Yield the spec and the owner of each live service and each task."""
+    for name, service in state.services.items():
+        spec: ServiceSpec | None = state.live_spec(name)
+        if spec is not None:
+            yield spec, service.owner
+    for task in state.tasks.values():
+        if task.spec_hash in state.task_specs:
+            yield state.task_specs[task.spec_hash], task.owner
+
+
+def _environment_name(spec: Workload) -> str:
+    return spec.environment.name if spec.environment else ""
+
+
+def _describe_location(spec: Workload, owner: str) -> str:
+    place = (
+        f"in environment {spec.environment.name}" if spec.environment else "outside environments"
+    )
+    return f"{place} ({describe_owner(owner)})"
+
+
+def _resource_collision_hint(resource: ResourceRef) -> str:
+    if resource.kind == "host":
+        return "use another host: an environment does not share its --environment-host"
+    return "rename one of the volumes: an environment does not share its data"
