@@ -14,6 +14,8 @@ import tempfile
 import time
 from pathlib import Path
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import compare_durations, publish
 from reconciler.executor.rpc.messages import VolumeBackupRequest
 from tests.executor.agent.backup_node import BackupTestNode
 
@@ -88,7 +90,16 @@ async def main() -> None:
                 f"{median_s / baseline_s:.2f} times"
             )
         await node.jobs.close()
+    publish(
+        compare_durations(
+            "a backup of a 200 MB volume that is in use",
+            durations["mill, volume in use"],
+            "`restic backup` by hand",
+            durations["restic by hand"],
+        )
+    )
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     asyncio.run(main())

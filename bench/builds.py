@@ -20,6 +20,8 @@ from pathlib import Path
 
 import structlog
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import compare_durations, publish
 from reconciler.errors import NotFound
 from reconciler.executor.builds.builder import BuildImageRequest, ImageBuilder, store_build_context
 from reconciler.executor.containerd.cgroups import remove_cgroup
@@ -30,7 +32,7 @@ from reconciler.language.spec import Build
 from reconciler.net.netns import NodeNetworkLayout
 from tests.executor.image_cluster import ImageCluster, containerd_daemons
 
-ROUNDS = 9
+ROUNDS = 5
 DOCKERFILE = "\n".join(
     (
         "FROM scratch",
@@ -147,7 +149,16 @@ async def main() -> None:
             f"{label:18} {median_s:6.2f} s ({min(seconds):.1f}-{max(seconds):.1f}), "
             f"{median_s / baseline_s:.2f} times"
         )
+    publish(
+        compare_durations(
+            "rebuilding an image of 12 steps after one changed file",
+            durations["mill"],
+            "`buildah` by hand",
+            durations["buildah alone"],
+        )
+    )
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     asyncio.run(main())

@@ -21,7 +21,9 @@ from pathlib import Path
 import msgspec
 import structlog
 
+from bench.cleanup import treat_termination_as_interrupt
 from bench.edge import ADDRESS, free_port, print_latency_row, start_backend, time_ms
+from bench.figures import compare_durations, publish
 from bench.proxies import cpu_s
 from reconciler.edge import controller as follow
 from reconciler.edge.controller import EdgeController
@@ -192,7 +194,7 @@ async def measure_host_additions(
 async def main(hosts: int, rounds: int) -> None:
     gc.freeze()  # as a node does (`node/process.py`)
     (server, endpoint), ca = await start_backend(b"a"), create_ca()
-    median_ms = 0.0
+    median_ms, medians_s = 0.0, []
     with tempfile.TemporaryDirectory(prefix="mill-bench-") as directory:
         for kind, issuing_ca in (("without certificates", None), ("with one each", ca)):
             print(f"{hosts} hosts {kind}")
@@ -210,12 +212,22 @@ async def main(hosts: int, rounds: int) -> None:
                 median_ms = await measure_host_additions(
                     node, next_states, hosts, make_client_tls_context(issuing_ca), median_ms
                 )
+                medians_s.append(median_ms / 1e3)
             finally:
                 await node.stop()
     server.close()
+    publish(
+        compare_durations(
+            f"adding an HTTPS host to {hosts:,} others, from commit to first response",
+            medians_s[1:],
+            "without certificates",
+            medians_s[:1],
+        )
+    )
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--hosts", type=int, default=1000)
     parser.add_argument("--rounds", type=int, default=10)

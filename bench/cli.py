@@ -16,13 +16,13 @@ import time
 
 import msgspec
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import compare_durations, publish
 from reconciler.api.types.rows import CpuUse, MemoryUse, NodeRow, Replicas, ServiceRow, StatusAnswer
 
 MILL_ENTRY_CODE = "from reconciler.cli.program import main; main()"
 TARGET_RATIO = 1.5
-"""The target for `mill status` relative to `mill --help`. It was 5.3 while every command imported
-an HTTP library.
-"""
+"""The target for `mill status` relative to `mill --help`. Importing an HTTP library misses it."""
 
 
 def time_python_ms(code: str, *arguments: str) -> float:
@@ -112,8 +112,16 @@ def main() -> int:
         print(f"{name:15} {median:6.1f} ms, {median / baseline_ms:4.1f} x the interpreter")
     ratio = medians["mill status"] / medians["mill --help"]
     print(f"mill status / mill --help: {ratio:.2f}, aim {TARGET_RATIO}")
+    help_s, status_s, bare_s = (
+        [medians[name] / 1e3] for name in ("mill --help", "mill status", "python -c pass")
+    )
+    publish(compare_durations("`mill --help`", help_s, "a bare interpreter", bare_s))
+    publish(
+        compare_durations("`mill status`", status_s, "`mill --help`", help_s, f"{TARGET_RATIO}")
+    )
     return 0 if ratio <= TARGET_RATIO else 1
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     raise SystemExit(main())

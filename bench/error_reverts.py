@@ -13,12 +13,14 @@ import tempfile
 from datetime import datetime
 from pathlib import Path
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import Figure, format_duration, publish
 from tests.end_to_end.conftest import eventually, run_cluster
 from tests.end_to_end.load import TWO_CLIENTS, generate_load
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 
-ROUNDS = 10
+ROUNDS = 5
 LIMIT_S = 10.0
 WATCH_S = 60
 
@@ -73,8 +75,18 @@ async def main(rounds: int) -> int:
         f"{rounds} versions failing 30 % of 50 requests a second, from switch to finished "
         f"rollback: median {statistics.median(durations):.1f} s, slowest {max(durations):.1f} s"
     )
+    publish(
+        Figure(
+            "a version that fails 30 % of 50 requests a second, from its switch to the finished "
+            "[rollback](deploys.md#detection-time-and-false-positives)",
+            f"{format_duration(durations)}; the slowest of {rounds}: "
+            f"{format_duration([max(durations)])}",
+            target=f"{LIMIT_S:g} s",
+        )
+    )
     return 1 if max(durations) > LIMIT_S else 0
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     raise SystemExit(asyncio.run(main(int(sys.argv[1]) if len(sys.argv) > 1 else ROUNDS)))

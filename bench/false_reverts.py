@@ -9,6 +9,8 @@ from __future__ import annotations
 import random
 import sys
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import Figure, publish
 from reconciler.executor.agent.response_counts import RecentResponseCounter, ResponseCountsQuery
 from reconciler.plan.http_errors import ERROR_WINDOW_S, exceeds_error_limit, merge_response_counts
 
@@ -62,8 +64,17 @@ def main(deploys: int) -> int:
         f"{deploys} good deploys with {ERROR_SHARE:.0%} background errors, each watched for "
         f"{WATCH_S} s at {REQUESTS_PER_S} requests a second: {rollbacks} rolled back"
     )
+    publish(
+        Figure(
+            f"rollbacks among {deploys:,} simulated good deploys with {100 * ERROR_SHARE:g} % "
+            "background errors",
+            str(rollbacks),
+            target="0",
+        )
+    )
     return 1 if rollbacks else 0
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     raise SystemExit(main(int(sys.argv[1]) if len(sys.argv) > 1 else DEPLOYS))

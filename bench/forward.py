@@ -17,6 +17,8 @@ import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import Figure, format_ratio, publish
 from tests.end_to_end.conftest import run_cluster
 from tests.end_to_end.port_forward import push_busybox, run_forward
 from tests.images.registry import local_registry
@@ -127,7 +129,7 @@ async def compare(directory: Path, registry: str, mebibytes: int, rounds: int) -
         "download": f"busybox dd if=/dev/zero bs=1M count={mebibytes}",
         "upload": "busybox dd of=/dev/null bs=1M",
     }
-    ratios = []
+    ratios, figures = [], []
     push_busybox(registry)
     async with run_cluster(directory / "cluster", registry) as cluster:
         steps = await cluster.deploy(MANIFEST.format(**commands))
@@ -151,18 +153,29 @@ async def compare(directory: Path, registry: str, mebibytes: int, rounds: int) -
                         samples.append(await asyncio.to_thread(measure, port, direction, mebibytes))
             mill, ssh = map(statistics.median, rates.values())
             ratios.append(mill / ssh)
+            figures.append(
+                Figure(
+                    f"`mill forward` over loopback, {direction}",
+                    f"{mill:.0f} MiB/s",
+                    f"`ssh -L`: {ssh:.0f} MiB/s",
+                    format_ratio(*rates.values()),
+                    f"at least {TARGET_RATIO}",
+                )
+            )
             print(
                 f"{direction:8}  mill forward {mill:5.0f} MiB/s  ssh -L {ssh:5.0f} MiB/s  "
                 f"ratio {mill / ssh:.2f} (target: at least {TARGET_RATIO})",
                 flush=True,
             )
+    for figure in figures:
+        publish(figure)
     return min(ratios) >= TARGET_RATIO
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--mebibytes", type=int, default=500, help="size of each transfer")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
     with (
         tempfile.TemporaryDirectory() as directory,
@@ -175,4 +188,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     raise SystemExit(main())

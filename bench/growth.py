@@ -15,7 +15,9 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
+from bench.cleanup import treat_termination_as_interrupt
 from bench.deploy import DeployTimer, benchmark_cluster
+from bench.figures import Figure, format_ratio, publish
 from bench.floor import CtrClient, small_workloads
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
@@ -54,7 +56,7 @@ async def measure_relative_slowdown(existing_count: int, runs: int) -> float:
                     for n in range(first, first + SERVICES_PER_DEPLOY)
                 ]
                 await mill.deploy(batch)
-                print(f"{first + SERVICES_PER_DEPLOY} are there", flush=True)
+                print(f"{first + SERVICES_PER_DEPLOY} containers are running", flush=True)
             full_times = await time_additional_service(mill, ctr, registry, runs, "b")
             await mill.remove()
     growth = [after / before for before, after in zip(empty_times, full_times, strict=True)]
@@ -63,6 +65,15 @@ async def measure_relative_slowdown(existing_count: int, runs: int) -> float:
         f"{full_times[0] * 1e3:.0f}"
         f" ({growth[0]:.2f}x); floor {empty_times[1] * 1e3:.0f}, {full_times[1] * 1e3:.0f}"
         f" ({growth[1]:.2f}x)"
+    )
+    publish(
+        Figure(
+            f"slowdown of one more service beside {existing_count} containers",
+            f"{growth[0]:.2f} times",
+            f"`ctr run`: {growth[1]:.2f} times",
+            format_ratio(growth[:1], growth[1:]),
+            f"{TARGET_RATIO}",
+        )
     )
     return growth[0] / growth[1]
 
@@ -78,4 +89,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     raise SystemExit(main())

@@ -17,6 +17,8 @@ from collections.abc import Callable
 
 import hcl2
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import compare_durations, publish
 from reconciler.executor.leader.admission.parser_pool import ParserPool
 from reconciler.language.read import read_manifest
 from reconciler.language.spec import spec_hash
@@ -73,6 +75,7 @@ def main() -> None:
     hcl2.parses_to_tree("a = 1")
     print(f"{'services':>8} {'mill ms':>9} {'grammar ms':>11} {'ratio':>6}")
     sizes = [1, 10, 100, 1000] if "--quick" not in sys.argv else [1, 10]
+    medians_s = {}
     for services in sizes:
         text = build_manifest_text(services)
         hcl_text = text.replace("; ", "\n")
@@ -82,6 +85,7 @@ def main() -> None:
         mill = median_ms(lambda files=files: parse_and_hash(files), times)
         grammar_ms = median_ms(lambda hcl_text=hcl_text: hcl2.parses_to_tree(hcl_text), times)
         print(f"{services:>8} {mill:>9.1f} {grammar_ms:>11.1f} {mill / grammar_ms:>6.2f}")
+        medians_s[services] = ([mill / 1e3], [grammar_ms / 1e3])
     first, cached_ms = asyncio.run(
         time_cached_reads_ms({"app.mill": build_manifest_text(100).encode()})
     )
@@ -89,6 +93,16 @@ def main() -> None:
         f"100 services through the child process: first {first:.1f} ms, unchanged "
         f"{cached_ms:.3f} ms"
     )
+    for services in sizes[-2:]:
+        mill_s, grammar_s = medians_s[services]
+        publish(
+            compare_durations(
+                f"parsing {services:,} services",
+                mill_s,
+                "the bare grammar of `python-hcl2`",
+                grammar_s,
+            )
+        )
 
 
 def build_manifest_slice(start: int, services: int) -> bytes:
@@ -98,4 +112,5 @@ def build_manifest_slice(start: int, services: int) -> bytes:
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     main()

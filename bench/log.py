@@ -1,6 +1,6 @@
 """Compare mill's Raft log with etcd: commits, failover and restart. Three nodes each, fsync on.
 
-`python -m bench.log [--runs 5] [--seconds 2] [--failovers 50] [--entries 100000]` prints Markdown.
+`python -m bench.log [--runs 3] [--seconds 2] [--failovers 20] [--entries 100000]` prints Markdown.
 etcd (Debian's etcd-server, which `make bench` installs) runs as three processes on free loopback
 ports in a temporary directory. If it is not on PATH, only mill is measured. Results on a shared
 machine vary by 2x between runs, so compare only within one run.
@@ -12,7 +12,6 @@ import argparse
 import asyncio
 import os
 import shutil
-import signal
 import statistics
 import sys
 import tempfile
@@ -20,6 +19,7 @@ import time
 from pathlib import Path
 
 from bench import log_faults, log_report
+from bench.cleanup import treat_termination_as_interrupt
 from bench.log_clusters import EtcdCluster, MillRaftCluster
 from bench.log_loops import LoadResult
 
@@ -98,10 +98,7 @@ async def run_round(number: int, seconds: float, etcd: bool) -> RoundResults:
 
 
 async def run_benchmark(options: argparse.Namespace) -> str:
-    """Run all benchmarks and return a Markdown report. SIGTERM cleans up like Control-C."""
-    main_task = asyncio.current_task()
-    assert main_task is not None
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, main_task.cancel)
+    """Run all benchmarks and return a Markdown report."""
     etcd = shutil.which("etcd") is not None
     started_at, load = time.time(), os.getloadavg()[0]
     rounds = []
@@ -122,6 +119,10 @@ async def run_benchmark(options: argparse.Namespace) -> str:
         options.entries,
         await etcd_version() if etcd else "",
     )
+    if etcd:
+        log_report.publish_comparisons(
+            rounds, (mill_failovers, etcd_failovers), restart_times, options.entries
+        )
     return log_report.format_report(
         run_info, rounds, (mill_failovers, etcd_failovers), restart_times
     )
@@ -136,10 +137,10 @@ async def etcd_version() -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--runs", type=int, default=5, help="rounds of the closed loops")
+    parser.add_argument("--runs", type=int, default=3, help="rounds of the closed loops")
     parser.add_argument("--seconds", type=float, default=2.0, help="of each closed loop")
-    parser.add_argument("--failovers", type=int, default=50)
-    parser.add_argument("--etcd-failovers", type=int, default=20)
+    parser.add_argument("--failovers", type=int, default=20)
+    parser.add_argument("--etcd-failovers", type=int, default=10)
     parser.add_argument("--entries", type=int, default=100_000, help="before a restart")
     parser.add_argument("--restarts", type=int, default=3)
     options = parser.parse_args()
@@ -147,4 +148,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     main()

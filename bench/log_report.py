@@ -6,6 +6,14 @@ import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+from bench.figures import (
+    Figure,
+    compare_durations,
+    for_readme,
+    format_duration,
+    format_ratio,
+    publish,
+)
 from bench.log_loops import VALUE_BYTES, LoadResult
 
 THROUGHPUT_ROWS = (
@@ -72,6 +80,60 @@ def format_report(
     if "followers" in rounds[0]:
         parts.append(_format_follower_delay(rounds))
     return "\n\n".join(parts)
+
+
+def publish_comparisons(
+    rounds: Sequence[Mapping[str, LoadResult]],
+    failovers: tuple[list[float], list[float]],
+    restarts: Mapping[str, Mapping[str, list[float]]],
+    entries: int,
+) -> None:
+    """Publish the comparisons with etcd."""
+
+    def latencies_s(name: str) -> list[float]:
+        return [results[name]["p50_ms"] / 1e3 for results in rounds]
+
+    def compare_throughput(what: str, name: str) -> Figure:
+        mill, etcd = ([results[key]["per_s"] for results in rounds] for key in (name, "etcd 32"))
+        return Figure(
+            what,
+            f"{statistics.median(mill):,.0f}/s",
+            f"etcd: {statistics.median(etcd):,.0f}/s",
+            format_ratio(mill, etcd),
+        )
+
+    publish(
+        compare_durations(
+            "a single write, through the API",
+            latencies_s("api 1"),
+            "etcd, gRPC",
+            latencies_s("etcd 1"),
+            "1.5",
+        )
+    )
+    publish(for_readme(compare_throughput("32 writers, through the API", "api 32")))
+    publish(compare_throughput("32 writers, inside the leader", "log 32"))
+    mill_s, etcd_s = ([statistics.median(samples)] for samples in failovers)
+    publish(
+        for_readme(
+            compare_durations("SIGKILL of the leader to the next write", mill_s, "etcd", etcd_s)
+        )
+    )
+    publish(
+        Figure(
+            f"the slowest of {len(failovers[0])} such failovers",
+            format_duration([max(failovers[0])]),
+            target=f"{FAILOVER_TARGET_S:g} s",
+        )
+    )
+    publish(
+        compare_durations(
+            f"three nodes start on {entries:,} entries",
+            restarts["mill, snapshot at 8 MiB"]["cluster"],
+            "etcd",
+            restarts["etcd"]["cluster"],
+        )
+    )
 
 
 def _format_table(head: str, align: str, rows: Sequence[str]) -> str:

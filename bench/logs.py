@@ -17,6 +17,8 @@ from contextlib import AsyncExitStack, suppress
 from datetime import datetime
 from pathlib import Path
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import Figure, format_duration, publish
 from reconciler.dev.cluster import find_node_pids
 from reconciler.executor.agent import logwriter
 from reconciler.node.config import load_node_config
@@ -29,7 +31,7 @@ BURST_INTERVAL_MS, SLEEP_OVERSHOOT_FACTOR = 10, 1.15
 """The service sleeps this long between bursts of lines, and each sleep overshoots by this factor.
 """
 MAX_LAG_S = 1.0
-"""A user who follows the log does not notice this lag. An earlier version measured 6.6 s."""
+"""A user who follows the log does not notice this lag."""
 READERS, MAX_READERS_MB = 10, 50
 LOGGING_MANIFEST = """service "loud" {
   image = "REG/web:v1"
@@ -174,12 +176,28 @@ async def main(lines_per_s: int, seconds: float) -> int:
             node = LogProcessMonitor(cluster)
             lag_s = await measure_follow_lag(cluster, node, seconds)
             extra_mb = await measure_reader_memory(cluster, node)
+    publish(
+        Figure(
+            f"the delay of `mill logs -f` on a service that writes {lines_per_s:,} lines a second",
+            format_duration([lag_s]),
+            target=f"{MAX_LAG_S:g} s",
+        )
+    )
+    publish(
+        Figure(
+            f"a node's memory for {READERS} readers of four logs of 28 MB, half of which are "
+            "stalled",
+            f"{extra_mb:.0f} MB",
+            target=f"{MAX_READERS_MB} MB",
+        )
+    )
     return int(lag_s > MAX_LAG_S or extra_mb > MAX_READERS_MB)
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=20.0)
     parser.add_argument("--lines", type=int, default=LINES_PER_S, help="a second")
-    asked = parser.parse_args()
-    raise SystemExit(asyncio.run(main(asked.lines, asked.seconds)))
+    options = parser.parse_args()
+    raise SystemExit(asyncio.run(main(options.lines, options.seconds)))

@@ -22,6 +22,8 @@ from pathlib import Path
 
 import structlog
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import compare_durations, publish
 from reconciler.executor.leader.volumes.operations import VolumeOperations
 from reconciler.language.spec import Volume
 from reconciler.pki.certificates import create_ca, issue_tls_identity
@@ -121,7 +123,13 @@ async def main() -> None:
                 f"{label:22} {median_s:6.1f} s ({min(seconds):.1f}-{max(seconds):.1f}), "
                 f"{median_s / baseline_s:.2f} times"
             )
+    publish(
+        compare_durations(
+            "moving a 200 MB volume to another node", mill, "`tar` over TLS by hand", baseline_times
+        )
+    )
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     asyncio.run(main())

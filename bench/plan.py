@@ -11,6 +11,8 @@ import sys
 import time
 from collections.abc import Callable
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import Figure, compare_durations, publish
 from reconciler.fsm.records import Allocation, Node, Revision, Service
 from reconciler.fsm.state import State
 from reconciler.language.spec import Health, Route, ServiceSpec, spec_hash
@@ -129,7 +131,7 @@ def median_s(work: Callable[[], object], runs: int) -> float:
 
 def benchmark_planning(
     title: str, services: int, replicas: int, node_count: int, runs: int
-) -> None:
+) -> Figure:
     cluster_nodes, service_specs = make_nodes(node_count), make_specs(services, replicas)
     demands = make_demands(service_specs)
     count = services * replicas
@@ -163,14 +165,23 @@ def benchmark_planning(
         f"  plan, every tag moved    {plan_s * 1000:8.1f} ms   "
         f"{plan_s / count * 100_000:6.2f} ms per 100"
     )
+    return compare_durations(
+        f"placing {count:,} replicas on {node_count:,} nodes",
+        [heap_s],
+        "scanning every node for each replica",
+        [naive_s],
+    )
 
 
 def main() -> None:
     runs = int(sys.argv[1]) if len(sys.argv) > 1 else 5
-    benchmark_planning("1,000 services on 100 nodes", 1000, 2, 100, runs)
-    benchmark_planning("1,000 services of 10 on 1,000 nodes", 1000, 10, 1000, runs)
+    small = benchmark_planning("1,000 services on 100 nodes", 1000, 2, 100, runs)
+    large = benchmark_planning("1,000 services of 10 on 1,000 nodes", 1000, 10, 1000, runs)
     benchmark_planning("10,000 services of 1 on 1,000 nodes", 10_000, 1, 1000, runs)
+    publish(small)
+    publish(large)
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     main()

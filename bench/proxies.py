@@ -4,7 +4,7 @@ The proxy runs on one core, and the client and backend on another. On a busy mac
 throughput varies by 50 % between rounds, but its CPU time per request does not, so compare that.
 Every round runs all proxies.
 
-Usage: `python -m bench.proxies [--rounds 5] [--seconds 3]`
+Usage: `python -m bench.proxies [--rounds 3] [--seconds 2]`
 """
 
 from __future__ import annotations
@@ -25,7 +25,9 @@ from typing import NamedTuple
 
 import structlog
 
+from bench.cleanup import treat_termination_as_interrupt
 from bench.edge import ADDRESS, build_edge_table, free_port
+from bench.figures import Figure, publish
 from reconciler.edge.envoy.listeners import IngressConfig
 from reconciler.edge.envoy.process import EnvoyProcess
 from reconciler.edge.envoy.resources import ResourceBuilder
@@ -224,6 +226,25 @@ def print_report(results: dict[str, dict[str, list[ProxyLoadResult]]]) -> None:
             )
 
 
+def publish_cpu_times(results: dict[str, dict[str, list[ProxyLoadResult]]]) -> None:
+    for load, what in (
+        ("HTTP/1.1", "an HTTPS request, HTTP/1.1"),
+        ("a new TLS connection each", "a new TLS connection"),
+    ):
+        cpu_us = {
+            name: statistics.median(result.cpu_us for result in rounds)
+            for name, rounds in results[load].items()
+        }
+        publish(
+            Figure(
+                f"processor time of {what}",
+                f"{cpu_us['mill']:,.0f} µs",
+                ", ".join(f"{name} {cpu_us[name]:,.0f}" for name in REFERENCE_PROXIES) + " µs",
+                ", ".join(f"{cpu_us['mill'] / cpu_us[name]:.2f}" for name in REFERENCE_PROXIES),
+            )
+        )
+
+
 async def main(rounds: int, seconds: int) -> None:
     missing = [
         item
@@ -302,6 +323,7 @@ async def main(rounds: int, seconds: int) -> None:
                     for load, by_proxy in results.items()
                 }
             )
+            publish_cpu_times(results)
         finally:
             for process in running:
                 with contextlib.suppress(ProcessLookupError):  # It failed to start.
@@ -313,9 +335,10 @@ async def main(rounds: int, seconds: int) -> None:
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=int, default=2)
     arguments = parser.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     asyncio.run(main(arguments.rounds, arguments.seconds))

@@ -19,6 +19,8 @@ from pathlib import Path
 
 import structlog
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import compare_durations, publish
 from bench.logs import cpu_s
 from reconciler.executor.containerd.daemon import find_daemon_pid
 from tests.api.cluster import TOKENS
@@ -124,7 +126,17 @@ async def main() -> None:
         f"{registry_cpu_s:.2f} s: "
         f"{mill_cpu_s / registry_cpu_s:.2f} times"
     )
+    for size in ("one node", "two nodes"):
+        publish(
+            compare_durations(
+                f"pushing a 200 MB image to a cluster of {size}",
+                durations[f"mill, {size}"],
+                "Debian's `docker-registry`",
+                durations["docker-registry"],
+            )
+        )
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     asyncio.run(main())

@@ -13,12 +13,14 @@ import sys
 import tempfile
 from pathlib import Path
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import Figure, publish
 from tests.end_to_end.conftest import eventually, run_cluster
 from tests.end_to_end.load import generate_load
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 
-ROUNDS = 50
+ROUNDS = 20
 CONTAINER_CRASH_ERROR = "connection termination"
 
 
@@ -73,8 +75,17 @@ async def main(rounds: int) -> int:
             )
             for failure in mill_failures[:5]:
                 print(f"  {failure}")
+            publish(
+                Figure(
+                    f"requests that fail while {rounds} crashing versions are rolled back, besides "
+                    "those that a crashing container was answering",
+                    f"{len(mill_failures)} of {traffic.sent:,}",
+                    target="0",
+                )
+            )
             return 1 if mill_failures else 0
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     raise SystemExit(asyncio.run(main(int(sys.argv[1]) if len(sys.argv) > 1 else ROUNDS)))

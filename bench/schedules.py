@@ -16,6 +16,8 @@ from pathlib import Path
 import structlog
 from msgspec.structs import replace
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import Figure, publish
 from tests.executor.world import FAST_TIMINGS, ExecutorCluster, task, world
 
 TASKS = 1_000
@@ -72,6 +74,12 @@ async def main() -> None:
                 f"{runs} runs in an hour of them: {cpu_s:.1f} s of processor time, "
                 f"{cpu_s * 1000 / HOUR_MS:.2%} of a core"
             )
+    publish(
+        Figure(
+            f"{TASKS:,} schedules, each run once in an hour",
+            f"{100 * cpu_s * 1000 / HOUR_MS:.2f} % of a core",
+        )
+    )
 
 
 async def _measure_idle_cpu() -> float:
@@ -87,4 +95,5 @@ def _set_clocks(w: ExecutorCluster, to_ms: int) -> None:
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     asyncio.run(main())

@@ -16,6 +16,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import Figure, publish
 from reconciler.compat import FORMAT
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import DeployTrigger, ServiceChange, Slot
@@ -66,6 +68,25 @@ async def main() -> int:
         f"an open page while nothing changes: {timings.idle_percent:.2f} % of a core (aim "
         f"{TARGET_IDLE_PERCENT})"
     )
+    for what, measured, target in (
+        (
+            f"a [page](screen.md) of {SERVICES} services, to its first text: processor time of "
+            "node and browser",
+            f"{view:.0f} ms",
+            f"{TARGET_LOAD_MS:g} ms",
+        ),
+        (
+            f"a change on a page with {SERVICES * REPLICAS:,} allocations, in the browser",
+            f"{timings.update_ms:.0f} ms",
+            f"{TARGET_UPDATE_MS:g} ms",
+        ),
+        (
+            "a page that is open while nothing changes",
+            f"{timings.idle_percent:.2f} % of a core",
+            f"{TARGET_IDLE_PERCENT} %",
+        ),
+    ):
+        publish(Figure(what, measured, target=target))
     return int(
         view > TARGET_LOAD_MS
         or timings.update_ms > TARGET_UPDATE_MS
@@ -203,4 +224,5 @@ async def record_successful_deploy(cluster: ApiTestCluster, names: list[str]) ->
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     raise SystemExit(asyncio.run(main()))

@@ -19,6 +19,8 @@ from pathlib import Path
 
 import httpx
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import Figure, format_duration, publish
 from reconciler.api.client import Client
 from reconciler.api.types.sources import SourceBody
 from reconciler.dev.cluster import find_node_pids
@@ -27,9 +29,9 @@ from tests.git.git_fixtures import GitServer, GitWorkTree
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 
-WEBHOOK_ROUNDS, POLL_ROUNDS = 15, 8
+WEBHOOK_ROUNDS, POLL_ROUNDS = 9, 3
 IDLE_SOURCES = 100
-IDLE_S = 60.0
+IDLE_S = 30.0
 CLOCK_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
@@ -48,7 +50,7 @@ async def main() -> None:
                 run_cluster(Path(temp_dir) / "dev", registry, nodes=1) as cluster,
                 cluster.client() as client,
             ):
-                await _measure_push_latency(cluster, client, app, forge.url(app))
+                webhook_delays_s = await _measure_push_latency(cluster, client, app, forge.url(app))
                 baseline = await _measure_idle_cpu(cluster)
                 for number in range(IDLE_SOURCES):
                     idle_repository = GitWorkTree(Path(temp_dir) / "git" / f"r{number}")
@@ -63,21 +65,36 @@ async def main() -> None:
                 await eventually(all_seen, 300.0)
                 share = await _measure_idle_cpu(cluster) - baseline
                 print(
-                    f"{IDLE_SOURCES} sources that nothing happens in, polled every 10 s: "
+                    f"{IDLE_SOURCES} unchanged sources, polled every 10 s: "
                     f"{share:.1%} of "
                     f"a core beside the {baseline:.1%} of the node without them"
                 )
         finally:
             forge.close()
+    publish(
+        Figure(
+            "from a push with a webhook to its deploy",
+            format_duration(webhook_delays_s),
+            target="1 s",
+        )
+    )
+    publish(
+        Figure(
+            f"{IDLE_SOURCES} unchanged sources, polled every 10 s",
+            f"{100 * share:.1f} % of a core",
+            target="5 %",
+        )
+    )
 
 
 async def _measure_push_latency(
     cluster: EndToEndCluster, client: Client, app: GitWorkTree, url: str
-) -> None:
+) -> list[float]:
+    """Print the delays with a webhook and with polling, and return the former, in seconds."""
     app.commit({"app.mill": _manifest(cluster.registry, 0)})
     secret = str((await client.add_source(SourceBody(name="app", url=url))).webhook_secret)
     await _wait_for_deploy(client, app.head())
-    for name, rounds in (("told by a webhook", WEBHOOK_ROUNDS), ("found by polls", POLL_ROUNDS)):
+    for name, rounds in (("with polling", POLL_ROUNDS), ("with a webhook", WEBHOOK_ROUNDS)):
         latencies_s = []
         for number in range(rounds):
             commit = app.commit({"app.mill": _manifest(cluster.registry, f"{name} {number}")})
@@ -86,10 +103,11 @@ async def _measure_push_latency(
                 await _send_webhook(cluster, secret)
             latencies_s.append(await _wait_for_deploy(client, commit) - pushed)
         print(
-            f"{rounds} pushes {name}: begun after {statistics.median(latencies_s):.2f} s "
+            f"{rounds} pushes {name}: deploy started after {statistics.median(latencies_s):.2f} s "
             f"({min(latencies_s):.2f} to {max(latencies_s):.2f})",
             flush=True,
         )
+    return latencies_s
 
 
 def _manifest(registry: str, version: object) -> str:
@@ -145,4 +163,5 @@ def _process_tree_cpu_s(pid: int) -> float:
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     asyncio.run(main())

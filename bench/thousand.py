@@ -18,11 +18,13 @@ from pathlib import Path
 
 import structlog
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import compare_durations, publish
 from reconciler.language.spec import Health
 from tests.executor.world import service, world
 from tests.growth.history import rss_bytes
 
-SIZES = (125, 250, 500, 1_000)
+SIZES = (100, 1_000)
 DEPLOY_TIMEOUT_S, IDLE_S = 3_600.0, 5.0
 PASSING_HEALTH_CHECK = Health(
     kind="command", command=("check",), interval_ms=10_000, deadline_ms=3_600_000
@@ -95,10 +97,20 @@ def main() -> int:
         f"{per_service_ms[-1] / per_service_ms[0]:.2f} times "
         f"the time, aim {TARGET_RATIO}"
     )
+    publish(
+        compare_durations(
+            f"processor time per service in a deploy of {SIZES[-1]:,} services",
+            [per_service_ms[-1] / 1e3],
+            f"in one of {SIZES[0]}",
+            [per_service_ms[0] / 1e3],
+            f"{TARGET_RATIO}",
+        )
+    )
     return 0 if per_service_ms[-1] <= TARGET_RATIO * per_service_ms[0] else 1
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     if len(sys.argv) > 1:
         asyncio.run(measure_deploy_size(int(sys.argv[1])))
     else:

@@ -20,6 +20,7 @@ from pathlib import Path
 import structlog
 
 from bench.certificates import memory_mb
+from bench.cleanup import treat_termination_as_interrupt
 from bench.edge import (
     ADDRESS,
     EdgeBenchmark,
@@ -28,6 +29,7 @@ from bench.edge import (
     print_latency_row,
     time_requests,
 )
+from bench.figures import Figure, compare_durations, publish
 from bench.proxies import wait_for_port
 from reconciler.edge.table import UpstreamEndpoint
 
@@ -90,8 +92,8 @@ async def main(count: int) -> None:
             )
             for number in range(count):
                 stack.enter_context(await open_slow_connection(ingress, number))
-            print_latency_row(
-                f"a request, beside {count} slow visitors",
+            crowded_ms = print_latency_row(
+                f"a request, beside {count} slow clients",
                 await time_requests(ingress, HOST, 1000, keep_alive=False),
                 baseline_ms,
                 "alone",
@@ -106,9 +108,20 @@ async def main(count: int) -> None:
             await bench.stop()
             file_server.terminate()
             await file_server.wait()
+    publish(
+        compare_durations(
+            f"a request beside {count:,} slow clients, which never finish their request or never "
+            "read",
+            [crowded_ms / 1e3],
+            "alone",
+            [baseline_ms / 1e3],
+        )
+    )
+    publish(Figure("Envoy's memory for each slow client", f"{1024 * extra_mb / count:.0f} KB"))
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--count", type=int, default=10_000)
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
