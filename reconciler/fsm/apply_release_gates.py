@@ -9,6 +9,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
+from reconciler.fsm.commit_images import record_images_of_applied_commit
 from reconciler.fsm.events import Note
 from reconciler.fsm.records import (
     CommitApproval,
@@ -51,7 +52,10 @@ def set_release_gates(state: State, command: c.SetReleaseGates) -> State:
     if source.status == "gated":
         source = replace(source, status="waiting", reason="", since_ms=state.time_ms)
     note = Note(kind="gates_set", subject=source.name, message=describe_gates(gates), by=command.by)
-    return emit_event(_put_source(state, source), "", note)
+    state = record_images_of_applied_commit(
+        _put_source(state, source), gates.after if gates else ""
+    )
+    return emit_event(state, "", note)
 
 
 def _check_no_cycle(state: State, name: str, after: str) -> None:

@@ -51,6 +51,7 @@ from reconciler.executor.leader.admission.git_deploy_guards import (
     check_git_commit_is_deployable,
     with_source_spec_hash,
 )
+from reconciler.executor.leader.admission.image_promotion import find_promoted_images
 from reconciler.executor.leader.admission.image_resolver import (
     ImageVolumeCache,
     ResolveDigest,
@@ -459,12 +460,15 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             auth_problems, auth_warnings = route_auth_secret_problems(reading, state, self.unseal)
             raise_if_problems([*cert_problems, *auth_problems])
             route_warnings += (*cert_warnings, *auth_warnings)
+        promoted = find_promoted_images([*specs, *tasks], state, request.origin)
+        unpromoted = [spec for spec in (*specs, *tasks) if spec.name not in promoted.digests]
         resolved = await resolve_images(
-            [*specs, *tasks], state, self.resolve, None if request.is_untrusted else self.unseal
+            unpromoted, state, self.resolve, None if request.is_untrusted else self.unseal
         )
         digests = (
             resolved.digests
-            | build_digest_overrides([*specs, *tasks], state, request.origin)
+            | promoted.digests
+            | build_digest_overrides(unpromoted, state, request.origin)
             | {
                 spec.name: built_digests[spec.image]
                 for spec in (*specs, *tasks)
@@ -485,7 +489,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
                     [*specs, *tasks], state, self.resolve, self.unseal
                 )
             image_warnings += await outdated_image_reuse_warnings(
-                [spec for spec in (*specs, *tasks) if spec.image not in built_digests],
+                [spec for spec in unpromoted if spec.image not in built_digests],
                 digests,
                 state,
                 request.origin,
@@ -528,6 +532,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             owner=request.owner,
             prune=request.prune,
             warnings=(
+                *promoted.warnings,
                 *resolved.warnings,
                 *image_warnings,
                 *port_warnings,

@@ -1,0 +1,134 @@
+"""A commit that is deployed `--after` staging runs the images that staging ran."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.executor.leader.admission.admit import AdmittedDeploy
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm import commands as c
+from reconciler.fsm.apply_deploys import RETAINED_REVISIONS
+from reconciler.fsm.images import PRUNE_ALL_TAGS_RETENTION, expired_image_digests
+from reconciler.fsm.records import DeployTrigger, ReleaseGates, Source
+from tests.executor.admission_harness import AdmissionHarness
+from tests.executor.leader.test_same_image import admit_built, set_format
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+BUILT = 'build { args { MODE = "${var.mode}" } }'
+GATES = ReleaseGates(after="staging")
+
+
+def digest(number: int) -> str:
+    return f"sha256:{number:064x}"
+
+
+def commit(source: str, number: int, image: str = BUILT, mode: str = "fast") -> DeployRequest:
+    """Return the request for a commit with a service and a task."""
+    text = (
+        f'variables {{ mode = "{mode}" }}\n'
+        f'service "web" {{\n {image}\n port = 80\n cpu = 0.1\n}}\n'
+        f'task "report" {{\n {image}\n cpu = 0.1\n}}\n'
+    )
+    return DeployRequest(
+        files={"app.mill": text.encode(), "./": f"files{number}".encode()},
+        owner=source,
+        origin=DeployTrigger(kind="git", source=source, commit=f"{number:040x}"),
+    )
+
+
+def add_sources(harness: AdmissionHarness, gates: ReleaseGates | None = GATES) -> None:
+    set_format(harness, 7)
+    for source in (
+        Source(name="staging", url="file:///app", environment="staging"),
+        Source(name="prod", url="file:///app", gates=gates),
+    ):
+        harness.cluster.submit(c.PutSource(source))
+
+
+async def stage(harness: AdmissionHarness, request: DeployRequest, built: str = "") -> None:
+    """Deploy a commit to staging. If it needs a build, that yields the digest `built`."""
+    cluster = harness.cluster
+    for spec in (await harness.admission.admit(cluster.state, request)).unbuilt_specs[:1]:
+        repository, _, tag = spec.image.partition("/")[2].partition(":")
+        cluster.submit(
+            c.PushImage(
+                digest=built, size_bytes=1, repository=repository, tag=tag, nodes=("node-1",)
+            )
+        )
+    cluster.run_deploy((await admit_built(harness, request, built)).start)
+    sha = request.origin.commit
+    cluster.submit(c.RecordSourcePoll(name="staging", status="synced", head=sha, applied=sha))
+
+
+async def promote(harness: AdmissionHarness, request: DeployRequest) -> AdmittedDeploy:
+    return await harness.admission.admit(harness.cluster.state, request)
+
+
+def digests_of(admitted: AdmittedDeploy) -> set[str]:
+    return {change.digest for change in (*admitted.start.changes, *admitted.start.tasks)}
+
+
+@pytest.mark.parametrize("image", [BUILT, f'{BUILT}\n pull = "always"'])
+async def test_waiting_commit_keeps_its_image_while_staging_moves_on(
+    harness: AdmissionHarness, image: str
+) -> None:
+    add_sources(harness)
+    await stage(harness, commit("staging", 1, image), digest(1))
+    harness.cluster.submit(c.RecordSourcePoll(name="prod", status="gated", head=f"{1:040x}"))
+    for number in range(2, RETAINED_REVISIONS + 4):
+        await stage(harness, commit("staging", number, image), digest(number))
+    state = harness.cluster.state
+    expired = expired_image_digests(state, PRUNE_ALL_TAGS_RETENTION, state.time_ms + 10**10)
+    assert digest(1) not in expired
+    assert digest(2) in expired
+    admitted = await promote(harness, commit("prod", 1, image))
+    assert (digests_of(admitted), admitted.unbuilt_specs) == ({digest(1)}, ())
+    assert admitted.start.warnings == ()
+    harness.cluster.submit(c.SetReleaseGates("prod", None, was=GATES, by="ada"))
+    state = harness.cluster.state
+    assert digest(1) in expired_image_digests(
+        state, PRUNE_ALL_TAGS_RETENTION, state.time_ms + 10**10
+    )
+
+
+async def test_different_build_argument_causes_a_build_and_is_named(
+    harness: AdmissionHarness,
+) -> None:
+    add_sources(harness)
+    await stage(harness, commit("staging", 1), digest(1))
+    admitted = await promote(harness, commit("prod", 1, mode="safe"))
+    assert digests_of(admitted) == {""}
+    assert admitted.start.warnings[0] == (
+        "web does not get the image that staging ran: it needs its own build, because these "
+        "inputs differ: the build argument MODE"
+    )
+
+
+async def test_no_cache_builds_again_and_says_so(harness: AdmissionHarness) -> None:
+    add_sources(harness)
+    await stage(harness, commit("staging", 1), digest(1))
+    request = commit("prod", 1)
+    admitted = await promote(
+        harness, replace(request, origin=replace(request.origin, no_cache=True))
+    )
+    assert digests_of(admitted) == {""}
+    assert "because of --no-cache" in admitted.start.warnings[0]
+
+
+@pytest.mark.parametrize("gate_added_later", [False, True])
+async def test_external_tag_that_moved_after_staging_keeps_the_digest_of_staging(
+    harness: AdmissionHarness, gate_added_later: bool
+) -> None:
+    image = f'image = "{harness.host}/promoted:v1"'
+    add_sources(harness, None if gate_added_later else GATES)
+    staged = harness.push("promoted", "first")
+    await stage(harness, commit("staging", 1, image))
+    if gate_added_later:
+        harness.cluster.submit(c.SetReleaseGates("prod", GATES, was=None, by="ada"))
+    moved = harness.push("promoted", "second")
+    assert digests_of(await promote(harness, commit("prod", 1, image))) == {staged}
+    bypassing = await promote(harness, commit("prod", 2, image))
+    assert digests_of(bypassing) == {moved}
+    assert "staging has no record of running" in bypassing.start.warnings[0]
