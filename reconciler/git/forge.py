@@ -137,7 +137,6 @@ def build_status_request(
     """Build the status request in the forge's format. `receipt` is the hash of the latest receipt,
     which is thereby also recorded outside the cluster.
     """
-    name = _repository_name(parse_location(source.url), source.forge_url)
     github_state, gitlab_state = _COMMIT_STATES[commit_status.status]
     text = " ".join(commit_status.reason.split()) or {"synced": "deployed"}.get(
         commit_status.status, commit_status.status
@@ -151,17 +150,28 @@ def build_status_request(
     text = text if len(text) <= MAX_DESCRIPTION_CHARS else text[: MAX_DESCRIPTION_CHARS - 1] + "…"
     context = f"{OWN_STATUS_PREFIX}{source.name}{commit_status.context_suffix}"
     link = {"target_url": commit_status.url} if commit_status.url else {}
-    if source.forge_kind == "gitlab":
-        return CommitStatusRequest(
-            f"{source.forge_url}/projects/{quote(name, safe='')}/statuses/{commit_status.commit}",
-            {"PRIVATE-TOKEN": token},
-            {"state": gitlab_state, "name": context, "description": text} | link,
-        )
     return CommitStatusRequest(
-        f"{source.forge_url}/repos/{name}/statuses/{commit_status.commit}",
-        {"Authorization": f"token {token}", "Accept": "application/json"},
-        {"state": github_state, "context": context, "description": text} | link,
+        f"{forge_repository_url(source)}/statuses/{commit_status.commit}",
+        forge_auth_headers(source, token),
+        {"state": gitlab_state, "name": context, "description": text} | link
+        if source.forge_kind == "gitlab"
+        else {"state": github_state, "context": context, "description": text} | link,
     )
+
+
+def forge_repository_url(source: Source) -> str:
+    """Return the URL of a source's repository in its forge's API."""
+    name = _repository_name(parse_location(source.url), source.forge_url)
+    if source.forge_kind == "gitlab":
+        return f"{source.forge_url}/projects/{quote(name, safe='')}"
+    return f"{source.forge_url}/repos/{name}"
+
+
+def forge_auth_headers(source: Source, token: str) -> dict[str, str]:
+    """Return the request headers that authenticate to a source's forge."""
+    if source.forge_kind == "gitlab":
+        return {"PRIVATE-TOKEN": token}
+    return {"Authorization": f"token {token}", "Accept": "application/json"}
 
 
 def _repository_name(location: GitLocation, api_url: str) -> str:
@@ -179,10 +189,10 @@ async def send_status_once(source: Source, commit_status: CommitStatus, token: s
         response = await post_json(url, headers, body)
     except HttpRequestError as error:
         return _format_no_response(source, error)
-    return _format_forge_error(source, response.status_code, response.content)
+    return format_forge_error(source, response.status_code, response.content)
 
 
-def _format_forge_error(source: Source, status: int, body: bytes) -> str:
+def format_forge_error(source: Source, status: int, body: bytes) -> str:
     """Return an error message that quotes the forge's response, or "" for a successful response."""
     if status < 300:
         return ""
@@ -270,7 +280,7 @@ class CommitStatusReporter:
         except HttpRequestError as error:
             self._problems[source.name] = _format_no_response(source, error)
             return 0.0
-        rejection = _format_forge_error(source, response.status_code, response.content)
+        rejection = format_forge_error(source, response.status_code, response.content)
         wait_s = retry_after_s(response.status_code, response.headers)
         if (
             response.status_code >= 500

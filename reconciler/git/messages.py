@@ -51,6 +51,7 @@ class GitQuery(msgspec.Struct, frozen=True, kw_only=True):
     is moved if `branch` is "".
     `below`: list the refs with these prefixes instead of reading the branch.
     `tags`: list only the highest tag that matches this pattern, instead of reading the branch.
+    `ancestry`: only check that `commit` descends from `since`.
     `times_of`: return the timestamps of these commits.
     `folder`: send the files of the build context with this content hash.
     """
@@ -68,6 +69,7 @@ class GitQuery(msgspec.Struct, frozen=True, kw_only=True):
     message: str = ""
     below: tuple[str, ...] = ()
     tags: str = ""
+    ancestry: bool = False
     times_of: tuple[str, ...] = ()
     folder: str = ""
 

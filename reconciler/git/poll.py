@@ -231,6 +231,34 @@ class RepositoryPoller:
         )
         return result
 
+    async def is_ancestor(
+        self,
+        location: GitLocation,
+        branch: str,
+        ancestor: str,
+        descendant: str,
+        *,
+        credentials: GitCredentials | None = None,
+    ) -> bool | RepositoryUnreachable:
+        """Return whether the commit `descendant` is known to descend from `ancestor`."""
+        try:
+            location = await self._resolve_location(location)
+        except MillError as error:
+            return RepositoryUnreachable(error.what)
+        target = GitQuery(
+            location=location,
+            branch=branch,
+            credentials=credentials,
+            commit=descendant,
+            since=ancestor,
+            ancestry=True,
+        )
+        async with self._fetch_slots:
+            result = await self._run_commit_query(target, DEFAULT_READ_TIMEOUT_S)
+        return (
+            result if isinstance(result, RepositoryUnreachable) else isinstance(result, BranchHead)
+        )
+
     async def write_commit(
         self,
         location: GitLocation,

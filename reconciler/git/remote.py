@@ -170,6 +170,25 @@ def _check_rewrite(
     return msgspec.structs.replace(manifests, rewrites=target.since) if is_rewritten else manifests
 
 
+def check_ancestry(target: GitQuery, limits: GitReadLimits) -> BranchHead | CommitRejected:
+    """Return `target.commit` if it descends from `target.since`. Reject it if it does not, or if
+    the history is too long to tell.
+    """
+    try:
+        if target.location.kind == "local":
+            with open_local_repo(target) as repo:
+                is_unrelated = detect_history_rewrite(
+                    target.commit, target.since, lambda sha: _find_local_object(repo, sha)
+                )
+        else:
+            is_unrelated = _detect_remote_rewrite(target, limits)
+    except FetchTooLargeError:
+        is_unrelated = None
+    if is_unrelated is False:
+        return BranchHead(target.commit)
+    return CommitRejected(f"it is not known to descend from {target.since}", target.commit)
+
+
 def _find_local_object(repo: Repo, sha: ObjectID) -> ShaFile | None:
     try:
         return repo.object_store[sha]

@@ -10,6 +10,7 @@ import asyncio
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Protocol, assert_never
 
 import msgspec
@@ -17,7 +18,7 @@ import structlog
 
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable, Unprocessable
 from reconciler.fsm.commands import RecordSourcePoll, ReleaseSourceHold
-from reconciler.fsm.records import Deploy, Source, hosted_repository_name
+from reconciler.fsm.records import Deploy, GateProgress, Source, hosted_repository_name
 from reconciler.fsm.sealing import deploy_key_secret_name
 from reconciler.fsm.state import State
 from reconciler.git.decide import (
@@ -40,6 +41,8 @@ from reconciler.git.decide import (
     reject_unapproved_commit,
     sync_result_from_error,
 )
+from reconciler.git.gate_decisions import describe_closed_gates
+from reconciler.git.gatekeeper import Gatekeeper, GateReaders, seconds_until_gates_may_open
 from reconciler.git.location import GitCredentials, GitLocation, parse_credentials, parse_location
 from reconciler.git.messages import (
     NO_VARIABLES,
@@ -70,6 +73,8 @@ MIN_REQUESTED_POLL_INTERVAL_S = 1.0
 """The minimum time between polls that webhooks trigger, so that replaying a webhook costs no more
 than a short poll interval.
 """
+REPAIR_RETRY_DELAY_S = 60.0
+"""The time between attempts to rebuild a lost image while a newer commit is gated."""
 
 
 class ReadCommit(Protocol):
@@ -127,7 +132,9 @@ the next leader finds it in the log. Without `SyncOptions.allow_empty`, it retur
 class _SourcePollState:
     """The leader's in-memory state for one source. Losing it costs only one more read."""
 
-    def __init__(self) -> None:
+    def __init__(self, gatekeeper: Gatekeeper) -> None:
+        self.gatekeeper = gatekeeper
+        self.next_repair_at = 0.0  # when a lost image may next be rebuilt behind closed gates
         self.settled_head = ""
         self.retry_commit: CommitManifests | None = None
         self.retry_at = 0.0
@@ -159,6 +166,7 @@ class SourceController:
         read_secret: ReadSecret,
         *,
         chance: Callable[[], float] = random.random,
+        gate_readers: GateReaders | None = None,
         tag_poller: TagPoller | None = None,
     ) -> None:
         self._ledger = ledger
@@ -166,6 +174,7 @@ class SourceController:
         self._deploy_commit = deploy_commit
         self._read_secret = read_secret
         self._random = chance
+        self._gate_readers = gate_readers
         self._tag_poller = tag_poller
         self._poll_states: dict[str, _SourcePollState] = {}
         self.image_update_status: dict[str, str] = {}
@@ -188,7 +197,7 @@ class SourceController:
                         tasks.pop(name)[1].cancel()
                         self._poll_states.pop(name, None)
                     for name in sorted(desired.keys() - tasks.keys()):
-                        poll_state = self._poll_states[name] = _SourcePollState()
+                        poll_state = self._poll_states[name] = self._create_poll_state()
                         work = self._run_source_loop(name, poll_state)
                         url = state.sources[name].url
                         if url.startswith(DIRECTORY_URL_PREFIX):
@@ -200,6 +209,15 @@ class SourceController:
                     await self._wait_for_state_change(state)
         finally:
             self._poll_states.clear()
+
+    def _create_poll_state(self) -> _SourcePollState:
+        return _SourcePollState(
+            Gatekeeper(self._ledger, self._gate_readers, self._locate, self._read_secret)
+        )
+
+    def _locate(self, source: Source) -> tuple[GitLocation, GitCredentials | None]:
+        location = parse_location(source.url)
+        return location, load_source_credentials(source, location, self._read_secret)
 
     # frozen, so shared safely
     def sync_now(self, name: str, options: SyncOptions = SyncOptions()) -> None:  # noqa: B008
@@ -220,7 +238,8 @@ class SourceController:
         if poll_state is None:
             return  # the source was just added, and will be polled at once anyway
         poll_state.sync_options |= options
-        poll_state.retry_at = 0.0
+        poll_state.retry_at = poll_state.next_repair_at = 0.0
+        poll_state.gatekeeper.expire_checks()
         if needs_redeploy_for_lost_image(self._ledger.state, self._get_source(name)):
             poll_state.settled_head = ""
         poll_state.wake.set()
@@ -253,7 +272,7 @@ class SourceController:
         unknown source.
         """
         source = self._get_source(name)
-        poll_state = self._poll_states.get(name, _SourcePollState())
+        poll_state = self._poll_states.get(name, self._create_poll_state())
         # From here on, the result of a poll in progress cannot change the status back.
         poll_state.suspended = True
         try:
@@ -342,7 +361,17 @@ class SourceController:
         # States share their unchanged parts; a false positive costs one poll.
         secrets = state.secrets is not previous.secrets
         pushed = state.repositories is not previous.repositories
+        may_affect_gates = state.sources is not previous.sources or (
+            state.deploys is not previous.deploys
+        )
         for name, poll_state in sorted(self._poll_states.items()):
+            if (
+                may_affect_gates
+                and name in state.sources
+                and poll_state.gatekeeper.have_inputs_changed(state, state.sources[name])
+            ):
+                poll_state.retry_at = 0.0
+                poll_state.wake.set()
             if pushed and name in state.sources and hosted_repository_name(state.sources[name].url):
                 poll_state.wake.set()
             if poll_state.retry_commit is not None and (
@@ -418,6 +447,8 @@ class SourceController:
         wait_s = next_poll_delay_s(
             poll_ms, poll_state.failed_polls, self._random(), poll_state.retry_after_s
         )
+        if source is not None and not poll_state.failed_polls:
+            wait_s = min(wait_s, seconds_until_gates_may_open(source, self._ledger.clock.wall_ms()))
         poll_state.next_poll_ms = self._ledger.clock.wall_ms() + round(wait_s * 1000)
         try:
             # Not asyncio.wait_for: before Python 3.12 it drops a cancellation that coincides with
@@ -438,6 +469,7 @@ class SourceController:
         if self._is_suspended(source):
             return
         await self._record_rewrite(source, poll_result)
+        options |= poll_state.gatekeeper.take_confirmations(poll_result)
         if poll_state.no_cache_pending:
             options |= SyncOptions(no_cache=True)
         poll_state.no_cache_pending = options.no_cache
@@ -457,9 +489,67 @@ class SourceController:
                     poll_state.retry_commit, poll_state.failed_attempts = None, 0
                 await self._record(command)
             case DeployCommitDecision(commit):
-                await self._apply(source, commit, poll_state, options)
+                verdict = await poll_state.gatekeeper.evaluate(source, commit)
+                source = self._ledger.state.sources.get(source.name, source)
+                if self._is_suspended(source):
+                    return
+                if verdict is None or verdict.is_open:
+                    await self._apply(source, commit, poll_state, options)
+                else:
+                    reason = describe_closed_gates(verdict)
+                    await self._wait_at_gates(source, commit, reason, poll_state, options)
             case _:
                 assert_never(decision)
+
+    async def _wait_at_gates(
+        self,
+        source: Source,
+        commit: CommitManifests,
+        reason: str,
+        poll_state: _SourcePollState,
+        options: SyncOptions,
+    ) -> None:
+        """Record that a commit is gated, and keep it so that each poll evaluates its gates."""
+        poll_state.settled_head, poll_state.retry_commit = commit.sha, commit
+        poll_state.failed_polls = poll_state.failed_attempts = 0
+        poll_state.retry_at = poll_state.retry_after_s = 0.0
+        poll_state.gatekeeper.keep_confirmations(commit.sha, options)
+        await self._record(make_source_status_command(source, "gated", reason, head=commit.sha))
+        await self._repair_applied_commit(source, poll_state, options)
+
+    async def _repair_applied_commit(
+        self, source: Source, poll_state: _SourcePollState, options: SyncOptions
+    ) -> None:
+        """Deploy the running commit again, if a user discards a hotfix or an image was lost.
+
+        Without gates, the deploy of the newer commit would do that. A resumed source is different:
+        its running commit is the one that was rolled back, so it waits for the newer one.
+        """
+        discards = tuple(name for name in options.discards if name not in source.resumed)
+        now = asyncio.get_running_loop().time()
+        is_image_lost = (
+            now >= poll_state.next_repair_at
+            and source.applied not in source.quarantined
+            and needs_redeploy_for_lost_image(self._ledger.state, source)
+        )
+        if source.hold or not source.applied:
+            return
+        if not (options.discard_hotfix or discards or is_image_lost):
+            return
+        poll_state.next_repair_at = now + REPAIR_RETRY_DELAY_S
+        applied = await poll_state.gatekeeper.read_commit(source, source.applied)
+        if not isinstance(applied, CommitManifests):
+            log.warning("applied_commit_not_read", source=source.name, result=repr(applied))
+            return
+        no_cache_pending = poll_state.no_cache_pending  # it is meant for the newer commit
+        await self._apply(
+            source,
+            applied,
+            poll_state,
+            SyncOptions(discard_hotfix=options.discard_hotfix, discards=discards),
+        )
+        poll_state.no_cache_pending = no_cache_pending
+        poll_state.wake.set()  # to show the waiting commit again
 
     async def _record_rewrite(self, source: Source, poll_result: PollResult) -> None:
         """Record, once, that the branch was rewritten. The new head is still deployed."""
@@ -518,7 +608,12 @@ class SourceController:
             or (image_lost and not poll_state.settled_head and last not in source.quarantined)
         ):
             last = ""
-        poll_result = await self._poll(source, last)
+        if source.gates is not None and source.gates.after:
+            poll_result = await poll_state.gatekeeper.select_commit(
+                source, last, partial(self._poll, source), retry=options.forced
+            )
+        else:
+            poll_result = await self._poll(source, last)
         retry = poll_state.retry_commit
         if (
             isinstance(poll_result, BranchUnchanged)
@@ -581,7 +676,8 @@ class SourceController:
                 source, deploy = state.sources.get(name), find_building_deploy(state, name)
                 if source is None or deploy is None:
                     return
-                if self._is_suspended(source):
+                # The newer commit of a gated source may never pass, so it replaces no build.
+                if self._is_suspended(source) or source.gates is not None:
                     continue
                 head = reject_unapproved_commit(
                     state, source, await self._poll(source, last or deploy.origin.commit)
@@ -698,6 +794,8 @@ def _source_identity(source: Source) -> tuple[str, ...]:
         rewritten_ms=0,
         hold=None,
         resumed=(),
+        gates=None,
+        gate_progress=GateProgress(),
         seen_tags=(),
     )
     return tuple(map(str, msgspec.structs.astuple(settings)))

@@ -37,6 +37,7 @@ from reconciler.git.messages import (
 from reconciler.git.reftable import read_refs, uses_reftable
 from reconciler.git.remote import (
     FetchTooLargeError,
+    check_ancestry,
     create_git_client,
     fetch_pack,
     full_ref_name,
@@ -78,6 +79,8 @@ def run_query(target: GitQuery, limits: GitReadLimits, mode: ReaderMode) -> GitQ
             return _read_refs(target)
         if target.tags:
             return read_highest_tag(target)
+        if target.ancestry:
+            return check_ancestry(target, limits)
         if target.times_of:
             return _read_commit_times(target, limits)
         return read_branch_head(target, limits) if mode == "heads" else read_commit(target, limits)

@@ -13,6 +13,7 @@ import re
 import ssl
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import aclosing
 from email.utils import parsedate_to_datetime
 from functools import lru_cache
 from pathlib import Path
@@ -220,6 +221,25 @@ def retry_after_s(status: int, headers: Mapping[str, str]) -> float:
     return min(max(retry_at - now, 0.0), MAX_RETRY_AFTER_S)
 
 
+DEFAULT_RATE_LIMIT_DELAY_S = 60.0
+
+
+def rate_limit_delay_s(status: int, headers: Mapping[str, str]) -> float:
+    """Return how long to pause after a response that reports a rate limit, or 0 for another one.
+
+    Without Retry-After, GitHub and GitLab send the time at which the limit is reset.
+    """
+    if delay_s := retry_after_s(status, headers):
+        return delay_s
+    if status != 429 and (status, headers.get("X-RateLimit-Remaining")) != (403, "0"):
+        return 0.0
+    reset = headers.get("X-RateLimit-Reset") or headers.get("RateLimit-Reset", "")
+    if not re.fullmatch(r"[0-9]{10}", reset):
+        return DEFAULT_RATE_LIMIT_DELAY_S
+    now = _parse_http_date(headers.get("Date", "")) or time.time()
+    return min(max(int(reset) - now, 1.0), MAX_RETRY_AFTER_S)
+
+
 def _parse_http_date(value: str) -> float | None:
     try:
         return parsedate_to_datetime(value).timestamp()
@@ -277,6 +297,33 @@ async def post_json(url: str, headers: dict[str, str], body: dict[str, str]) -> 
                 break
             url = str(response.next_request.url)
     return response
+
+
+async def get_with_size_limit(
+    url: str, headers: dict[str, str], max_bytes: int
+) -> tuple[int, Mapping[str, str], bytes]:
+    """GET a URL, and return the status, headers and body. Redirects are handled as in `post_json`.
+
+    Raises HttpRequestError if there is no response, or its body exceeds `max_bytes`.
+    """
+    async with outbound_client() as client:
+        for _ in range(MAX_REDIRECTS):
+            try:
+                request = client.build_request("GET", url, headers=headers)
+            except UnicodeEncodeError:
+                raise httpx.LocalProtocolError(_INVALID_HEADER_MESSAGE) from None
+            response = await client.send(request, stream=True, follow_redirects=False)
+            body = bytearray()
+            async with aclosing(response):
+                async for chunk in response.aiter_bytes():
+                    body += chunk
+                    if len(body) > max_bytes:
+                        raise httpx.DecodingError(f"the response exceeds {max_bytes >> 20} MiB")
+            redirect = response.next_request
+            if redirect is None or not _is_same_server(response.url, redirect.url):
+                break
+            url = str(redirect.url)
+    return response.status_code, response.headers, bytes(body)
 
 
 def _is_same_server(server: httpx.URL, other: httpx.URL) -> bool:

@@ -13,6 +13,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.records import Source
 from reconciler.fsm.state import State
 from reconciler.git.decide import CommitDeployer
+from reconciler.git.gatekeeper import GateReaders
 from reconciler.git.messages import PollResult
 from reconciler.git.poll import RepositoryPoller
 from reconciler.git.source_controller import SourceController
@@ -123,6 +124,7 @@ def create_leader(
             counting_poll,
             CommitDeployer(ledger, executor.start, executor.count_services),
             SECRETS.get,
+            gate_readers=GateReaders(poller),
             tag_poller=TagPoller(ledger, poller),
         ),
     )
