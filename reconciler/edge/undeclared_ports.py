@@ -21,7 +21,12 @@ from reconciler.edge.table import (
 from reconciler.errors import MillError
 from reconciler.fsm.state import State
 from reconciler.net.netns import NodeNetworkLayout
-from reconciler.net.service_nat import ServiceNat, delete_stale_udp_flows, ensure_service_nat
+from reconciler.net.service_nat import (
+    ServiceNat,
+    delete_stale_udp_flows,
+    ensure_service_nat,
+    has_removed_backends,
+)
 
 log = structlog.get_logger()
 
@@ -84,14 +89,17 @@ class ServiceNatController:
         self._desired = nat
         # nftables is optional for `mill dev`, which reports once that it is missing.
         if nat != self._applied and not self.warning and shutil.which("nft"):
+            before = self._applied
             await self._load_rules()
-            self._needs_follow_up.set()
+            if self.warning or before is None or has_removed_backends(before, nat):
+                self._needs_follow_up.set()
 
     async def run(self) -> None:
         """Retry failed updates of the NAT rules and delete stale tracked UDP flows, until
         cancelled.
 
-        Listing the flows walks the kernel's whole table, so deploys do not wait for it.
+        Listing the flows walks the kernel's whole table, which takes about 10 ms of CPU time. So
+        it is done only after a backend was removed, and deploys do not wait for it.
         """
         while True:
             await self._needs_follow_up.wait()

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
 import socket
 import struct
 from collections.abc import Iterable
@@ -67,17 +68,28 @@ async def ensure_service_nat(
     )
 
 
+def has_removed_backends(before: ServiceNat, after: ServiceNat) -> bool:
+    """Return True if a service has lost a backend, which is the only change that makes tracked UDP
+    flows stale.
+    """
+    return any(
+        not set(addresses).issubset(after.backends.get(vip, ()))
+        for vip, addresses in before.backends.items()
+    )
+
+
 async def delete_stale_udp_flows(layout: NodeNetworkLayout, nat: ServiceNat) -> None:
     """Delete the conntrack entries of UDP flows that do not lead to a current backend of their
     service.
 
-    The kernel then chooses a backend again. Otherwise a flow keeps its translation, or its lack of
-    one, for as long as the client keeps sending. Raises OSError or `NetworkSetupError`.
+    The kernel then chooses a backend again. Otherwise a flow keeps its translation for as long as
+    the client keeps sending. Raises OSError or `NetworkSetupError`.
     """
+    service_network = ipaddress.ip_network(layout.addresses.service_network)
 
     def is_stale(destination: str, actual_destination: str) -> bool:
-        if destination in nat.backends:
-            return actual_destination not in nat.backends[destination]
+        if ipaddress.ip_address(destination) in service_network:
+            return actual_destination not in nat.backends.get(destination, ())
         return destination != actual_destination
 
     await asyncio.to_thread(delete_udp_flows, layout.node_netns_path, is_stale)
@@ -97,6 +109,10 @@ def build_service_nat_rules(layout: NodeNetworkLayout, nat: ServiceNat) -> list[
             "type filter hook prerouting priority raw",
             f"ip daddr {{ {node_addresses} }} notrack",
             "ip daddr . meta l4proto . th dport @proxied notrack",
+            # A tracked flow would stay untranslated after its service gets a backend. Replies to
+            # hairpin flows are addressed to the first service address, and must stay tracked.
+            f"meta l4proto udp ip daddr {layout.addresses.service_network} "
+            f"ip daddr != {layout.addresses.service_address(0)} ip daddr != @served notrack",
         ),
         "untracked_out": (
             "type filter hook output priority raw",
@@ -119,6 +135,7 @@ def build_service_nat_rules(layout: NodeNetworkLayout, nat: ServiceNat) -> list[
     lines += [
         f"add table {NAT_TABLE}",
         f"add set {NAT_TABLE} proxied {{ type ipv4_addr . inet_proto . inet_service; }}",
+        f"add set {NAT_TABLE} served {{ type ipv4_addr; }}",
         f"add map {NAT_TABLE} replicas {{ type ipv4_addr : verdict; }}",
         f"add map {NAT_TABLE} backends {{ type ipv4_addr . mark : ipv4_addr; }}",
     ]
@@ -135,6 +152,7 @@ def build_service_nat_rules(layout: NodeNetworkLayout, nat: ServiceNat) -> list[
     return [
         *lines,
         *_add_elements("proxied", (" . ".join(map(str, entry)) for entry in sorted(nat.proxied))),
+        *_add_elements("served", nat.backends),
         *_add_elements("replicas", (f"{vip} : goto choose_{len(ips)}" for vip, ips in backends)),
         *_add_elements(
             "backends",
@@ -154,6 +172,7 @@ def _encode_elements(nat: ServiceNat) -> dict[str, SetElements]:
             pack_ip(vip) + struct.pack("!B3xH2x", _PROTOCOL_NUMBERS[protocol], port): None
             for vip, protocol, port in nat.proxied
         },
+        "served": dict.fromkeys(map(pack_ip, nat.backends)),
         "replicas": {pack_ip(vip): f"choose_{len(ips)}" for vip, ips in nat.backends.items()},
         "backends": {
             pack_ip(vip) + struct.pack("=I", index): pack_ip(ip)

@@ -129,7 +129,8 @@ async def test_udp_flow_follows_the_service_and_tcp_connection_keeps_its_allocat
         flow.send(b"ping")
         with pytest.raises(ConnectionRefusedError):  # the service has no allocation yet
             flow.recv(4)
-        await load(containers, ServiceNat({VIP: (SHOP_ON_NODE_1,)}))
+        for layout in containers.layouts:  # a new backend needs no flows to be deleted
+            await ensure_service_nat(layout, ServiceNat({VIP: (SHOP_ON_NODE_1,)}))
         assert_round_trip(flow, old)
         connection = connect(stack, caller, TCP)
         await load(containers, ServiceNat({VIP: (SHOP_ON_NODE_2,)}))
