@@ -69,6 +69,11 @@ DRAIN_POLL_INTERVAL_S = 0.1
 each counts as busy, because Envoy acknowledges a change just before its workers apply it.
 """
 
+STARTING_REPORT_DELAY_S = 0.5
+"""The longest delay in reporting the served index while deploys are only starting containers. They
+write several entries per container, and wait for the edges only after their commit.
+"""
+
 T = TypeVar("T")
 
 
@@ -107,6 +112,7 @@ class EdgeController:
         self._avoided_networks: frozenset[str] = frozenset()
         self._zone: messages.Zone | None = None
         self._confirmed_index = 0
+        self._delayed_report: asyncio.TimerHandle | None = None
         self._busy_ips: frozenset[str] = frozenset()
         self._draining: dict[tuple[str, int], str] = {}
         self._error = ""
@@ -183,6 +189,7 @@ class EdgeController:
                     group.create_task(self._nat.run())
                 group.create_task(self._watch_state(ledger, state))
         finally:
+            self._cancel_delayed_report()
             await self._supervisor.stop()
             await self._dns.close()
 
@@ -207,7 +214,7 @@ class EdgeController:
         attempted, served = state, await self._publish_all(state)
         while True:
             if served:
-                self._confirm(state.index)
+                self._confirm(state)
             state = await self._wait_for_change(ledger, state)
             if self._republish.is_set() or (not served and self._consume_due_retry()):
                 self._republish.clear()
@@ -367,10 +374,26 @@ class EdgeController:
             self._busy_ips = frozenset(ips)
             self._on_change()
 
-    def _confirm(self, index: int) -> None:
-        if index > self._confirmed_index:
-            self._confirmed_index = index
-            self._on_change()
+    def _confirm(self, state: State) -> None:
+        if state.index <= self._confirmed_index:
+            return
+        self._confirmed_index = state.index
+        deploys = state.running_deploys()
+        if not deploys or any(item.committed or item.outcome != "running" for item in deploys):
+            self._report_confirmed_index()
+        elif self._delayed_report is None:
+            self._delayed_report = asyncio.get_running_loop().call_later(
+                STARTING_REPORT_DELAY_S, self._report_confirmed_index
+            )
+
+    def _report_confirmed_index(self) -> None:
+        self._cancel_delayed_report()
+        self._on_change()
+
+    def _cancel_delayed_report(self) -> None:
+        if self._delayed_report is not None:
+            self._delayed_report.cancel()
+            self._delayed_report = None
 
     def _set_error(self, error: str) -> None:
         if error != self._error:

@@ -99,7 +99,7 @@ class DnsProcess:
         failures.
         """
         async with self._connecting:
-            fingerprint = await asyncio.to_thread(self._fingerprint)
+            fingerprint = self._fingerprint()
             if self._tasks and fingerprint == self._active_fingerprint:
                 return
             await self._cancel_tasks()
