@@ -618,5 +618,6 @@ def end_preview(state: State, command: c.EndPreview) -> State:
         backups=copy_mapping_without_keys(state.backups, *without_snapshots),
         sources=copy_mapping_without_keys(state.sources, name),
         previewed=copy_mapping_without_keys(state.previewed, name),
+        secrets={key: secret for key, secret in state.secrets.items() if secret.source != name},
     )
     return emit_event(state, "", Note(kind="preview_ended", subject=name))

@@ -308,7 +308,11 @@ def extract_backup_contents(state: State) -> BackupContents:
         time_ms=state.time_ms,
         services=services,
         specs={key: state.specs[key] for key in sorted(spec_hashes)},
-        secrets=dict(sorted(state.secrets.items())),
+        secrets={
+            name: secret
+            for name, secret in sorted(state.secrets.items())
+            if secret.source not in state.previewed
+        },
         sources={
             name: _suspend_source(s)
             for name, s in sorted(state.sources.items())

@@ -124,13 +124,21 @@ class SecretVersion(Record, frozen=True):
 
 
 class Secret(Record, frozen=True):
-    """A secret and its versions, oldest first; a new revision pins the last. `registries`: the
-    hosts to which an admin has allowed it to be sent as `registry_auth`.
+    """A secret and its versions, in the order in which they became current; a new revision pins the
+    last.
+
+    - `registries`: the hosts to which an admin has allowed it to be sent as `registry_auth`.
+    - `source`: the git source that may write it; "" if it is set manually.
+    - `file`: its SOPS file or, if it is `generated`, the manifest with its block; "" if the source
+      does not declare it at present.
     """
 
     name: str
     versions: tuple[SecretVersion, ...]
     registries: tuple[str, ...] = added_in(5, ())
+    source: str = added_in(7, "")
+    file: str = added_in(7, "")
+    generated: bool = added_in(7, False)
 
 
 class SecretPin(Record, frozen=True, order=True):
@@ -138,6 +146,30 @@ class SecretPin(Record, frozen=True, order=True):
 
     name: str
     version: int
+
+
+class SecretChange(Record, frozen=True, kw_only=True, since=7):
+    """A deploy's change to a declared secret: `version` becomes current in place of
+    `previous_version` (0 for a new secret). They are equal if only the declaration changes.
+
+    `value` is the new version until the secret holds it. The other fields are those of `Secret`.
+    """
+
+    name: str
+    version: int
+    previous_version: int = 0
+    value: SealedText | None = None
+    source: str = ""
+    file: str = ""
+    generated: bool = False
+
+    @property
+    def changes_value(self) -> bool:
+        return self.version != self.previous_version
+
+    @property
+    def is_new_generated_value(self) -> bool:
+        return self.generated and not self.previous_version
 
 
 class Revision(Record, frozen=True, kw_only=True):
@@ -536,6 +568,9 @@ class Deploy(Record, frozen=True, kw_only=True):
     removed: tuple[Service, ...] = added_in(6, ())
     """The services that this commit removes, so that a rollback can restore them."""
     watched_requests: int | None = added_in(6, None)
+    secrets: tuple[SecretChange, ...] = added_in(7, ())
+    secret_versions: tuple[SecretPin, ...] = added_in(7, ())
+    """The version of each secret that the commit reads from a file, for a rollback to it."""
 
     @property
     def is_finished(self) -> bool:

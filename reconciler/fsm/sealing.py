@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import string
 from collections.abc import Callable
 from typing import Protocol
 
+import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
@@ -18,6 +20,10 @@ from reconciler.fsm.state import State
 
 NONCE_BYTES = 12
 KEY_BYTES = 32
+MAX_SECRET_VALUE_BYTES = 256 * 1024
+"""Half the size limit of a log entry."""
+_GENERATED_ALPHABET = string.ascii_letters + string.digits
+_AGE_KEY_PREFIX = "age key of "
 
 
 class DecryptionError(MillError):
@@ -39,6 +45,29 @@ def encrypt_with_new_nonce(
     """
     nonce = random(NONCE_BYTES)
     return SealedText(nonce, encrypt_secret_value(key, nonce, name, value))
+
+
+class SecretSealer(msgspec.Struct, frozen=True):
+    """Encrypts new values of secrets with the cluster key."""
+
+    cluster_key: bytes
+    random_bytes: Callable[[int], bytes]
+
+    def seal(self, name: str, value: str) -> SealedText:
+        return encrypt_with_new_nonce(self.cluster_key, self.random_bytes, name, value)
+
+    def seal_random_text(self, name: str, length: int) -> SealedText:
+        """Encrypt a new value of `length` random letters and digits."""
+        base = len(_GENERATED_ALPHABET)
+        number = int.from_bytes(self.random_bytes(length + 16))  # the surplus removes any bias
+        characters = []
+        for _ in range(length):
+            number, digit = divmod(number, base)
+            characters.append(_GENERATED_ALPHABET[digit])
+        return self.seal(name, "".join(characters))
+
+    def __repr__(self) -> str:
+        return "SecretSealer(***)"
 
 
 class SealedValue(Protocol):
@@ -105,6 +134,18 @@ def webhook_secret_name(source: str) -> str:
 def deploy_key_secret_name(source: str) -> str:
     """Return the name of the secret that holds the private SSH key generated for a source."""
     return f"git.{source}.key"
+
+
+def age_key_secret_name(source: str) -> str:
+    """Return the name of the secret that holds a source's private age key.
+
+    It has spaces, so no manifest or request can name it, even after the source is removed.
+    """
+    return _AGE_KEY_PREFIX + source
+
+
+def is_age_key_secret_name(name: str) -> bool:
+    return name.startswith(_AGE_KEY_PREFIX)
 
 
 def generated_secret_names(state: State) -> frozenset[str]:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from reconciler.language.environment import unshared_build_secret_problems
 from reconciler.language.read import ManifestReadResult
+from reconciler.language.secret_blocks import SecretDeclaration
 from reconciler.language.source import Problem
 from reconciler.language.spec import (
     Manifest,
@@ -43,6 +44,8 @@ from reconciler.language.suffixed_names import (
 MAX_DNS_LABEL_CHARS = 63
 """The maximum length of one label of a host name (RFC 1035)."""
 WILDCARD_HOST = "*"
+DEFAULT_GENERATED_CHARS = 32
+"""The length of the value that a preview gets in place of a secret from a file."""
 
 
 class PreviewNamespace(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,9 +111,13 @@ def rewrite_for_preview(
         if not item.ephemeral
     }
     environment = namespace.environment
+    own_secrets = _own_secret_declarations(reading, namespace)
+    rewriter = _PreviewSpecRewriter(manifest, namespace, hosts, own_secrets)
     return PreviewManifest(
-        _PreviewSpecRewriter(manifest, namespace, hosts).rewrite_manifest(reading),
-        tuple(_find_forbidden_references(reading, namespace)),
+        replace(
+            rewriter.rewrite_manifest(reading), secrets=tuple(own_secrets.values()), sops_files={}
+        ),
+        tuple(_find_forbidden_references(reading, namespace, own_secrets)),
         {
             suffixed_name(name, namespace.slug): suffixed_name(name, environment)
             if environment
@@ -118,6 +125,33 @@ def rewrite_for_preview(
             for name in sorted(persistent_volumes)
         },
     )
+
+
+def _own_secret_declarations(
+    reading: ManifestReadResult, namespace: PreviewNamespace
+) -> dict[str, SecretDeclaration]:
+    """Map each declared secret that the preview generates for itself to its rewritten block.
+
+    That includes secrets from files, because a preview never decrypts. It excludes those that an
+    admin allowed, and those that a build, a registry or a route's `auth` needs: a random value
+    would not work there.
+    """
+    uses: dict[str, set[str]] = {}
+    for spec in (*reading.manifest.services, *reading.manifest.tasks):
+        for resource in referenced_resources(spec):
+            if resource.kind == "secret" and resource.use not in ("certificate", "backup"):
+                uses.setdefault(resource.name, set()).add(resource.use)
+    return {
+        block.name: replace(
+            block,
+            name=environment_secret_name(block.name, namespace.name, ()),
+            generated_chars=block.generated_chars or DEFAULT_GENERATED_CHARS,
+            sops_file="",
+        )
+        for block in reading.secrets
+        if uses.get(block.name) == {"read"}
+        and not matches_any_pattern(block.name, namespace.secrets)
+    }
 
 
 def map_preview_hosts(manifest_hosts: Iterable[str], namespace: PreviewNamespace) -> dict[str, str]:
@@ -182,7 +216,11 @@ class _PreviewSpecRewriter(SpecRewriter):
     """Rewrites service and task specs for one preview."""
 
     def __init__(
-        self, manifest: Manifest, namespace: PreviewNamespace, hosts: Mapping[str, str]
+        self,
+        manifest: Manifest,
+        namespace: PreviewNamespace,
+        hosts: Mapping[str, str],
+        own_secrets: Mapping[str, SecretDeclaration],
     ) -> None:
         default_env = {
             "MILL_PREVIEW": namespace.slug,
@@ -191,6 +229,7 @@ class _PreviewSpecRewriter(SpecRewriter):
         }
         super().__init__(manifest, namespace.slug, hosts, default_env)
         self._namespace = namespace
+        self._own_secrets = own_secrets
 
     def rewrite_service(self, spec: ServiceSpec) -> ServiceSpec:
         """Rewrite a service to have at most one replica and no watch period."""
@@ -209,7 +248,9 @@ class _PreviewSpecRewriter(SpecRewriter):
         return replace(super().rewrite_task(spec), schedule="")
 
     def rename_secret(self, name: str) -> str:
-        """Return the name that the preview's parent source uses for a secret."""
+        """Return the preview's own name for a secret, or else that of its parent source."""
+        if name in self._own_secrets:
+            return self._own_secrets[name].name
         namespace = self._namespace
         if not namespace.environment:
             return name
@@ -232,7 +273,7 @@ class _PreviewSpecRewriter(SpecRewriter):
 
 
 def _find_forbidden_references(
-    reading: ManifestReadResult, namespace: PreviewNamespace
+    reading: ManifestReadResult, namespace: PreviewNamespace, own_secrets: Iterable[str]
 ) -> Iterable[Problem]:
     """Yield a problem for each secret not allowed in previews and each service of
     another manifest.
@@ -241,7 +282,7 @@ def _find_forbidden_references(
     names = {spec.name for spec in specs}
     for spec in specs:
         required = _required_secrets(spec)
-        for name in sorted(required):
+        for name in sorted(required.keys() - own_secrets):
             if not matches_any_pattern(name, namespace.secrets):
                 yield problem_at_reference(
                     reading,

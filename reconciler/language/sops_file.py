@@ -1,4 +1,4 @@
-"""Parse a YAML file that SOPS encrypted with age. Pure; `pki/sops_decryption.py` decrypts it.
+"""Parse a YAML file that SOPS encrypted with age. Pure; the leader decrypts it at admission.
 
 No error quotes a value from the file, because a file that is committed by mistake holds plain text.
 """

@@ -283,7 +283,7 @@ def _diff_service(
             diverged=bool(desired.restores_to),
         )
     if not discard_hotfix and _should_keep_hotfix(desired, service, owner, state):
-        return _diff_for_unchanged(desired, service, live, state, diverged=True)
+        return _diff_keeping_hotfix(desired, service, live, state)
     old = state.specs[live.spec_hash]
     same_spec = desired.spec == old  # compare specs, not hashes: older versions encode differently
     same_run = desired.digest == live.digest and can_share_containers(desired.spec, old)
@@ -315,6 +315,21 @@ def _diff_service(
             *_replaced_rollback_warnings(service, owner, state),
         ),
     )
+
+
+def _diff_keeping_hotfix(
+    desired: DesiredService, service: Service, live: Revision, state: State
+) -> ServiceDiff:
+    """Return the diff of a service that keeps its hotfix. It restarts if the commit changes one of
+    its secrets.
+    """
+    if desired.secrets is None:
+        return _diff_for_unchanged(desired, service, live, state, diverged=True)
+    spec = state.specs[live.spec_hash]
+    hotfix = DesiredService(spec, live.digest, latest_secret_versions(spec, state))
+    diff = _diff_service(hotfix, state, MANUAL_OWNER, discard_hotfix=False)
+    warning = f"{service.name} keeps its hotfix, and restarts with the changed secrets"
+    return replace(diff, warnings=(*diff.warnings, warning))
 
 
 def _replaced_rollback_warnings(service: Service, owner: str, state: State) -> tuple[str, ...]:
@@ -495,14 +510,14 @@ def outdated_secret_warnings(state: State) -> Iterator[tuple[str, str]]:
 def _stale_secret_warnings(
     spec: ServiceSpec, pins: tuple[SecretPin, ...], state: State
 ) -> tuple[str, ...]:
-    """Return a warning if any pinned secret has a newer version."""
+    """Return a warning if any pinned secret version is not the current one."""
     current = {pin.name: pin.version for pin in pins}
     stale = [
         name
         for name in container_secret_names(spec)
         if name in state.secrets
         and name in current
-        and state.secrets[name].versions[-1].version > current[name]
+        and state.secrets[name].versions[-1].version != current[name]
     ]
     if not stale:
         return ()

@@ -18,6 +18,8 @@ from reconciler.fsm.records import (
     ENDED_STATUSES,
     AlarmChange,
     Allocation,
+    SecretChange,
+    SecretPin,
     ServiceChange,
     Slot,
     TaskChange,
@@ -117,6 +119,8 @@ class DeployPlan(msgspec.Struct, frozen=True):
     task_diffs: tuple[TaskDiff, ...] = ()
     tasks: tuple[TaskChange, ...] = ()
     alarms: tuple[AlarmChange, ...] = ()
+    secrets: tuple[SecretChange, ...] = ()
+    secret_versions: tuple[SecretPin, ...] = ()
 
     def time_limit_ms(self, pull_budget_ms: int) -> int:
         """Return the deploy's time limit, measured from its start."""

@@ -15,6 +15,7 @@ from reconciler.fsm.records import (
     ENDED_STATUSES,
     Allocation,
     Deploy,
+    SecretChange,
     ServiceChange,
     TaskChange,
     persistent_volumes,
@@ -336,13 +337,14 @@ def compute_deploy_claims(
     tasks: Iterable[TaskChange],
     specs: Mapping[str, Workload],
     state: State,
+    secrets: Iterable[SecretChange] = (),
 ) -> DeployResourceClaims:
     """Return the resources that a planned or running deploy locks or relies on, to detect conflicts
     with other deploys.
 
     `specs` is keyed by hash, and may include specs that are not stored yet.
     """
-    exclusive, created_or_removed, required = set[str](), set[str](), set[str]()
+    exclusive, created_or_removed, required = _secret_claims(secrets), set[str](), set[str]()
     for change in changes:
         exclusive.add(f"service {change.service}")
         if change.action == "unchanged":
@@ -371,7 +373,7 @@ def running_deploy_claims(deploy: Deploy, state: State) -> DeployResourceClaims:
     Once it has switched traffic to the new version, it no longer requires its dependencies.
     """
     result = compute_deploy_claims(
-        deploy.changes, deploy.tasks, {**state.specs, **state.task_specs}, state
+        deploy.changes, deploy.tasks, {**state.specs, **state.task_specs}, state, deploy.secrets
     )
     return msgspec.structs.replace(result, required=frozenset()) if deploy.committed else result
 
@@ -381,7 +383,7 @@ def claims_needed_to_revert_deploy(deploy: Deploy, state: State) -> DeployResour
     has switched traffic to the new version.
     """
     exclusive, created_or_removed, required = (
-        {f"task {record.task}" for record in deploy.tasks},
+        {f"task {record.task}" for record in deploy.tasks} | _secret_claims(deploy.secrets),
         set[str](),
         set[str](),
     )
@@ -408,6 +410,10 @@ def _dependency_claims(spec: Workload | None) -> set[str]:
         names = (*spec.depends_on, *referenced_service_names(spec), *spec.forward_auth_services)
         return {f"service {name}" for name in names}
     return {f"service {name}" for name in spec.depends_on} if isinstance(spec, TaskSpec) else set()
+
+
+def _secret_claims(changes: Iterable[SecretChange]) -> set[str]:
+    return {f"secret {change.name}" for change in changes}
 
 
 def _volume_claims(spec: Workload | None) -> set[str]:

@@ -13,7 +13,15 @@ from msgspec.structs import replace
 
 from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.fsm.images import strip_cluster_registry_prefix
-from reconciler.fsm.records import Deploy, DeployTrigger, Revision, Service, ServiceChange, Source
+from reconciler.fsm.records import (
+    Deploy,
+    DeployTrigger,
+    Revision,
+    SecretPin,
+    Service,
+    ServiceChange,
+    Source,
+)
 from reconciler.fsm.state import State
 from reconciler.language.spec import container_secret_names
 from reconciler.plan.diff import DesiredService
@@ -32,6 +40,7 @@ class CommitRollback(msgspec.Struct, frozen=True):
     revisions: dict[str, Revision]
     remove: tuple[str, ...]
     warnings: tuple[str, ...]
+    secret_versions: tuple[SecretPin, ...] = ()
 
 
 def plan_commit_rollback(state: State, source: Source, commit: str) -> CommitRollback:
@@ -85,6 +94,7 @@ def plan_commit_rollback(state: State, source: Source, commit: str) -> CommitRol
         revisions,
         tuple(remove),
         tuple(_not_undone_warnings(present, until, since)),
+        history[position].secret_versions,
     )
 
 
@@ -137,7 +147,7 @@ def _find_commit_position(history: Sequence[Deploy], source: Source, commit: str
 
 
 def _find_previous_commit_position(state: State, history: Sequence[Deploy], source: Source) -> int:
-    """Find the commit before the last change to a service, skipping those rolled back earlier."""
+    """Find the commit before the last change to a service or secret, unless it was rolled back."""
     rejected = {
         deploy.hold.replaced
         for deploy in state.deploys.values()
@@ -157,6 +167,7 @@ def _find_previous_commit_position(state: State, history: Sequence[Deploy], sour
         if changed and deploy.origin.commit not in (*rejected, source.applied):
             return position
         changed |= any(change.action != "unchanged" for change in deploy.changes)
+        changed |= any(c.changes_value and c.previous_version > 0 for c in deploy.secrets)
     raise Conflict(
         f"source {source.name} has no earlier commit to roll back to",
         hint=_deployed_commits_hint(history),

@@ -68,8 +68,20 @@ def _can_keep_containers(state: State, change: ServiceChange) -> bool:
     )
 
 
+def _changes_declared_secret(state: State, deploy: Deploy, change: ServiceChange) -> bool:
+    live = state.live_revision(change.service)
+    return live is not None and any(
+        pin in deploy.secret_versions and pin not in live.secrets for pin in change.secrets
+    )
+
+
 def _keep_containers(state: State, deploy: Deploy) -> tuple[ServiceChange, ...]:
-    same = [change for change in deploy.changes if _can_keep_containers(state, change)]
+    same = [
+        change
+        for change in deploy.changes
+        if _can_keep_containers(state, change)
+        and not _changes_declared_secret(state, deploy, change)
+    ]
     rebuilt = [change for change in same if _is_live_spec(state, change)]
     edited = [change for change in same if change not in rebuilt]
     # The capacity that the deploy reserved for these services is free for their new placement.

@@ -60,6 +60,13 @@ class AlarmPlan(msgspec.Struct, frozen=True):
     action: ChangeAction
 
 
+class SecretPlan(msgspec.Struct, frozen=True):
+    """A declared secret that a deploy creates or gives a new value. The value is never shown."""
+
+    name: str
+    action: ChangeAction
+
+
 class PlanView(msgspec.Struct, frozen=True):
     """The API form of a whole deploy plan: its changes to services, tasks and alarms, and its
     warnings.
@@ -71,6 +78,7 @@ class PlanView(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     tasks: tuple[TaskPlan, ...] = ()
     alarms: tuple[AlarmPlan, ...] | UnsetType = UNSET
+    secrets: tuple[SecretPlan, ...] | UnsetType = UNSET
 
 
 def build_plan_view(

@@ -26,7 +26,7 @@ from reconciler.executor.leader.admission import admit, operations, parser_pool
 from reconciler.executor.leader.agent_pool import LeaderTimings
 from reconciler.executor.leader.deploy import pipeline
 from reconciler.executor.leader.nodes import membership
-from reconciler.fsm import apply_cluster, apply_deploys, codec
+from reconciler.fsm import apply_cluster, apply_deploys, codec, secret_versions
 from reconciler.git.messages import GitReadLimits
 from reconciler.language import read, scanner, source, toplevel
 from reconciler.machine import installation as machine
@@ -61,14 +61,14 @@ FIGURES = [
     (OPERATIONS, f"commands in the containers of a node | {exec.MAX_EXEC_SESSIONS} at once |"),
     (OPERATIONS, f"| layers of an image | {image.MAX_IMAGE_LAYERS} |"),
     (OPERATIONS, f"| body of a request | {calls.MAX_BODY_BYTES // _MIB} MiB |"),
-    (OPERATIONS, f"| a secret's value | {secrets.MAX_VALUE_BYTES // 1024} KiB |"),
+    (OPERATIONS, f"| a secret's value | {secrets.MAX_SECRET_VALUE_BYTES // 1024} KiB |"),
     (OPERATIONS, f"| {listener.MAX_CONNECTIONS:,}; {process.MAX_CONNECTIONS:,} |"),
     (OPERATIONS, f"entry in the log | {codec.MAX_COMMAND_BYTES // 1024} KiB"),
     (OPERATIONS, f"wait up to {operations.QUEUE_TIMEOUT_S / 60:g} min"),
     (OPERATIONS, f"at least the last {apply_cluster.MIN_RETAINED_DEPLOYS} |"),
     (OPERATIONS, f"at least {apply_cluster.MIN_RETAINED_EVENTS:,} |"),
     (OPERATIONS, f"| kept: revisions of a service | {apply_deploys.RETAINED_REVISIONS} |"),
-    (SECURITY, f"The last {apply_cluster.RETAINED_SECRET_VERSIONS} versions of a secret"),
+    (SECURITY, f"The last {secret_versions.RETAINED_SECRET_VERSIONS} versions of a secret"),
     (
         OPERATIONS,
         f"| journal until the next snapshot | {RaftSettings.snapshot_bytes // _MIB} MiB, "

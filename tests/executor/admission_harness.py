@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass, field
 
 import pytest
@@ -12,7 +13,7 @@ from reconciler.executor.leader.admission.parser_pool import ParserPool
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import DeployTrigger, Secret
-from reconciler.fsm.sealing import decrypt_latest_secret_version, encrypt_secret_value
+from reconciler.fsm.sealing import SecretSealer, decrypt_latest_secret_version, encrypt_secret_value
 from reconciler.fsm.state import State
 from reconciler.language.source import InvalidManifestError
 from reconciler.oci.registry import RegistryClient, fetch_image_config, resolve_image_digest
@@ -53,6 +54,7 @@ class AdmissionHarness:
             resolve_and_record,
             decrypt_secret,
             image_volumes=ImageVolumeCache(get_declared_volumes),
+            sealer=SecretSealer(KEY, os.urandom),
         )
 
     @property

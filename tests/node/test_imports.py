@@ -23,8 +23,9 @@ UNNEEDED_MODULES = {
     "hcl2",
     "lark",
     "dulwich",
+    "pyrage",
 }
-"""Modules that only terminals, child processes and ACME orders need."""
+"""Modules that only terminals, child processes, SOPS files and ACME orders need."""
 NODE_IMPORTS_SCRIPT = """
 import json, runpy, sys
 sys.argv = ["node", "/nowhere/node.json", "node-1"]

@@ -32,6 +32,7 @@ from reconciler.api.client.image_push import ImagePush
 from reconciler.api.sse import DeployEvent, Step
 from reconciler.api.types.alarms import AlarmTested, Silence
 from reconciler.api.types.answers import Removed
+from reconciler.api.types.declared_secrets import SecretAssignment, SourceAgeKey
 from reconciler.api.types.folders import FolderAnswer, FolderList
 from reconciler.api.types.images import PruneAnswer
 from reconciler.api.types.rows import (
@@ -204,6 +205,8 @@ class Client:
     end_previews = EndpointMethod("DELETE", "sources/{}/previews", SourceAnswer)
     suspend_source = EndpointMethod("POST", "sources/{}/suspend", SourceAnswer)
     resume_source = EndpointMethod("POST", "sources/{}/resume", SourceAnswer)
+    source_age_key = EndpointMethod("GET", "sources/{}/key", SourceAgeKey)
+    assign_secret = EndpointMethod("PUT", "secrets/{}/source", SecretAssignment)
     make_webhook = EndpointMethod("POST", "sources/{}/webhook", HookMade)
     discard_hotfix = EndpointMethod("POST", "hotfixes/{}/discard", Removed)
     remove_source = EndpointMethod("DELETE", "sources/{}", Removed)

@@ -21,6 +21,7 @@ _ACTION_PHRASES = {
     "DELETE /v1/tasks/{id}": "stop a task",
     "GET /v1/secrets/{name}": "read a secret",
     "DELETE /v1/secrets/{name}": "delete a secret",
+    "PUT /v1/secrets/{name}/source": "assign a secret to a source",
     "POST /v1/sources": "add a source",
     "DELETE /v1/sources/{name}": "remove a source",
     "POST /v1/sources/{name}/try": "preview a commit",

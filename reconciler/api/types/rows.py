@@ -22,7 +22,7 @@ from reconciler.fsm.records import (
     RunCause,
 )
 from reconciler.language.spec import ListenProtocol
-from reconciler.plan.view import AlarmPlan, ServicePlan, TaskPlan
+from reconciler.plan.view import AlarmPlan, SecretPlan, ServicePlan, TaskPlan
 
 # Manifests, plans and deploys.
 
@@ -45,6 +45,7 @@ class PlanAnswer(Answer, frozen=True, kw_only=True):
     warnings: tuple[str, ...]
     tasks: tuple[TaskPlan, ...] = ()
     alarms: tuple[AlarmPlan, ...] | UnsetType = UNSET
+    secrets: tuple[SecretPlan, ...] | UnsetType = UNSET
 
 
 class Detached(Answer, frozen=True, kw_only=True):
@@ -512,11 +513,13 @@ class SecretBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class SecretName(msgspec.Struct, frozen=True):
     """An entry in the list of secrets: the name, and the image registries that may receive it as
-    credentials.
+    credentials. If a git source declares it, `source` and `file` say where.
     """
 
     name: str
     registries: tuple[str, ...] | UnsetType = UNSET
+    source: str | UnsetType = UNSET
+    file: str | UnsetType = UNSET
 
 
 class SecretList(Answer, frozen=True, kw_only=True):

@@ -121,11 +121,53 @@ def get(settings: CliSettings, name: str) -> None:
 def list_(settings: CliSettings) -> None:
     """List the names of all secrets.
 
+    On a terminal, a secret that a git source declares is followed by that source and its file.
+
     Examples:
       mill secret list
     """
     response: SecretList = fetch_api_resource(settings, "secrets")
-    print_result(settings, response, lambda: [row.name for row in response.secrets])
+    # Scripts read one name per line.
+    shows_sources = sys.stdout.isatty() and not settings.quiet
+    print_result(
+        settings,
+        response,
+        lambda: [
+            f"{row.name}  (source {row.source}, {sanitize_line(str(row.file))})"
+            if shows_sources and row.source
+            else row.name
+            for row in response.secrets
+        ],
+    )
+
+
+@secret.command("assign")
+@click.argument("name")
+@click.argument("source")
+@pass_settings
+def assign_secret(settings: CliSettings, name: str, source: str) -> None:
+    """Let a git source manage an existing secret.
+
+    A source may write only new secrets and its own. Use this to move a secret that was set manually
+    into a SOPS file. Its value stays the same until a commit changes it.
+
+    Arguments:
+      NAME: Secret name
+      SOURCE: Source name
+
+    Examples:
+      mill secret assign stripe.key prod
+
+    See also:
+      docs/secrets.md
+    """
+    from reconciler.api.types.declared_secrets import SecretAssignmentBody
+
+    send_change_and_print_result(
+        settings,
+        lambda client: client.assign_secret(name, SecretAssignmentBody(source)),
+        lambda response: f"{response.name}: may now be declared by source {response.source}",
+    )
 
 
 @secret.command("delete")

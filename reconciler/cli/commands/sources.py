@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Literal
 
 import click
 
+from reconciler.cli.commands.git_key import print_source_age_key
 from reconciler.cli.commands.git_remote import HOSTED_URL_SCHEME, credential, remote
 from reconciler.cli.commands.previews import allow, previews
 from reconciler.cli.commands.release_gates import approve_commit, configure_gates, format_gates
@@ -60,6 +61,7 @@ git.add_command(approve_commit)
 git.add_command(previews)
 git.add_command(allow)
 git.add_command(remote)
+git.add_command(print_source_age_key)
 git.add_command(credential)
 
 

@@ -43,6 +43,7 @@ from reconciler.fsm.build_inputs import (
     current_build_secret_versions,
     secrets_newer_than_build_cache,
 )
+from reconciler.fsm.declared_secrets import state_seen_by_deploy
 from reconciler.fsm.events import BuildFinishedEvent, BuildOutputEvent, BuildStartedEvent
 from reconciler.fsm.images import find_build_context, strip_cluster_registry_prefix
 from reconciler.fsm.records import Deploy, DeployFailure, DeployTrigger, Node, SecretPin
@@ -232,7 +233,9 @@ class _ImageBuild(msgspec.Struct, frozen=True):
             if not await self.on_start(node):
                 return None
             lines: deque[str] = deque(maxlen=FAILURE_LOG_LINES)
-            versions = current_build_secret_versions(self.ledger.state, self.spec.build)
+            versions = current_build_secret_versions(
+                self._state_with_deploy_secrets(), self.spec.build
+            )
             try:
                 last_step = await self._run_on_node(
                     node, self._build_request(self.spec.build, node, inline_context), lines
@@ -272,9 +275,12 @@ class _ImageBuild(msgspec.Struct, frozen=True):
             )
         )
 
+    def _state_with_deploy_secrets(self) -> State:
+        return state_seen_by_deploy(self.ledger.state, self.name)
+
     def _build_request(self, build: Build, node: Node, inline_context: bytes) -> BuildImageRequest:
         """Return the build request for a node, with the current secrets."""
-        state = self.ledger.state
+        state = self._state_with_deploy_secrets()
         token = state.tokens.get(self.origin.token)
         auth = self.spec.registry_auth
         needed = [registry_auth(state, name) for name in build.secrets]
@@ -298,7 +304,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
         """Return why the build must not use cached steps, or "". Raises DeployFailedError if the
         node would use them anyway.
         """
-        changed = secrets_newer_than_build_cache(self.ledger.state, self.spec)
+        changed = secrets_newer_than_build_cache(self._state_with_deploy_secrets(), self.spec)
         if node.format >= BUILD_INPUTS_FORMAT:
             return (
                 "--no-cache was given"

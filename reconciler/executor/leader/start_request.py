@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import assert_never
 
 import msgspec
@@ -19,6 +20,7 @@ from reconciler.executor.rpc.messages import (
     StartRequest,
     ValuePart,
 )
+from reconciler.fsm.declared_secrets import state_seen_by_deploy, versions_of_failed_deploys
 from reconciler.fsm.records import Allocation, Run, SecretPin, persistent_volumes
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.language.host_paths import is_within_directory
@@ -137,6 +139,7 @@ def _base_start_request(
     """Build the start request common to all workloads. `probe` and `stop_timeout_ms` differ by
     kind.
     """
+    state = state_seen_by_deploy(state, alloc.deploy)
     pins = {pin.name: pin.version for pin in _secret_pins(state, alloc)}
     return StartRequest(
         term=term,
@@ -231,6 +234,7 @@ def image_pull_request_for(state: State, alloc: AllocOrRun, term: int) -> PullRe
         if isinstance(alloc, Run)
         else state.spec_of_alloc(alloc)
     )
+    state = state_seen_by_deploy(state, alloc.deploy)
     auth = registry_auth(state, spec.registry_auth) if spec else None
     return PullRequest(term=term, image=alloc.image, digest=alloc.digest, auth=auth)
 
@@ -320,8 +324,11 @@ def _resolve_template(
 
 
 def _sealed_secret(state: State, name: str, version: int) -> SealedSecret:
-    secret = state.secrets[name]
-    exact = next((v for v in secret.versions if v.version == version), secret.versions[-1])
+    secret = state.secrets.get(name)
+    # A container of a failed rolling deploy keeps serving until the old version is back.
+    candidates = chain(secret.versions if secret else (), versions_of_failed_deploys(state, name))
+    exact = next((v for v in candidates if v.version == version), None)
+    exact = exact or state.secrets[name].versions[-1]
     return SealedSecret(name, exact.nonce, exact.sealed)
 
 

@@ -21,19 +21,19 @@ from reconciler.errors import Conflict, Malformed, NotFound, Unprocessable
 from reconciler.fsm.apply_cluster import non_container_secret_users
 from reconciler.fsm.codec import check_all_nodes_support_format
 from reconciler.fsm.commands import BindSecretToRegistries, DeleteSecret, SetSecret
+from reconciler.fsm.declared_secrets import is_declared_by_source
 from reconciler.fsm.records import Secret
 from reconciler.fsm.sealing import (
+    MAX_SECRET_VALUE_BYTES,
     NONCE_BYTES,
     decrypt_latest_secret_version,
     encrypt_secret_value,
     generated_secret_names,
+    is_age_key_secret_name,
 )
 from reconciler.fsm.state import State
 from reconciler.language.limits import SECRET_NAME_RE
 from reconciler.oci.image import ImageRef
-
-MAX_VALUE_BYTES = 256 * 1024
-"""Half the size limit of a log entry."""
 
 
 async def list_secrets(ctx: RequestContext) -> Response:
@@ -44,11 +44,19 @@ async def list_secrets(ctx: RequestContext) -> Response:
         SecretList(
             index=state.index,
             secrets=tuple(
-                SecretName(name, state.secrets[name].registries or UNSET) for name in names
+                _secret_row(state, state.secrets[name])
+                for name in names
+                if not is_age_key_secret_name(name)
             ),
             stale=responses.stale_read_flag(ctx),
         )
     )
+
+
+def _secret_row(state: State, secret: Secret) -> SecretName:
+    if is_declared_by_source(state, secret):
+        return SecretName(secret.name, secret.registries or UNSET, secret.source, secret.file)
+    return SecretName(secret.name, secret.registries or UNSET)
 
 
 async def set_secret(ctx: RequestContext) -> Response:
@@ -70,10 +78,10 @@ async def set_secret(ctx: RequestContext) -> Response:
         return await _add_registries(ctx, name, registries)
     value = body.value
     size = len(_encode_utf8(value))
-    if size > MAX_VALUE_BYTES:
+    if size > MAX_SECRET_VALUE_BYTES:
         raise Unprocessable(
             f"the value of secret {name} is too large: {size} bytes",
-            hint=f"use at most {MAX_VALUE_BYTES // 1024} KiB",
+            hint=f"use at most {MAX_SECRET_VALUE_BYTES // 1024} KiB",
         )
     backend = ctx.backend
     nonce, request_id = backend.random_bytes(NONCE_BYTES), idempotent_request_id(ctx)
@@ -112,7 +120,7 @@ async def _add_registries(ctx: RequestContext, name: str, registries: tuple[str,
             "invalid request body: `value` is missing",
             hint="see the schema at GET /v1/openapi.json",
         )
-    newest = _require_secret(ctx.state, name).versions[-1]
+    newest = require_secret(ctx.state, name).versions[-1]
     index = await ctx.backend.ledger.propose(BindSecretToRegistries(name, registries))
     return responses.json_response(SecretSet(index=index, name=name, version=newest.version))
 
@@ -134,7 +142,7 @@ def _normalize_registry_host(host: str) -> str:
 async def get_secret(ctx: RequestContext) -> Response:
     """Return the newest version of a secret in plain text."""
     state = await ctx.read_state()
-    secret = _require_secret(state, ctx.path_param("name"))
+    secret = require_secret(state, ctx.path_param("name"))
     return responses.json_response(
         SecretAnswer(
             index=state.index,
@@ -152,7 +160,7 @@ async def delete_secret(ctx: RequestContext) -> Response:
     previous = find_idempotent_request_result(ctx, request_id)
     if previous is not None:
         return responses.json_response(Removed(index=previous.index, name=name))
-    secret = _require_secret(ctx.state, name)
+    secret = require_secret(ctx.state, name)
     users = non_container_secret_users(ctx.state, name)
     if users:
         raise Conflict(
@@ -175,9 +183,10 @@ def _find_version_by_nonce(state: State, name: str, nonce: bytes) -> int:
     return next((candidate.version for candidate in versions if candidate.nonce == nonce), 0)
 
 
-def _require_secret(state: State, name: str) -> Secret:
+def require_secret(state: State, name: str) -> Secret:
+    """Return a secret, or raise NotFound. A source's private age key is never returned."""
     secret = state.secrets.get(name)
-    if secret is None:
+    if secret is None or is_age_key_secret_name(name):
         raise NotFound(f"secret {name[:128]} not found", hint="list them with: mill secret list")
     return secret
 

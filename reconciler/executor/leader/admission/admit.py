@@ -41,6 +41,10 @@ from reconciler.executor.leader.admission.checks import (
     route_certificate_problems,
     unresolved_image_problems,
 )
+from reconciler.executor.leader.admission.declared_secrets import (
+    changed_route_secret_problems,
+    plan_declared_secrets,
+)
 from reconciler.executor.leader.admission.environments import (
     check_hotfix_has_all_routes,
     environment_collision_problems,
@@ -70,6 +74,7 @@ from reconciler.fsm.codec import (
     encode_log_entry,
 )
 from reconciler.fsm.commands import BindSecretToRegistries, SpecKind, StartDeploy, StoreSpec
+from reconciler.fsm.declared_secrets import state_with_secret_changes
 from reconciler.fsm.records import (
     Deploy,
     DeployTrigger,
@@ -79,6 +84,7 @@ from reconciler.fsm.records import (
     SourceHold,
     Task,
 )
+from reconciler.fsm.sealing import SecretSealer
 from reconciler.fsm.source_holds import (
     HOLDS_FORMAT,
     describe_commit,
@@ -99,11 +105,17 @@ from reconciler.language.spec import (
 )
 from reconciler.plan.capacity import check_preview_limits
 from reconciler.plan.commit_labels import add_git_commits_to_plan
+from reconciler.plan.declared_secrets import (
+    add_secrets_to_plan,
+    forced_rebuilds,
+    plan_secret_rollback,
+    secret_versions_for_service_rollback,
+    with_declared_secret_versions,
+)
 from reconciler.plan.diff import (
     MANUAL_OWNER,
     DesiredService,
     ServiceDiff,
-    latest_secret_versions,
     seccomp_warning,
     services_to_prune,
     with_default_seccomp_profile,
@@ -181,6 +193,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
     port_checker: HostPortChecker = msgspec.field(default_factory=HostPortChecker)
     now_ms: Callable[[], int] = RealClock().wall_ms
     image_volumes: ImageVolumeCache = msgspec.field(default_factory=ImageVolumeCache)
+    sealer: SecretSealer | None = None
 
     async def preparse(self, request: DeployRequest) -> None:
         """Parse and cache the manifest, valid or not, for the `admit` call that follows."""
@@ -346,9 +359,11 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         for service, revision in rollback_plan.revisions.items():
             _check_pinned_secrets_exist(service, revision, state, versions=False)
         target = describe_commit(rollback_plan.target)
+        secrets = plan_secret_rollback(state, name, rollback_plan.secret_versions)
+        restored_state = state_with_secret_changes(state, secrets.changes)
         plan = _plan_live_services(
-            rollback_plan.desired_services,
-            state,
+            with_declared_secret_versions(rollback_plan.desired_services, secrets, restored_state),
+            restored_state,
             (
                 f"rolling {name} back to {target}",
                 *rollback_plan.warnings,
@@ -356,7 +371,8 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             ),
             rollback_plan.remove,
         )
-        if all(diff.action == "unchanged" for diff in plan.diffs):
+        plan = add_secrets_to_plan(plan, secrets, state)
+        if not plan.secrets and all(diff.action == "unchanged" for diff in plan.diffs):
             raise Conflict(
                 f"nothing to roll back: the services of {name} already match {target}",
                 hint="; ".join(rollback_plan.warnings) or "choose another commit with --to",
@@ -430,6 +446,8 @@ class DeployAdmission(msgspec.Struct, frozen=True):
 
         With `inspect_images`, also read the `VOLUME` declarations of images that do not run yet.
         """
+        secrets = plan_declared_secrets(reading, state, request, self.unseal, self.sealer)
+        state = state_with_secret_changes(state, secrets.changes, self.now_ms())
         specs, tasks = reading.manifest.services, reading.manifest.tasks
         alarms = reading.manifest.alarms
         names = {spec.name for spec in specs}
@@ -458,7 +476,10 @@ class DeployAdmission(msgspec.Struct, frozen=True):
                 reading, state, self.unseal, self.now_ms()
             )
             auth_problems, auth_warnings = route_auth_secret_problems(reading, state, self.unseal)
-            raise_if_problems([*cert_problems, *auth_problems])
+            raise_if_problems(
+                changed_route_secret_problems(reading, secrets, state, self.unseal, self.now_ms())
+                or [*cert_problems, *auth_problems]
+            )
             route_warnings += (*cert_warnings, *auth_warnings)
         promoted = find_promoted_images([*specs, *tasks], state, request.origin)
         unpromoted = [spec for spec in (*specs, *tasks) if spec.name not in promoted.digests]
@@ -469,6 +490,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             resolved.digests
             | promoted.digests
             | build_digest_overrides(unpromoted, state, request.origin)
+            | forced_rebuilds(unpromoted, secrets)
             | {
                 spec.name: built_digests[spec.image]
                 for spec in (*specs, *tasks)
@@ -527,7 +549,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         )
         desired_services = [DesiredService(spec, digests[spec.name]) for spec in specs]
         plan = make_deploy_plan(
-            desired_services,
+            with_declared_secret_versions(desired_services, secrets, state),
             state,
             owner=request.owner,
             prune=request.prune,
@@ -546,6 +568,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             tasks=[DesiredTask(task, digests[task.name]) for task in tasks],
             alarms=alarms,
         )
+        plan = add_secrets_to_plan(plan, secrets, state)
         if not request.privileged:
             check_host_access(reading, plan, request.owner)
         if request.origin.kind == "git" and not request.is_untrusted:
@@ -638,7 +661,11 @@ def _rollback_desired_state(
         target.digest == live.digest and replace(spec, replicas=running.replicas) == running
     )
     _check_pinned_secrets_exist(name, target, state, versions=only_secrets_differ)
-    pins = target.secrets if only_secrets_differ else latest_secret_versions(spec, state)
+    pins = (
+        target.secrets
+        if only_secrets_differ
+        else secret_versions_for_service_rollback(spec, target, state)
+    )
     newer = [pin.name for pin in pins if pin not in target.secrets]
     warning = (
         (
@@ -743,6 +770,8 @@ def _build_admitted_deploy(
         warnings=plan.warnings,
         tasks=plan.tasks,
         alarms=plan.alarms,
+        secrets=plan.secrets,
+        secret_versions=plan.secret_versions,
         seen=state.index if state.active_deploy and supports_concurrent_deploys(state) else 0,
     )
     source = state.sources.get(origin.source) if origin.kind == "git" and origin.commit else None
@@ -755,10 +784,11 @@ def _build_admitted_deploy(
     ):
         start = replace(start, keeps_removed=any(change.action == "remove" for change in changes))
     deploy_claims = replace(
-        compute_deploy_claims(changes, plan.tasks, specs_by_hash, state),
+        compute_deploy_claims(changes, plan.tasks, specs_by_hash, state, plan.secrets),
         assumed_unchanged=frozenset(
             [f"service {diff.service}" for diff in plan.diffs if not diff.is_recorded]
             + [f"task {diff.task}" for diff in plan.task_diffs if not diff.is_recorded]
+            + [f"secret {pin.name}" for pin in plan.secret_versions]
         ),
     )
     start = replace(
@@ -771,7 +801,9 @@ def _build_admitted_deploy(
         raise Unprocessable(
             f"the deploy is too large: {size_bytes // 1024} KiB exceeds the limit of "
             f"{MAX_COMMAND_BYTES // 1024} KiB",
-            hint="deploy the services in several manifests, or with fewer replicas",
+            hint="change fewer large secrets in one commit"
+            if plan.secrets
+            else "deploy the services in several manifests, or with fewer replicas",
         )
     stores: tuple[StoreSpec | BindSecretToRegistries, ...] = (
         *_store_new_spec_commands(specs_by_hash, state),

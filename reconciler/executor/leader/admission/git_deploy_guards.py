@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from reconciler.errors import Conflict, Unprocessable
 from reconciler.executor.requests import DeployRequest
-from reconciler.fsm.records import Deploy, DeployTrigger, ServiceChange
+from reconciler.fsm.records import Deploy, DeployTrigger, SecretPin, ServiceChange
 from reconciler.fsm.state import State
 from reconciler.plan.plan import DeployPlan
 
@@ -17,8 +17,10 @@ from reconciler.plan.plan import DeployPlan
 
 SOURCE_HASH_FORMAT = 3
 """The first format version with `Change.sourced`."""
-WorkloadVersion = tuple[str, str, str]
-"""The name of a service or task, its spec hash and its image digest."""
+WorkloadVersion = tuple[str, str, str, tuple[SecretPin, ...]]
+"""The name of a service or task, its spec hash, its image digest, and the versions of the secrets
+that its commit reads from files: correcting one of those is a fix too.
+"""
 
 
 class VersionAlreadyRolledBackError(Unprocessable):
@@ -95,14 +97,15 @@ def check_git_commit_is_deployable(plan: DeployPlan, state: State, request: Depl
 
 def _check_hold(plan: DeployPlan, state: State, request: DeployRequest) -> None:
     """Reject a git commit if its source is held (paused after a rollback) and the commit would
-    change the rolled-back services.
+    change the rolled-back services or a secret.
 
     The source records this like any rejected commit, and shows its hold as the reason.
     """
     source = state.sources.get(request.origin.source)
     if source is None or source.hold is None or not request.origin.commit:
         return
-    if any(
+    rotates_secret = any(c.changes_value and c.previous_version for c in plan.secrets)
+    if rotates_secret or any(
         diff.service in source.hold.services and (diff.action != "unchanged" or diff.diverged)
         for diff in plan.diffs
     ):
@@ -143,7 +146,7 @@ def rolled_back_versions(state: State, source: str) -> dict[WorkloadVersion, Dep
 def images_of_rolled_back_versions(state: State, source: str) -> list[tuple[str, str]]:
     """Return the name and image of each service or task in the source's rolled-back versions."""
     images = []
-    for name, spec_hash, _ in rolled_back_versions(state, source):
+    for name, spec_hash, *_ in rolled_back_versions(state, source):
         spec = state.specs.get(spec_hash) or state.task_specs.get(spec_hash)
         if spec is not None:
             images.append((name, spec.image))
@@ -154,12 +157,12 @@ def _deployed_versions(deploy: DeployPlan | Deploy) -> list[WorkloadVersion]:
     """Return the service and task versions that a plan or deploy creates or updates."""
     return [
         *(
-            (c.service, c.spec_hash, c.digest)
+            (c.service, c.spec_hash, c.digest, deploy.secret_versions)
             for c in deploy.changes
             if c.action in ("create", "update")
         ),
         *(
-            (t.task, t.spec_hash, t.digest)
+            (t.task, t.spec_hash, t.digest, deploy.secret_versions)
             for t in deploy.tasks
             if t.action in ("create", "update")
         ),

@@ -536,7 +536,8 @@ class DeployOperations(msgspec.Struct, frozen=True):
             if existing_id:
                 return existing_id
             admitted = await admit(state)
-            if build is not None and admitted.unbuilt_specs:
+            # A generated secret exists only once its deploy does, and a build may read it.
+            if build is not None and admitted.unbuilt_specs and not admitted.start.secrets:
                 await build.build_images(admitted)
                 continue  # plan again with the digests, which may be those that already run
             if build is not None:

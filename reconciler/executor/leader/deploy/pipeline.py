@@ -184,7 +184,8 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         failed.
         """
         deploy = self.ctx.deploy
-        if not (deploy.changes or deploy.tasks or deploy.alarms) or deploy.committed:
+        has_changes = deploy.changes or deploy.tasks or deploy.alarms or deploy.secrets
+        if not has_changes or deploy.committed:
             return
         try:
             await self.ctx.ledger.propose(c.CommitDeploy(self.ctx.deploy_id))

@@ -23,6 +23,7 @@ from reconciler.executor.leader.admission.admit import AdmittedDeploy
 from reconciler.executor.leader.agent_pool import AgentConnection, AgentPool
 from reconciler.executor.leader.rehearsal.verdict import RehearsalReport
 from reconciler.fsm.codec import LogEntry, encode_log_entry, encode_state_snapshot
+from reconciler.fsm.records import SealedText, SecretChange
 from reconciler.fsm.state import State
 
 MAX_LINE_BYTES = 16 << 20
@@ -67,6 +68,7 @@ async def run_rehearsal(
             replace(change, digest=change.digest or PLACEHOLDER_DIGEST)
             for change in admitted.start.tasks
         ),
+        secrets=_redact_secret_changes(admitted.start.secrets),
     )
     with tempfile.TemporaryDirectory(prefix="mill-rehearsal-", dir=TMPFS_DIR) as work_dir:
         request = RehearsalRequest(
@@ -119,6 +121,13 @@ def _is_disk_nearly_full(agent: AgentConnection) -> bool:
     return usage is not None and usage.disk_free_bytes * 10 < usage.disk_bytes
 
 
+def _redact_secret_changes(changes: tuple[SecretChange, ...]) -> tuple[SecretChange, ...]:
+    return tuple(
+        replace(change, value=SealedText(b"", b"")) if change.value else change
+        for change in changes
+    )
+
+
 def _redact_state(state: State) -> State:
     """Return the state without credentials, and without the parts that no deploy reads."""
     secrets = {
@@ -131,6 +140,10 @@ def _redact_state(state: State) -> State:
     return replace(
         state,
         secrets=secrets,
+        deploys={
+            name: replace(deploy, secrets=_redact_secret_changes(deploy.secrets))
+            for name, deploy in state.deploys.items()
+        },
         tokens={},
         authority=None,
         acme=None,

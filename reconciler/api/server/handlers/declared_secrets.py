@@ -1,0 +1,99 @@
+"""Handlers for secrets that git sources declare: a source's age key, and handing a secret over."""
+
+from __future__ import annotations
+
+from starlette.responses import Response
+
+from reconciler.api.server import responses
+from reconciler.api.server.endpoint import Endpoint, RequestContext
+from reconciler.api.server.handlers.secrets import require_secret
+from reconciler.api.server.handlers.source_responses import require_source
+from reconciler.api.types.declared_secrets import (
+    SecretAssignment,
+    SecretAssignmentBody,
+    SourceAgeKey,
+)
+from reconciler.compat import DataFormatRequirement
+from reconciler.errors import Unprocessable
+from reconciler.fsm.codec import check_all_nodes_support_format
+from reconciler.fsm.commands import AssignSecretToSource, CreateSourceAgeKey
+from reconciler.fsm.declared_secrets import DECLARED_SECRETS_FORMAT
+from reconciler.fsm.records import Source
+from reconciler.fsm.sealing import (
+    age_key_secret_name,
+    decrypt_latest_secret_version,
+    encrypt_with_new_nonce,
+    generated_secret_names,
+)
+from reconciler.fsm.state import State
+from reconciler.pki.age_keys import age_public_key, generate_age_private_key
+
+
+async def get_source_age_key(ctx: RequestContext) -> Response:
+    """Return a source's public age key. The key pair is created by the first request."""
+    source = _require_decrypting_source(await ctx.read_state(), ctx.path_param("name"))
+    backend, name = ctx.backend, age_key_secret_name(source.name)
+    if name not in ctx.state.secrets:
+        check_all_nodes_support_format(
+            DataFormatRequirement(DECLARED_SECRETS_FORMAT, "an age key"), ctx.state
+        )
+        key = encrypt_with_new_nonce(
+            backend.cluster_key, backend.random_bytes, name, generate_age_private_key()
+        )
+        await backend.ledger.propose(CreateSourceAgeKey(source.name, key.nonce, key.sealed))
+    # Read the key back, because a concurrent request may have stored another one first.
+    private_key = decrypt_latest_secret_version(backend.cluster_key, ctx.state.secrets[name])
+    return responses.json_response(
+        SourceAgeKey(index=ctx.state.index, name=source.name, key=age_public_key(private_key))
+    )
+
+
+async def assign_secret(ctx: RequestContext) -> Response:
+    """Let a source declare and change a secret that already exists. Its value stays the same."""
+    secret = require_secret(ctx.state, ctx.path_param("name"))
+    source = _require_decrypting_source(ctx.state, ctx.decode_body(SecretAssignmentBody).source)
+    if secret.name in generated_secret_names(ctx.state):
+        raise Unprocessable(
+            f"cannot assign secret {secret.name}: it is an internal key",
+            hint="list the secrets with: mill secret list",
+        )
+    check_all_nodes_support_format(
+        DataFormatRequirement(DECLARED_SECRETS_FORMAT, "assigning a secret"), ctx.state
+    )
+    index = await ctx.backend.ledger.propose(AssignSecretToSource(secret.name, source.name))
+    return responses.json_response(
+        SecretAssignment(index=index, name=secret.name, source=source.name)
+    )
+
+
+def _require_decrypting_source(state: State, name: str) -> Source:
+    source = require_source(state, name)
+    if preview := state.previewed.get(source.name):
+        raise Unprocessable(
+            f"{source.name} is a preview, and previews never decrypt secrets",
+            hint=f"use its source instead: {preview.of}",
+        )
+    return source
+
+
+CALLS = (
+    Endpoint(
+        "GET",
+        "/v1/sources/{name}/key",
+        get_source_age_key,
+        "Read the public age key of a source",
+        role="read",
+        served_by="lead",
+        response_type=SourceAgeKey,
+    ),
+    Endpoint(
+        "PUT",
+        "/v1/secrets/{name}/source",
+        assign_secret,
+        "Let a source manage a secret",
+        role="admin",
+        served_by="lead",
+        response_type=SecretAssignment,
+        body_type=SecretAssignmentBody,
+    ),
+)

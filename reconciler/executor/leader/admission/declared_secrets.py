@@ -1,0 +1,408 @@
+"""Turn a manifest's `secret` blocks into the secret changes of a deploy.
+
+Only a source's own commit is decrypted. A manual deploy, a preview and the plan of an unmerged
+branch never are: even the answer "unchanged" would confirm a guessed value.
+"""
+
+from __future__ import annotations
+
+import hmac
+import re
+from collections.abc import Iterator
+from functools import partial
+
+from msgspec.structs import replace
+
+from reconciler.compat import DataFormatRequirement
+from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
+from reconciler.executor.leader.admission.checks import (
+    raise_if_problems,
+    route_auth_secret_problems,
+    route_certificate_problems,
+)
+from reconciler.executor.leader.admission.environments import environment_of_request
+from reconciler.executor.leader.admission.image_resolver import UnsealSecret
+from reconciler.executor.leader.admission.sops_decryption import decrypt_sops_file
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.codec import check_all_nodes_support_format
+from reconciler.fsm.declared_secrets import (
+    DECLARED_SECRETS_FORMAT,
+    current_version_number,
+    is_declared_by_source,
+    versions_of_failed_deploys,
+)
+from reconciler.fsm.hosts import certificate_secret_names, tls_secret_names
+from reconciler.fsm.records import SealedText, Secret, SecretChange, SecretPin, SecretVersion
+from reconciler.fsm.sealing import MAX_SECRET_VALUE_BYTES, SecretSealer, age_key_secret_name
+from reconciler.fsm.secret_versions import next_version_number
+from reconciler.fsm.state import State
+from reconciler.language.read import ManifestReadResult
+from reconciler.language.secret_blocks import SecretDeclaration
+from reconciler.language.sops_file import SopsFileError
+from reconciler.language.source import Problem
+from reconciler.language.spec import Workload, referenced_resources
+from reconciler.language.suffixed_names import environment_secret_name, matches_any_pattern
+from reconciler.plan.declared_secrets import DeclaredSecretsPlan
+from reconciler.plan.diff import MANUAL_OWNER
+
+_RESERVED_NAME_RE = re.compile(r"git\.[^.]+\.(?:webhook|key)")
+"""The names of the webhook secrets and deploy keys of present and future sources."""
+_CERTIFICATE_SUFFIXES = (".crt", ".key")
+_PLACEHOLDER_VALUE = SealedText(b"", b"")
+"""Stands for a value in a plan that may not decrypt. Such a plan is never deployed."""
+
+
+def plan_declared_secrets(
+    reading: ManifestReadResult,
+    state: State,
+    request: DeployRequest,
+    unseal: UnsealSecret,
+    sealer: SecretSealer | None,
+) -> DeclaredSecretsPlan:
+    """Return the secrets that a deploy creates, changes or no longer declares.
+
+    Raises InvalidManifestError with the position of each block that fails.
+    """
+    if not reading.secrets and not request.prune:
+        return DeclaredSecretsPlan()
+    plan = _DeclaredSecretsPlanner(reading, state, request, unseal, sealer).plan()
+    if plan.changes or plan.versions:
+        check_all_nodes_support_format(
+            DataFormatRequirement(DECLARED_SECRETS_FORMAT, "a `secret` block"), state
+        )
+    return plan
+
+
+def changed_route_secret_problems(
+    reading: ManifestReadResult,
+    secrets: DeclaredSecretsPlan,
+    state: State,
+    unseal: UnsealSecret,
+    now_ms: int,
+) -> list[Problem]:
+    """Return a problem for each route that a changed password list or certificate would break.
+
+    A live route normally gets only a warning, because its deploy is not what broke the secret.
+    """
+    rotated = secrets.rotated_names
+    if not rotated:
+        return []
+    services = tuple(
+        replace(
+            spec,
+            routes=tuple(
+                route
+                for route in spec.routes
+                if rotated
+                & {route.auth, *certificate_secret_names(state.secrets, route.tls_secret)}
+            ),
+        )
+        for spec in reading.manifest.services
+    )
+    reading = replace(reading, manifest=replace(reading.manifest, services=services))
+    state = replace(state, services={})  # so that every route counts as new
+    return [
+        replace(problem, hint="correct the secret's entry with `sops edit`, and push")
+        for problem in (
+            *route_auth_secret_problems(reading, state, unseal)[0],
+            *route_certificate_problems(reading, state, unseal, now_ms)[0],
+        )
+    ]
+
+
+class _DeclaredSecretsPlanner:
+    """Collects the secret changes and the problems of one deploy request."""
+
+    def __init__(
+        self,
+        reading: ManifestReadResult,
+        state: State,
+        request: DeployRequest,
+        unseal: UnsealSecret,
+        sealer: SecretSealer | None,
+    ) -> None:
+        self._reading = reading
+        self._state = state
+        self._request = request
+        self._unseal = unseal
+        self._optional_sealer = sealer
+        self._source = "" if request.owner == MANUAL_OWNER else request.owner
+        self._changes: list[SecretChange] = []
+        self._versions: list[SecretPin] = []
+        self._problems: list[Problem] = []
+        self._undecrypted_files: set[str] = set()
+        self._entries_by_file: dict[str, dict[str, bytes] | None] = {}
+
+    @property
+    def _sealer(self) -> SecretSealer:
+        assert self._optional_sealer is not None, "a node always passes its sealer"
+        return self._optional_sealer
+
+    def plan(self) -> DeclaredSecretsPlan:
+        declarations = dict(self._declarations_by_stored_name())
+        for name, declaration in declarations.items():
+            if name not in self._state.secrets and not self._check_new_name(name, declaration):
+                continue
+            if declaration.generated_chars:
+                self._plan_generated(name, declaration)
+            elif self._source:
+                self._plan_from_file(name, declaration)
+            else:
+                self._require_current_value(name, declaration)
+        raise_if_problems(self._problems)
+        if self._source and self._request.prune:
+            for name, secret in self._state.secrets.items():
+                if secret.source == self._source and secret.file and name not in declarations:
+                    self._keep_value(secret, file="", generated=secret.generated)
+        return DeclaredSecretsPlan(
+            tuple(sorted(self._changes, key=lambda change: change.name)),
+            tuple(sorted(self._versions)),
+            tuple(
+                f"{path} is not decrypted here, so changes to its values are not "
+                + ("shown" if self._source else "deployed; only a git source deploys them")
+                for path in sorted(self._undecrypted_files)
+            ),
+        )
+
+    def _declarations_by_stored_name(self) -> Iterator[tuple[str, SecretDeclaration]]:
+        """Yield each block with its secret's name in the cluster, which differs in an environment.
+
+        A secret that an environment shares with production is only read, so its block is skipped.
+        """
+        environment = environment_of_request(self._state, self._request)
+        if environment is None:  # the blocks of a preview are already renamed
+            yield from ((declaration.name, declaration) for declaration in self._reading.secrets)
+            return
+        stored_name = partial(
+            environment_secret_name,
+            environment=environment.name,
+            shared_secrets=environment.shared_secrets,
+        )
+        certificates = {
+            name for spec in self._reading.manifest.services for name in tls_secret_names(spec)
+        }
+        for declaration in self._reading.secrets:
+            name, suffix = declaration.name, ""
+            if name.endswith(_CERTIFICATE_SUFFIXES):
+                stem, dot, extension = name.rpartition(".")
+                if stored_name(stem) in certificates:
+                    name, suffix = stem, dot + extension
+            if not matches_any_pattern(name, environment.shared_secrets):
+                yield stored_name(name) + suffix, declaration
+
+    def _report(self, declaration: SecretDeclaration, message: str, hint: str) -> None:
+        self._problems.append(declaration.to_problem(message, hint))
+
+    def _check_new_name(self, name: str, declaration: SecretDeclaration) -> bool:
+        """Report a name whose creation would replace a key of mill or a certificate in use."""
+        if _RESERVED_NAME_RE.fullmatch(name):
+            message = f"the name of secret {name} is reserved for the keys of git sources"
+        elif certificate := self._foreign_certificate_extended_by(name):
+            message = f"secret {name} would become part of the certificate {certificate}"
+        else:
+            return True
+        self._report(declaration, message, "use another name")
+        return False
+
+    def _foreign_certificate_extended_by(self, name: str) -> str:
+        """Return the `tls_secret` of another owner's service that would start to use `name`."""
+        stem = name.rpartition(".")[0] if name.endswith(_CERTIFICATE_SUFFIXES) else ""
+        is_in_use = stem and any(
+            service.owner != self._request.owner
+            and stem in tls_secret_names(self._state.live_spec(service.name))
+            for service in self._state.services.values()
+        )
+        return stem if is_in_use else ""
+
+    def _plan_generated(self, name: str, declaration: SecretDeclaration) -> None:
+        secret, request = self._state.secrets.get(name), self._request
+        if secret is None:
+            if not (self._source or request.privileged or request.is_untrusted):
+                problem = declaration.to_problem(
+                    f"secret {name} does not exist, and only an admin may generate it in a "
+                    "manual deploy",
+                    "ask an admin to deploy this manifest once, or deploy it from a git source",
+                )
+                raise ManifestForbiddenError([problem])
+            value = (
+                _PLACEHOLDER_VALUE
+                if request.is_untrusted
+                else self._sealer.seal_random_text(name, declaration.generated_chars)
+            )
+            self._changes.append(
+                SecretChange(
+                    name=name,
+                    version=next_version_number(self._state, name),
+                    value=value,
+                    source=self._source,
+                    file=declaration.file if self._source else "",
+                    generated=True,
+                )
+            )
+        elif request.preview is not None and secret.source != self._source:
+            self._report(
+                declaration,
+                f"cannot generate secret {name} for the preview: it already exists",
+                "rename the secret or the branch",
+            )
+        elif self._source and (secret.source == self._source or self._moves_here(secret)):
+            self._keep_value(secret, file=declaration.file, generated=True)
+
+    def _require_current_value(self, name: str, declaration: SecretDeclaration) -> None:
+        self._undecrypted_files.add(declaration.sops_file)
+        if name not in self._state.secrets:
+            self._report(
+                declaration,
+                f"secret {name} does not exist, and a manual deploy does not decrypt "
+                f"{declaration.sops_file}",
+                f"deploy the manifest from a git source, or run: mill secret set {name}",
+            )
+
+    def _plan_from_file(self, name: str, declaration: SecretDeclaration) -> None:
+        secret, path = self._state.secrets.get(name), declaration.sops_file
+        if secret is not None and secret.source != self._source and not self._moves_here(secret):
+            self._report_foreign_secret(secret, declaration)
+            return
+        previous = current_version_number(self._state, name)
+        if self._request.is_untrusted:
+            self._undecrypted_files.add(path)
+            version = previous or next_version_number(self._state, name)
+            sealed = None if secret else _PLACEHOLDER_VALUE
+        elif (value := self._read_entry(declaration)) is None:
+            return
+        elif secret is not None and self._has_value(name, secret.versions[-1], value):
+            version, sealed = previous, None
+        else:
+            version, sealed = self._number_for_value(name, value), self._sealer.seal(name, value)
+        self._versions.append(SecretPin(name, version))
+        if secret is not None and sealed is None:
+            self._keep_value(secret, file=path, generated=False)
+        else:
+            self._changes.append(
+                SecretChange(
+                    name=name,
+                    version=version,
+                    previous_version=previous,
+                    value=sealed,
+                    source=self._source,
+                    file=path,
+                )
+            )
+
+    def _keep_value(self, secret: Secret, *, file: str, generated: bool) -> None:
+        """Record where a secret is declared, if that changes."""
+        if (secret.source, secret.file, secret.generated) != (self._source, file, generated):
+            version = secret.versions[-1].version
+            self._changes.append(
+                SecretChange(
+                    name=secret.name,
+                    version=version,
+                    previous_version=version,
+                    source=self._source,
+                    file=file,
+                    generated=generated,
+                )
+            )
+
+    def _moves_here(self, secret: Secret) -> bool:
+        """Return True if another source's secret follows a workload into this manifest.
+
+        Either source may deploy the commit that moves them first. So the workload may still belong
+        to the other source, or that source may already have dropped the block.
+        """
+        state = self._state
+        if not secret.source:
+            return False
+        is_released = not is_declared_by_source(state, secret)
+        for spec in (*self._reading.manifest.services, *self._reading.manifest.tasks):
+            if not _uses_secret(spec, secret.name):
+                continue
+            record = state.services.get(spec.name) or state.tasks.get(spec.name)
+            if is_released or (record is not None and record.owner == secret.source):
+                return True
+        alarms = self._reading.manifest.alarms
+        return is_released and any(secret.name in alarm.secrets.values() for alarm in alarms)
+
+    def _report_foreign_secret(self, secret: Secret, declaration: SecretDeclaration) -> None:
+        if is_declared_by_source(self._state, secret):
+            owner = f"belongs to source {secret.source}, which declares it in {secret.file}"
+            hint = "use another name, or remove this block to use that source's value"
+        else:
+            owner = f"belongs to source {secret.source}" if secret.source else "was set manually"
+            hint = f"use another name, or have an admin run: mill secret assign {secret.name} "
+            hint += self._source
+        self._report(
+            declaration,
+            f"source {self._source} cannot write secret {secret.name}: it {owner}",
+            hint,
+        )
+
+    def _has_value(self, name: str, version: SecretVersion, value: str) -> bool:
+        return hmac.compare_digest(self._unseal(Secret(name, (version,))).encode(), value.encode())
+
+    def _number_for_value(self, name: str, value: str) -> int:
+        """Return the version number for a changed value.
+
+        A value that failed before keeps its number, so that a later commit which still has it is
+        recognized as already rolled back.
+        """
+        for version in versions_of_failed_deploys(self._state, name):
+            if self._has_value(name, version, value):
+                return version.version
+        return next_version_number(self._state, name)
+
+    def _read_entry(self, declaration: SecretDeclaration) -> str | None:
+        """Return a block's plain value, or report why there is none."""
+        path = declaration.sops_file
+        if path not in self._entries_by_file:
+            self._entries_by_file[path] = self._decrypt_file(declaration)
+        entries = self._entries_by_file[path]
+        if entries is None:
+            return None
+        data, entry = entries[declaration.name], f"entry `{declaration.name}` of {path}"
+        if len(data) > MAX_SECRET_VALUE_BYTES:
+            self._report(
+                declaration,
+                f"{entry} exceeds the limit of {MAX_SECRET_VALUE_BYTES // 1024} KiB",
+                "store large files in an image or a volume",
+            )
+            return None
+        try:
+            return data.decode()
+        except UnicodeDecodeError:
+            self._report(
+                declaration, f"{entry} is not UTF-8 text", "encode it, for example with base64"
+            )
+            return None
+
+    def _decrypt_file(self, declaration: SecretDeclaration) -> dict[str, bytes] | None:
+        path, key = (
+            declaration.sops_file,
+            self._state.secrets.get(age_key_secret_name(self._source)),
+        )
+        if key is None:
+            self._report(
+                declaration,
+                f"cannot decrypt {path}: source {self._source} has no age key yet",
+                f"create it with `mill git key {self._source}`, add it to the recipients in "
+                f".sops.yaml, then run: sops updatekeys {path}",
+            )
+            return None
+        try:
+            return decrypt_sops_file(self._reading.sops_files[path], self._unseal(key))
+        except SopsFileError as error:
+            self._report(
+                declaration,
+                f"cannot decrypt {path}: {error.what}",
+                error.hint.replace("FILE", path),
+            )
+            return None
+
+
+def _uses_secret(spec: Workload, name: str) -> bool:
+    return any(
+        resource.name == name
+        or (resource.use == "certificate" and name.rpartition(".")[0] == resource.name)
+        for resource in referenced_resources(spec)
+        if resource.kind == "secret"
+    )

@@ -1,0 +1,151 @@
+"""Plan how changes to declared secrets affect services, and their rollback. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from reconciler.fsm.records import Revision, SecretChange, SecretPin
+from reconciler.fsm.state import State
+from reconciler.language.spec import ServiceSpec, Workload, container_secret_names
+from reconciler.plan.diff import DesiredService, latest_secret_versions
+from reconciler.plan.plan import DeployPlan
+from reconciler.plan.view import SecretPlan
+
+
+class DeclaredSecretsPlan(msgspec.Struct, frozen=True):
+    """A deploy's changes to declared secrets.
+
+    `versions` holds the version of every secret that the commit reads from a file, changed or not.
+    """
+
+    changes: tuple[SecretChange, ...] = ()
+    versions: tuple[SecretPin, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def rotated_names(self) -> frozenset[str]:
+        """The existing secrets that get another value."""
+        return frozenset(
+            change.name
+            for change in self.changes
+            if change.changes_value and change.previous_version
+        )
+
+
+def with_declared_secret_versions(
+    desired_services: Iterable[DesiredService], secrets: DeclaredSecretsPlan, state: State
+) -> list[DesiredService]:
+    """Give new containers to the services that run with another version of a secret than the
+    commit has. The changes must already be current in `state`.
+
+    A service with a hotfix restarts only for a secret that changes now.
+    """
+    declared, rotated = {pin.name: pin.version for pin in secrets.versions}, secrets.rotated_names
+
+    def is_outdated(name: str) -> bool:
+        live = state.live_revision(name)
+        return live is not None and any(
+            declared.get(pin.name, pin.version) != pin.version
+            and (pin.name in rotated or not state.services[name].diverged)
+            for pin in live.secrets
+        )
+
+    return [
+        replace(desired, secrets=latest_secret_versions(desired.spec, state))
+        if declared and is_outdated(desired.spec.name)
+        else desired
+        for desired in desired_services
+    ]
+
+
+def forced_rebuilds(specs: Iterable[Workload], secrets: DeclaredSecretsPlan) -> dict[str, str]:
+    """Map each workload whose build reads a changed secret to the digest "", which rebuilds it."""
+    rotated = secrets.rotated_names
+    return {spec.name: "" for spec in specs if spec.build and rotated & {*spec.build.secrets}}
+
+
+def add_secrets_to_plan(plan: DeployPlan, secrets: DeclaredSecretsPlan, state: State) -> DeployPlan:
+    """Return the plan with the changes to secrets, and a warning for each user that it omits."""
+    if secrets == DeclaredSecretsPlan():
+        return plan
+    warnings = (*secrets.warnings, *plan.warnings, *_outside_user_warnings(plan, secrets, state))
+    rows = tuple(
+        SecretPlan(change.name, "update" if change.previous_version else "create")
+        for change in secrets.changes
+        if change.changes_value
+    )
+    return replace(
+        plan,
+        secrets=secrets.changes,
+        secret_versions=secrets.versions,
+        warnings=warnings,
+        view=replace(plan.view, warnings=warnings, secrets=rows or UNSET),
+    )
+
+
+def _outside_user_warnings(
+    plan: DeployPlan, secrets: DeclaredSecretsPlan, state: State
+) -> Iterator[str]:
+    rotated, planned = secrets.rotated_names, {diff.service for diff in plan.diffs}
+    users = [
+        name
+        for name in sorted(state.services.keys() - planned)
+        if rotated and (spec := state.live_spec(name)) and rotated & {*container_secret_names(spec)}
+    ]
+    if users:
+        yield (
+            "services of other manifests use a changed secret, and keep its old value until you "
+            f"run: mill restart {' '.join(users)}"
+        )
+
+
+def plan_secret_rollback(
+    state: State, source: str, versions: tuple[SecretPin, ...]
+) -> DeclaredSecretsPlan:
+    """Plan making the secret versions of a source's earlier commit current again."""
+    changes, restored, warnings = [], [], []
+    for pin in versions:
+        secret = state.secrets.get(pin.name)
+        if secret is None or secret.source != source:
+            warnings.append(f"secret {pin.name} is not rolled back: {source} no longer manages it")
+        elif all(version.version != pin.version for version in secret.versions):
+            warnings.append(
+                f"secret {pin.name} is not rolled back: version {pin.version} is no longer kept"
+            )
+        else:
+            restored.append(pin)
+            if secret.versions[-1].version != pin.version:
+                changes.append(
+                    SecretChange(
+                        name=pin.name,
+                        version=pin.version,
+                        previous_version=secret.versions[-1].version,
+                        source=source,
+                        file=secret.file,
+                        generated=secret.generated,
+                    )
+                )
+    return DeclaredSecretsPlan(tuple(changes), tuple(restored), tuple(warnings))
+
+
+def secret_versions_for_service_rollback(
+    spec: ServiceSpec, target: Revision, state: State
+) -> tuple[SecretPin, ...]:
+    """Return the secret versions for a rollback of one service to `target`.
+
+    A secret from a file was committed together with that revision, so it goes back with it. Any
+    other secret stays at its current version.
+    """
+    committed = {
+        pin.name: pin
+        for pin in target.secrets
+        if (secret := state.secrets.get(pin.name))
+        and secret.file
+        and not secret.generated
+        and any(version.version == pin.version for version in secret.versions)
+    }
+    return tuple(committed.get(pin.name, pin) for pin in latest_secret_versions(spec, state))
