@@ -6,8 +6,8 @@ preview, it keeps its replicas, schedules and backups, and has its own secrets.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from itertools import takewhile
+from collections.abc import Container, Iterable, Iterator, Mapping
+from itertools import chain, count, takewhile
 from typing import NamedTuple
 
 import msgspec
@@ -85,17 +85,18 @@ def map_environment_hosts(manifest_hosts: Iterable[str], environment_host: str) 
     labels = {host: host.split(".")[::-1] for host in hosts - {*mapping, CATCH_ALL_HOST}}
     common_count = _count_common_labels(labels.values())
     for host, parts in sorted(labels.items()):
-        new_host = ".".join([*reversed(parts[common_count:]), environment_host])
+        prefix = "".join(f"{label}." for label in reversed(parts[common_count:]))
         # A host that a variable has set may have taken the short name.
-        mapping[host] = f"{host}.{environment_host}" if new_host in mapping.values() else new_host
+        candidates = chain((prefix, f"{host}."), (f"{prefix}host-{number}." for number in count(2)))
+        mapping[host] = _first_unused_host(candidates, environment_host, mapping.values())
     if CATCH_ALL_HOST in hosts:
-        prefixes = ("", "*.", *(f"any-{number}." for number in range(1, len(hosts) + 1)))
-        mapping[CATCH_ALL_HOST] = next(
-            prefix + environment_host
-            for prefix in prefixes
-            if prefix + environment_host not in mapping.values()
-        )
+        candidates = chain(("", "*."), (f"any-{number}." for number in count(1)))
+        mapping[CATCH_ALL_HOST] = _first_unused_host(candidates, environment_host, mapping.values())
     return mapping
+
+
+def _first_unused_host(prefixes: Iterable[str], domain: str, used_hosts: Container[str]) -> str:
+    return next(prefix + domain for prefix in prefixes if prefix + domain not in used_hosts)
 
 
 def _count_common_labels(hosts: Iterable[list[str]]) -> int:

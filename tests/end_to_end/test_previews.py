@@ -1,11 +1,19 @@
-"""The life cycle of a branch preview with its own services and data."""
+"""A branch preview and a staging environment, each with its own services and data."""
 
 from __future__ import annotations
 
+import asyncio
+import os
+import re
+import subprocess
+import sys
+from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import NamedTuple
 
 import httpx
 import pytest
+import pytest_asyncio
 
 from reconciler.api.client import Client
 from reconciler.api.types.sources import PreviewsBody, SourceAnswer, SourceBody
@@ -25,11 +33,12 @@ service "web" {
 }
 service "db" {
   image   = "REG/busy:v1"; cpu = 0.1; memory = "64M"; stop_timeout = "1s"
-  command = ["sh", "/run.sh"]
+  command = ["sh", "/run.sh"]; port = 5432
   health { command = ["test", "-e", "/data/rows"]; interval = "1s" }
   file "/run.sh" {
     content = <<-END
       [ -e /data/rows ] || echo none > /data/rows
+      httpd -p 5432 -h /data
       until wget -qO /data/met http://web:3000/; do sleep 1; done
       exec sleep 9999
     END
@@ -46,7 +55,7 @@ def publish_busybox(registry: str) -> None:
     program = Path("/bin/busybox").read_bytes()
     files = [
         LayerFile(f"bin/{name}", program, mode=0o755)
-        for name in ("sh", "cat", "sleep", "test", "wget")
+        for name in ("sh", "cat", "sleep", "test", "wget", "httpd")
     ]
     push_image(
         f"http://{registry}",
@@ -72,9 +81,18 @@ async def until_synced(client: Client, name: str, head: str) -> SourceAnswer:
     return await client.source(name)
 
 
-async def test_preview_has_own_data_names_and_host_until_branch_is_deleted(
-    tmp_path: Path, registry: str
-) -> None:
+class Shop(NamedTuple):
+    """A one-node cluster that runs `manifest` as production, with a backup of its volume."""
+
+    cluster: EndToEndCluster
+    client: Client
+    repository: GitWorkTree
+    manifest: str
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def shop(tmp_path_factory: pytest.TempPathFactory, registry: str) -> AsyncIterator[Shop]:
+    tmp_path = tmp_path_factory.mktemp("shop")
     store = tmp_path / "store"
     store.mkdir()
     publish_busybox(registry)
@@ -90,69 +108,128 @@ async def test_preview_has_own_data_names_and_host_until_branch_is_deleted(
         (list_volume_dirs(cluster, "rows")[0] / "rows").write_text("alice\n")
         await client.set_store(StoreBody(location=str(store)))
         await run_volume_job(client, "backup", "rows")
+        yield Shop(cluster, client, repository, manifest)
 
-        git(repository.directory, "checkout", "-q", "-b", "feature/login")
-        first = repository.commit({"app.mill": manifest.replace("web:v1", "web:v2")})
-        git(repository.directory, "checkout", "-q", "-b", "pay", "main")
-        repository.commit(
-            {
-                "app.mill": manifest.replace(
-                    "port = 3000", 'env { KEY = "${secret(pay.key)}" }\n  port = 3000', 1
-                )
-            }
-        )
-        await client.set_secret("pay.key", "live")
-        await client.set_previews("shop", PreviewsBody(host="*.preview.example.com"))
 
-        preview = await until_synced(client, "shop-feature-login", first)
-        assert preview.preview
-        assert (preview.preview.of, preview.preview.branch) == ("shop", "feature/login")
-        (url,) = preview.preview.urls
-        assert url.startswith("http://feature-login.preview.example.com")
-        async with httpx.AsyncClient(
-            base_url=f"http://127.0.0.1:{cluster.http_port()}"
-        ) as http_client:
-            preview_response = await http_client.get(
-                "/", headers={"host": "feature-login.preview.example.com"}
+async def test_preview_has_own_data_names_and_host_until_branch_is_deleted(shop: Shop) -> None:
+    cluster, client, repository, manifest = shop
+    git(repository.directory, "checkout", "-q", "-b", "feature/login")
+    first = repository.commit({"app.mill": manifest.replace("web:v1", "web:v2")})
+    git(repository.directory, "checkout", "-q", "-b", "pay", "main")
+    repository.commit(
+        {
+            "app.mill": manifest.replace(
+                "port = 3000", 'env { KEY = "${secret(pay.key)}" }\n  port = 3000', 1
             )
-            main_response = await http_client.get("/", headers={"host": "shop.example.com"})
-        assert ("version=v2" in preview_response.text, "version=v1" in main_response.text) == (
-            True,
-            True,
-        )
-        assert read_volume_file(cluster, "rows-feature-login", "rows") == "alice\n", (
-            "as of the backup"
-        )
+        }
+    )
+    await client.set_secret("pay.key", "live")
+    await client.set_previews("shop", PreviewsBody(host="*.preview.example.com"))
 
-        async def reached_preview_web() -> bool:
-            return "service=web-feature-login" in read_volume_file(
-                cluster, "rows-feature-login", "met"
+    preview = await until_synced(client, "shop-feature-login", first)
+    assert preview.preview
+    assert (preview.preview.of, preview.preview.branch) == ("shop", "feature/login")
+    (url,) = preview.preview.urls
+    assert url.startswith("http://feature-login.preview.example.com")
+    async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{cluster.http_port()}") as http_client:
+        preview_response = await http_client.get(
+            "/", headers={"host": "feature-login.preview.example.com"}
+        )
+        main_response = await http_client.get("/", headers={"host": "shop.example.com"})
+    assert ("version=v2" in preview_response.text, "version=v1" in main_response.text) == (
+        True,
+        True,
+    )
+    assert read_volume_file(cluster, "rows-feature-login", "rows") == "alice\n", "as of the backup"
+
+    async def reached_preview_web() -> bool:
+        return "service=web-feature-login" in read_volume_file(cluster, "rows-feature-login", "met")
+
+    await eventually(reached_preview_web)  # as `web`, which outside the preview means production
+    assert "service=web " in read_volume_file(cluster, "rows", "met")
+
+    async def is_rejected() -> bool:
+        return "not allowed to use secret pay.key" in (await client.source("shop-pay")).reason
+
+    await eventually(is_rejected)
+
+    git(repository.directory, "checkout", "-q", "-B", "feature/login", "main")  # rewritten
+    rewritten_head = repository.commit({"app.mill": manifest + "\n"}, "anew")
+    assert (await until_synced(client, "shop-feature-login", rewritten_head)).rewritten == first
+    (list_volume_dirs(cluster, "rows-feature-login")[-1] / "rows").write_text("bob\n")
+    assert read_volume_file(cluster, "rows", "rows") == "alice\n"
+
+    git(repository.directory, "checkout", "-q", "main")
+    git(repository.directory, "branch", "-D", "feature/login", "pay")
+
+    async def is_removed() -> bool:
+        return [source.name for source in (await client.sources()).sources] == [
+            "shop"
+        ] and not list_volume_dirs(cluster, "rows-feature-login")
+
+    await eventually(is_removed, 180.0)
+    assert [row.name for row in (await client.services()).services] == ["db", "web"]
+    assert read_volume_file(cluster, "rows", "rows") == "alice\n"
+
+
+async def run_mill(cluster: EndToEndCluster, *arguments: str) -> str:
+    """Run a `mill` command, and return its output and errors."""
+    result = await asyncio.to_thread(
+        subprocess.run,
+        [Path(sys.executable).with_name("mill"), *arguments],
+        env=os.environ
+        | {"MILL_ADDRESS": cluster.dev.api_url("node-1"), "MILL_TOKEN": cluster.bootstrap.token},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
+    return result.stdout
+
+
+async def query_database(cluster: EndToEndCluster, from_service: str, host: str) -> str:
+    """Fetch the rows of the database at `host` from a container, and return wget's output."""
+    url = f"http://{host}:5432/rows"
+    return await run_mill(cluster, "exec", from_service, "--", "wget", "-O-", url)
+
+
+async def test_environment_is_isolated_from_production_and_seeded_from_its_backup(
+    shop: Shop,
+) -> None:
+    cluster, client, repository, _ = shop
+    await client.add_source(
+        SourceBody(
+            name="staging",
+            url=repository.url,
+            environment="staging",
+            environment_host="staging.example.com",
+        )
+    )
+    staging = await until_synced(client, "staging", (await client.source("shop")).applied)
+    assert [httpx.URL(url).host for url in staging.urls] == ["staging.example.com"]
+    async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{cluster.http_port()}") as http_client:
+        for host, service in (("shop.example.com", "web"), ("staging.example.com", "web-staging")):
+            assert (
+                f"service={service} " in (await http_client.get("/", headers={"host": host})).text
             )
 
-        await eventually(
-            reached_preview_web
-        )  # as `web`, which outside the preview means production
-        assert "service=web " in read_volume_file(cluster, "rows", "met")
+    assert "none\n" in await query_database(cluster, "db-staging", "db.mill")
+    output = await query_database(cluster, "db", "db.mill")
+    assert "alice\n" in output
+    (service_address,) = re.findall(r"\(([0-9.]+):5432\)", output)
+    (container,) = (await client.service("db")).allocations
+    for address in (service_address, container.address.partition(":")[0]):
+        assert "Connection refused" in await query_database(cluster, "db-staging", address)
 
-        async def is_rejected() -> bool:
-            return "not allowed to use secret pay.key" in (await client.source("shop-pay")).reason
-
-        await eventually(is_rejected)
-
-        git(repository.directory, "checkout", "-q", "-B", "feature/login", "main")  # rewritten
-        rewritten_head = repository.commit({"app.mill": manifest + "\n"}, "anew")
-        assert (await until_synced(client, "shop-feature-login", rewritten_head)).rewritten == first
-        (list_volume_dirs(cluster, "rows-feature-login")[-1] / "rows").write_text("bob\n")
-        assert read_volume_file(cluster, "rows", "rows") == "alice\n"
-
-        git(repository.directory, "checkout", "-q", "main")
-        git(repository.directory, "branch", "-D", "feature/login", "pay")
-
-        async def is_removed() -> bool:
-            return [source.name for source in (await client.sources()).sources] == [
-                "shop"
-            ] and not list_volume_dirs(cluster, "rows-feature-login")
-
-        await eventually(is_removed, 180.0)
-        assert [row.name for row in (await client.services()).services] == ["db", "web"]
-        assert read_volume_file(cluster, "rows", "rows") == "alice\n"
+    await run_volume_job(client, "backup", "rows-staging")
+    (production_directory,) = list_volume_dirs(cluster, "rows")
+    (production_directory / "rows").write_text("alice\nbob\n")
+    (backup,) = (await client.volume("rows")).backups
+    output = await run_mill(cluster, "volume", "restore", "rows-staging", "--from", "rows")
+    assert f"rows-staging: restored ({backup.id}" in output
+    assert read_volume_file(cluster, "rows-staging", "rows") == "alice\n", "as of the backup"
+    await run_volume_job(client, "backup", "rows-staging")
+    assert len((await client.volume("rows-staging")).backups) == 2
+    assert (await client.volume("rows")).backups == (backup,)
+    assert list_volume_dirs(cluster, "rows") == [production_directory]
+    assert read_volume_file(cluster, "rows", "rows") == "alice\nbob\n"

@@ -1,0 +1,44 @@
+"""The command line options for environments."""
+
+from __future__ import annotations
+
+from tests.api.cluster import ApiTestCluster, upgrade_node_format
+from tests.cli.conftest import CliRunner
+
+ADD_STAGING = (
+    *("git", "add", "shop-staging", "https://git.test/shop.git", "--var", "size=small"),
+    *("--environment", "staging", "--environment-host", "staging.example.com"),
+)
+
+
+async def test_git_show_and_list_name_the_environment(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    await upgrade_node_format(cluster.nodes[0].ledger)
+    assert (await mill.run_async(*ADD_STAGING, "--secrets", "smtp.*,registry")).code == 0
+    lines = (await mill.run_async("git", "show", "shop-staging")).lines
+    assert "  deploys to environment staging, at staging.example.com" in lines
+    assert "  secrets    its own, named NAME-staging; of production: registry, smtp.*" in lines
+    assert "environment staging" in (await mill.run_async("git", "list")).out
+
+
+async def test_manual_deploy_uses_the_environment_or_deploys_nothing(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    await upgrade_node_format(cluster.nodes[0].ledger)
+    await mill.run_async(*ADD_STAGING)
+    deploy = ("deploy", str(mill.write("app.mill", "service web")), "--detach", "--environment")
+    for arguments, hint in (
+        (("stagign",), "use one of: staging"),
+        (("",), "use one of: staging"),
+        (("staging", "--prune"), "omit --prune"),
+    ):
+        assert hint in (await mill.run_async(*deploy, *arguments)).err
+    assert (await mill.run_async(*deploy, "staging")).code == 0
+    (request,) = cluster.nodes[0].deploys.requests
+    assert (request.environment_source, request.variables) == ("shop-staging", {"size": "small"})
+
+
+def test_empty_environment_name_and_seeding_all_volumes_are_rejected(offline: CliRunner) -> None:
+    assert "requires a name" in offline("git", "add", "shop", "--environment", "").err
+    assert "a single volume" in offline("volume", "restore", "--all", "--from", "db").err

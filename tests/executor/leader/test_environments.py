@@ -1,0 +1,246 @@
+"""Admission, DNS and seeding keep an environment apart from production."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.edge.dns.authority import zone_with_preview_aliases
+from reconciler.edge.table import build_dns_zone, private_network_members
+from reconciler.errors import MillError, NotFound, Unprocessable
+from reconciler.executor.leader.admission.admit import AdmittedDeploy
+from reconciler.executor.leader.admission.environments import find_environment_source
+from reconciler.executor.leader.volumes.backups import build_backup_job_request
+from reconciler.executor.leader.volumes.seeding import check_volume_can_be_seeded, seeding_warnings
+from reconciler.executor.rpc.messages import VolumeRestoreRequest
+from reconciler.fsm import commands as c
+from reconciler.fsm.records import (
+    BackupSnapshot,
+    BackupStore,
+    DeployTrigger,
+    PreviewSettings,
+    SealedText,
+    Source,
+)
+from reconciler.git.decide import RefTip, plan_previews
+from reconciler.language.source import InvalidManifestError
+from reconciler.plan.reservations import is_for_preview
+from tests.executor.admission_harness import AdmissionHarness, service_manifest
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+STAGING = Source(
+    name="shop-staging", url="/srv/shop", environment="staging", environment_host="staging.test"
+)
+WEB = service_manifest("web", extra='route "shop.test" { }\nenv { DB = "${service.db.address}" }')
+DB = service_manifest(
+    "db",
+    extra='env { PASSWORD = "${secret(password)}" }\n'
+    'volume "db" { path = "/data"; size = "1G"; shared = true }',
+)
+
+
+async def deploy_commit(
+    harness: AdmissionHarness, source: str, text: str = WEB + DB, commit: str = "1" * 40
+) -> AdmittedDeploy:
+    origin = DeployTrigger(kind="git", source=source, commit=commit)
+    return await harness.deploy(text, owner=source, origin=origin, prune=True)
+
+
+async def deploy_both(harness: AdmissionHarness, text: str = WEB + DB) -> None:
+    """Deploy a manifest as production and as staging."""
+    for source, secret in (
+        (Source(name="shop", url="/srv/shop"), "password"),
+        (STAGING, "password-staging"),
+    ):
+        harness.cluster.submit(c.PutSource(source))
+        harness.set_secret(secret, secret)
+        await deploy_commit(harness, source.name, text)
+
+
+async def test_missing_secret_is_reported_with_the_command_that_sets_it(
+    harness: AdmissionHarness,
+) -> None:
+    harness.cluster.submit(c.PutSource(STAGING))
+    harness.set_secret("password", "production's")
+    with pytest.raises(InvalidManifestError) as caught:
+        await deploy_commit(harness, STAGING.name, DB)
+    assert [(problem.line, problem.hint) for problem in caught.value.problems] == [
+        (5, "set it with: mill secret set password-staging")
+    ]
+
+
+async def test_environment_has_own_network_and_names_even_after_its_source_is_removed(
+    harness: AdmissionHarness,
+) -> None:
+    await deploy_both(harness)
+    state = harness.cluster.submit(c.RemoveSource(STAGING.name))
+    addresses = {alloc.service: alloc.address for alloc in state.allocations.values()}
+    (members,) = private_network_members(state).values()
+    assert set(members) == {
+        address
+        for name in ("web-staging", "db-staging")
+        for address in (addresses[name], state.services[name].vip)
+    }
+    zone = build_dns_zone(state)
+    assert addresses["web"] not in zone.inside
+    namespace = zone.inside[addresses["web-staging"]]
+    assert zone_with_preview_aliases(zone, namespace).services["db"] == zone.services["db-staging"]
+    not_ready = replace(zone, services={"db": zone.services["db"]})
+    assert "db" not in zone_with_preview_aliases(not_ready, namespace).services
+    assert not is_for_preview(state.live_spec("db-staging"))
+    assert not state.volumes["db-staging"].preview
+
+
+@pytest.mark.parametrize(
+    ("name", "extra", "message"),
+    [
+        ("web-staging", "", "web-staging already exists in environment staging"),
+        ("other", 'route "staging.test" { path = "/x" }', "host staging.test of other is already"),
+        (
+            "other",
+            'volume "db-staging" { path = "/d"; size = "1G"; shared = true }',
+            "volume db-staging of other is already used by db-staging in environment staging",
+        ),
+    ],
+    ids=["name", "host", "volume"],
+)
+async def test_name_host_or_volume_is_not_shared_in_either_direction(
+    harness: AdmissionHarness, name: str, extra: str, message: str
+) -> None:
+    outsider, empty_state = service_manifest(name, extra=extra), harness.cluster.state
+    await deploy_both(harness)
+    ((*_, problem),) = await harness.expect_problems(outsider)
+    assert problem.startswith(message)
+
+    harness.cluster.state = empty_state
+    await harness.deploy(outsider)
+    with pytest.raises(InvalidManifestError, match="outside environments"):
+        await deploy_both(harness)
+
+
+async def test_hotfix_changes_only_the_environment_and_needs_all_routes(
+    harness: AdmissionHarness,
+) -> None:
+    await deploy_both(harness)
+    changed = (WEB + DB).replace("cpu = 0.1", "cpu = 0.2")
+    with pytest.raises(Unprocessable, match="do not contain web"):
+        await harness.admit(DB, environment_source=STAGING.name)
+    with pytest.raises(NotFound, match="was removed"):
+        await harness.admit(changed, environment_source="gone")
+    await harness.deploy(changed, environment_source=STAGING.name)
+    services = harness.cluster.state.services.values()
+    assert {(service.name, service.owner) for service in services if service.diverged} == {
+        ("db-staging", STAGING.name),
+        ("web-staging", STAGING.name),
+    }
+
+
+async def test_source_rollback_changes_only_the_environment(harness: AdmissionHarness) -> None:
+    await deploy_both(harness)
+    await deploy_commit(harness, STAGING.name, WEB.replace("0.1", "0.2") + DB, "2" * 40)
+    rollback = await harness.admission.rollback_source(
+        harness.cluster.state, STAGING.name, "1111", DeployTrigger(kind="rollback")
+    )
+    assert [change.service for change in rollback.start.changes] == ["web-staging"]
+
+
+async def test_second_source_of_environment_reaches_its_services(harness: AdmissionHarness) -> None:
+    await deploy_both(harness)
+
+    harness.cluster.submit(c.PutSource(replace(STAGING, name="reports")))
+    report = service_manifest("report", extra='env { DB = "${service.db.address}" }')
+    await deploy_commit(harness, "reports", report)
+    state = harness.cluster.state
+    assert state.live_spec("report-staging").network == state.live_spec("db-staging").network
+    with pytest.raises(Unprocessable, match="several sources"):
+        find_environment_source(state, "staging")
+    assert find_environment_source(state, "reports").name == "reports"
+
+
+async def test_limited_source_is_checked_by_new_names_and_may_use_shared_secret(
+    harness: AdmissionHarness,
+) -> None:
+    harness.set_secret("password", "production's")
+    await harness.deploy(WEB + DB)
+    limits = {"services": ("*-staging",), "hosts": ("staging.test",)}
+    harness.cluster.submit(c.PutSource(replace(STAGING, shared_secrets=("pass*",), **limits)))
+    await deploy_commit(harness, STAGING.name)
+    assert [pin.name for pin in harness.cluster.state.live_revision("db-staging").secrets] == [
+        "password"
+    ]
+
+
+async def test_plan_warns_about_omitted_raw_port_and_alarm(harness: AdmissionHarness) -> None:
+    harness.cluster.submit(c.PutSource(STAGING))
+    text = service_manifest(extra='listen "tcp" { port = 2222 }') + 'alarm "team" { slack = "s" }'
+    port, alarm = (await deploy_commit(harness, STAGING.name, text)).view.warnings
+    assert port.startswith("tcp port 2222 of web is not published in environment staging")
+    assert alarm.startswith("alarm team is not deployed by environment staging")
+
+
+async def test_branch_named_like_environment_gets_another_suffix(harness: AdmissionHarness) -> None:
+    production = Source(name="app", url="/srv/shop")
+    harness.cluster.submit(c.PutSource(production))
+    harness.cluster.submit(c.PutSource(STAGING))
+    state = harness.cluster.submit(c.SetPreviews("app", PreviewSettings(host="preview.test")))
+    changes = plan_previews(
+        production, state.previews["app"], [RefTip("refs/heads/staging", "1" * 40, 1)], state, 1
+    )
+    ((_, preview),) = changes.to_create
+    assert preview.slug.startswith("staging-")
+
+
+def record_backup(harness: AdmissionHarness, volume: str, location: str = "") -> None:
+    store = BackupStore(location="/mnt/store", password=SealedText(b"", b""))
+    harness.cluster.submit(c.SetBackupStore(store))
+    harness.cluster.submit(
+        c.BeginBackupJob(job="b", kind="backup", volume=volume, node="node-1", location=location)
+    )
+    harness.cluster.submit(
+        c.EndBackupJob(volume=volume, job="b", snapshots=(BackupSnapshot(id="ab12", at_ms=1),))
+    )
+
+
+async def test_seeding_reads_production_backup_into_instance_with_own_secrets(
+    harness: AdmissionHarness,
+) -> None:
+    dump = 'shared = true; backup { command = ["pg_dump", "-Fc", "app"] }'
+    await deploy_both(harness, DB.replace("shared = true", dump))
+    record_backup(harness, "db", "/mnt/production")
+    check_volume_can_be_seeded(harness.cluster.state, "db-staging", "db", "")
+    state = harness.cluster.submit(
+        c.BeginBackupJob(job="r", kind="restore", volume="db-staging", node="node-1", like="db")
+    )
+    request = build_backup_job_request(state, "db-staging", state.backups["db-staging"].job, 1)
+    assert isinstance(request, VolumeRestoreRequest)
+    assert (request.place.store, request.place.name) == ("/mnt/production", "volumes/db")
+    assert request.trial.service == "db-staging"
+    assert "password-staging" in repr(request.trial.env)
+    assert seeding_warnings(state, "db-staging", "db") == ()
+
+
+async def test_seeding_files_warns_about_production_password(harness: AdmissionHarness) -> None:
+    await deploy_both(harness)
+    (warning,) = seeding_warnings(harness.cluster.state, "db-staging", "db")
+    assert "secret password-staging" in warning
+
+
+@pytest.mark.parametrize(
+    ("volume", "from_volume", "hint"),
+    [
+        ("db-staging", "db", "mill volume backup db"),
+        ("db-staging", "bd", "mill volume list"),
+        ("db-staging", "", "mill volume list"),
+        ("db", "db-staging", "mill volume restore db-staging --from db"),
+    ],
+)
+async def test_seeding_from_wrong_volume_is_rejected_with_a_hint(
+    harness: AdmissionHarness, volume: str, from_volume: str, hint: str
+) -> None:
+    await deploy_both(harness)
+    record_backup(harness, "db-staging")
+    record_backup(harness, "")  # the cluster's own backup
+    with pytest.raises(MillError) as caught:
+        check_volume_can_be_seeded(harness.cluster.state, volume, from_volume, "")
+    assert caught.value.hint.endswith(hint)
