@@ -16,12 +16,7 @@ from reconciler.language.environment import (
 from reconciler.language.limits import NAME_RE, SECRET_NAME_RE
 from reconciler.language.preview import rewrite_for_preview
 from reconciler.language.read import read_manifest
-from reconciler.language.spec import (
-    AddressRef,
-    Text,
-    container_secret_names,
-    referenced_resources,
-)
+from reconciler.language.spec import AddressRef, Text, container_secret_names, referenced_resources
 from reconciler.language.suffixed_names import environment_secret_name
 from tests.language.test_preview import NAMESPACE
 
