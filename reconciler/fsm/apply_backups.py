@@ -142,7 +142,7 @@ def activate_restored_volume(state: State, command: c.ActivateRestoredVolume) ->
     if job is None or job.id != command.job or job.kind != "restore" or job.swapped:
         raise CommandRejectedError(
             "cannot replace the volume's data with the restored copy: "
-            f"{describe_backup_target(command.volume)} is not being restored by {command.job}"
+            f"{describe_backup_target(command.volume)} is not being restored by job {command.job}"
         )
     record = state.volumes.get(command.volume) or VolumeRecord(
         name=command.volume, preview=job.preview

@@ -89,7 +89,7 @@ def fail_certificate_order(state: State, command: c.FailCertificateOrder) -> Sta
     record = state.certificates.get(command.host, CertificateRecord())
     if state.acme is None or command.order != (record.order.url if record.order else ""):
         raise CommandRejectedError(
-            "cannot record the failure of an outdated order: the certificate order for "
+            "ignoring the failure of an outdated TLS certificate order: the certificate order for "
             f"{command.host or 'the ACME server'} has changed"
         )
     failed = replace(

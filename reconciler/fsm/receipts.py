@@ -205,7 +205,7 @@ def query_receipts(
     first = next((receipt for receipt in reversed(receipts) if receipt.deploy == query), None)
     if first is None:
         raise NotFound(
-            f"no receipt found for {query[:64]}",
+            f"no deploy receipt found for {query[:64]}",
             hint="specify a finished deploy, or a "
             "date such as 2026-01-31; list deploys with: mill deploys",
         )
@@ -323,12 +323,14 @@ def verify_receipts(
         )
     except DECODE_ERRORS:
         raise InvalidReceiptsError(
-            "cannot verify the receipts: the file is truncated: its last line is not the signature",
+            "cannot verify the deploy receipts: the file is truncated: its last line is not the "
+            "signature",
             at=f"line {len(lines) + 1}",
         ) from None
     except (InvalidSignature, ValueError):
         raise InvalidReceiptsError(
-            "cannot verify the receipts file: the signature is invalid", at=f"line {len(lines) + 1}"
+            "cannot verify the deploy receipts file: the signature is invalid",
+            at=f"line {len(lines) + 1}",
         ) from None
     hashes = [_hash_line(line) for line in lines]
     links: list[ReceiptChainLink] = []
@@ -346,7 +348,7 @@ def verify_receipts(
         expected = links[-1].before
     if len(links) < len(lines):
         raise InvalidReceiptsError(
-            "cannot verify the receipts file: unexpected content before the first receipt",
+            "cannot verify the deploy receipts file: unexpected content before the first receipt",
             at="line 1",
         )
     for trusted_value in trusted:

@@ -172,7 +172,10 @@ class RepositoryPoller:
             case BranchOrPathMissing() | RepositoryUnreachable():
                 return head
             case _:
-                raise AssertionError(f"unexpected poll result: {type(head).__name__}")
+                raise AssertionError(
+                    "internal error: polling the git repository returned an "
+                    f"unexpected result: {type(head).__name__}"
+                )
         async with self._fetch_slots:
             result = await self._run_commit_query(target, max(remaining_s, 1.0))
         match result:
@@ -188,7 +191,9 @@ class RepositoryPoller:
             ):
                 return result
             case BranchHead() | RefListing() | CommitTimestamps():
-                raise AssertionError("unexpected fetch result: expected a commit")
+                raise AssertionError(
+                    "internal error: the git fetch returned something other than a commit"
+                )
             case _:
                 assert_never(result)
 
@@ -227,7 +232,7 @@ class RepositoryPoller:
         async with self._fetch_slots:
             result = await self._run_commit_query(target, deadline_s)
         assert not isinstance(result, BranchHead | RefListing | CommitTimestamps), (
-            "unexpected fetch result: expected a commit"
+            "internal error: the git fetch returned something other than a commit"
         )
         return result
 

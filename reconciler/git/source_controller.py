@@ -345,8 +345,7 @@ class SourceController:
                 raise Unavailable(reason)
             case BranchUnchanged():
                 raise AssertionError(
-                    "internal error, this line cannot be reached: no previous commit was given for "
-                    "comparison"
+                    "internal error: reading a new commit reported an unchanged branch"
                 )
             case _:
                 assert_never(poll_result)

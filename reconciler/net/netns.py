@@ -396,7 +396,7 @@ class NodeNetworkLayout(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         if not _TAG_RE.fullmatch(self.tag):
             raise ValueError(
-                f"invalid interface name tag {self.tag!r}: expected 1 to 8 characters "
+                f"invalid tag for network interface names {self.tag!r}: expected 1 to 8 characters "
                 "of 0-9 and a-z"
             )
         for number in (self.number, *self.peers):

@@ -318,7 +318,9 @@ async def get_with_size_limit(
                 async for chunk in response.aiter_bytes():
                     body += chunk
                     if len(body) > max_bytes:
-                        raise httpx.DecodingError(f"the response exceeds {max_bytes >> 20} MiB")
+                        raise httpx.DecodingError(
+                            f"the external server's HTTP response exceeds {max_bytes >> 20} MiB"
+                        )
             redirect = response.next_request
             if redirect is None or not _is_same_server(response.url, redirect.url):
                 break

@@ -99,7 +99,7 @@ class DiskCleanup:
             CATCH_UP_TIMEOUT_S, lambda state: state.index >= request.index
         ):
             raise Unavailable(
-                "cannot clean up unused data yet: the node has not caught up with the leader"
+                "cannot remove unused images yet: the node has not caught up with the leader"
             )
         async with self._lock:
             free_before = await self._measure_free()

@@ -460,20 +460,26 @@ class RaftNode(SyncObjAdapter):
 
     def _applyCommand(self, *_arguments: object) -> NoReturn:
         raise AssertionError(
-            "unsupported call into pysyncobj: commands must be submitted with `propose`"
+            "internal error: the Raft library's own method for submitting commands was called "
+            "instead of `propose`"
         )
 
     def _SyncObj__doApplyCommand(self, *_arguments: object) -> NoReturn:
-        raise AssertionError("unsupported call into pysyncobj: entries are applied by `_apply`")
+        raise AssertionError(
+            "internal error: the Raft library's own method for applying entries "
+            "was called instead of mill's"
+        )
 
     def _SyncObj__loadDumpFile(self, *_arguments: object) -> NoReturn:
         raise AssertionError(
-            "unsupported call into pysyncobj: snapshots are loaded by `_load` and `install`"
+            "internal error: the Raft library's own method for loading snapshots was called "
+            "instead of mill's"
         )
 
     def _SyncObj__parseChangeClusterRequest(self, *_arguments: object) -> NoReturn:
         raise AssertionError(
-            "unsupported call into pysyncobj: membership changes must go through `members`"
+            "internal error: the Raft library's own method for changing members was called instead "
+            "of mill's"
         )
 
 

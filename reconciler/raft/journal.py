@@ -449,7 +449,12 @@ def _replay_entries(state: JournalContents, data: bytes) -> None:
 def _replay_record(state: JournalContents, record: JournalRecord, path: str) -> None:
     if record.kind == BASE_RECORD:
         if state.end != len(MAGIC):
-            raise LogCorruptError("the Raft journal has a duplicate base record", path, state.end)
+            raise LogCorruptError(
+                "the Raft journal is corrupt: it has a duplicate base record "
+                "(the record of its first index)",
+                path,
+                state.end,
+            )
         state.base = record.index
         return
     if record.kind == VOTE_RECORD:

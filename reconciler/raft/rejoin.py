@@ -86,7 +86,9 @@ def prepare_rejoin(directory: Path, known_members: tuple[Member, ...] = ()) -> l
             store_membership(disk, Membership(known_members))
         return move_log_aside(disk)
     except OSError as error:
-        raise DiskFailedError("cannot move the Raft log aside", error, str(directory)) from error
+        raise DiskFailedError(
+            "cannot rename the damaged Raft log files before rejoining", error, str(directory)
+        ) from error
     finally:
         disk.close()
 
@@ -329,7 +331,8 @@ def force_single_member_on_disk(disk: Disk, me: Member) -> LogPosition:
 def _open_for_recovery(disk: Disk) -> Journal:
     if is_rejoining(disk):
         raise LogFailedError(
-            "this node's Raft log was moved aside, and the node is waiting to rejoin",
+            "cannot recover the cluster from this node: its damaged Raft log was moved aside, and "
+            "it is waiting to rejoin",
             at=disk.path_of(REJOIN_MARKER_FILE),
             hint="recover another node, or rename the *.damaged-N files to their original names "
             "and delete this marker file",

@@ -116,7 +116,7 @@ async def test_expired_token_is_401(cluster: ApiTestCluster, api: httpx.AsyncCli
         ({"role": "read", "uses": 1}, "applies only to join"),
         ({"join": True, "role": "read"}, "cannot have a role"),
         ({"join": True, "services": ["a"]}, "cannot have a role"),
-        ({"join": True, "uses": 0}, "invalid number of uses: 0"),
+        ({"join": True, "uses": 0}, "invalid number of uses for the join token: 0"),
         ({"join": True, "uses": 254}, "invalid number of uses"),
     ],
 )

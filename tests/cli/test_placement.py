@@ -17,7 +17,7 @@ async def test_label_is_added_listed_and_removed(
     for arguments, message in (
         (("node-2", "gpu", "--off"), "node-2 has no label gpu"),
         (("node-9", "gpu"), "node node-9 not found"),
-        (("node-2", "a=b"), "invalid label"),
+        (("node-2", "a=b"), "invalid node label"),
     ):
         result = await offline.run_async("label", *arguments)
         assert result.code

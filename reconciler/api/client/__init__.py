@@ -371,10 +371,7 @@ class Client:
                         index=event.id, id=name, events=api_path("deploys", name, "events")
                     )
                 told(event)
-        raise AssertionError(
-            "internal error, this line cannot be reached: a stream yields a terminal event or "
-            "raises"
-        )
+        raise AssertionError("internal error: the event stream ended without a final event")
 
     def restart(self, service: str, *more: str, key: str = "") -> AsyncGenerator[DeployEvent, None]:
         """Replace the containers of one or more services in a single deploy, and yield

@@ -350,7 +350,7 @@ def _parse_query_value(query: QueryParam, text: str) -> object:
     match query.kind:
         case "flag":
             if text not in ("true", "false", "1", "0"):
-                raise invalid_value("use true or false")
+                raise invalid_value("use true or false for this query parameter")
             return text in ("true", "1")
         case "integer":
             if (

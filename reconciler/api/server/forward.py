@@ -230,8 +230,7 @@ class LeaderForwarder:
                 body += chunk
                 if len(body) > MAX_RESPONSE_BYTES:
                     raise NoLeaderError(
-                        "cannot forward the API request: the leader's response exceeds the size "
-                        "limit",
+                        "cannot relay the leader's API response: it exceeds the size limit",
                         hint="request less data",
                         unwritten=False,
                     )

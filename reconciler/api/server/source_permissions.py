@@ -24,7 +24,10 @@ def check_source_in_token_scope(ctx: RequestContext, name: str) -> None:
     )
     hint = f"it is limited to: {', '.join(allowed)}"
     if not names:
-        raise ForbiddenError(f"this token has no service in source {name[:64]}", hint=hint)
+        raise ForbiddenError(
+            f"this token is limited to specific services, and has no service in source {name[:64]}",
+            hint=hint,
+        )
     names |= {
         service.name
         for deploy in state.deploys.values()

@@ -156,7 +156,8 @@ def _forget_context(settings: CliSettings, name: str, force: bool) -> None:
     if data_dir and not force:
         # No login line exists for such a context, so `mill login` cannot bring it back.
         raise Conflict(
-            f"context {name} holds the admin token of the cluster in {data_dir}",
+            f"context {name} cannot be removed safely: it holds the admin token of the cluster in "
+            f"{data_dir}",
             hint="make sure that you have another admin token, then repeat with --force",
         )
     contexts.delete_context(name)

@@ -67,7 +67,7 @@ def _manifest_options(command: F) -> F:
             click.option(
                 "--environment",
                 metavar="NAME",
-                help="Environment to use instead of production, such as staging",
+                help="Target environment, such as staging (default: production)",
             ),
         )
     ):
@@ -149,7 +149,7 @@ def deploy(
     "--commit", default="", metavar="SHA", help="With --source: the full ID of the commit to plan"
 )
 @click.option(
-    "--post", is_flag=True, help="With --source: post the plan on the commit at the forge"
+    "--post", is_flag=True, help="With --source: post the plan as a commit status on the git host"
 )
 @pass_settings
 def plan(
@@ -263,16 +263,21 @@ def rehearse(
     "--to",
     type=click.IntRange(min=1),
     metavar="REVISION",
-    help="Revision from `mill services NAME` (default: the last one that differs in "
-    "more than replicas)",
+    help="Revision to roll back to, from `mill services NAME` (default: the previous one, skipping "
+    "changes that only scaled)",
 )
 @click.option(
     "--hold/--no-hold",
     default=None,
-    help="Keep the services' source from deploying until `mill git resume` (default: "
+    help="Pause automatic deploys of the services' git source until `mill git resume` (default: "
     "ask on a terminal, otherwise do not hold)",
 )
-@click.option("--reason", default="", metavar="TEXT", help="With --hold: the reason for the hold")
+@click.option(
+    "--reason",
+    default="",
+    metavar="TEXT",
+    help="With --hold: the reason for pausing the git source, shown in its status",
+)
 @pass_settings
 def rollback(
     settings: CliSettings,

@@ -211,7 +211,9 @@ def kill(context: click.Context, node: str, data: Path | None) -> None:
     help="Data directory of the development cluster",
 )
 @click.option(
-    "--rejoin", is_flag=True, help="Restore the node's lost or damaged log from the other nodes"
+    "--rejoin",
+    is_flag=True,
+    help="Restore the node's lost or damaged Raft log from the other nodes",
 )
 @click.pass_context
 def start(context: click.Context, node: str, data: Path | None, rejoin: bool) -> None:

@@ -230,7 +230,9 @@ def join(settings: CliSettings, at: str, data: Path, advertise: str, name: str) 
     help="Continue as a single-node cluster after quorum is permanently lost",
 )
 @click.option(
-    "--rejoin", is_flag=True, help="Restore this node's lost or damaged log from the other nodes"
+    "--rejoin",
+    is_flag=True,
+    help="Restore this node's lost or damaged Raft log from the other nodes",
 )
 @click.option("--unit", is_flag=True, help="Print the agent's systemd unit and exit")
 @trusted_proxies_option(envvar="MILL_TRUSTED_PROXIES")
@@ -290,7 +292,7 @@ def agent(
     default="10m",
     show_default=True,
     metavar="DURATION",
-    help="Time limit for moving the allocations",
+    help="Time limit for moving this node's containers to other nodes",
 )
 @click.option(
     "--force",

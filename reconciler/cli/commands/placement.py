@@ -71,7 +71,8 @@ def folder() -> None:
     required=True,
     multiple=True,
     metavar="NODE,...",
-    help="Nodes that have the directory, all with the same data",
+    help="Nodes on which the host directory exists with the same content, such as a shared NFS "
+    "mount",
 )
 @click.option(
     "--for",
@@ -85,7 +86,8 @@ def folder() -> None:
     "--mount",
     default="",
     metavar="PATH",
-    help="Path that must be a mount point whenever a container starts",
+    help="Mount point that must be mounted before a container may start, such as that of a network "
+    "share",
 )
 @pass_settings
 def set_(

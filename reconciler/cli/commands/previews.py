@@ -77,7 +77,8 @@ _PREVIEW_SETTING_NAMES = (
 @click.option(
     "--auth",
     metavar="SECRET",
-    help="Secret with the USER:PASSWORD lines that every preview requires; '' for none",
+    help="Secret with USER:PASSWORD lines that protect every preview with HTTP basic "
+    "authentication; '' for none",
 )
 @click.option(
     "--off", is_flag=True, help="Disable previews, and delete the running ones with their data"
@@ -138,7 +139,7 @@ def previews(settings: CliSettings, /, name: str, off: bool, **given: str | int 
     "--commit",
     default="",
     metavar="ID",
-    help="Commit that you reviewed; fails if more has been pushed since",
+    help="Commit that you reviewed; the approval fails if the branch has newer commits",
 )
 @pass_settings
 def allow(settings: CliSettings, name: str, pull_request: str, commit: str) -> None:

@@ -41,7 +41,12 @@ def _validate_commit_option(
     callback=_validate_commit_option,
     help="Roll back to this deployed commit instead of the previous one",
 )
-@click.option("--reason", default="", metavar="TEXT", help="Reason for holding the source")
+@click.option(
+    "--reason",
+    default="",
+    metavar="TEXT",
+    help="Reason for the rollback, shown while the git source's deploys are paused",
+)
 @pass_settings
 def rollback_source(settings: CliSettings, name: str, to: str, reason: str) -> int:
     """Roll all services of a source back to an earlier commit.

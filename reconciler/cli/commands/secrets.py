@@ -53,8 +53,8 @@ def secret() -> None:
     "registries",
     multiple=True,
     metavar="HOST",
-    help="Registry that may receive the secret as `registry_auth`; without a value, "
-    "the current one is kept",
+    help="Image registry host to which this secret may be sent as a login (`registry_auth`); if no "
+    "secret value is given, the current value is kept",
 )
 @pass_settings
 def set_(settings: CliSettings, name: str, value: str | None, registries: tuple[str, ...]) -> None:
@@ -289,13 +289,14 @@ def certificates(context: click.Context) -> None:
     cls=RenamedOption,
     multiple=True,
     metavar="IP",
-    help="Address or network in front of the nodes, such as a load balancer, that "
-    "hosts may resolve to; or any, or none",
+    help="Public IP or network that your domains may resolve to besides the nodes, such as a load "
+    "balancer's; `any` skips the DNS check, and `none` clears the list",
 )
 @click.option(
     "--dns-task",
     metavar="TASK",
-    help="Task that writes ACME_NAME and ACME_VALUE to DNS, for wildcard certificates; '' for none",
+    help="Task that solves DNS-01 challenges for wildcard certificates: it must create the TXT "
+    "record $ACME_NAME with the value $ACME_VALUE; '' for none",
 )
 @click.option(
     "--ca-file",

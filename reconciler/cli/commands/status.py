@@ -124,7 +124,7 @@ _limit_option = click.option(
     "--at",
     type=click.IntRange(min=1),
     metavar="INDEX",
-    help="Show the past state at this log index, if the log still contains it",
+    help="Show the cluster's past state at this Raft log index, if the log still contains it",
 )
 @click.option(
     "--check",
@@ -190,7 +190,7 @@ def nodes(settings: CliSettings) -> None:
     "--after",
     type=click.IntRange(min=0),
     metavar="INDEX",
-    help="Show only events after this log index",
+    help="Show only events after this Raft log index (event ID)",
 )
 @pass_settings
 def events(settings: CliSettings, follow: bool, limit: int, after: int | None) -> None:

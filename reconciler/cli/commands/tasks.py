@@ -123,12 +123,12 @@ class _RunCommand(MillCommand):
     "-T",
     "--no-tty",
     is_flag=True,
-    help="Do not allocate a TTY, and keep the output in the run's log",
+    help="Do not allocate a TTY; the output is then also stored in the logs",
 )
 @click.option(
     "--volumes",
     is_flag=True,
-    help="Mount the service's volumes, which its running containers keep using",
+    help="Also mount the service's volumes, shared with its running containers",
 )
 @click.option("-i", "--interactive", is_flag=True, hidden=True, expose_value=False)
 @click.option("-t", "--tty", is_flag=True, hidden=True, expose_value=False)

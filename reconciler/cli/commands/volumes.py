@@ -566,7 +566,7 @@ def restore(
     backup_store: StoreAnswer = fetch_api_resource(settings, "store")
     if not backup_store.volumes:
         raise NotFound(
-            "no volume has a backup that this cluster knows of",
+            "nothing to restore: no volume has a backup that this cluster knows of",
             hint="search the backup store for a volume with: mill volume restore NAME",
         )
     return max(

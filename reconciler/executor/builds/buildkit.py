@@ -174,7 +174,8 @@ async def build_image(
                 if denied is None or denied[1] in job.bases.digests_by_reference:
                     if error.code() in _UNAVAILABLE_CODES:
                         raise BuilderError(
-                            f"the builder failed: {error.details()}", is_external=True
+                            f"cannot build the image: the builder failed: {error.details()}",
+                            is_external=True,
                         ) from error
                     raise explain_build_error(
                         error.details() or "",

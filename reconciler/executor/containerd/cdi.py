@@ -173,7 +173,8 @@ def _apply_edits(oci: dict[str, Any], edits: _CdiEdits) -> None:
     for mount in edits.mounts or ():
         if {"bind", "rbind"} & {mount.type, *mount.options} and not os.path.exists(mount.host_path):
             raise ValueError(
-                f"{mount.host_path} does not exist on this machine, but the CDI file mounts it"
+                f"{mount.host_path} does not exist on this machine, but the device's Container "
+                "Device Interface (CDI) file mounts it"
             )
         oci["mounts"] = [m for m in oci["mounts"] if m["destination"] != mount.container_path]
         oci["mounts"].append(

@@ -353,7 +353,7 @@ def _ensure_fifo(path: str) -> None:
         os.mkfifo(path, 0o600)
     if not stat.S_ISFIFO(Path(path).stat().st_mode):
         raise ContainerRuntimeError(
-            "the container's output path is not a FIFO",
+            "cannot capture the container's logs: the container's output path is not a FIFO",
             at=path,
             hint="remove the file at that path",
         )

@@ -145,7 +145,8 @@ async def _write_and_commit(
     if foreign_hasher:
         if foreign_hasher.actual_digest != foreign_hasher.expected:
             raise ContainerRuntimeError(
-                f"cannot store the image blob: unexpected digest {foreign_hasher.actual_digest}",
+                "cannot store the image blob: its content has the unexpected digest "
+                f"{foreign_hasher.actual_digest}",
                 at=blob.digest,
             )
         digest = foreign_hasher.sha256_digest

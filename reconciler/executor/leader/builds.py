@@ -382,7 +382,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
         try:
             if not from_git:
                 raise NotFound(
-                    "cannot build the image: the uploaded directory is no longer stored",
+                    "cannot build the image: the uploaded build context is no longer stored",
                     hint="deploy again",
                 )
             async with aclosing(self.builds.fetch(self.origin, build.content)) as chunks:

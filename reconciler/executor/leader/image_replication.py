@@ -147,7 +147,10 @@ class RunningImageReplicator(Replicator, kw_only=True):
         try:
             await asyncio.wait({copying, pulling}, return_when=asyncio.FIRST_COMPLETED)
             if not copying.done():
-                raise Unavailable("image prefetch cancelled: a running deploy pulls its own images")
+                raise Unavailable(
+                    "background image download cancelled: a deploy has started, and "
+                    "pulls its images itself"
+                )
             copying.result()
         finally:
             copying.cancel()

@@ -160,7 +160,8 @@ class HostedRepositories(msgspec.Struct, frozen=True):
                         pack += chunk
                         if len(pack) > remaining_bytes:
                             raise PushRejectedError(
-                                f"the repository exceeds the limit of {remaining_bytes >> 20} MiB "
+                                "cannot back up the git repository: it exceeds the limit of "
+                                f"{remaining_bytes >> 20} MiB "
                                 "left in the cluster backup"
                             )
             except MillError as error:

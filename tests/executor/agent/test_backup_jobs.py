@@ -302,7 +302,7 @@ async def test_fetch_from_shared_store_requires_cluster_name(node: BackupTestNod
         )
 
     ambiguous_error = (await fetch("any")).error
-    assert ambiguous_error.startswith("the store has backups of 4 clusters: ")
+    assert ambiguous_error.startswith("the backup store has backups of 4 clusters: ")
     for name in lineages:
         assert re.search(rf"{name} \(\d+ (s|min) ago\)", ambiguous_error)
     assert "mill restore --store --cluster" in ambiguous_error

@@ -292,7 +292,8 @@ async def rollback_source(ctx: RequestContext) -> Response:
 def _validate_hold_reason(text: str) -> str:
     if len(text) > MAX_HOLD_REASON_CHARS or not text.isprintable():
         raise Unprocessable(
-            "cannot hold the git source: the reason is too long, or contains control characters",
+            "cannot pause (hold) the git source's deploys: the reason is too long, or contains "
+            "control characters",
             hint=f"write one line of at most {MAX_HOLD_REASON_CHARS} characters",
         )
     return text
@@ -748,7 +749,7 @@ def _decrypt_forge_token(ctx: RequestContext, source: Source) -> str:
     if not source.forge_kind or secret is None:
         raise Unprocessable(
             f"source {source.name} has no forge token for posting commit statuses",
-            hint="set one with: mill git add --forge-token SECRET",
+            hint="set one with: mill git set NAME --forge-token SECRET",
         )
     return decrypt_latest_secret_version(ctx.backend.cluster_key, secret)
 

@@ -628,8 +628,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
                 raise Unavailable(reason, hint="push again in a moment")
             case _:
                 raise AssertionError(
-                    "internal error, this line cannot be reached: no previous commit was given for "
-                    "comparison"
+                    "internal error: reading a new commit reported an unchanged branch"
                 )
         tag = GitTag(move.ref.removeprefix(TAG_REF_PREFIX), result.sha)
         if source.tags and describe_moved_tag(source, tag):

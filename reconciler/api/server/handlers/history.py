@@ -84,7 +84,7 @@ async def show_setting_history(ctx: RequestContext) -> Response:
     if not rows:
         if not field:
             raise NotFound(
-                f"cannot explain its settings: {name} has not run yet",
+                f"cannot show the history of the service's settings: {name} has not run yet",
                 hint="check its deploy with: mill deploy-show",
             )
         raise NotFound(

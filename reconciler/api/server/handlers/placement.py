@@ -29,7 +29,7 @@ async def label_node(ctx: RequestContext) -> Response:
     if name not in ctx.state.nodes:
         raise NotFound(f"node {name[:64]} not found", hint="list them with: mill nodes")
     if not LABEL_RE.fullmatch(label):
-        raise Unprocessable(f"invalid label {label[:70]!r}", hint=LABEL_HINT)
+        raise Unprocessable(f"invalid node label {label[:70]!r}", hint=LABEL_HINT)
     off = ctx.request.method == "DELETE"
     await ctx.backend.ledger.propose(LabelNode(name, label, off, ctx.caller_name))
     row = build_node_row(ctx.state, name, ctx.backend)

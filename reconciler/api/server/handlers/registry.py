@@ -306,7 +306,8 @@ async def _list_referrers(ctx: _RegistryRequest) -> Response:
     if not ctx.images.supports_oci_referrers:
         # On a 404, clients fall back to the referrers tag schema.
         raise NotFound(
-            "the referrers API is unavailable while a node runs an older version of mill"
+            "the image registry's OCI referrers API is unavailable while a node runs an older "
+            "version of mill"
         )
     subject, artifact_type = ctx.reference, ctx.query_param("artifactType")
     if not is_digest(subject):

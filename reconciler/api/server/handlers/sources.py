@@ -84,7 +84,8 @@ async def add_source(ctx: RequestContext) -> Response:
     location = parse_location(source.url)
     if body.object_format and location.kind != "own":
         raise Unprocessable(
-            "the object format can be set only for a repository in the cluster",
+            "the git object format (SHA-1 or SHA-256) can be set only for a repository in the "
+            "cluster",
             hint="omit --object-format: it is detected for other repositories",
         )
     if location.user:

@@ -292,7 +292,8 @@ def parse_exec_request(alloc: str, query: dict[str, object]) -> ExecSessionReque
     if "port" in options:
         if len(options) > 1 or "copy" in query:
             raise InvalidQueryError(
-                "invalid query: `port` cannot be combined with other parameters", hint="port=5432"
+                "invalid query: `port` cannot be combined with other parameters",
+                hint="to forward a port, send only that parameter, such as ?port=5432",
             )
         return msgspec.convert({"alloc": alloc, **options}, ForwardPort)
     match query.get("copy"), options.keys():
@@ -304,7 +305,7 @@ def parse_exec_request(alloc: str, query: dict[str, object]) -> ExecSessionReque
             raise InvalidQueryError(
                 "invalid query: `copy` and `path` must be used together, and neither "
                 "they nor `attach` can be combined with other parameters",
-                hint="copy=in&path=/etc/app",
+                hint="to copy files, send only these two, such as ?copy=in&path=/etc/app",
             )
     exec_request: ExecSessionRequest = msgspec.convert(fields, ExecSessionRequest)
     return exec_request

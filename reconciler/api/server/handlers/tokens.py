@@ -80,7 +80,10 @@ async def create_token(ctx: RequestContext) -> Response:
             hint="set role to admin, deploy or read, or set join",
         )
     if body.uses is not None:
-        raise Unprocessable("`uses` applies only to join tokens", hint="omit uses, or set join")
+        raise Unprocessable(
+            "cannot create the token: the field `uses` applies only to join tokens",
+            hint="omit uses, or set join",
+        )
     if body.services and body.role != "deploy":
         raise Unprocessable(
             f"a token of role {body.role} cannot be limited to services",
@@ -109,7 +112,8 @@ def _validate_excluded_rights(ctx: RequestContext, body: TokenBody) -> tuple[Tok
     without = tuple(sorted(set(body.without or ())))
     if without and body.role not in ("deploy", "admin"):
         raise Unprocessable(
-            "`without` applies only to tokens of role deploy or admin",
+            "cannot create the token: the field `without` (denied permissions) applies only to "
+            "tokens of role deploy or admin",
             hint="omit it: other tokens cannot run commands or read secrets anyway",
         )
     for right in ctx.token.without if ctx.token else ():
@@ -126,7 +130,8 @@ def _validate_issuer(body: TokenBody) -> str:
     issuer = body.issuer or ""
     if issuer and not (body.name and body.expires):
         raise Unprocessable(
-            "a token with an issuer needs a name and an expiry",
+            "cannot create the token: a single sign-on token (one with an issuer) needs a name and "
+            "an expiry",
             hint="set name and expires, or omit issuer",
         )
     return issuer[:MAX_ISSUER_CHARS]
@@ -141,7 +146,8 @@ async def _create_join_token(ctx: RequestContext, body: TokenBody) -> Response:
     uses = 1 if body.uses is None else body.uses
     if not 1 <= uses <= MAX_JOIN_TOKEN_USES:
         raise Unprocessable(
-            f"invalid number of uses: {uses}", hint=f"use a number from 1 to {MAX_JOIN_TOKEN_USES}"
+            f"invalid number of uses for the join token: {uses}",
+            hint=f"use a number from 1 to {MAX_JOIN_TOKEN_USES}",
         )
     local_node = ctx.state.nodes.get(ctx.backend.node)
     if local_node is None:

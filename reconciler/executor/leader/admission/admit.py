@@ -687,7 +687,7 @@ def _build_hold(
     check_all_nodes_support_format(DataFormatRequirement(HOLDS_FORMAT, "holding a source"), state)
     if source in state.previewed:
         raise Unprocessable(
-            f"cannot hold {source}: it is a preview",
+            f"cannot pause (hold) the deploys of {source}: it is a preview",
             hint="push a fix to its branch, or roll back without --hold",
         )
     services = tuple(

@@ -212,7 +212,7 @@ class DeployOperations(msgspec.Struct, frozen=True):
             agents, clock = self.agents(), self.ledger.clock
             if agents is None or self.ledger.leader is None:
                 raise Unavailable(
-                    "cannot rehearse the deploy: this node is no longer the leader",
+                    "cannot rehearse (simulate) the deploy: this node is no longer the leader",
                     hint="try again",
                 )
             async with aclosing(

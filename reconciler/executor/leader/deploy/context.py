@@ -313,5 +313,6 @@ async def _is_reachable(alloc: Allocation, make_socket: MakeSocket) -> bool:
 
 async def _unsupported_exec(_argv: tuple[str, ...], _timeout_s: float) -> tuple[int, str]:
     raise AssertionError(
-        "cannot run the health check: health commands run on the agent, not on the leader"
+        "internal error: the leader cannot run a command health check; only the container's own "
+        "node can"
     )

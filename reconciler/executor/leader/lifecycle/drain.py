@@ -56,8 +56,7 @@ LEADER_POLL_INTERVAL_S = 0.02
 async def reject_leadership_transfer(to: str) -> None:
     """Raise Conflict. This is the default if leadership cannot be transferred."""
     raise Conflict(
-        f"cannot transfer leadership to {to}: the current leader was started without support for "
-        "leadership transfers"
+        f"cannot transfer leadership to {to}: this leader does not support leadership transfers"
     )
 
 

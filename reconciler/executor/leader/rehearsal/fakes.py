@@ -112,7 +112,8 @@ class SimLoop(base_events.BaseEventLoop):
                     return
                 base._run_once()
             raise SimulationStuckError(
-                f"the simulation made no progress in {MAX_ITERATIONS_PER_PUMP} iterations at "
+                f"the deploy simulation is stuck: it made no progress in {MAX_ITERATIONS_PER_PUMP} "
+                "iterations at "
                 f"{self._now():.2f} s"
             )
         finally:
@@ -368,7 +369,7 @@ class SimGrpcCall:
         """Send a request to the agent, without waiting for its delivery."""
         if self._is_closed:
             raise asyncio.InvalidStateError(
-                "cannot continue the simulated request: the call has already finished"
+                "cannot write to the simulated gRPC call: it has already finished"
             )
         self._send(request)
         await asyncio.sleep(0)

@@ -29,7 +29,8 @@ from reconciler.fsm.state import State
 MAX_LINE_BYTES = 16 << 20
 PLACEHOLDER_DIGEST = "sha256:" + "0" * 64
 """The digest used for an image that has not been built or resolved yet."""
-TMPFS_DIR = "/dev/shm" if Path("/dev/shm").is_dir() else None  # noqa: S108  # only a private subdirectory is used
+# only a private subdirectory is used
+TMPFS_DIR = "/dev/shm" if Path("/dev/shm").is_dir() else None  # noqa: S108
 
 
 class RehearsalRequest(msgspec.Struct, frozen=True):
@@ -111,7 +112,8 @@ async def run_rehearsal(
             await child.wait()
     if child.returncode:
         raise Unavailable(
-            f"the rehearsal process failed (exit code {child.returncode})",
+            "cannot simulate the deploy: the rehearsal process failed (exit code "
+            f"{child.returncode})",
             hint="preview the changes instead with: mill plan",
         )
 

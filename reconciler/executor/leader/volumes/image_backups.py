@@ -127,7 +127,9 @@ def image_job_request(
         )
     image = state.images.get(job.snapshot)
     if image is None:
-        raise Unprocessable("cannot restore the image from backup: this image is no longer in use")
+        raise Unprocessable(
+            "skipped restoring the image from backup: no service or task uses it any more"
+        )
     return ImageRestoreRequest(
         term=term,
         job=job.id,
