@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from reconciler.alarms.alarm import Alarm, make_alarm
+from reconciler.fsm.apply_release_gates import find_waiting_verdict
 from reconciler.fsm.events import Note
 from reconciler.fsm.records import Source, hosted_repository_name
 from reconciler.fsm.source_holds import describe_source_hold
@@ -20,6 +21,8 @@ BUSY_GRACE_MS = 2 * 3_600_000
 """How long a source may wait for its first build, or for other deploys."""
 HOLD_REMINDER_MS = 86_400_000
 """How long a source may be held (its deploys paused) after a rollback before it raises an alarm."""
+FORGE_GRACE_MS = 3_600_000
+"""How long a commit may be gated because its checks cannot be read."""
 
 _EMPTY_REPOSITORY = "the repository has no commit yet"
 _ROUTINE_WAIT_RE = re.compile(
@@ -38,8 +41,8 @@ _HINTS_BY_STATUS = {
 
 
 class _SourceEpisode(NamedTuple):
-    """A summary of a git source's problems since it was last synced, added or suspended, at
-    `settled_ms`.
+    """A summary of a git source's problems since it was last synced, added, gated or suspended,
+    at `settled_ms`.
 
     A commit that is retried alternates between `waiting` and `deploying`, which resets the source's
     own `since_ms` each time. `since_ms` here is the time of the first problem, or 0 for none.
@@ -55,6 +58,8 @@ def source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
     none.
     """
     for name, source in sorted(state.sources.items()):
+        if source.status == "gated":
+            yield from _forge_alarms(source, now_ms)
         if name in state.previewed or source.status not in _HINTS_BY_STATUS or _has_no_push(source):
             continue
         if source.hold is not None and source.status == "held":
@@ -91,6 +96,28 @@ def source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             hint=_HINTS_BY_STATUS[source.status].format(
                 target="a higher tag" if source.tags else f"to {source.branch}"
             ),
+        )
+
+
+def _forge_alarms(source: Source, now_ms: int) -> Iterator[Alarm]:
+    """Yield an alarm if a source's checks have been unreadable for an hour. Any other wait at a
+    gate is intended.
+    """
+    verdict = find_waiting_verdict(source)
+    if verdict is None or not verdict.forge_error_since_ms:
+        return
+    if now_ms - verdict.forge_error_since_ms >= FORGE_GRACE_MS:
+        detail = next(state.detail for state in verdict.states if state.gate == "checks")
+        yield make_alarm(
+            "source",
+            source.name,
+            "failed",
+            f"source {source.name} is gated: {detail}",
+            since_ms=verdict.forge_error_since_ms,
+            who="none: the previous version is still running",
+            line=f"mill git show {source.name}",
+            hint="check the forge and the source's forge token; to deploy without checks, run: "
+            f"mill git sync {source.name} --now",
         )
 
 
@@ -131,7 +158,13 @@ def _read_episode(state: State, name: str) -> _SourceEpisode:
         note = event.data
         if not isinstance(note, Note) or note.subject != name:
             continue
-        if note.kind in ("source_synced", "source_added", "source_suspended", "source_resumed"):
+        if note.kind in (
+            "source_synced",
+            "source_added",
+            "source_suspended",
+            "source_resumed",
+            "source_gated",
+        ):
             return _SourceEpisode(event.at_ms, since_ms, has_failed)
         if note.kind in ("source_failing", "source_held") and note.message != _EMPTY_REPOSITORY:
             since_ms, has_failed = event.at_ms, True

@@ -60,6 +60,7 @@ class ClusterChange(msgspec.Struct, frozen=True, kw_only=True):
     - `commits`: the commit that each of them runs after a deploy, if it is known.
     - `preview`: the preview that the change belongs to.
     - `detail`: the reason for a failure.
+    - `approved_by`, `gates_bypassed_by`: the users who let a commit through its release gates.
     """
 
     index: int
@@ -73,6 +74,8 @@ class ClusterChange(msgspec.Struct, frozen=True, kw_only=True):
     commits: dict[str, DeployedCommit] = {}
     preview: str = ""
     detail: str = ""
+    approved_by: str = ""
+    gates_bypassed_by: str = ""
 
     @property
     def is_deploy(self) -> bool:
@@ -220,6 +223,8 @@ def _change_from_deploy(
         by="" if origin.kind == "watch" else origin.author or origin.token,
         preview=preview,
         detail=deploy.failure.reason if deploy.failure else "",
+        approved_by=origin.approved_by,
+        gates_bypassed_by=origin.gates_bypassed_by,
     )
 
 

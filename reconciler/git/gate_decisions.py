@@ -125,6 +125,20 @@ def describe_closed_gates(verdict: GateVerdict) -> str:
     return f"{verdict.commit[:SHORT_COMMIT_CHARS]} is waiting: {details}"
 
 
+def describe_wait_of_pushed_commit(source: Source, commit: str) -> str:
+    """Return why a commit that was just pushed waits at a gate, or "" if it is not known to."""
+    if source.head == commit:
+        return source.reason if source.status == "gated" else ""
+    # With `after`, the source's status may remain that of an earlier commit.
+    verdict = source.gate_progress.verdict
+    is_busy = source.status == "failing" or (verdict is not None and verdict.branch_head == commit)
+    if source.gates is None or not source.gates.after or not is_busy:
+        return ""
+    if verdict is not None and verdict.commit == commit:
+        return ""  # its status follows
+    return f"{commit[:SHORT_COMMIT_CHARS]} is waiting: {source.gates.after} has not deployed it yet"
+
+
 def _evaluate_checks(checks: CheckResults | ChecksUnavailable | None) -> GateState:
     if checks is None:
         return GateState("checks", False, "the checks have not been read yet")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from reconciler.api.types.answers import Answer
 from reconciler.fsm.changes import ChangeKind, ChangeStatus, DeployedCommit
@@ -15,6 +16,7 @@ class ChangeRow(msgspec.Struct, frozen=True, kw_only=True):
     `subject`: the deploy id, volume, secret or node. `deploy`: the deploy id, or "". `services`:
     the affected services and tasks. `commits`: the commit that each service runs afterwards, if it
     is known. `preview`: the preview's name, or "". `detail`: the reason for a failure.
+    `approved_by` and `gates_bypassed_by` are present if a user let a commit through release gates.
     """
 
     index: int
@@ -29,6 +31,8 @@ class ChangeRow(msgspec.Struct, frozen=True, kw_only=True):
     commits: dict[str, DeployedCommit]
     preview: str
     detail: str
+    approved_by: str | UnsetType = UNSET
+    gates_bypassed_by: str | UnsetType = UNSET
 
 
 class ChangeList(Answer, frozen=True, kw_only=True):

@@ -8,6 +8,7 @@ import click
 
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.contexts import fetch_api_resource
+from reconciler.cli.gate_decisions import format_gate_decisions
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import format_age, print_table, sanitize_line
 
@@ -57,7 +58,13 @@ def changes(settings: CliSettings, name: str, previews: bool, limit: int) -> Non
         response,
         ("SUBJECT", "AGE", "STATUS", "BY", "CHANGE"),
         [
-            (change.subject, format_age(change.at), change.status, change.by or "-", change.summary)
+            (
+                change.subject,
+                format_age(change.at),
+                change.status,
+                change.by or "-",
+                change.summary + format_gate_decisions(change),
+            )
             for change in response.changes
         ],
         empty="no changes",

@@ -17,6 +17,7 @@ from reconciler.cli.contexts import (
     run_with_client,
     send_change_and_print_result,
 )
+from reconciler.cli.gate_decisions import format_gate_decisions
 from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
 from reconciler.cli.output import (
     SHORT_COMMIT_CHARS,
@@ -175,7 +176,8 @@ def _format_deploy_details(record: DeployRecord) -> list[str]:
     output = [
         f"{record.id}: {describe_deploy_state(record)} ({format_seconds(record.elapsed)})",
         f"  started   {record.started_at}",
-        f"  by        {sanitize_line(format_deploy_origin(record))}",
+        f"  by        {sanitize_line(format_deploy_origin(record))}"
+        + format_gate_decisions(deploy_origin),
     ]
     output += [f"  commit    {deploy_origin.commit}"] if deploy_origin.commit else []
     output += [f"  author    {sanitize_line(deploy_origin.author)}"] if deploy_origin.author else []
@@ -450,6 +452,7 @@ def _format_receipts(response: ReceiptsAnswer) -> Iterator[str]:
         yield (
             f"{entry.deploy}: {entry.outcome} at {entry.ended}, "
             f"{sanitize_line(format_deploy_origin(entry))}{author}"
+            + format_gate_decisions(deploy_origin)
         )
         if entry.reason:
             yield f"  {sanitize_line(entry.reason)}"

@@ -116,6 +116,8 @@ def wait(settings: CliSettings, name: str, commit: str, timeout: str) -> None:
                     f"{name} is {source.status} at "
                     f"{source.head[:SHORT_COMMIT_CHARS] or 'no commit'}"
                 )
+                if source.status == "gated":
+                    progress += f": {source.reason}"
                 if loop.time() >= deadline:
                     raise Conflict(
                         "the git source has not deployed the requested version: "

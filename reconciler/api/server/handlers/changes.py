@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET
 from starlette.responses import Response
 
 from reconciler.api.server import responses
@@ -27,6 +28,8 @@ def build_change_row(change: ClusterChange) -> ChangeRow:
         commits=change.commits,
         preview=change.preview,
         detail=change.detail,
+        approved_by=change.approved_by or UNSET,
+        gates_bypassed_by=change.gates_bypassed_by or UNSET,
     )
 
 

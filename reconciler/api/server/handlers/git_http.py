@@ -67,6 +67,7 @@ from reconciler.fsm.records import (
 )
 from reconciler.fsm.state import State
 from reconciler.git.decide import filter_preview_refs
+from reconciler.git.gate_decisions import describe_wait_of_pushed_commit
 from reconciler.git.location import TAG_REF_PREFIX, parse_location, validate_branch_name
 from reconciler.git.messages import (
     BranchOrPathMissing,
@@ -716,6 +717,9 @@ class GitPushSession(msgspec.Struct, frozen=True):
                 self.hook.send_message(
                     f"  {name} is suspended: nothing is deployed until mill git resume {name}"
                 )
+                return ""
+            if reason := describe_wait_of_pushed_commit(source, commit):
+                self.hook.send_message(f"  {name} is gated: {sanitize_line(reason)}")
                 return ""
             if source.head == commit:
                 if source.status == "held" and source.hold is not None:

@@ -37,6 +37,7 @@ from reconciler.executor.agent.metrics import (
     TrafficCounts,
     estimate_p90_latency_ms,
 )
+from reconciler.fsm.apply_release_gates import find_waiting_verdict
 from reconciler.fsm.apply_tasks import latest_run_per_workload
 from reconciler.fsm.hosts import live_service_specs
 from reconciler.fsm.records import VolumeBackups
@@ -277,6 +278,16 @@ def _deploy_metrics(state: State) -> Iterator[Iterator[str]]:
             ({"source": name, "status": item.status}, 1)
             for name, item in sorted(state.sources.items())
             if name not in state.previewed
+        ),
+    )
+    yield _format_gauge(
+        "source_gate_open",
+        "Whether a release gate is open for the commit that waits at a source's gates",
+        (
+            ({"source": name, "gate": gate.gate}, int(gate.is_open))
+            for name, item in sorted(state.sources.items())
+            if (verdict := find_waiting_verdict(item))
+            for gate in verdict.states
         ),
     )
     runs = latest_run_per_workload(state)

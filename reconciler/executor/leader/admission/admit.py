@@ -51,6 +51,7 @@ from reconciler.executor.leader.admission.environments import (
     environment_of_request,
     omitted_from_environment_warnings,
 )
+from reconciler.executor.leader.admission.gated_sources import follow_with_checks_problems
 from reconciler.executor.leader.admission.git_deploy_guards import (
     check_git_commit_is_deployable,
     with_source_spec_hash,
@@ -456,6 +457,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             [
                 *missing_build_context_problems(reading),
                 *source_scope_problems(reading, state, request.owner),
+                *follow_with_checks_problems(reading, state, request.owner),
                 *follow_with_tags_problems(reading, state, request.owner),
                 *environment_collision_problems(reading, state, request),
                 *internal_secret_use_problems(reading, state),
