@@ -17,6 +17,7 @@ from reconciler.executor.leader.volumes.backups import BackupJobClient, BackupLo
 from reconciler.executor.requests import BackupStep
 from reconciler.executor.rpc.peers import PeerClient
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_backups import volume_lineage
 from reconciler.fsm.changes import list_cluster_changes
 from reconciler.fsm.receipts import query_receipts
 from reconciler.fsm.records import (
@@ -220,3 +221,24 @@ async def test_restore_records_its_author_in_changes_and_receipts(
     assert (change.summary, change.by) == ("Restored volume db", "dan")
     _, acts = query_receipts(ledger.state, format_rfc3339(change.at_ms)[:4])
     assert [(act.what, act.by) for act in acts] == [("restore of volume db", "dan")]
+
+
+async def test_volume_seeded_from_another_volume_keeps_its_own_lineage(
+    backup_harness: BackupHarness,
+) -> None:
+    """With the other volume's lineage, its next scheduled backup would be rejected."""
+    cluster = backup_harness.cluster
+    backup_harness.start_leader()
+    backup = await backup_harness.run_job("backup")
+    cluster.clock.step_ms += 1_000  # a lineage is named after its creation time
+    settings = Backup(command=("dump",), restore_file="rows")
+    volume = Volume(name="copy", path="/data", size_bytes=1_000_000, backup=settings)
+    await cluster.has_ended(await cluster.deploy(slow_start_service("copy", volumes=(volume,))))
+    before = cluster.ledger.state
+    assert volume_lineage(before, "copy") != volume_lineage(before, "db")
+    job = await backup_harness.operations.start_job("restore", "copy", from_volume="db")
+    *_, last_step = [step async for step in backup_harness.operations.follow_job("copy", job)]
+    assert (last_step.phase, last_step.snapshot) == ("done", backup.snapshot), last_step.reason
+    after = cluster.ledger.state
+    assert volume_lineage(after, "copy") == volume_lineage(before, "copy")
+    assert (after.backups["copy"].snapshots, after.backups["db"]) == ((), before.backups["db"])

@@ -25,7 +25,7 @@ from reconciler.fsm.records import (
 from reconciler.git.decide import RefTip, plan_previews
 from reconciler.language.source import InvalidManifestError
 from reconciler.plan.reservations import is_for_preview
-from tests.executor.admission_harness import AdmissionHarness, service_manifest
+from tests.executor.admission_harness import AdmissionHarness, decrypt_secret, service_manifest
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -68,6 +68,25 @@ async def test_missing_secret_is_reported_with_the_command_that_sets_it(
     assert [(problem.line, problem.hint) for problem in caught.value.problems] == [
         (5, "set it with: mill secret set password-staging")
     ]
+
+
+async def test_declared_secrets_are_stored_under_names_of_the_environment(
+    harness: AdmissionHarness,
+) -> None:
+    text = DB + 'secret "password" { generate = 32 }\nsecret "smtp" { generate = 32 }\n'
+    harness.cluster.submit(c.PutSource(Source(name="shop", url="/srv/shop")))
+    harness.cluster.submit(c.PutSource(replace(STAGING, shared_secrets=("smtp",))))
+    await deploy_commit(harness, STAGING.name, text)
+    assert list(harness.cluster.state.secrets) == ["password-staging"], "it only reads `smtp`"
+    await deploy_commit(harness, "shop", text)
+    state = harness.cluster.state
+    assert {name: secret.source for name, secret in state.secrets.items()} == {
+        "password-staging": STAGING.name,
+        "password": "shop",
+        "smtp": "shop",
+    }
+    assert len(set(map(decrypt_secret, state.secrets.values()))) == 3
+    assert [pin.name for pin in state.live_revision("db-staging").secrets] == ["password-staging"]
 
 
 async def test_environment_has_own_network_and_names_even_after_its_source_is_removed(
