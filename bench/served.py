@@ -3,7 +3,7 @@
 One line of a tiny image changes. The baseline alternates with mill on the same machine and runs the
 same steps manually: git push, buildctl, `ctr run`, polling until it responds, and the second for
 which a new version must stay healthy (`bake`). Also measures the first push, with an empty build
-cache, and ten concurrent pushes.
+cache, and ten concurrent pushes. Compiling the tools and starting the daemons is not timed.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.executor.image_cluster import containerd_daemons
 from tests.git.push_cluster import UserClone, init_clone
 from tests.images.compile import compile_server
 
-TARGET_RATIO, TARGET_S = 1.3, 2.0
+TARGET_RATIO, TARGET_S = 1.15, 2.0
 """The target relative to the manual steps, and in seconds on two idle processors."""
 SETTLE_S = 1.0
 CONCURRENT_PUSHES = 10
@@ -74,9 +74,21 @@ class ManualPipeline:
     """The baseline: the commands that a user would run with git, BuildKit and containerd."""
 
     def __init__(self, clone: UserClone, directory: Path, socket: Path, runc_root: Path) -> None:
+        # On a fresh machine this compiles buildctl, which takes minutes.
+        self._buildctl = (
+            str(ensure_compiled("buildctl")),
+            f"--addr=unix://{directory}/buildkitd.sock",
+        )
         self._clone = clone
         self._directory = directory
         self._ctr = CtrClient(socket, runc_root)
+
+    async def wait_until_ready(self) -> None:
+        """Wait until buildkitd responds, which is some time after it has created its socket."""
+        async with asyncio.timeout(60):
+            while not (self._directory / "buildkitd.sock").exists():
+                await asyncio.sleep(POLL_INTERVAL_S)
+            await _run_command(*self._buildctl, "debug", "workers")
 
     async def time_push_to_response(self, version: str) -> float:
         """Return the seconds from the push until the container responds, plus the settle time."""
@@ -86,8 +98,7 @@ class ManualPipeline:
         await self._clone.git("push", "-q", str(self._directory / "web.git"), "main")
         await _run_command("git", "clone", "-q", str(self._directory / "web.git"), str(checkout))
         await _run_command(
-            str(ensure_compiled("buildctl")),
-            f"--addr=unix://{self._directory}/buildkitd.sock",
+            *self._buildctl,
             "build",
             "--frontend=dockerfile.v0",
             f"--local=context={checkout}",
@@ -121,10 +132,9 @@ async def manual_pipeline(directory: Path) -> AsyncIterator[ManualPipeline]:
             stderr=asyncio.subprocess.DEVNULL,
         )
         try:
-            async with asyncio.timeout(60):
-                while not (directory / "buildkitd.sock").exists():
-                    await asyncio.sleep(POLL_INTERVAL_S)
-            yield ManualPipeline(clone, directory, paths.socket, paths.runc_root)
+            pipeline = ManualPipeline(clone, directory, paths.socket, paths.runc_root)
+            await pipeline.wait_until_ready()
+            yield pipeline
         finally:
             buildkitd.terminate()
             await buildkitd.wait()
