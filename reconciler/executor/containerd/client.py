@@ -21,6 +21,7 @@ from reconciler.executor.containerd import rpc
 from reconciler.executor.containerd.daemon import InheritedProcessLimits, read_inherited_limits
 from reconciler.executor.containerd.generated import leases_pb2, namespaces_pb2
 from reconciler.executor.containerd.rpc import ContainerdMethod, RequestT, ResponseT
+from reconciler.oci.image import ImageConfig
 
 UNARY_TIMEOUT_S = 20.0
 """Without a timeout, a frozen daemon would hang a call forever. The slowest normal response
@@ -114,6 +115,8 @@ class ContainerdClient:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.shared_waits: dict[str, asyncio.Future[Any]] = {}
         """Pending Wait calls that several callers share, by container id."""
+        self.image_configs: dict[str, ImageConfig] = {}
+        """The most recently read image configs, by the digest of their blob."""
         self._shielded_tasks: set[asyncio.Task[Any]] = set()
 
     async def __aenter__(self) -> ContainerdClient:

@@ -46,6 +46,7 @@ from reconciler.executor.containerd.rootfs import (
     STDIN_LABEL,
     STDOUT_LABEL,
     STOP_SIGNAL_LABEL,
+    PreparedContainer,
     adopt_orphaned_task,
     check_volume_dirs_not_replaced,
     ensure_container_record,
@@ -100,8 +101,8 @@ async def create_and_start(client: ContainerdClient, spec: ContainerSpec) -> int
     Raises `ContainerRuntimeError` with runc's reason, such as a missing program or mount. The
     caller should then call `remove_container`.
     """
-    await client.run_shielded(prepare_container(client, spec))
-    pid = await client.run_shielded(start_container(client, spec.id))
+    prepared = await client.run_shielded(prepare_container(client, spec))
+    pid = await client.run_shielded(start_container(client, spec.id, prepared))
     if spec.cpu_max_milli:
         limit_cpu(spec.cgroup, cpu_quota_us(spec.cpu_max_milli))
     return pid
@@ -197,22 +198,29 @@ async def clean_up_after_crash(client: ContainerdClient) -> list[str]:
     return sorted({*orphans, *stale})
 
 
-async def prepare_container(client: ContainerdClient, spec: ContainerSpec) -> None:
+async def prepare_container(
+    client: ContainerdClient, spec: ContainerSpec
+) -> PreparedContainer | None:
     """Create the FIFOs, snapshot and record that `start_container` needs. An existing record is
-    left unchanged.
+    left unchanged, and None is returned.
     """
     for fifo in filter(None, (spec.stdin, spec.stdout, spec.stderr)):
         _ensure_fifo(fifo)
     async with _container_lock(client, spec.id):
-        await ensure_container_record(client, spec)
+        return await ensure_container_record(client, spec)
 
 
-async def start_container(client: ContainerdClient, container_id: str) -> int:
-    """Ensure that a prepared container is running, and return its host pid."""
+async def start_container(
+    client: ContainerdClient, container_id: str, prepared: PreparedContainer | None = None
+) -> int:
+    """Ensure that a prepared container is running, and return its host pid.
+
+    `prepared` saves reading back the record and snapshot that were just created.
+    """
     async with _container_lock(client, container_id):
         for attempts_left in reversed(range(_MAX_CREATE_ATTEMPTS)):
             try:
-                pid = await _create_task(client, container_id)
+                pid = await _create_task(client, container_id, prepared)
                 break
             except RuntimeAlreadyExistsError:
                 running_pid = await _reuse_existing_task(client, container_id)
@@ -292,10 +300,15 @@ def _container_lock(client: ContainerdClient, container_id: str) -> asyncio.Lock
     return client.lock(f"container {container_id}")
 
 
-async def _create_task(client: ContainerdClient, container_id: str) -> int:
-    record, rootfs = await asyncio.gather(
-        get_container_record(client, container_id), get_snapshot_mounts(client, container_id)
-    )
+async def _create_task(
+    client: ContainerdClient, container_id: str, prepared: PreparedContainer | None
+) -> int:
+    if prepared is None:
+        record, rootfs = await asyncio.gather(
+            get_container_record(client, container_id), get_snapshot_mounts(client, container_id)
+        )
+    else:
+        record, rootfs = prepared.record, prepared.rootfs
     check_volume_dirs_not_replaced(record, rootfs)
     stdout, stderr = record.labels.get(STDOUT_LABEL, ""), record.labels.get(STDERR_LABEL, "")
     stdin = record.labels.get(STDIN_LABEL, "")

@@ -62,6 +62,7 @@ PullProgressCallback = Callable[[int, int | None], None]
 _BLOB_RETRY_DELAYS_S = (0.1, 0.5)
 _MAX_PARALLEL_BLOBS = 3
 """The number of concurrent downloads per image, the same as Docker's."""
+_MAX_CACHED_CONFIGS, _MAX_CACHED_CONFIG_BYTES = 16, 64 << 10
 
 _IMAGE_LABEL, _CHAIN_LABEL, _CONFIG_LABEL, _SIZE_LABEL = (
     "mill.image",
@@ -147,15 +148,29 @@ async def find_pulled_image(
     labels = response.image.labels
     if _CHAIN_LABEL not in labels or not await has_snapshot(client, labels[_CHAIN_LABEL]):
         return None
-    config = parse_image_config(await read_blob(client, labels[_CONFIG_LABEL]))
     return PulledImage(
         name=name,
         digest=digest,
-        config=config.run,
+        config=await _read_run_config(client, labels[_CONFIG_LABEL]),
         chain_id=labels[_CHAIN_LABEL],
         size_bytes=int(labels[_SIZE_LABEL]),
         cached=True,
     )
+
+
+async def _read_run_config(client: ContainerdClient, digest: str) -> ImageConfig:
+    """Return the run defaults in an image's config blob. Blobs never change, so small ones are
+    cached for the next container of the image.
+    """
+    cache = client.image_configs
+    if (config := cache.get(digest)) is None:
+        blob = await read_blob(client, digest)
+        config = parse_image_config(blob).run
+        if len(blob) <= _MAX_CACHED_CONFIG_BYTES:
+            cache[digest] = config
+            if len(cache) > _MAX_CACHED_CONFIGS:
+                del cache[next(iter(cache))]
+    return config
 
 
 async def get_declared_volumes(client: ContainerdClient, name: str) -> tuple[str, ...]:

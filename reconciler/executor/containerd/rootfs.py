@@ -84,13 +84,25 @@ class _RecordedSpec(msgspec.Struct, frozen=True):
     process: _RecordedProcess = _RecordedProcess()
 
 
-async def ensure_container_record(client: ContainerdClient, spec: ContainerSpec) -> None:
-    """Create the container's snapshot and record. Existing ones are left unchanged.
+class PreparedContainer(msgspec.Struct, frozen=True):
+    """A container's record and root file system, from which its task is created."""
+
+    record: containers_pb2.Container
+    rootfs: list[types_pb2.Mount]
+
+
+async def ensure_container_record(
+    client: ContainerdClient, spec: ContainerSpec
+) -> PreparedContainer | None:
+    """Create the container's snapshot and record, and return them. An existing record is left
+    unchanged, and None is returned.
 
     Mounted files are always written, because those in memory are lost in a reboot.
     """
     # Also for an existing record: it names the profile, which a reboot has unloaded.
-    apparmor = await asyncio.to_thread(HOST_APPARMOR.ensure_profile)
+    apparmor = (
+        await asyncio.to_thread(HOST_APPARMOR.ensure_profile) if HOST_APPARMOR.is_enabled() else ""
+    )
     mounts, is_new = await _ensure_snapshot(client, spec)
     layers = SnapshotLayers(mounts)
     fix_root_directory_mode(layers.directories[0])
@@ -100,7 +112,7 @@ async def ensure_container_record(client: ContainerdClient, spec: ContainerSpec)
         write_mounted_files(spec.files, recorded_user, layers)
         if cdi_names:
             await _refresh_cdi_devices(client, spec.id, cdi_names)
-        return
+        return None
     user = resolve_user(spec.image.config.user if spec.user is None else spec.user, layers)
     spec = msgspec.structs.replace(
         spec,
@@ -140,6 +152,8 @@ async def ensure_container_record(client: ContainerdClient, spec: ContainerSpec)
     with contextlib.suppress(RuntimeAlreadyExistsError):
         request = containers_pb2.CreateContainerRequest(container=record)
         await client.call_shielded(rpc.CONTAINER_CREATE, request)
+        return PreparedContainer(record, mounts)
+    return None
 
 
 def _add_cdi_devices(base_spec: bytes, names: Sequence[str]) -> bytes:
