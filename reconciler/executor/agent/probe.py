@@ -104,7 +104,8 @@ class ProbeTarget(msgspec.Struct, frozen=True):
 
     `run` executes a command in the container and returns its exit code and last line. `listeners`
     returns its listening sockets, or None if unknown. `limit_hits` reads the kernel's counters; it
-    is None for a simulated container.
+    is None for a simulated container. `can_poll_port`: `make_socket` returns real sockets, with
+    which the supervisor can wait for the port to open.
     """
 
     address: str
@@ -114,6 +115,7 @@ class ProbeTarget(msgspec.Struct, frozen=True):
     listeners: Callable[[], Awaitable[ListenAddresses | None]] = _unknown_listeners
     was_oom_killed: Callable[[], bool] = lambda: False
     limit_hits: Callable[[], ResourceLimitHits] | None = None
+    can_poll_port: bool = False
 
 
 def next_probe_delay_ms(probe: ProbeConfig, since_start_ms: int, eager: bool) -> int:

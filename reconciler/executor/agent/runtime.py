@@ -442,6 +442,7 @@ class NodeRuntime:
             limit_hits=lambda: ResourceLimitHits(
                 count_oom_kills(cgroup), count_denied_forks(cgroup)
             ),
+            can_poll_port=True,
         )
 
     async def tail(self, alloc: str, lines: int) -> tuple[str, ...]:

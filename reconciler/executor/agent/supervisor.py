@@ -14,6 +14,7 @@ import msgspec
 import structlog
 
 from reconciler.executor.agent.lease import read_lease_expiry, write_lease_expiry
+from reconciler.executor.agent.port_wait import wait_for_open_port
 from reconciler.executor.agent.probe import (
     HealthTracker,
     ProbeResult,
@@ -557,10 +558,15 @@ class AllocActor(msgspec.Struct):
         probe, target = request.probe, self.runtime.probe_target(request)
         tracker = HealthTracker(probe)
         detail, reported_ms = "", 0
+        awaits_port = target.can_poll_port and probe.kind in ("http", "tcp")
         while True:
             since_ms = round((self.now() - self.started_at) * 1000)
             eager = tracker.healthy is None or since_ms < probe.eager_ms
-            await asyncio.sleep(next_probe_delay_ms(probe, since_ms, eager) / 1000)
+            delay_s = next_probe_delay_ms(probe, since_ms, eager) / 1000
+            if awaits_port and tracker.healthy is None:
+                awaits_port = not await wait_for_open_port(target, since_ms / 1000, delay_s)
+            else:
+                await asyncio.sleep(delay_s)
             pause_count = self.pause_counts[self.alloc]
             result = await self._probe_once(request, target, first=tracker.healthy is None)
             if pause_count % 2 or pause_count != self.pause_counts[self.alloc]:
