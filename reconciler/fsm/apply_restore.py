@@ -12,6 +12,7 @@ from reconciler.fsm.codec import backup_digest, decode_backup_contents
 from reconciler.fsm.events import Note
 from reconciler.fsm.images import PushedImage
 from reconciler.fsm.receipts import merge_restored_receipts
+from reconciler.fsm.sealing import is_age_key_secret_name
 from reconciler.fsm.state import State
 from reconciler.fsm.transition import CommandRejectedError, copy_mapping_without_keys, emit_event
 
@@ -26,7 +27,8 @@ def restore_conflict_reason(state: State) -> str:
     for kind, records in (
         ("service", state.services),
         ("task", state.tasks),
-        ("secret", state.secrets),
+        # An age key outlives its source, and no command deletes it.
+        ("secret", [name for name in state.secrets if not is_age_key_secret_name(name)]),
         ("source", state.sources),
     ):
         if records:

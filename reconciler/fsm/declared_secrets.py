@@ -12,11 +12,10 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from reconciler.fsm.events import Note
 from reconciler.fsm.records import Deploy, Secret, SecretChange, SecretVersion
 from reconciler.fsm.secret_versions import with_new_current_version
 from reconciler.fsm.state import State
-from reconciler.fsm.transition import CommandRejectedError, copy_mapping_with_key, emit_event
+from reconciler.fsm.transition import CommandRejectedError, copy_mapping_with_key
 
 DECLARED_SECRETS_FORMAT = 7
 
@@ -114,16 +113,16 @@ def stale_secret_change_reason(state: State, change: SecretChange) -> str:
 
 def store_generated_secrets(state: State, deploy: Deploy) -> State:
     """Store the values that were generated for a deploy that starts."""
-    return _make_current(
-        state, deploy, [change for change in deploy.secrets if change.is_new_generated_value]
+    return state_with_secret_changes(
+        state, (change for change in deploy.secrets if change.is_new_generated_value)
     )
 
 
 def commit_secret_changes(state: State, deploy: Deploy) -> State:
     """Make a deploy's secret versions current, in the log entry that switches its services."""
-    return _make_current(
-        state, deploy, [change for change in deploy.secrets if not change.is_new_generated_value]
-    )
+    changes = (change for change in deploy.secrets if not change.is_new_generated_value)
+    # Dated at the deploy's start, so that an image built by the deploy is newer than the value.
+    return state_with_secret_changes(state, changes, deploy.started_ms)
 
 
 def without_secret_values(changes: tuple[SecretChange, ...]) -> tuple[SecretChange, ...]:
@@ -140,20 +139,7 @@ def revert_secret_changes(state: State, failed: Deploy) -> State:
         previous = next((v for v in secret.versions if v.version == change.previous_version), None)
         if previous is not None and secret.versions[-1].version == change.version:
             secret = with_new_current_version(state, secret, previous)
-            state = emit_event(
-                replace(state, secrets=copy_mapping_with_key(state.secrets, secret.name, secret)),
-                "",
-                Note(kind="secret_set", subject=secret.name, by=f"the rollback of {failed.id}"),
-            )
-    return state
-
-
-def _make_current(state: State, deploy: Deploy, changes: list[SecretChange]) -> State:
-    # Dated at the deploy's start, so that an image built by the deploy is newer than the value.
-    state = state_with_secret_changes(state, changes, deploy.started_ms)
-    for change in changes:
-        if change.changes_value:
-            state = emit_event(
-                state, "", Note(kind="secret_set", subject=change.name, by=f"deploy {deploy.id}")
+            state = replace(
+                state, secrets=copy_mapping_with_key(state.secrets, secret.name, secret)
             )
     return state

@@ -23,6 +23,7 @@ MAX_SOPS_DEPTH = 40
 
 _OTHER_FORMATS = {".json": "JSON", ".env": "dotenv", ".ini": "INI"}
 _OTHER_KEY_TYPES = ("pgp", "kms", "gcp_kms", "azure_kv", "hc_vault", "hckms")
+_ENCRYPTED_PREFIX = "ENC[AES256_GCM,"
 _ENCRYPTED_VALUE_RE = re.compile(
     r"ENC\[AES256_GCM,data:([^,]*),iv:([^,]+),tag:([^,]+),type:(\w+)\]"
 )
@@ -101,7 +102,11 @@ def parse_sops_file(path: str, data: bytes) -> SopsFile:
         )
     data_keys = _read_data_keys(metadata)
     mac, last_modified = metadata.get("mac"), _text_of(metadata.get("lastmodified"))
-    if not isinstance(mac, _Scalar) or not mac.text.startswith("ENC[") or not last_modified:
+    if (
+        not isinstance(mac, _Scalar)
+        or not mac.text.startswith(_ENCRYPTED_PREFIX)
+        or not last_modified
+    ):
         raise SopsFileError(
             "its `sops` section lacks the encrypted `mac` or `lastmodified`", hint=RESTORE_FILE_HINT
         )
@@ -246,7 +251,7 @@ def _read_value(scalar: _Scalar, path: tuple[str, ...], *, is_in_list: bool) -> 
     if scalar.is_unquoted and scalar.text in _NULL_SPELLINGS:
         return SopsValue(path, "null", b"", is_in_list=is_in_list)
     try:
-        if not scalar.text.startswith("ENC[AES256_GCM,"):
+        if not scalar.text.startswith(_ENCRYPTED_PREFIX):
             return SopsValue(path, "plain", _mac_input(scalar), is_in_list=is_in_list)
         if match := _ENCRYPTED_VALUE_RE.fullmatch(scalar.text):
             data, iv, tag = (base64.b64decode(part, validate=True) for part in match.groups()[:3])

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 from pathlib import Path
 
 import pytest
 
 from reconciler.api.client import Client
+from reconciler.api.client.connection import Refused
 from reconciler.api.types.sources import SourceBody
 from tests.end_to_end.conftest import EndToEndCluster, eventually
-from tests.end_to_end.test_previews import until_synced
+from tests.end_to_end.test_previews import publish_busybox, run_mill, until_synced
 from tests.git.git_fixtures import GitWorkTree
+from tests.support.sops_files import encrypt_with_sops
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
 
@@ -66,3 +69,75 @@ async def test_prune_cancels_first_deploy_of_the_source(
         await client.remove_source("slow", prune=True)
         assert (await outcomes())[:2] == ["deployed", "cancelled"]
         assert "never-healthy" not in [row.name for row in (await client.services()).services]
+
+
+DECLARED_SECRETS = """\
+secret "db.password" { generate = 32 }
+secret "api.key" { from = "secrets.yaml" }
+service "vault" {
+  image = "REG/busy:v1"; cpu = 0.05; memory = "32M"; bake = "10ms"; stop_timeout = "10ms"
+  command = ["sleep", "3600"]
+  env { KEY = "${secret(api.key)}" }
+  file "/password" { content = "${secret(db.password)}" }
+}
+"""
+
+
+async def test_declared_secrets_rotate_roll_back_and_outlive_their_source(
+    cluster: EndToEndCluster, tmp_path: Path
+) -> None:
+    publish_busybox(cluster.registry)
+    repository = GitWorkTree(tmp_path / "app")
+    repository.commit({"app.mill": DECLARED_SECRETS.replace("REG", cluster.registry)})
+    source, old, new = SourceBody(name="keys", url=repository.url), "old-plain-1", "new-plain-2"
+
+    async def values_in_container() -> str:
+        return await run_mill(
+            cluster, "exec", "vault", "--", "sh", "-c", "echo $KEY; cat /password"
+        )
+
+    async with cluster.client("node-2") as client, cluster.client("node-3") as other_client:
+
+        async def push(file: bytes) -> str:
+            head = repository.commit({"secrets.yaml": file})
+            await client.sync_source("keys")
+            return head
+
+        async def fails_with(text: str) -> bool:
+            return text in (await client.source("keys")).reason
+
+        await client.add_source(source)
+        await eventually(lambda: fails_with("app.mill:2:1: file `secrets.yaml` not found"))
+        key = (await other_client.source_age_key("keys")).key
+        assert await run_mill(cluster, "git", "key", "keys") == f"{key}\n"
+        await until_synced(client, "keys", await push(encrypt_with_sops(f"api.key: {old}", key)))
+        password = (await client.secret("db.password")).value
+        assert await values_in_container() == f"{old}\n{password}"
+        rows = [(row.name, row.file) for row in (await client.secrets()).secrets]
+        assert rows == [("api.key", "secrets.yaml"), ("db.password", "app.mill")]
+        with pytest.raises(Refused, match=r"source keys manages it in secrets\.yaml"):
+            await client.set_secret("api.key", "by hand")
+
+        changed = encrypt_with_sops(f"api.key: {new}\nunused: a", key)
+        await push(re.sub(rb"unused: .*\n", b"", changed))
+        await eventually(lambda: fails_with("app.mill:2:1: cannot decrypt secrets.yaml: its MAC"))
+        await until_synced(client, "keys", await push(changed))
+        assert await values_in_container() == f"{new}\n{password}"
+        output = await run_mill(cluster, "plan", "--source", "keys")
+        output += await run_mill(cluster, "git", "rollback", "keys")
+        assert await values_in_container() == f"{old}\n{password}", output
+        assert (await client.secret("api.key")).value == old
+
+        await client.remove_source("keys")
+        await client.add_source(source)
+        assert (await client.source_age_key("keys")).key == key
+        await until_synced(client, "keys", repository.head())
+        assert (await client.secret("api.key")).value == new
+        records = [await client.read(name) for name in ("events", "deploys", "receipts", "audit")]
+        await client.remove_source("keys", prune=True)
+    node_dirs = [cluster.dev.data / name for name in cluster.dev.node_names]
+    journals = [path for node in node_dirs for path in (node / "log").rglob("*") if path.is_file()]
+    assert any(b"db.password" in path.read_bytes() for path in journals)
+    records += [path.read_bytes() for path in (*journals, *(n / "node.log" for n in node_dirs))]
+    for value in (old, new, password, "AGE-SECRET-KEY"):
+        assert not any(value.encode() in record for record in (*records, output.encode())), value

@@ -383,9 +383,9 @@ class _DeclaredSecretsPlanner:
         if key is None:
             self._report(
                 declaration,
-                f"cannot decrypt {path}: source {self._source} has no age key yet",
-                f"create it with `mill git key {self._source}`, add it to the recipients in "
-                f".sops.yaml, then run: sops updatekeys {path}",
+                f"cannot decrypt {path}: source {self._source} has no age key yet; create it with: "
+                f"mill git key {self._source}",
+                f"add that key to the recipients in .sops.yaml, then run: sops updatekeys {path}",
             )
             return None
         try:

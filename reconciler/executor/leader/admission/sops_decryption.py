@@ -36,7 +36,8 @@ def decrypt_sops_file(file: SopsFile, private_key: str) -> dict[str, bytes]:
         if value.iv or not file.mac_only_encrypted:
             digest.update(plain)
         # SOPS encrypts a boolean as `True`, but shows it as `true`.
-        entries[value.name] = plain.lower() if value.type == "bool" else plain
+        is_boolean = value.type == "bool" and plain in (b"True", b"False")
+        entries[value.name] = plain.lower() if is_boolean else plain
     mac = decrypt_file_data(data_key, file.mac.iv, file.last_modified.encode(), file.mac.data)
     if mac is None or not hmac.compare_digest(mac, digest.hexdigest().upper().encode()):
         raise SopsFileError(

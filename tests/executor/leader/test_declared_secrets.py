@@ -1,0 +1,409 @@
+"""Secrets that a manifest declares: admission, and when each user of a secret gets a new value."""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from reconciler.errors import MillError, Unprocessable
+from reconciler.executor.leader.admission.admit import AdmittedDeploy
+from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
+from reconciler.executor.leader.admission.git_deploy_guards import VersionAlreadyRolledBackError
+from reconciler.executor.leader.start_request import alloc_start_request, image_pull_request_for
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm import commands as c
+from reconciler.fsm.apply import apply
+from reconciler.fsm.apply_restore import restore_conflict_reason
+from reconciler.fsm.codec import LogEntry, extract_backup_contents
+from reconciler.fsm.declared_secrets import state_seen_by_deploy
+from reconciler.fsm.records import Allocation, DeployFailure, DeployTrigger, Source
+from reconciler.fsm.sealing import age_key_secret_name, decrypt_secret_value, encrypt_secret_value
+from reconciler.language.preview import PreviewNamespace
+from reconciler.language.source import InvalidManifestError
+from reconciler.plan.diff import outdated_secret_warnings
+from reconciler.plan.view import SecretPlan
+from tests.executor.admission_harness import KEY, AdmissionHarness, decrypt_secret, service_manifest
+from tests.executor.leader.test_same_image import SAME, build_in_deploy, install
+from tests.support.sops_files import (
+    ROTATION_VALUES,
+    encrypt_for_fixture_key,
+    fixture_private_key,
+    read_fixture,
+)
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+FIRST, SECOND, THIRD = ROTATION_VALUES
+FILES = {value: read_fixture(f"rotation-{n}.yaml") for n, value in enumerate(ROTATION_VALUES)}
+FROM_FILE = 'secret "api.key" { from = "secrets.yaml" }\n'
+GENERATED = 'secret "api.key" { generate = 40 }\n'
+USES_KEY = 'env { KEY = "${secret(api.key)}" }'
+WEB = service_manifest("web", extra=USES_KEY)
+OTHER = service_manifest("other")
+ROLLBACK = DeployTrigger(kind="rollback")
+
+
+class SourceUnderTest:
+    """A git source whose age key is that of the fixtures."""
+
+    def __init__(self, harness: AdmissionHarness, name: str = "shop", **fields: object) -> None:
+        self.harness, self.name = harness, name
+        harness.cluster.submit(c.PutSource(Source(name=name, url=f"file:///{name}", **fields)))
+        key = encrypt_secret_value(KEY, b"n" * 12, age_key_secret_name(name), fixture_private_key())
+        harness.cluster.submit(c.CreateSourceAgeKey(name, b"n" * 12, key))
+
+    def request(self, text: str, file: bytes | None = None, **fields: object) -> DeployRequest:
+        commit = f"{self.harness.cluster.state.index:07}".ljust(40, "a")
+        return DeployRequest(
+            files={"app.mill": text.encode()} | ({"secrets.yaml": file} if file else {}),
+            owner=self.name,
+            prune=True,
+            origin=DeployTrigger(kind="git", source=self.name, commit=commit),
+            **fields,
+        )
+
+    async def admit(self, text: str, file: bytes | None = None, **fields: object) -> AdmittedDeploy:
+        request = self.request(text, file, **fields)
+        return await self.harness.admission.admit(self.harness.cluster.state, request)
+
+    async def push(self, text: str, file: bytes | None = None, **fields: object) -> AdmittedDeploy:
+        admitted = await self.admit(text, file, **fields)
+        self.harness.execute(admitted)
+        commit = admitted.start.origin.commit
+        self.harness.cluster.submit(
+            c.RecordSourcePoll(name=self.name, status="synced", head=commit, applied=commit)
+        )
+        return admitted
+
+    async def start(self, text: str, file: bytes | None = None) -> str:
+        """Start a commit's deploy, and return its id."""
+        admitted = await self.admit(text, file)
+        for command in admitted.store_commands:
+            self.harness.cluster.submit(command)
+        return self.harness.cluster.submit(admitted.start).active_deploy
+
+    def fail(self, deploy: str) -> None:
+        failure = DeployFailure(reason="web exited", service="web")
+        self.harness.cluster.submit(c.RollBackDeploy(deploy, failure))
+        self.harness.cluster.submit(c.EndRollback(deploy, "rolled_back"))
+
+    async def roll_back(self, commit: str = "") -> None:
+        state = self.harness.cluster.state
+        self.harness.execute(
+            await self.harness.admission.rollback_source(state, self.name, commit, ROLLBACK)
+        )
+
+
+@pytest.fixture
+def shop(harness: AdmissionHarness) -> SourceUnderTest:
+    return SourceUnderTest(harness)
+
+
+def current_value(harness: AdmissionHarness, name: str = "api.key") -> str:
+    return decrypt_secret(harness.cluster.state.secrets[name])
+
+
+def value_at_start(harness: AdmissionHarness, alloc: Allocation) -> str:
+    request = alloc_start_request(harness.cluster.state, alloc, 1)
+    (part,) = next(variable for variable in request.env if variable.key == "KEY").value
+    return decrypt_secret_value(KEY, part.name, part)
+
+
+def live_value(harness: AdmissionHarness, service: str = "web") -> str:
+    allocs = harness.cluster.state.active_allocs_of_service(service)
+    (value,) = {value_at_start(harness, alloc) for alloc in allocs if alloc.live}
+    return value
+
+
+def actions(admitted: AdmittedDeploy) -> dict[str, str]:
+    return {change.service: change.action for change in admitted.start.changes}
+
+
+def rejection_of(harness: AdmissionHarness, command: c.AnyCommand) -> str:
+    state = harness.cluster.state
+    return str(apply(state, state.index + 1, LogEntry(state.time_ms, command))[1] or "")
+
+
+def schedule_new_alloc(harness: AdmissionHarness, deploy: str) -> Allocation:
+    command = c.ScheduleAlloc(alloc="web-new", service="web", node="node-1", slot=0, deploy=deploy)
+    return harness.cluster.submit(command).allocations["web-new"]
+
+
+async def test_generated_value_survives_failure_removal_of_its_block_and_new_length(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    shop.fail(await shop.start(GENERATED + WEB))
+    value = current_value(harness)
+    assert re.fullmatch("[A-Za-z0-9]{40}", value)
+    await shop.push(GENERATED + WEB, retry=True)
+    assert "manages it in app.mill" in rejection_of(harness, c.SetSecret("api.key", b"", b""))
+    await shop.push(WEB)
+    assert rejection_of(harness, c.SetSecret("api.key", b"", b"")) == ""
+    assert actions(await shop.push(GENERATED.replace("40", "16") + WEB)) == {}
+    assert (current_value(harness), live_value(harness)) == (value, value)
+
+
+async def test_only_an_admin_generates_in_a_manual_deploy(harness: AdmissionHarness):
+    with pytest.raises(ManifestForbiddenError, match="only an admin may generate"):
+        await harness.admit(GENERATED + WEB)
+    await harness.deploy(GENERATED + WEB, privileged=True)
+    assert not (await harness.admit(GENERATED + WEB)).start.secrets
+    harness.set_secret("api.key", "by hand")
+
+
+async def test_changed_value_restarts_only_its_users_and_is_current_after_the_switch(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    await shop.push(FROM_FILE + WEB + OTHER, FILES[FIRST])
+    admitted = await shop.push(FROM_FILE + WEB + OTHER, FILES[SECOND])
+    assert actions(admitted) == {"web": "update"}
+    assert admitted.view.secrets == (SecretPlan("api.key", "update"),)
+    assert (current_value(harness), live_value(harness)) == (SECOND, SECOND)
+    assert not [*outdated_secret_warnings(harness.cluster.state)]
+    encoded = msgspec.msgpack.encode([harness.cluster.state, admitted.start, admitted.view])
+    assert not [value for value in ROTATION_VALUES if value.encode() in encoded]
+
+
+async def test_encrypting_the_same_value_again_changes_nothing(shop: SourceUnderTest):
+    await shop.push(FROM_FILE + WEB, FILES[FIRST])
+    admitted = await shop.admit(FROM_FILE + WEB, encrypt_for_fixture_key(f"api.key: {FIRST}"))
+    assert (admitted.start.changes, admitted.start.secrets) == ((), ())
+
+
+async def test_only_new_containers_see_the_value_before_the_switch(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    text = FROM_FILE + service_manifest("web", extra=f'{USES_KEY}\nregistry_auth = "api.key"')
+    await shop.push(text, FILES[FIRST])
+    (old,) = harness.cluster.state.active_allocs_of_service("web")
+    deploy = await shop.start(text, FILES[SECOND])
+    new = schedule_new_alloc(harness, deploy)
+    for alloc, value in ((old, FIRST), (new, SECOND)):
+        assert value_at_start(harness, alloc) == value
+        login = image_pull_request_for(harness.cluster.state, alloc, 1).auth
+        assert decrypt_secret_value(KEY, "api.key", login) == value
+    assert current_value(harness) == FIRST
+    shop.fail(deploy)
+    assert (current_value(harness), live_value(harness)) == (FIRST, FIRST)
+    assert value_at_start(harness, new) == SECOND
+    assert not [*outdated_secret_warnings(harness.cluster.state)]
+
+
+async def test_failed_first_deploy_leaves_no_secret_and_blocks_manual_set_meanwhile(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    deploy = await shop.start(FROM_FILE + WEB, FILES[FIRST])
+    assert value_at_start(harness, schedule_new_alloc(harness, deploy)) == FIRST
+    assert f"{deploy} is changing it" in rejection_of(harness, c.SetSecret("api.key", b"", b""))
+    shop.fail(deploy)
+    assert "api.key" not in harness.cluster.state.secrets
+
+
+async def test_failed_value_is_not_deployed_again_but_a_corrected_one_is(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    await shop.push(FROM_FILE + WEB, FILES[FIRST])
+    shop.fail(await shop.start(FROM_FILE + WEB, FILES[SECOND]))
+    with pytest.raises(VersionAlreadyRolledBackError):
+        await shop.admit(FROM_FILE + WEB + OTHER, FILES[SECOND])
+    await shop.push(FROM_FILE + WEB, FILES[THIRD])
+    assert live_value(harness) == THIRD
+
+
+async def test_git_rollback_restores_the_value_of_its_commit(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    first = await shop.push(FROM_FILE + WEB, FILES[FIRST])
+    await shop.push(FROM_FILE + WEB, FILES[SECOND])
+    await shop.push(FROM_FILE + WEB, FILES[THIRD])
+    await shop.roll_back()
+    assert (current_value(harness), live_value(harness)) == (SECOND, SECOND)
+    await shop.roll_back(first.start.origin.commit)
+    assert (current_value(harness), live_value(harness)) == (FIRST, FIRST)
+    assert not [*outdated_secret_warnings(harness.cluster.state)]
+    assert actions(await shop.push(FROM_FILE + WEB, FILES[FIRST])) == {}  # git revert ends the hold
+    await shop.push(FROM_FILE + WEB, FILES[THIRD])
+    assert [v.version for v in harness.cluster.state.secrets["api.key"].versions] == [3, 2, 1, 4]
+
+
+async def test_route_password_changes_and_rolls_back_without_a_restart(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    text = FROM_FILE + service_manifest("web", extra='route "a.test" { auth = "api.key" }')
+    old, new = (encrypt_for_fixture_key(f"api.key: joe:{word}") for word in ("old", "new"))
+    await shop.push(text, old)
+    with pytest.raises(InvalidManifestError, match="the route a.test/: secret api.key"):
+        await shop.admit(text, FILES[FIRST])
+    assert actions(await shop.push(text, new)) == {}
+    assert current_value(harness) == "joe:new"
+    await shop.roll_back()
+    assert current_value(harness) == "joe:old"
+    with pytest.raises(Unprocessable, match="is held"):
+        await shop.admit(text, new)
+
+
+async def test_service_rollback_takes_the_value_of_its_revision(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    await shop.push(FROM_FILE + WEB, FILES[FIRST])
+    await shop.push(FROM_FILE + WEB.replace("80", "81"), FILES[SECOND])
+    harness.execute(await harness.rollback("web", None, ROLLBACK))
+    assert (current_value(harness), live_value(harness)) == (SECOND, FIRST)
+
+
+async def test_service_with_hotfix_keeps_it_and_gets_the_new_value(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    await shop.push(FROM_FILE + WEB, FILES[FIRST])
+    harness.execute(await harness.scale("web", 2, DeployTrigger(kind="scale")))
+    await harness.deploy(service_manifest("manual", extra=USES_KEY))
+    admitted = await shop.push(FROM_FILE + WEB, FILES[SECOND])
+    state = harness.cluster.state
+    assert (state.live_spec("web").replicas, state.services["web"].diverged) == (2, True)
+    assert (live_value(harness), live_value(harness, "manual")) == (SECOND, FIRST)
+    assert admitted.view.warnings[-1].endswith("mill restart manual")
+
+
+async def test_task_of_the_deploy_gets_the_new_value(shop: SourceUnderTest):
+    await shop.push(FROM_FILE + WEB, FILES[FIRST])
+    task = service_manifest("migrate", extra=f'{USES_KEY}\nrun = "before"')
+    task = task.replace("service", "task").replace("port = 80", "")
+    start = (await shop.admit(FROM_FILE + WEB + task, FILES[SECOND])).start
+    assert start.tasks[0].secrets == start.secret_versions == start.changes[0].secrets
+    assert start.secret_versions[0].version == 2
+
+
+async def test_source_writes_only_new_names_and_its_own(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    harness.set_secret("api.key", "by hand")
+    with pytest.raises(InvalidManifestError, match="cannot write secret api.key: it was set manu"):
+        await shop.admit(FROM_FILE + WEB, FILES[FIRST])
+    assert not (await shop.admit(GENERATED + WEB)).start.secrets
+    harness.cluster.submit(c.AssignSecretToSource("api.key", "shop"))
+    await shop.push(FROM_FILE + WEB, FILES[FIRST])
+    for command in (c.SetSecret("api.key", b"", b""), c.DeleteSecret("api.key")):
+        assert "source shop manages it in secrets.yaml" in rejection_of(harness, command)
+    blog = SourceUnderTest(harness, "blog")
+    with pytest.raises(InvalidManifestError, match="belongs to source shop"):
+        await blog.admit(FROM_FILE + service_manifest("blog", extra=USES_KEY), FILES[SECOND])
+    with pytest.raises(InvalidManifestError, match="reserved"):
+        await blog.admit(GENERATED.replace("api.key", "git.later.webhook"))
+
+
+@pytest.mark.parametrize("block", [FROM_FILE, GENERATED])
+async def test_secret_follows_its_service_to_another_source_with_its_value(
+    harness: AdmissionHarness, shop: SourceUnderTest, block: str
+):
+    file = FILES[FIRST] if block == FROM_FILE else None
+    await shop.push(block + WEB + OTHER, file)
+    before = harness.cluster.state.secrets["api.key"]
+    await shop.push(OTHER)
+    await SourceUnderTest(harness, "blog").push(block + WEB, file)
+    assert harness.cluster.state.secrets["api.key"] == replace(before, source="blog")
+
+
+async def test_environment_has_its_own_secrets_and_never_writes_shared_ones(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    await shop.push(FROM_FILE + WEB, FILES[FIRST])
+    staging = SourceUnderTest(harness, "staging", environment="staging")
+    await staging.push(FROM_FILE + WEB, FILES[SECOND])
+    qa = SourceUnderTest(harness, "qa", environment="qa", shared_secrets=("api.*",))
+    await qa.push(FROM_FILE + WEB, FILES[THIRD])
+    values = [live_value(harness, name) for name in ("web", "web-staging", "web-qa")]
+    assert values == [FIRST, SECOND, FIRST]
+    assert (current_value(harness), current_value(harness, "api.key-staging")) == (FIRST, SECOND)
+
+
+async def test_plan_of_a_branch_and_manual_deploy_reveal_nothing_about_values(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    text = FROM_FILE + WEB
+    new = await harness.admission.plan(shop.request(text, FILES[FIRST], is_untrusted=True))
+    assert new.secrets == (SecretPlan("api.key", "create"),)
+    manual = DeployRequest(files=shop.request(text, FILES[SECOND]).files, privileged=True)
+    with pytest.raises(InvalidManifestError, match="a manual deploy does not decrypt"):
+        await harness.admission.plan(manual)
+    await shop.push(text, FILES[FIRST])
+    same, other, damaged = [
+        await harness.admission.plan(shop.request(text, file, is_untrusted=True))
+        for file in (FILES[FIRST], FILES[SECOND], FILES[FIRST].replace(b"YWdl", b"AAAA"))
+    ]
+    assert same == other == damaged
+    assert "secrets.yaml is not decrypted" in same.warnings[0]
+    admitted = await harness.admission.admit(harness.cluster.state, manual)
+    assert (admitted.start.changes, admitted.start.secrets) == ((), ())
+
+
+async def test_preview_generates_its_own_value_unless_the_secret_is_allowed(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    await shop.push(FROM_FILE + WEB, FILES[FIRST])
+    for slug, allowed in (("own", ()), ("allowed", ("api.*",))):
+        namespace = PreviewNamespace(
+            name=f"shop-{slug}",
+            parent_source="shop",
+            slug=slug,
+            ref=slug,
+            domain="preview.test",
+            secrets=allowed,
+        )
+        preview = SourceUnderTest(harness, namespace.name)
+        await preview.push(FROM_FILE + WEB, FILES[SECOND], preview=namespace)
+    assert re.fullmatch("[A-Za-z0-9]{32}", live_value(harness, "web-own"))
+    assert live_value(harness, "web-allowed") == current_value(harness) == FIRST
+
+
+async def test_age_key_is_kept_in_backups_and_when_the_source_is_added_again(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    await shop.push(FROM_FILE + WEB, FILES[FIRST])
+    harness.cluster.submit(c.RemoveSource("shop", release=True))
+    assert age_key_secret_name("shop") in extract_backup_contents(harness.cluster.state).secrets
+    harness.cluster.submit(c.PutSource(Source(name="shop", url="file:///shop")))
+    harness.cluster.submit(c.CreateSourceAgeKey("shop", b"n" * 12, b"a second request's key"))
+    await shop.push(FROM_FILE + WEB, FILES[SECOND])
+    assert live_value(harness) == SECOND
+
+
+async def test_older_node_blocks_secret_blocks_but_not_other_commits(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    state = harness.cluster.state
+    old_node = replace(state.nodes["node-2"], format=6, version="0.6.0")
+    harness.cluster.state = replace(state, nodes=state.nodes | {"node-2": old_node})
+    await shop.admit(OTHER)
+    with pytest.raises(MillError, match="node-2") as caught:
+        await shop.admit(GENERATED + WEB)
+    assert "`secret` block" in str(caught.value)
+
+
+@pytest.mark.parametrize("user", ["build", "env"])
+async def test_same_image_after_a_build_does_not_skip_the_new_value(
+    harness: AdmissionHarness, shop: SourceUnderTest, user: str
+):
+    build = 'build { secrets = ["api.key"] }' if user == "build" else "build { }"
+    text = FROM_FILE + f'service "web" {{\n{build}\nport = 80\ncpu = 0.1\n{USES_KEY}\n}}'
+
+    def commit(value: str, context: bytes) -> DeployRequest:
+        request = shop.request(text, FILES[value])
+        return replace(request, files=request.files | {"./": context})
+
+    await install(harness, commit(FIRST, b"f1"))
+    deploy = await build_in_deploy(
+        harness, commit(SECOND, b"f1" if user == "build" else b"f2"), SAME
+    )
+    (change,) = deploy.changes
+    assert (change.action, change.secrets[0].version, change.slots[0].keep) == ("update", 2, "")
+    seen_by_build = state_seen_by_deploy(harness.cluster.state, deploy.id)
+    assert decrypt_secret(seen_by_build.secrets["api.key"]) == SECOND
+
+
+async def test_age_key_of_a_removed_source_does_not_block_a_restore(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    assert restore_conflict_reason(harness.cluster.submit(c.RemoveSource(shop.name))) == ""
