@@ -82,7 +82,11 @@ def _with_settings(state: State, source: Source, values: Mapping[str, object]) -
     source = replace(source, **values)
     if changed <= CONNECTION_SETTINGS:
         return source
-    source = replace(source, redeploy_index=state.index)
+    source = replace(
+        source,
+        redeploy_index=state.index,
+        gate_progress=replace(source.gate_progress, verdict=None),
+    )
     if changed & MANIFEST_SETTINGS:
         # Admission still rejects the very versions that were rolled back.
         source = replace(source, quarantined=())

@@ -262,6 +262,36 @@ def _normalize_ipv6(host: str, url: str) -> str:
         ) from error
 
 
+def check_url_path_hides_no_credentials(url: str) -> None:
+    """Raise InvalidGitLocationError for a URL such as `https://user:123/x@host/repo`.
+
+    A slash ends the host, so such credentials parse as a host, a port and the start of a path.
+    `parse_location` accepts them, because an existing source may really have an `@` in its path.
+    """
+    match = re.match(r"[^/]*://([^/]*)(/.*)@", url)
+    if match is None or parse_location(url).kind not in ("http", "ssh"):
+        return
+    if ":" in match[1].rpartition("]")[2] or not match[2].endswith("/"):
+        raise InvalidGitLocationError(
+            "a source's URL must not contain credentials",
+            at=redact_url(url),
+            hint="store them in a secret and pass it with --secret-ref; if the @ is part of the "
+            "repository's path, write it as %40",
+        )
+
+
+def is_same_repository(url: str, other_url: str) -> bool:
+    """Return True if two source URLs name one repository, over any protocol and port."""
+    identities = {
+        (
+            location.host.lower() or location.kind,
+            location.path.strip("/").removesuffix(".git").rstrip("/").lower(),
+        )
+        for location in map(parse_location, (url, other_url))
+    }
+    return len(identities) == 1
+
+
 def is_loopback(location: GitLocation) -> bool:
     """Return True if traffic to the repository stays on this machine."""
     return location.kind in ("local", "folder", "own") or way.is_loopback(location.host)

@@ -53,6 +53,7 @@ from reconciler.git.messages import (
     PollResult,
     RepositoryUnreachable,
 )
+from reconciler.git.move_coordinator import MoveCoordinator, ParseManifests
 from reconciler.git.ssh_keys import normalize_private_key
 from reconciler.git.superseded_builds import (
     build_grace_period_s,
@@ -168,6 +169,7 @@ class SourceController:
         chance: Callable[[], float] = random.random,
         gate_readers: GateReaders | None = None,
         tag_poller: TagPoller | None = None,
+        parse_manifests: ParseManifests | None = None,
     ) -> None:
         self._ledger = ledger
         self._poll_branch = poll_branch
@@ -176,6 +178,11 @@ class SourceController:
         self._random = chance
         self._gate_readers = gate_readers
         self._tag_poller = tag_poller
+        self._moves = (
+            MoveCoordinator(ledger, self._poll, parse_manifests, self.request_poll)
+            if parse_manifests
+            else None
+        )
         self._poll_states: dict[str, _SourcePollState] = {}
         self.image_update_status: dict[str, str] = {}
         """The latest result of automatic image updates, by source (`image_updates.py`)."""
@@ -462,7 +469,13 @@ class SourceController:
     ) -> None:
         """Poll a source once and act on the result."""
         source = await self._finish_inherited_deploy(source, poll_state)
+        if self._moves and await self._moves.review_pending_moves(source):
+            source, poll_state.settled_head = self._get_source(source.name), ""
         poll_result = await self._poll_or_retry(source, poll_state, options)
+        emptying_commit = self._moves and await self._moves.find_emptying_commit(
+            source, poll_result
+        )
+        poll_result = emptying_commit or poll_result
         # The poll took time, so decide on the current state.
         source = self._ledger.state.sources.get(source.name, source)
         if self._is_suspended(source):
@@ -472,7 +485,13 @@ class SourceController:
         if poll_state.no_cache_pending:
             options |= SyncOptions(no_cache=True)
         poll_state.no_cache_pending = options.no_cache
-        decision = decide_sync_action(self._ledger.state, source, poll_result, options)
+        # Only the deployer knows whether every service moves, so it asks for --allow-empty instead.
+        decision = decide_sync_action(
+            self._ledger.state,
+            source,
+            poll_result,
+            options | SyncOptions(allow_empty=emptying_commit is not None),
+        )
         match decision:
             case NoDeployDecision(command, head):
                 poll_state.settled_head = head
@@ -519,21 +538,22 @@ class SourceController:
     async def _repair_applied_commit(
         self, source: Source, poll_state: _SourcePollState, options: SyncOptions
     ) -> None:
-        """Deploy the running commit again, if a user discards a hotfix or an image was lost.
+        """Deploy the running commit again, to discard a hotfix, apply settings or replace an image.
 
         Without gates, the deploy of the newer commit would do that. A resumed source is different:
         its running commit is the one that was rolled back, so it waits for the newer one.
         """
         discards = tuple(name for name in options.discards if name not in source.resumed)
         now = asyncio.get_running_loop().time()
-        is_image_lost = (
+        has_new_settings = source.redeploy_index and not (source.history_changed or source.resumed)
+        is_outdated = (
             now >= poll_state.next_repair_at
             and source.applied not in source.quarantined
-            and needs_redeploy_for_lost_image(self._ledger.state, source)
+            and (has_new_settings or needs_redeploy_for_lost_image(self._ledger.state, source))
         )
         if source.hold or not source.applied:
             return
-        if not (options.discard_hotfix or discards or is_image_lost):
+        if not (options.discard_hotfix or discards or is_outdated):
             return
         poll_state.next_repair_at = now + REPAIR_RETRY_DELAY_S
         applied = await poll_state.gatekeeper.read_commit(source, source.applied)
@@ -630,6 +650,8 @@ class SourceController:
             credentials = load_source_credentials(source, location, self._read_secret)
         except MillError as error:
             return CommitRejected(format_error_with_hint(error))
+        if source.history_changed:  # another branch or repository is not a force push
+            source = msgspec.structs.replace(source, no_rewrites=False, head="")
         if source.tags:
             assert self._tag_poller is not None, "a controller for tag sources needs a tag poller"
             return await self._tag_poller.poll(source, location, credentials, last)
@@ -706,7 +728,8 @@ class SourceController:
         watch = asyncio.create_task(self._record_deploying(source.name, commit.sha))
         try:
             async with self._polling_during_build(source.name, poll_state, commit.files):
-                result = await self._deploy_commit(
+                blocked = self._moves and await self._moves.prepare_deploy(source, commit)
+                result = blocked or await self._deploy_commit(
                     source, commit, options | SyncOptions(discards=source.resumed)
                 )
         except MillError as error:
@@ -737,7 +760,7 @@ class SourceController:
         )
         poll_state.retry_at = asyncio.get_running_loop().time() + wait_s
         current = self._ledger.state.sources.get(source.name)
-        if current is not None:
+        if current is not None and current.redeploy_index == source.redeploy_index:
             await self._record(make_sync_result_command(current, commit.sha, result))
 
     async def _record_deploying(self, name: str, sha: str) -> None:
@@ -779,7 +802,7 @@ class SourceController:
 def _source_identity(source: Source) -> tuple[str, ...]:
     """Return a source's settings without its sync status.
 
-    A source that is added again with other settings then starts from scratch.
+    A source that is changed, or added again with other settings, then starts from scratch.
     """
     settings = msgspec.structs.replace(
         source,
@@ -793,6 +816,9 @@ def _source_identity(source: Source) -> tuple[str, ...]:
         rewritten_ms=0,
         hold=None,
         resumed=(),
+        redeploy_index=0,
+        history_changed=False,
+        moves=(),
         gates=None,
         gate_progress=GateProgress(),
         seen_tags=(),
@@ -818,7 +844,7 @@ def load_source_credentials(
             raise NotFound(
                 f"the source's key {source.secret_ref or deploy_key_secret_name(source.name)} does "
                 "not exist",
-                hint="remove the source and add it again to generate a new key",
+                hint=f"generate a new key with: mill git set {source.name} --secret-ref ''",
             )
         return GitCredentials(
             private_key=normalize_private_key(key), known_hosts=source.known_hosts

@@ -22,6 +22,7 @@ from reconciler.fsm.records import (
 )
 from reconciler.fsm.source_holds import origin_of_last_service_change
 from reconciler.fsm.state import State
+from reconciler.fsm.workload_moves import is_released_to, list_moving_workloads
 from reconciler.language.spec import (
     AlarmSpec,
     ServiceSpec,
@@ -146,12 +147,13 @@ def diff_services(
 
 def services_to_prune(names: Set[str], state: State, owner: str) -> tuple[str, ...]:
     """Return the sorted names of the services that `owner` has deployed but no longer declares in
-    `names`, which a deploy should remove.
+    `names`, which a deploy should remove. Services that are moving to another source stay.
     """
+    kept = list_moving_workloads(state, owner) | names
     return tuple(
         name
         for name, service in sorted(state.services.items())
-        if service.live and service.owner == owner and name not in names
+        if service.live and service.owner == owner and name not in kept
     )
 
 
@@ -240,6 +242,7 @@ def _check_owners(desired_services: Sequence[DesiredService], state: State, owne
             and service.live
             and owner != MANUAL_OWNER
             and service.owner not in (MANUAL_OWNER, owner)
+            and not is_released_to(state, service.name, owner)
         ):
             raise OwnershipConflictError(
                 f"{service.name} belongs to source {service.owner}",
@@ -283,7 +286,8 @@ def _diff_service(
             diverged=bool(desired.restores_to),
         )
     if not discard_hotfix and _should_keep_hotfix(desired, service, owner, state):
-        return _diff_keeping_hotfix(desired, service, live, state)
+        diff = _diff_keeping_hotfix(desired, service, live, state)
+        return diff if service.owner == owner else replace(diff, owner=owner, is_recorded=True)
     old = state.specs[live.spec_hash]
     same_spec = desired.spec == old  # compare specs, not hashes: older versions encode differently
     same_run = desired.digest == live.digest and can_share_containers(desired.spec, old)
@@ -413,7 +417,7 @@ def _should_keep_hotfix(
     For a service last deployed before 0.3.0, the source's spec is found through the deploy records.
     Those are kept for a day; without one, the commit wins.
     """
-    if not service.diverged or owner == MANUAL_OWNER or service.owner != owner:
+    if not service.diverged or MANUAL_OWNER in (owner, service.owner):
         return False
     live = state.live_revision(service.name)
     if live is not None and is_same_declared_spec(desired.spec, state.specs[live.spec_hash]):

@@ -75,6 +75,8 @@ def plan_commit_rollback(state: State, source: Source, commit: str) -> CommitRol
         if service.owner != source.name or not service.live:
             continue
         before, after = _changes_to_service(until, name), _changes_to_service(since, name)
+        if not before and after and after[0].action == "unchanged":
+            before = after[:1]  # the source took over a running service: go back to that version
         if after and after[0].action == "create" and (not before or before[-1].action == "remove"):
             remove.append(name)
         elif revision := _find_retained_revision(service, before):

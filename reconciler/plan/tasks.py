@@ -15,6 +15,7 @@ import msgspec
 from reconciler.errors import Conflict
 from reconciler.fsm.records import ChangeAction, FieldChange, SecretPin, Task, TaskChange
 from reconciler.fsm.state import State
+from reconciler.fsm.workload_moves import is_released_to, list_moving_workloads
 from reconciler.language.cron import has_possible_date
 from reconciler.language.spec import TaskSpec, spec_hash
 from reconciler.plan.diff import (
@@ -113,12 +114,13 @@ def diff_tasks(
 
 def tasks_to_prune(names: Set[str], state: State, owner: str) -> tuple[str, ...]:
     """Return the sorted names of the tasks that `owner` has deployed but no longer declares in
-    `names`, which a deploy should remove.
+    `names`, which a deploy should remove. Tasks that are moving to another source stay.
     """
+    kept = list_moving_workloads(state, owner) | names
     return tuple(
         name
         for name, task in sorted(state.tasks.items())
-        if task.owner == owner and name not in names
+        if task.owner == owner and name not in kept
     )
 
 
@@ -206,7 +208,11 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
             secrets=latest_secret_versions(spec, state),
             owner=owner,
         )
-    if owner != MANUAL_OWNER and task.owner not in (MANUAL_OWNER, owner):
+    if (
+        owner != MANUAL_OWNER
+        and task.owner not in (MANUAL_OWNER, owner)
+        and not is_released_to(state, task.name, owner)
+    ):
         raise OwnershipConflictError(
             f"{task.name} belongs to source {task.owner}",
             hint=f"rename the task in source {owner}, or remove it from source {task.owner} first",
@@ -217,7 +223,7 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
     keeps_hotfix = (
         task.diverged
         and not discard_hotfix
-        and owner == task.owner != MANUAL_OWNER
+        and MANUAL_OWNER not in (owner, task.owner)
         and not same
         and (key == task.sourced or is_same_declared_spec(spec, state.task_specs.get(task.sourced)))
     )

@@ -195,6 +195,7 @@ class Client:
     sources = EndpointMethod("GET", "sources", SourceList)
     source = EndpointMethod("GET", "sources/{}", SourceAnswer)
     add_source = EndpointMethod("POST", "sources", SourceAnswer)
+    change_source = EndpointMethod("PUT", "sources/{}", SourceAnswer)
     sync_source = EndpointMethod("POST", "sources/{}/sync", SourceAnswer)
     set_gates = EndpointMethod("PUT", "sources/{}/gates", SourceAnswer)
     remove_gates = EndpointMethod("DELETE", "sources/{}/gates", SourceAnswer)

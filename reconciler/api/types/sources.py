@@ -137,6 +137,13 @@ class OutOfSyncRow(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
 
 
+class MovingRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A service or task that a source has released, and keeps until source `to` deploys it."""
+
+    name: str
+    to: str
+
+
 class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     """A source and its sync status. Commit IDs are not abbreviated.
 
@@ -173,6 +180,7 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     kept_on: tuple[str, ...] | UnsetType = UNSET
     forge_problem: str | UnsetType = UNSET
     hold: HoldRow | UnsetType = UNSET
+    moving: tuple[MovingRow, ...] | UnsetType = UNSET
     gates: GatesRow | UnsetType = UNSET
     gated: WaitingCommitRow | UnsetType = UNSET
     out_of_sync: tuple[OutOfSyncRow, ...] | UnsetType = UNSET

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 import click
@@ -13,6 +12,7 @@ from reconciler.cli.commands.git_remote import HOSTED_URL_SCHEME, credential, re
 from reconciler.cli.commands.previews import allow, previews
 from reconciler.cli.commands.release_gates import approve_commit, configure_gates, format_gates
 from reconciler.cli.commands.rollback import rollback_source, wait
+from reconciler.cli.commands.source_changes import change_source, copy_source_options
 from reconciler.cli.commands.status import SOURCE_HEADERS, format_source_table_row
 from reconciler.cli.contexts import (
     fetch_api_resource,
@@ -33,8 +33,14 @@ from reconciler.cli.source_refs import (
     format_commit_with_tag,
     format_followed_ref_lines,
 )
+from reconciler.cli.source_setup import (
+    format_webhook_instructions,
+    load_known_hosts,
+    print_repository_setup,
+    read_optional_file,
+    resolve_local_path,
+)
 from reconciler.cli.sync_status import describe_drift, sync_status
-from reconciler.errors import Unprocessable
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
@@ -56,6 +62,7 @@ def git() -> None:
 
 git.add_command(rollback_source)
 git.add_command(wait)
+git.add_command(change_source)
 git.add_command(configure_gates)
 git.add_command(approve_commit)
 git.add_command(previews)
@@ -221,17 +228,17 @@ def add(
         raise click.UsageError("--environment requires a name, such as staging")
     body = SourceBody(
         name=name,
-        url=_resolve_local_path(url) if url else HOSTED_URL_SCHEME + name,
+        url=resolve_local_path(url) if url else HOSTED_URL_SCHEME + name,
         branch=branch,
         tags=tags or UNSET,
         path=folder,
         poll=poll,
         secret_ref=secret_ref,
         variables=manifests.parse_manifest_variables(pairs),
-        known_hosts=_load_known_hosts(known_hosts),
+        known_hosts=load_known_hosts(known_hosts),
         forge=_build_forge_body(forge, forge_url, forge_token),
         no_rewrites=no_rewrites,
-        require_signed=_read_optional_file(require_signed),
+        require_signed=read_optional_file(require_signed),
         privileged=privileged,
         object_format=object_format or UNSET,
         environment=environment or UNSET,
@@ -260,38 +267,10 @@ def add(
             f"{sanitize_line(response.url)}; check it with: mill git show "
             f"{sanitize_line(response.name)}"
         )
-        if settings.is_interactive and not response.deploy_key:
-            _report_first_sync(settings, response.name)
-        if response.deploy_key:
-            print_lines(
-                [
-                    f"  add this at {sanitize_line(response.url)} as a read-only deploy key:",
-                    sanitize_line(str(response.deploy_key)),
-                ]
-            )
-        if settings.is_interactive and response.webhook_secret and not _is_local(response.url):
-            print_lines(_format_webhook_instructions(response.name, str(response.webhook_secret)))
+        print_repository_setup(settings, response, shows_deploy_key=True)
 
 
-def _report_first_sync(settings: CliSettings, name: str) -> None:
-    """Wait briefly for a new source's first sync and print any problem, such as a
-    mistyped branch.
-    """
-
-    async def work(client: Client) -> SourceAnswer:
-        import asyncio
-
-        source = await client.source(name)
-        for _ in range(20):
-            if source.status != "waiting" or source.reason:
-                break
-            await asyncio.sleep(0.5)
-            source = await client.source(name)
-        return source
-
-    source = run_with_client(settings, work)
-    if source.reason and source.status != "synced":
-        click.echo(f"  {source.status}: {sanitize_line(source.reason)}")
+copy_source_options(add)
 
 
 @git.command("webhook")
@@ -315,40 +294,9 @@ def webhook(settings: CliSettings, name: str) -> None:
         lambda: (
             [created.webhook_secret]
             if settings.quiet
-            else _format_webhook_instructions(created.name, created.webhook_secret)
+            else format_webhook_instructions(created.name, created.webhook_secret)
         ),
     )
-
-
-def _format_webhook_instructions(name: str, secret: str) -> list[str]:
-    """Format the webhook settings to enter at the forge. A webhook only triggers an early poll;
-    regular polls find every push without one.
-    """
-    return [
-        "  to deploy pushes immediately, add a webhook in the repository's settings:",
-        f"    URL           https://HOST/.well-known/mill/hooks/{sanitize_line(name)}, with any "
-        "HOST that "
-        "resolves to this cluster",
-        "    content type  application/json, push events only",
-        f"    secret        {sanitize_line(secret)}",
-        "  the secret is shown only once; create a new one with: mill git webhook "
-        f"{sanitize_line(name)}",
-    ]
-
-
-def _load_known_hosts(value: str) -> str:
-    """Return known_hosts lines, given either directly or as the path of a file."""
-    return value if " " in value.strip() else _read_optional_file(value)
-
-
-def _read_optional_file(path: str) -> str:
-    if not path:
-        return ""
-    try:
-        return Path(path).expanduser().read_text()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "not a text file"
-        raise Unprocessable(f"cannot read {path}: {reason}") from error
 
 
 def _build_forge_body(kind: str, url: str, secret: str) -> ForgeBody | None:
@@ -357,11 +305,6 @@ def _build_forge_body(kind: str, url: str, secret: str) -> ForgeBody | None:
     if (kind or url) and not secret:
         raise click.UsageError("--forge and --forge-url require --forge-token NAME")
     return ForgeBody(secret_ref=secret, kind=kind, url=url) if secret else None
-
-
-def _is_local(url: str) -> bool:
-    """Return True if the URL is a local directory, which has no forge."""
-    return url.startswith(("/", "file:"))
 
 
 @git.command("list")
@@ -541,16 +484,6 @@ def remove(settings: CliSettings, name: str, prune: bool) -> None:
     )
 
 
-def _resolve_local_path(url: str) -> str:
-    """Make a local path absolute so that the nodes can find it.
-
-    Other URLs are returned unchanged.
-    """
-    if url in (".", "..") or url.startswith(("./", "../", "~")):
-        return str(Path(url).expanduser().resolve())
-    return url
-
-
 def _format_environment_info(source: SourceAnswer) -> list[str]:
     """Format the lines of `mill git show` about the source's environment, if it has one."""
     if not source.environment:
@@ -606,6 +539,11 @@ def _format_source_details(source: SourceAnswer) -> list[str]:
         f"  applied    {format_commit_with_tag(source.applied, source.applied_tag)}",
         f"  poll       every {source.poll}",
         f"  next poll  {source.next_poll or '-'}",
+    ]
+    output += [
+        f"  moving     {sanitize_line(move.name)} keeps running until source "
+        f"{sanitize_line(move.to)} deploys it"
+        for move in source.moving or ()
     ]
     output += format_gates(source)
     output += [f"  stored on  {', '.join(source.kept_on)}"] if source.kept_on else []

@@ -615,7 +615,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
             move.ref if source.tags else source.branch,
             source.path,
             move.new,
-            since=source.applied if source.no_rewrites else "",
+            since=source.applied if source.no_rewrites and not source.history_changed else "",
             linear=source.no_rewrites,
             signers=source.require_signed,
             variables=dict(source.variables),
@@ -623,6 +623,12 @@ class GitPushSession(msgspec.Struct, frozen=True):
         match result:
             case CommitManifests():
                 self._commits_by_ref[move.ref] = result.sha
+            case BranchOrPathMissing(reason) if source.applied and any(
+                other.url == source.url and other.path != source.path
+                for other in self.backend.ledger.state.sources.values()
+            ):  # its last service may be moving to the other source; if not, nothing is removed
+                self.hook.send_message(f"  {source.name}: {sanitize_line(reason)}")
+                return
             case BranchOrPathMissing(reason) | CommitRejected(reason):
                 raise Unprocessable(reason)
             case RepositoryUnreachable(reason):

@@ -62,7 +62,7 @@ async def set_previews(ctx: RequestContext) -> Response:
     if source.branch == HEAD:
         raise Unprocessable(
             f"cannot enable previews: source {source.name} tracks HEAD instead of a fixed branch",
-            hint="set a branch with: mill git set NAME --branch main",
+            hint=f"set a branch with: mill git set {source.name} --branch main",
         )
     previews = _validate_preview_settings(body, _resolve_preview_auth(state, source.name, body))
     for name, other in sorted(state.previews.items()):

@@ -15,13 +15,14 @@ from reconciler.api.server.sync_status import (
     describe_source_deploy_hold,
     list_out_of_sync_workloads,
 )
-from reconciler.api.types.sources import PreviewRow, PreviewsRow, SourceAnswer, SourceRow
+from reconciler.api.types.sources import MovingRow, PreviewRow, PreviewsRow, SourceAnswer, SourceRow
 from reconciler.errors import NotFound
 from reconciler.fsm.apply_sources import git_ref_display_name
 from reconciler.fsm.records import Source, hosted_repository_name
 from reconciler.fsm.sealing import decrypt_latest_secret_version, deploy_key_secret_name
 from reconciler.fsm.state import State
 from reconciler.fsm.stored_message_wording import format_stored_reason_for_display
+from reconciler.fsm.workload_moves import list_pending_moves
 from reconciler.git.ssh_keys import format_public_key
 from reconciler.git.tag_selection import find_deployed_tag, find_followed_tag
 from reconciler.language.render import format_duration
@@ -68,6 +69,11 @@ def build_source_row(source: Source, state: State, backend: ApiBackend) -> Sourc
         preview=build_preview_row(source, state, backend),
         kept_on=hosted_repository.nodes if hosted_repository else UNSET,
         hold=describe_source_deploy_hold(source),
+        moving=tuple(
+            MovingRow(name=move.workload, to=move.receiver)
+            for move in list_pending_moves(state, source.name)
+        )
+        or UNSET,
         gates=build_gates_row(source),
         gated=build_waiting_commit_row(source),
         out_of_sync=list_out_of_sync_workloads(state, source) or UNSET,

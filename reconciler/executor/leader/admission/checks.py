@@ -203,7 +203,7 @@ def _host_access_error(name: str, field: str, owner: str) -> tuple[str, str]:
         )
     return (
         f"{message}: source {owner} is not privileged",
-        f"ask an admin to add the source again: mill git add {owner} URL --privileged",
+        f"ask an admin to run: mill git set {owner} --privileged",
     )
 
 

@@ -10,6 +10,8 @@ from reconciler.errors import Conflict, Unprocessable
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.records import Deploy, DeployTrigger, SecretPin, ServiceChange
 from reconciler.fsm.state import State
+from reconciler.fsm.workload_moves import is_released_to, list_moving_workloads
+from reconciler.language.container import attribute_granting_host_access
 from reconciler.plan.plan import DeployPlan
 
 # Changes that a commit may make only with a user's confirmation.
@@ -71,6 +73,7 @@ def check_git_commit_is_deployable(plan: DeployPlan, state: State, request: Depl
     repeats a failed version.
     """
     _check_hold(plan, state, request)
+    _check_host_access_of_moved_workloads(plan, state, request)
     if not request.discard_hotfix:
         lost = tuple(
             change.service
@@ -105,14 +108,37 @@ def _check_hold(plan: DeployPlan, state: State, request: DeployRequest) -> None:
     if source is None or source.hold is None or not request.origin.commit:
         return
     rotates_secret = any(c.changes_value and c.previous_version for c in plan.secrets)
-    if rotates_secret or any(
-        diff.service in source.hold.services and (diff.action != "unchanged" or diff.diverged)
-        for diff in plan.diffs
+    releases_service = bool(list_moving_workloads(state, source.name) & {*source.hold.services})
+    if (
+        rotates_secret
+        or releases_service
+        or any(
+            diff.service in source.hold.services and (diff.action != "unchanged" or diff.diverged)
+            for diff in plan.diffs
+        )
     ):
         raise Unprocessable(
             f"cannot deploy the commit: source {source.name} is held after a rollback",
             hint=f"resume it with: mill git resume {source.name}",
         )
+
+
+def _check_host_access_of_moved_workloads(
+    plan: DeployPlan, state: State, request: DeployRequest
+) -> None:
+    """Reject a commit that moves a workload with host access into an unprivileged source."""
+    specs = [*(diff.spec for diff in plan.diffs), *(diff.spec for diff in plan.task_diffs)]
+    for spec in () if request.privileged else specs:
+        if (
+            spec is not None
+            and is_released_to(state, spec.name, request.owner)
+            and (attribute := attribute_granting_host_access(spec))
+        ):
+            raise Unprocessable(
+                f"cannot move {spec.name} to source {request.owner}: `{attribute}` gives it access "
+                "to the host, and that source is not privileged",
+                hint=f"ask an admin to run: mill git set {request.owner} --privileged",
+            )
 
 
 def rolled_back_versions(state: State, source: str) -> dict[WorkloadVersion, Deploy]:

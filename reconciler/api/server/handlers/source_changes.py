@@ -1,0 +1,251 @@
+"""The handler that changes a git source's settings in place."""
+
+from __future__ import annotations
+
+import contextlib
+from urllib.parse import urlsplit
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
+from starlette.responses import Response
+
+from reconciler.api.server.endpoint import Endpoint, RequestContext
+from reconciler.api.server.handlers.source_responses import (
+    build_git_source_response,
+    require_source,
+)
+from reconciler.api.server.handlers.webhooks import generate_webhook_secret
+from reconciler.api.server.source_settings import prepare_repository, validate_source
+from reconciler.api.types.source_changes import ForgeChangeBody, SourceChangeBody
+from reconciler.api.types.sources import ForgeBody, SourceAnswer, SourceBody
+from reconciler.compat import DataFormatRequirement
+from reconciler.errors import Conflict, Unprocessable
+from reconciler.fsm.apply_source_changes import CHANGEABLE_SETTINGS
+from reconciler.fsm.codec import check_all_nodes_support_format
+from reconciler.fsm.commands import RollBackDeploy, UpdateSource
+from reconciler.fsm.records import DeployFailure, Source
+from reconciler.fsm.sealing import webhook_secret_name
+from reconciler.fsm.state import State
+from reconciler.git.decide import preview_secret_ref
+from reconciler.git.location import HEAD, parse_location
+from reconciler.git.superseded_builds import find_building_deploy
+from reconciler.language.render import format_duration
+from reconciler.ledger.ledger import Ledger, ProposalRejectedError
+
+SOURCE_CHANGES_FORMAT = 7
+MAX_SUMMARY_VALUE_CHARS = 200
+_BUILD_CONTEXT_SETTINGS = frozenset({"url", "path", "variables"})
+"""The settings with which a running deploy reads its build contexts."""
+_SETTING_LABELS = {
+    "poll_ms": "poll",
+    "no_rewrites": "no-force-push",
+    "forge_kind": "forge",
+    "forge_secret": "forge-token",
+    "shared_secrets": "secrets",
+}
+"""The option names of the settings that are stored under another name."""
+
+
+async def change_source(ctx: RequestContext) -> Response:
+    """Change some settings of a source, and keep its keys, gates, previews and history."""
+    state, change = ctx.state, ctx.decode_body(SourceChangeBody)
+    current = require_source(state, ctx.path_param("name"))
+    check_all_nodes_support_format(
+        DataFormatRequirement(SOURCE_CHANGES_FORMAT, "changing a source"), state
+    )
+    _check_source_can_change(state, current, change)
+    desired = _validate_change(state, current, change)
+    _check_credentials_stay_on_their_host(current, desired, change)
+    _check_dependent_features(state, desired)
+    settings = tuple(
+        name
+        for name in sorted(CHANGEABLE_SETTINGS)
+        if getattr(desired, name) != getattr(current, name)
+    )
+    if change.object_format or change.secret_ref == "" or {"url", "known_hosts"} & {*settings}:
+        await prepare_repository(ctx, desired, change.object_format or None, current)
+    if not settings:
+        return build_git_source_response(ctx, ctx.state, current.name)
+    summary = ", ".join(_describe_change(name, current, desired) for name in settings)
+    await ctx.backend.ledger.propose(
+        UpdateSource(desired, settings, preview_secret_ref(desired), summary)
+    )
+    if _BUILD_CONTEXT_SETTINGS & {*settings}:
+        await _cancel_outdated_builds(ctx.backend.ledger, current.name)
+    ctx.backend.sources.schedule_poll(current.name)
+    needs_webhook = (
+        "url" in settings
+        and parse_location(desired.url).kind != "own"
+        and webhook_secret_name(current.name) not in ctx.state.secrets
+    )
+    secret = await generate_webhook_secret(ctx, current.name) if needs_webhook else ""
+    return build_git_source_response(ctx, ctx.state, current.name, secret=secret)
+
+
+def _check_source_can_change(state: State, source: Source, change: SourceChangeBody) -> None:
+    if preview := state.previewed.get(source.name):
+        raise Conflict(
+            f"cannot change {source.name}: it is a preview, which uses its source's settings",
+            hint=f"change them with: mill git set {preview.of}",
+        )
+    if change.environment not in (UNSET, source.environment):
+        raise Unprocessable(
+            f"cannot change the environment of source {source.name}: that would rename all its "
+            "services, volumes and secrets",
+            hint="add a second source with the new --environment, then run: mill git remove "
+            f"{source.name} --prune",
+        )
+
+
+def _validate_change(state: State, current: Source, change: SourceChangeBody) -> Source:
+    """Return the source's settings after the change, validated like those of a new source."""
+    body = SourceBody(
+        name=current.name,
+        url=current.url,
+        branch="main" if change.tags else current.branch,
+        tags="" if change.branch else current.tags,
+        path=current.path,
+        poll=format_duration(current.poll_ms),
+        secret_ref=current.secret_ref,
+        services=current.services,
+        hosts=current.hosts,
+        variables=_merge_variables(current, change.variables or {}),
+        known_hosts=current.known_hosts,
+        forge=_merge_forge(current, change),
+        no_rewrites=current.no_rewrites,
+        require_signed=current.require_signed,
+        privileged=current.privileged,
+        environment=current.environment,
+        environment_host=current.environment_host,
+        secrets=current.shared_secrets,
+    )
+    given = {
+        name: value
+        for name, value in msgspec.structs.asdict(change).items()
+        if value is not UNSET and name not in ("variables", "forge")
+    }
+    desired = validate_source(state, replace(body, **given))
+    if change.forge is not UNSET:
+        return desired
+    return replace(
+        desired,
+        forge_kind=current.forge_kind,
+        forge_url=current.forge_url,
+        forge_secret=current.forge_secret,
+    )
+
+
+def _merge_variables(source: Source, changes: dict[str, str | None]) -> dict[str, str]:
+    variables = dict(source.variables)
+    for name, value in changes.items():
+        if value is not None:
+            variables[name] = value
+        else:
+            variables.pop(name, None)  # a repeated request must succeed too
+    return variables
+
+
+def _merge_forge(source: Source, change: SourceChangeBody) -> ForgeBody | None:
+    """Return the forge settings to validate, or None if there are none or they do not change."""
+    forge = change.forge
+    if forge is UNSET:
+        return None
+    secret = source.forge_secret if forge.secret_ref is UNSET else forge.secret_ref
+    if not secret:
+        if forge.kind or forge.url:
+            raise Unprocessable(
+                f"cannot set the forge of source {source.name}: it has no forge token",
+                hint="add --forge-token NAME",
+            )
+        return None
+    is_same_host = parse_location(change.url or source.url).host == parse_location(source.url).host
+    kind = source.forge_kind if is_same_host and forge.kind is UNSET else forge.kind or ""
+    keeps_url = is_same_host and kind == source.forge_kind and forge.url is UNSET
+    return ForgeBody(
+        secret_ref=secret, kind=kind, url=source.forge_url if keeps_url else forge.url or ""
+    )
+
+
+def _check_credentials_stay_on_their_host(
+    current: Source, desired: Source, change: SourceChangeBody
+) -> None:
+    """Raise Unprocessable if a secret would go to a new host, and the request does not name it."""
+    old, new = parse_location(current.url), parse_location(desired.url)
+    if desired.secret_ref and change.secret_ref is UNSET and new.origin not in ("", old.origin):
+        raise Unprocessable(
+            f"cannot change the URL of source {current.name}: its secret {current.secret_ref} "
+            f"would be used at a new address, {new.origin}",
+            hint=f"confirm that with --secret-ref {current.secret_ref}, name another secret, or "
+            "use none with --secret-ref ''",
+        )
+    if not desired.forge_secret or (change.forge or ForgeChangeBody()).secret_ref is not UNSET:
+        return
+    if new.host != old.host or urlsplit(desired.forge_url)[:2] != urlsplit(current.forge_url)[:2]:
+        raise Unprocessable(
+            f"cannot move source {current.name} to another host: its forge token "
+            f"{current.forge_secret} is for {current.forge_url}",
+            hint="name the token for the new host with --forge-token NAME, or turn commit statuses "
+            "off with --forge-token ''",
+        )
+
+
+def _check_dependent_features(state: State, desired: Source) -> None:
+    """Raise Unprocessable if the source's previews or gates cannot work with the new settings."""
+    name = desired.name
+    if name in state.previews and (desired.branch == HEAD or desired.url.startswith("dir:")):
+        raise Unprocessable(
+            f"cannot change source {name}: its previews need a git repository and a fixed branch",
+            hint=f"turn them off first with: mill git previews {name} --off",
+        )
+    gates = state.sources[name].gates
+    if gates is not None and gates.checks and not desired.forge_secret:
+        raise Unprocessable(
+            f"cannot remove the forge token of source {name}: its release gate reads checks from "
+            "the forge",
+            hint=f"change the gate first; see: mill git gate {name}",
+        )
+
+
+def _describe_change(setting: str, old: Source, new: Source) -> str:
+    """Describe the change of one setting for its event. Variables appear by name only."""
+    label = _SETTING_LABELS.get(setting, setting.replace("_", "-"))
+    if setting == "variables":
+        names = sorted({name for name, _ in set(old.variables) ^ set(new.variables)})
+        return f"{label} {' '.join(names)[:MAX_SUMMARY_VALUE_CHARS]}"
+    if setting not in ("url", "branch", "tags", "path"):
+        return label
+    before, after = (
+        getattr(source, setting)[:MAX_SUMMARY_VALUE_CHARS] or "none" for source in (old, new)
+    )
+    return f"{label} {before} → {after}"
+
+
+async def _cancel_outdated_builds(ledger: Ledger, source: str) -> None:
+    """Cancel the deploys of a source and its previews that still build with the old settings.
+
+    They could no longer read their build contexts. `outside` keeps their commits out of quarantine.
+    """
+    state = ledger.state
+    previews = [name for name, preview in state.previewed.items() if preview.of == source]
+    failure = DeployFailure(
+        reason="its source was changed while it was building", cancelled=True, outside=True
+    )
+    for name in (source, *previews):
+        if deploy := find_building_deploy(state, name):
+            with contextlib.suppress(ProposalRejectedError):  # it has just ended
+                await ledger.propose(RollBackDeploy(deploy.id, failure))
+
+
+CALLS = (
+    Endpoint(
+        "PUT",
+        "/v1/sources/{name}",
+        change_source,
+        "Change a source",
+        role="admin",
+        served_by="lead",
+        response_type=SourceAnswer,
+        body_type=SourceChangeBody,
+    ),
+)
