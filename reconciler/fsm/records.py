@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Literal
 
 from reconciler.compat import Stored, added_in, register_added_literal_values
+from reconciler.fsm.change_index import find_service_change
 from reconciler.language.spec import AlarmSpec, Volume, Workload
 
 if TYPE_CHECKING:
@@ -581,7 +582,7 @@ class Deploy(Record, frozen=True, kw_only=True):
 
     def service_change(self, service: str) -> ServiceChange | None:
         """Return this deploy's change to `service`, or None."""
-        return next((c for c in self.changes if c.service == service), None)
+        return find_service_change(self.changes, service)
 
     def task_change(self, task: str) -> TaskChange | None:
         """Return this deploy's change to `task`, or None."""

@@ -1,0 +1,67 @@
+"""The indexes of allocations and of a deploy's changes give the same results as a scan."""
+
+from __future__ import annotations
+
+import random
+
+from msgspec.structs import replace
+
+from reconciler.fsm.allocation_index import (
+    copy_allocations_with,
+    find_active_allocs_on_node,
+    find_allocs_of_service,
+)
+from reconciler.fsm.change_index import find_service_change
+from reconciler.fsm.codec import decode_state_snapshot, encode_state_snapshot
+from reconciler.fsm.records import ENDED_STATUSES, Allocation, ServiceChange
+from reconciler.fsm.state import State
+
+NAMES = ("a", "b", "c")
+
+
+def make_alloc(number: int, rng: random.Random) -> Allocation:
+    return Allocation(
+        id=f"alloc-{rng.randrange(100)}-{number}",
+        service=rng.choice(NAMES),
+        revision=1,
+        slot=0,
+        node=rng.choice(NAMES),
+        address="10.77.1.2",
+        deploy="d-1",
+        image="registry/app:v1",
+        digest="",
+        port=None,
+        cpu_milli=1,
+        memory_bytes=1,
+    )
+
+
+def test_every_version_of_indexed_allocations_matches_a_plain_dictionary() -> None:
+    rng = random.Random(1)
+    versions: list[dict[str, Allocation]] = [{}]
+    for number in range(200):
+        current = versions[-1] if number % 30 else dict(versions[-1])  # as after a snapshot
+        active = [alloc for alloc in current.values() if alloc.status not in ENDED_STATUSES]
+        changed = [
+            replace(alloc, status=rng.choice(("healthy", "stopping", "stopped", "lost")))
+            for alloc in rng.sample(active, min(len(active), rng.randrange(3)))
+        ]
+        versions.append(copy_allocations_with(current, make_alloc(number, rng), *changed))
+    for indexed in versions:
+        plain = dict(indexed)
+        for name in (*NAMES, "unknown"):
+            for find in (find_allocs_of_service, find_active_allocs_on_node):
+                assert find(indexed, name) == find(plain, name)
+    state = State(allocations=versions[-1])
+    assert encode_state_snapshot(state) == encode_state_snapshot(State(allocations=plain))
+    assert decode_state_snapshot(encode_state_snapshot(state)) == state
+
+
+def test_changes_of_many_large_deploys_are_not_confused() -> None:
+    for revision in range(40):
+        changes = tuple(
+            ServiceChange(service=f"app-{number}", action="update", to_revision=revision)
+            for number in range(20)
+        )
+        assert all(find_service_change(changes, change.service) is change for change in changes)
+        assert find_service_change(changes, "unknown") is None
