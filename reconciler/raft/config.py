@@ -123,8 +123,10 @@ class RaftSettings:
 # `membership.py` enforces the preconditions for a change.
 
 
-MAX_MEMBERS = 64
-"""Limit on voters plus learners: three times the cluster size that mill is designed for."""
+MAX_MEMBERS = 256
+"""Limit on voters plus learners. It exceeds the number of nodes that may join (see
+`net/addresses.py`), because a node that is not a member never receives the log.
+"""
 
 
 class AddLearner(msgspec.Struct, frozen=True):
