@@ -38,6 +38,10 @@ unhealthy.
 """
 
 POLL_INTERVAL_S = 5.0
+MAX_CONCURRENT_PROPOSALS = 256
+"""A deploy's limit on uncommitted entries. It has several for each replica, and thousands at once
+would make the Raft log reject writes, those of other users included.
+"""
 MAX_PULL_ATTEMPTS = 4
 PULL_BACKOFF_S = (0.5, 2.0, 5.0)
 
@@ -72,6 +76,9 @@ class DeployContext(msgspec.Struct, frozen=True):
     new_id: Callable[[str], str]
     confirm: ConfirmHealth
     build: Callable[[DeployContext], Awaitable[None]]
+    _proposal_slots: asyncio.Semaphore = msgspec.field(
+        default_factory=lambda: asyncio.Semaphore(MAX_CONCURRENT_PROPOSALS)
+    )
 
     @property
     def deploy(self) -> Deploy:
@@ -88,7 +95,8 @@ class DeployContext(msgspec.Struct, frozen=True):
     async def try_propose(self, command: c.AnyCommand) -> bool:
         """Propose a command, and return False if the state machine rejects it as outdated."""
         try:
-            await self.ledger.propose(command)
+            async with self._proposal_slots:
+                await self.ledger.propose(command)
         except ProposalRejectedError as error:
             log.info(
                 "command_refused",
@@ -129,9 +137,7 @@ class DeployContext(msgspec.Struct, frozen=True):
         has not terminated.
         """
         attempts = [
-            a
-            for a in self.ledger.state.allocs_of_deploy(self.deploy_id)
-            if a.service == service and a.slot == slot
+            a for a in self.ledger.state.allocs_of_deploy(self.deploy_id, service) if a.slot == slot
         ]
         return max(
             attempts, key=lambda a: (a.status not in ENDED_STATUSES, a.attempt), default=None
@@ -174,10 +180,11 @@ class ImagePullStage(msgspec.Struct, frozen=True):
         for alloc in self.ctx.ledger.state.allocs_of_deploy(self.ctx.deploy_id):
             if alloc.status not in ENDED_STATUSES:
                 pulls.setdefault((alloc.image, alloc.node, alloc.digest), alloc)
+        pulled, retained_digests = set(self.ctx.deploy.pulled), self._find_retained_digests()
         async with asyncio.TaskGroup() as group:
-            for (image, node, _), alloc in sorted(pulls.items()):
-                if (image, node) not in self.ctx.deploy.pulled:
-                    group.create_task(self.pull_for_alloc(alloc))
+            for (image, node, digest), alloc in sorted(pulls.items()):
+                if (image, node) not in pulled:
+                    group.create_task(self._pull(alloc, is_retained=digest in retained_digests))
         if not self.ctx.deploy.pulls_done:
             await self.ctx.try_propose(c.FinishPulls(self.ctx.deploy_id))
 
@@ -185,9 +192,12 @@ class ImagePullStage(msgspec.Struct, frozen=True):
         """Pull an allocation's image onto its node, retrying unless the registry rejects the
         request.
         """
+        await self._pull(alloc, is_retained=alloc.digest in self._find_retained_digests())
+
+    async def _pull(self, alloc: Allocation, *, is_retained: bool) -> None:
         key = (alloc.image, alloc.digest)
         agent = self.ctx.agents.get_connected(alloc.node)
-        if agent is not None and key in agent.images and self._was_image_retained(alloc):
+        if agent is not None and key in agent.images and is_retained:
             await self.ctx.try_propose(
                 c.RecordPull(self.ctx.deploy_id, alloc.image, alloc.node, cached=True)
             )
@@ -214,20 +224,19 @@ class ImagePullStage(msgspec.Struct, frozen=True):
                 )
             await asyncio.sleep(PULL_BACKOFF_S[attempt])
 
-    def _was_image_retained(self, alloc: Allocation) -> bool:
-        """Return True if the allocation's image was in use before this deploy.
+    def _find_retained_digests(self) -> set[str]:
+        """Return the digests of the images that were in use before this deploy.
 
-        If so, no node has pruned it since reporting its list of images.
+        No node has pruned those since reporting its list of images.
         """
         state = self.ctx.ledger.state
-        return any(
-            revision.digest == alloc.digest
-            for service in state.services.values()
-            for revision in service.revisions
-        ) or any(
-            other.digest == alloc.digest and other.deploy != self.ctx.deploy_id
-            for other in state.allocations.values()
-        )
+        return {
+            revision.digest for service in state.services.values() for revision in service.revisions
+        } | {
+            alloc.digest
+            for alloc in state.allocations.values()
+            if alloc.deploy != self.ctx.deploy_id
+        }
 
     async def _request_pull(self, alloc: Allocation) -> PullReport | None:
         """Request a pull and return its final report, or None if the node is lost meanwhile."""

@@ -265,7 +265,9 @@ class DeployPipeline(msgspec.Struct, frozen=True):
 
         def all_ended(state: State) -> bool:
             return not any(
-                a.status == "stopping" and a.service in names for a in state.allocations.values()
+                alloc.status == "stopping"
+                for name in names
+                for alloc in state.active_allocs_of_service(name)
             )
 
         if not await self.ctx.ledger.wait_until_or_timeout(RETIRE_TIMEOUT_S, all_ended):

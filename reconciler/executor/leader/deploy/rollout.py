@@ -63,7 +63,8 @@ class ContainerStartStage(msgspec.Struct):
     _replicas: dict[str, ReplicaHealthTracker] = msgspec.field(default_factory=dict)
     _volume_handovers: tuple[VolumeHandover, ...] = ()
     _warned: set[str] = msgspec.field(default_factory=set)
-    _passed_at_start: dict[str, frozenset[str]] = msgspec.field(default_factory=dict)
+    _passed_count: int = 0
+    _passed_count_at_start: dict[str, int] = msgspec.field(default_factory=dict)
 
     async def run(self) -> None:
         """Start each service once its dependencies are healthy, and monitor all new allocations
@@ -157,7 +158,7 @@ class ContainerStartStage(msgspec.Struct):
         await self._wait_for_dependencies(change.task)
         await self._stop_previous_volume_users(change.task)
         await tasks.run_pre_deploy_task(change)
-        self._passed[change.task].set()
+        self._mark_passed(change.task)
 
     async def _roll_out_service(self, change: ServiceChange) -> None:
         await self._wait_for_dependencies(change.service)
@@ -181,13 +182,18 @@ class ContainerStartStage(msgspec.Struct):
                         self._ms_since_first_start(change.service),
                     )
                 )
-            self._passed[change.service].set()
+            self._mark_passed(change.service)
+
+    def _mark_passed(self, name: str) -> None:
+        """Record that a service is healthy or a task has succeeded, and start its dependents."""
+        self._passed[name].set()
+        self._passed_count += 1
 
     def _ms_since_first_start(self, service: str) -> int:
         starts = [
             a.started_ms
-            for a in self.ctx.ledger.state.allocs_of_deploy(self.ctx.deploy_id)
-            if a.service == service and a.started_ms
+            for a in self.ctx.ledger.state.allocs_of_deploy(self.ctx.deploy_id, service)
+            if a.started_ms
         ]
         return max(0, self.ctx.ledger.clock.wall_ms() - min(starts)) if starts else 0
 
@@ -373,8 +379,7 @@ class ContainerStartStage(msgspec.Struct):
         """Restart a new service that may have exited because others were not ready. Return True if
         restarted.
         """
-        if alloc.id not in self._passed_at_start:
-            self._passed_at_start[alloc.id] = self._passed_names()
+        passed_at_start = self._passed_count_at_start.setdefault(alloc.id, self._passed_count)
         if (
             change.action != "create"
             or report.phase != "exited"
@@ -383,12 +388,11 @@ class ContainerStartStage(msgspec.Struct):
             or alloc.restarts >= len(EARLY_EXIT_BACKOFF_S)
         ):
             return False
-        passed_names = self._passed_names()
-        if passed_names == self._passed_at_start[
-            alloc.id
-        ] and self._passed.keys() <= passed_names | {change.service}:
+        if self._passed_count == passed_at_start and all(
+            passed.is_set() or name == change.service for name, passed in self._passed.items()
+        ):
             return False
-        self._passed_at_start[alloc.id] = passed_names
+        self._passed_count_at_start[alloc.id] = self._passed_count
         await asyncio.sleep(EARLY_EXIT_BACKOFF_S[alloc.restarts])
         return await self.ctx.try_propose(
             c.SetAllocStatus(
@@ -400,9 +404,6 @@ class ContainerStartStage(msgspec.Struct):
                 restarts=alloc.restarts + 1,
             )
         )
-
-    def _passed_names(self) -> frozenset[str]:
-        return frozenset(name for name, passed in self._passed.items() if passed.is_set())
 
     async def _apply_report(self, alloc: Allocation, report: AllocReport) -> None:
         """Record the progress that a report shows, or raise if the allocation has failed."""

@@ -99,7 +99,10 @@ class DrainController(msgspec.Struct):
                 await self._reconcile()
             except ProposalRejectedError as error:
                 log.info("command_refused", reason=error.what)
-            await self.agents.wait_for_change(state, next_report, POLL_INTERVAL_S)
+            if self._may_have_moves or draining_nodes(state):
+                await self.agents.wait_for_change(state, next_report, POLL_INTERVAL_S)
+            else:
+                await self.ledger.wait_for_change(state)  # only a log entry starts a drain
 
     async def _reconcile(self) -> None:
         state = self.ledger.state

@@ -24,6 +24,7 @@ from reconciler.executor.leader.alloc_status import (
     next_alloc_status,
 )
 from reconciler.executor.leader.lifecycle.incidents import ResourceLimitEventRecorder
+from reconciler.executor.leader.lifecycle.pacing import pause_between_passes_s
 from reconciler.executor.leader.start_request import alloc_start_request
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm import commands as c
@@ -87,13 +88,16 @@ def restart_delay_s(
     return delays_s[min(failures, len(delays_s) - 1)]
 
 
+def _ready_nodes(state: State) -> set[str]:
+    return {node.name for node in state.nodes.values() if node.status == "ready"}
+
+
 def _vacant_slots(
-    state: State, spec: ServiceSpec, occupied: Mapping[int, str]
+    ready: set[str], spec: ServiceSpec, occupied: Mapping[int, str]
 ) -> list[tuple[int, set[str]]]:
     """Return the numbers of a service's missing replicas (vacant slots), each with the nodes on
-    which it may be placed.
+    which it may be placed. `ready` names the nodes that are ready.
     """
-    ready = {node.name for node in state.nodes.values() if node.status == "ready"}
     if not spec.per_node:
         return [(slot, ready) for slot in range(spec.replicas) if slot not in occupied]
     numbers = (slot for slot in count() if slot not in occupied)
@@ -132,7 +136,11 @@ class AllocHealingController(msgspec.Struct):
             elapsed_s = self.ledger.clock.monotonic() - started_at
             if await completes_within(POLL_INTERVAL_S, next_report.wait()):
                 await asyncio.sleep(
-                    max(DEBOUNCE_S, min(IDLE_TO_WORK_RATIO * elapsed_s, POLL_INTERVAL_S))
+                    max(
+                        DEBOUNCE_S,
+                        min(IDLE_TO_WORK_RATIO * elapsed_s, POLL_INTERVAL_S),
+                        pause_between_passes_s(self.ledger.state),
+                    )
                 )
 
     async def _reconcile(self) -> None:
@@ -339,13 +347,14 @@ class AllocHealingController(msgspec.Struct):
         for alloc in state.allocations.values():
             if alloc.live and alloc.status not in ENDED_STATUSES:
                 occupied_by_service.setdefault(alloc.service, {})[alloc.slot] = alloc.node
+        ready = _ready_nodes(state)
         for name in sorted(state.services):
             spec, revision = state.live_spec(name), state.live_revision(name)
             if spec is None or revision is None:
                 continue  # a command earlier in this pass may have removed it
             if is_image_awaiting_restore(state, revision.digest):
                 continue
-            for slot, allowed in _vacant_slots(state, spec, occupied_by_service.get(name, {})):
+            for slot, allowed in _vacant_slots(ready, spec, occupied_by_service.get(name, {})):
                 if healing_blocked_reason(state, name, slot) or has_volume_writer_rolling_back(
                     state, spec
                 ):
@@ -380,6 +389,7 @@ class AllocHealingController(msgspec.Struct):
                     )
                 )
                 state = self.ledger.state
+                ready = _ready_nodes(state)
 
     async def _stop_temporary_replacements(self) -> None:
         """Stop the new-version allocations that kept serving traffic while a failed deploy rolled

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from itertools import starmap
 
 import msgspec
 import structlog
@@ -23,6 +24,7 @@ from reconciler.executor.leader.lifecycle.error_watch import (
     error_rate_limits_for_deploy,
 )
 from reconciler.executor.leader.lifecycle.incidents import record_container_incident
+from reconciler.executor.leader.lifecycle.pacing import pause_between_passes_s
 from reconciler.executor.leader.start_request import RUN_STOP_TIMEOUT_MS
 from reconciler.executor.rpc.messages import StopRequest
 from reconciler.fsm import commands as c
@@ -39,6 +41,8 @@ log = structlog.get_logger()
 
 STOP_RESEND_INTERVAL_S = 5.0
 """How often a stop request is resent while it has no effect."""
+MAX_CONCURRENT_PROPOSALS = 256
+"""How many stopped containers are recorded at once. Their entries share a Raft commit."""
 
 
 class AllocRetirementController(msgspec.Struct):
@@ -59,7 +63,9 @@ class AllocRetirementController(msgspec.Struct):
             next_report = self.agents.next_report_event
             state = self.ledger.state
             delay_s = await self._reconcile()
-            await self.agents.wait_for_change(state, next_report, delay_s)
+            if pause_s := pause_between_passes_s(state):
+                await asyncio.sleep(pause_s)
+            await self.agents.wait_for_change(state, next_report, max(0.0, delay_s - pause_s))
 
     async def _reconcile(self) -> float:
         """Run one pass over the stopping allocations, and return the seconds until the
@@ -75,8 +81,8 @@ class AllocRetirementController(msgspec.Struct):
             or (now + _drain_timeout_ms(state, holder) / 1000, state.index)
             for holder in stopping
         }
-        for alloc in sorted(stopping, key=lambda a: a.id):
-            await self._retire(alloc)
+        if stopping:
+            await self._retire(sorted(stopping, key=lambda holder: holder.id))
         for agent in self.agents.all():
             if agent.connected:
                 self._stop_orphans(agent)
@@ -84,38 +90,47 @@ class AllocRetirementController(msgspec.Struct):
         self._sent_stops = {k: v for k, v in self._sent_stops.items() if k in tracked}
         return 0.1 if stopping else 1.0
 
-    async def _retire(self, alloc: AllocOrRun) -> None:
-        until, index = self._drain_deadlines[alloc.id]
-        agent = self.agents.get_connected(alloc.node)
-        if agent is None:
-            return  # an unreachable node eventually becomes `down`, and its allocations `lost`
-        if alloc.id in agent.removed_allocs:
-            agent.removed_allocs.discard(alloc.id)
-            if alloc.id in agent.killed_allocs and isinstance(alloc, Allocation):
-                await record_container_incident(
-                    self.ledger, c.RecordIncident(alloc.id, alloc.restarts, "stop_killed")
-                )
-            agent.killed_allocs.discard(alloc.id)
-            await self._mark_stopped(alloc)
-            return
-        if (
-            isinstance(alloc, Allocation)
-            and alloc.routed
-            and not self._is_drained(alloc, index)
-            and self.ledger.clock.monotonic() < until
-        ):
-            return
-        self._send_stop(alloc.id, agent)
+    async def _retire(self, stopping: list[AllocOrRun]) -> None:
+        """Stop the containers whose requests have finished, and record those that are gone.
 
-    def _is_drained(self, alloc: Allocation, index: int) -> bool:
-        """Return True if every connected edge has removed the allocation and has no request in
-        flight to it.
+        A container is drained once every connected edge has removed it and has no request in flight
+        to it.
         """
-        return all(
-            agent.edge_index >= index and alloc.address not in agent.heartbeat.busy
-            for agent in self.agents.all()
-            if agent.connected
-        )
+        now = self.ledger.clock.monotonic()
+        connected = [agent for agent in self.agents.all() if agent.connected]
+        served_index = min((agent.edge_index for agent in connected), default=0)
+        busy_addresses = set[str]().union(*(agent.heartbeat.busy for agent in connected))
+        removed: list[tuple[AllocOrRun, AgentConnection]] = []
+        for holder in stopping:
+            until, index = self._drain_deadlines[holder.id]
+            agent = self.agents.get_connected(holder.node)
+            if agent is None:
+                continue  # an unreachable node becomes `down`, and its allocations `lost`
+            if holder.id in agent.removed_allocs:
+                removed.append((holder, agent))
+            elif (
+                not (isinstance(holder, Allocation) and holder.routed)
+                or (served_index >= index and holder.address not in busy_addresses)
+                or now >= until
+            ):
+                self._send_stop(holder.id, agent)
+        for first in range(0, len(removed), MAX_CONCURRENT_PROPOSALS):
+            batch = removed[first : first + MAX_CONCURRENT_PROPOSALS]
+            results = await asyncio.gather(
+                *starmap(self._record_removal, batch), return_exceptions=True
+            )
+            for result in results:
+                if result is not None:
+                    raise result
+
+    async def _record_removal(self, holder: AllocOrRun, agent: AgentConnection) -> None:
+        agent.removed_allocs.discard(holder.id)
+        if holder.id in agent.killed_allocs and isinstance(holder, Allocation):
+            await record_container_incident(
+                self.ledger, c.RecordIncident(holder.id, holder.restarts, "stop_killed")
+            )
+        agent.killed_allocs.discard(holder.id)
+        await self._mark_stopped(holder)
 
     def _send_stop(self, alloc: str, agent: AgentConnection) -> None:
         now = self.ledger.clock.monotonic()

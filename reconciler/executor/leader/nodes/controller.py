@@ -13,6 +13,7 @@ import structlog
 from reconciler.compat import copy_shared_fields
 from reconciler.errors import MillError
 from reconciler.executor.leader.agent_pool import AgentConnection, AgentPool
+from reconciler.executor.leader.nodes.report_polling import wait_until_reported
 from reconciler.executor.requests import DrainStep
 from reconciler.executor.rpc.messages import DriftCorrection
 from reconciler.fsm import commands as c
@@ -244,7 +245,7 @@ class DriftCorrectionRecorder(msgspec.Struct):
     async def run(self, _term: int) -> None:
         since_ms = self.ledger.clock.wall_ms()
         while True:
-            await self.agents.until(lambda: bool(self._unrecorded_drift(since_ms)))
+            await wait_until_reported(self.agents, lambda: bool(self._unrecorded_drift(since_ms)))
             for node, drift in self._unrecorded_drift(since_ms):
                 self._last_recorded_ms[node] = drift.at_ms
                 try:
@@ -276,7 +277,7 @@ class NodeVersionRecorder(msgspec.Struct, frozen=True):
 
     async def run(self, _term: int) -> None:
         while True:
-            await self.agents.until(lambda: self._find_changed_agent() is not None)
+            await wait_until_reported(self.agents, lambda: self._find_changed_agent() is not None)
             agent = self._find_changed_agent()
             node = self.ledger.state.nodes.get(agent.node) if agent else None
             if agent is None or node is None:
@@ -335,8 +336,11 @@ class TunnelKeyRotationLoop(msgspec.Struct):
         while True:
             command = self._next_command(self.ledger.state)
             if command is None:
-                await self.agents.within(
-                    KEY_POLL_INTERVAL_S, lambda: self._next_command(self.ledger.state) is not None
+                await completes_within(
+                    KEY_POLL_INTERVAL_S,
+                    wait_until_reported(
+                        self.agents, lambda: self._next_command(self.ledger.state) is not None
+                    ),
                 )
                 continue
             try:

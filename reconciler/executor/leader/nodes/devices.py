@@ -5,8 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from reconciler.executor.leader.agent_pool import AgentPool
+from reconciler.executor.leader.nodes.report_polling import wait_until_reported
 from reconciler.fsm.commands import SetNodeDevices
 from reconciler.ledger.ledger import Ledger
+from reconciler.util.aio import completes_within
 
 POLL_INTERVAL_S = 5.0
 """Polling detects changes that no agent reports, such as the upgrade of the last older node."""
@@ -23,7 +25,10 @@ class NodeDeviceRecorder(msgspec.Struct, frozen=True):
             if command := self._next_command():
                 await self.ledger.propose(command)
             else:
-                await self.agents.within(POLL_INTERVAL_S, lambda: bool(self._next_command()))
+                await completes_within(
+                    POLL_INTERVAL_S,
+                    wait_until_reported(self.agents, lambda: bool(self._next_command())),
+                )
 
     def _next_command(self) -> SetNodeDevices | None:
         state = self.ledger.state
