@@ -1,0 +1,1 @@
+"""Measure how a cluster's cost grows with its size, in a simulation. Start with `growth.py`."""

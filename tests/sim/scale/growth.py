@@ -1,0 +1,211 @@
+"""Check that a cluster's cost grows no faster than its work: `python -m tests.sim.scale.growth`.
+
+It simulates 10 nodes with 500 allocations and then ten times that, prints the cost of each phase,
+and fails if a cost has grown by more than its limit. Processor time is noisy, so it first compares
+the executed lines at two smaller sizes, with a tight limit. docs/scaling.md explains the figures.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import random
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from reconciler.fsm.codec import encode_state_snapshot
+from reconciler.fsm.events import DeployWarningEvent
+from reconciler.language.spec import Health, Route, ServiceSpec
+from reconciler.raft import pysyncobj_adapter
+from tests.sim.scale.cluster import LargeSimCluster
+from tests.sim.scale.meter import CostMeter
+from tests.sim.whole.run import fail_on_logged_errors
+
+REPLICAS = 5
+SETTLE_S = 0.5
+"""The simulated time after a deploy that still counts towards its cost."""
+FIRST_DEPLOY, UPDATE_ONE, IDLE_SECOND, UPDATE_ALL = PHASES = (
+    "first deploy",
+    "update of one service",
+    "idle second",
+    "update of all services",
+)
+COSTS = ("messages", "bytes", "leader", "apply", "edge")
+"""`leader` is the work of the leader's loops and Raft. Every node, the leader too, also does the work
+of `apply` (computing the state) and `edge` (computing routes and names).
+"""
+LINE_TOLERANCES = dict.fromkeys(COSTS, 1.4)
+TIME_TOLERANCES = {"messages": 2.0, "bytes": 2.0, "leader": 4.0, "edge": 4.0}
+"""The time of `apply` has no limit here: each entry copies the table of allocations, so a deploy of
+all services takes quadratic time. Its executed lines do have a limit.
+"""
+
+
+@dataclass
+class ClusterCosts:
+    """The cost of each phase at one cluster size, and the largest values that limits apply to."""
+
+    nodes: int
+    allocations: int
+    phases: dict[str, dict[str, float]] = field(default_factory=dict)
+    largest_entry_bytes: int = 0
+    snapshot_bytes: int = 0
+
+
+def make_services(count: int, version: int) -> list[ServiceSpec]:
+    """Return `count` services, each with an image, a route and a health check of its own."""
+    return [
+        ServiceSpec(
+            name=f"app-{number:04d}",
+            image=f"registry.example.com/app-{number:04d}:v{version}",
+            replicas=REPLICAS,
+            port=80,
+            health=Health(kind="command", command=("check",)),
+            routes=(Route(host=f"app-{number:04d}.example.com"),),
+        )
+        for number in range(count)
+    ]
+
+
+@contextmanager
+def formed_cluster(nodes: int, meter: CostMeter) -> Iterator[LargeSimCluster]:
+    """Provide a simulated cluster without services. Any logged error fails the simulation."""
+    with fail_on_logged_errors() as worlds, tempfile.TemporaryDirectory() as directory:
+        world = LargeSimCluster(nodes, Path(directory), meter)
+        worlds.append(world)
+        try:
+            world.form()
+            yield world
+        finally:
+            world.close()
+            pysyncobj_adapter.set_time_source(time.monotonic, random.Random())
+
+
+def deploy_and_verify(world: LargeSimCluster, specs: list[ServiceSpec]) -> None:
+    """Deploy without a warning, and check that the nodes then run exactly these services."""
+    deploy = world.deploy(specs)
+    assert deploy.outcome == "deployed", deploy.failure
+    events = world.state.deploy_events[deploy.id]
+    warnings = [event.data for event in events if isinstance(event.data, DeployWarningEvent)]
+    assert not warnings, warnings[:3]
+    world.run_for(SETTLE_S)
+    running = Counter(
+        container.request.image
+        for node in world.machines
+        for container in node.runtime.by_alloc.values()
+    )
+    assert running == {spec.image: spec.replicas for spec in specs}
+
+
+def measure_costs(
+    nodes: int,
+    allocations: int,
+    *,
+    count_lines: bool = False,
+    idle_s: float = 10.0,
+    report: Callable[[str, dict[str, float]], None] = lambda _phase, _costs: None,
+) -> ClusterCosts:
+    """Simulate all phases at one size, and `report` the costs of each as it ends."""
+    meter, costs = CostMeter(count_lines=count_lines), ClusterCosts(nodes, allocations)
+    first, second = (make_services(allocations // REPLICAS, version) for version in (1, 2))
+
+    @contextmanager
+    def phase(name: str, divisor: float = 1.0) -> Iterator[None]:
+        meter.totals.clear()
+        yield
+        meter.totals["leader"] -= meter.totals["apply"]
+        costs.phases[name] = {cost: meter.totals[cost] / divisor for cost in COSTS}
+        report(name, costs.phases[name])
+
+    with formed_cluster(nodes, meter) as world:
+        with phase(FIRST_DEPLOY):
+            deploy_and_verify(world, first)
+        with phase(UPDATE_ONE):  # the whole manifest is submitted, as with a git push
+            deploy_and_verify(world, [replace(first[0], image=f"{first[0].image}.1"), *first[1:]])
+        with phase(IDLE_SECOND, idle_s):
+            world.run_for(idle_s)
+        with phase(UPDATE_ALL):
+            deploy_and_verify(world, second)
+        costs.largest_entry_bytes = world.largest_entry_bytes
+        costs.snapshot_bytes = len(encode_state_snapshot(world.state))
+    return costs
+
+
+def find_excessive_growth(
+    small: ClusterCosts, large: ClusterCosts, tolerances: Mapping[str, float]
+) -> list[str]:
+    """Describe each cost that has grown more than the work, multiplied by its tolerance.
+
+    The work grows with the cluster. The exception is the bytes of a deploy of all services: every
+    node receives every log entry, so they grow with nodes times allocations.
+    """
+    factor = large.allocations / small.allocations
+    problems = []
+    for phase in PHASES:
+        for cost, tolerance in tolerances.items():
+            is_replicated = cost == "bytes" and phase in (FIRST_DEPLOY, UPDATE_ALL)
+            copies = (large.nodes - 1) / (small.nodes - 1) if is_replicated else 1.0
+            limit = tolerance * factor * copies
+            before, after = small.phases[phase][cost], large.phases[phase][cost]
+            if after > limit * before:
+                problems.append(
+                    f"{phase}: {cost} grew from {before:,.1f} to {after:,.1f}, which is more than "
+                    f"{limit:.1f} times"
+                )
+    return problems
+
+
+def _print_phase(phase: str, costs: dict[str, float]) -> None:
+    print(
+        f"  {phase:<24}{costs['messages']:>10,.0f}{costs['bytes'] / 1000:>12,.1f}"
+        + "".join(f"{costs[cost]:>12,.1f}" for cost in ("leader", "apply", "edge")),
+        flush=True,
+    )
+
+
+def main() -> int:
+    """Measure a small and a large simulated cluster, and fail if costs grow too fast."""
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.sim.scale.growth", description=main.__doc__
+    )
+    parser.add_argument(
+        "--nodes",
+        type=int,
+        default=100,
+        choices=range(11, 254),
+        metavar="N",
+        help="the size of the large cluster, from 11 to 253 (default: %(default)s)",
+    )
+    large_nodes = parser.parse_args().nodes
+    print("counting the executed lines with 10 and 25 nodes", flush=True)
+    counted = [measure_costs(nodes, 50 * nodes, count_lines=True) for nodes in (10, 25)]
+    problems, results = find_excessive_growth(*counted, LINE_TOLERANCES), []
+    # A collection would scan the objects of all simulated nodes, and be charged to one of them.
+    gc.disable()
+    for nodes in (10, large_nodes):
+        gc.collect()
+        print(
+            f"{f'{nodes} nodes, {50 * nodes:,} allocations':<30}"
+            f"{'messages':>8}{'kB':>10}{'leader ms':>12}{'apply ms':>12}{'edge ms':>12}",
+            flush=True,
+        )
+        results.append(measure_costs(nodes, 50 * nodes, report=_print_phase))
+        print(
+            f"  largest log entry: {results[-1].largest_entry_bytes // 1024} KiB; "
+            f"snapshot: {results[-1].snapshot_bytes // 1024:,} KiB",
+            flush=True,
+        )
+    problems += find_excessive_growth(*results, TIME_TOLERANCES)
+    print("\n".join(problems) or "every cost is within its limit")
+    return 1 if problems else 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())
