@@ -71,6 +71,7 @@ soak: $(STAMP)
 	@BENCH_PACKAGES="haproxy gcc libc6-dev $(TEST_PACKAGES)" bash scripts/install.sh
 	$(BIN)/python -m tests.sim.soak --goal 10000
 	$(BIN)/python -m tests.sim.whole.good_deploys
+	$(BIN)/python -m tests.sim.scale.growth
 	$(BIN)/python -m tests.proof.rounds --rounds 50
 	$(BIN)/python -m tests.proof.pushes
 	$(BIN)/python -m tests.proof.pipelines
@@ -80,6 +81,7 @@ soak: $(STAMP)
 	$(BIN)/python -m tests.vm.soak
 	$(BIN)/python -m tests.vm.machine
 	$(BIN)/python -m tests.machines.rolling
+	$(BIN)/python -m tests.machines.twenty_nodes
 	MILL_DEPLOYS=50 MILL_UPDATES=20 $(BIN)/pytest -q --timeout 0 tests/end_to_end/test_nothing_leaks.py tests/end_to_end/test_zero_failed_requests.py
 	MILL_REHEARSALS=20 $(BIN)/pytest -q --timeout 0 tests/end_to_end/test_rehearsals.py
 	MILL_EVERY_POINT=1 $(BIN)/pytest -q --timeout 0 tests/sim $$(grep -rlE --include='test_*.py' --exclude-dir=sim 'support.fault_points import|support import .*fault_points' tests)

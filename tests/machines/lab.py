@@ -149,10 +149,10 @@ class Lab:
                 else ""
             )
 
-    def isolate(self, number: int) -> None:
-        """Block all of a machine's traffic, in both directions and including the outside."""
-        cable = _nft_port_set([number])
-        self._add_drop_rules(f"iifname {cable} drop", f"oifname {cable} drop")
+    def isolate(self, *numbers: int) -> None:
+        """Block all traffic of these machines, in both directions and including the outside."""
+        cables = _nft_port_set(numbers)
+        self._add_drop_rules(f"iifname {cables} drop", f"oifname {cables} drop")
 
     def drop_one_way(self, from_: int, to: int) -> None:
         """Drop packets from `from_` to `to`, except ARP. The reverse direction stays open."""
