@@ -38,8 +38,8 @@ FIRST_DEPLOY, UPDATE_ONE, IDLE_SECOND, UPDATE_ALL = PHASES = (
     "update of all services",
 )
 COSTS = ("messages", "bytes", "leader", "apply", "edge")
-"""`leader` is the work of the leader's loops and Raft. Every node, the leader too, also does the work
-of `apply` (computing the state) and `edge` (computing routes and names).
+"""`leader` is the work of the leader's loops and Raft. Every node, the leader too, also does the
+work of `apply` (computing the state) and `edge` (computing routes and names).
 """
 LINE_TOLERANCES = dict.fromkeys(COSTS, 1.4)
 TIME_TOLERANCES = {"messages": 2.0, "bytes": 2.0, "leader": 4.0, "edge": 4.0}
