@@ -727,10 +727,11 @@ class GateVerdict(Record, frozen=True, kw_only=True, since=7):
         return all(state.is_open for state in self.states)
 
 
-class GateProgress(Record, frozen=True, kw_only=True, since=7):
+class GateProgress(Record, frozen=True, kw_only=True):
     """The progress of commits through a source's gates.
 
     `approvals` are oldest first. `bypass` is an admin's unused permission to ignore the gates.
+    The class has no `since`, because every source has an empty one, which is never encoded.
     """
 
     approvals: tuple[CommitApproval, ...] = ()
