@@ -71,6 +71,7 @@ soak: $(STAMP)
 	@BENCH_PACKAGES="haproxy gcc libc6-dev $(TEST_PACKAGES)" bash scripts/install.sh
 	$(BIN)/python -m tests.sim.soak --goal 10000
 	$(BIN)/python -m tests.sim.whole.good_deploys
+	$(BIN)/python -m tests.sim.whole.release_gates
 	$(BIN)/python -m tests.sim.scale.growth
 	$(BIN)/python -m tests.proof.rounds --rounds 50
 	$(BIN)/python -m tests.proof.pushes

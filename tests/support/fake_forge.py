@@ -1,12 +1,14 @@
-"""A fake forge that accepts commit statuses, like GitHub and Gitea."""
+"""A fake forge that accepts commit statuses, and lists checks like GitHub, GitLab and Gitea."""
 
 from __future__ import annotations
 
 import json
+import re
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qs, urlsplit
 
 
 class FakeForge(ThreadingHTTPServer):
@@ -17,6 +19,10 @@ class FakeForge(ThreadingHTTPServer):
     `renamed`: a repository's old and new name; the old one is redirected, as Gitea does.
     `redirect_origin`: the server that the redirect points to.
     `token`: the only token that may set statuses, or "" for any.
+    `kind`: the forge whose format the lists have; `page_size` is the most that it returns at once.
+    `workflow_runs`, `jobs`: GitHub Actions records by commit, and by run id.
+    `read_error`: the status and headers of every GET whose path contains `read_error_path`.
+    `reads`: the path of each GET.
     """
 
     def __init__(self) -> None:
@@ -28,6 +34,33 @@ class FakeForge(ThreadingHTTPServer):
         self.renamed = ("", "")
         self.redirect_origin = ""
         self.token = ""
+        self.kind = "github"
+        self.page_size = 100
+        self.checks: list[tuple[str, str, str]] = []
+        self.workflow_runs: dict[str, list[dict[str, object]]] = {}
+        self.jobs: dict[int, list[dict[str, object]]] = {}
+        self.read_error: tuple[int, dict[str, str]] | None = None
+        self.read_error_path = ""
+        self.reads: list[str] = []
+
+    @property
+    def url(self) -> str:
+        return f"http://127.0.0.1:{self.server_port}"
+
+    def report_check(self, commit: str, name: str, state: str) -> None:
+        """Add a status, as a CI system does. Earlier ones of the same name stay in the list."""
+        self.checks.append((commit, state, name))
+
+    def list_statuses(self, commit: str) -> list[dict[str, object]]:
+        """Return a commit's statuses. GitLab lists the oldest first, and the others the newest."""
+        name_key = "name" if self.kind == "gitlab" else "context"
+        state_key = "state" if self.kind == "github" else "status"
+        rows: list[dict[str, object]] = [
+            {"id": number, name_key: name, state_key: state, "description": None}
+            for number, (sha, state, name) in enumerate((*self.checks, *self.statuses), 1)
+            if sha == commit
+        ]
+        return rows if self.kind == "gitlab" else rows[::-1]
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -54,11 +87,40 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
 
     def do_GET(self) -> None:
-        """Return an empty list of statuses; no test needs them."""
-        self._respond(200, b"[]")
+        """List a commit's statuses or workflow runs, or the jobs of a run."""
+        forge, url = self.server, urlsplit(self.path)
+        assert isinstance(forge, FakeForge)
+        forge.reads.append(self.path)
+        query = {key: values[0] for key, values in parse_qs(url.query).items()}
+        token = self.headers["PRIVATE-TOKEN"] or self.headers.get("Authorization", "")[6:]
+        if forge.read_error and forge.read_error_path in url.path:
+            self._respond(forge.read_error[0], b'{"message":"denied"}', forge.read_error[1])
+        elif forge.token and token != forge.token:
+            self._respond(401, b'{"message":"Bad credentials"}')
+        elif match := re.search(r"/commits/(\w+)/statuses$", url.path):
+            self._respond_with_page(forge, forge.list_statuses(match[1]), query)
+        elif match := re.search(r"/actions/runs/(\d+)/jobs$", url.path):
+            self._respond_with_page(forge, forge.jobs.get(int(match[1]), []), query, "jobs")
+        elif url.path.endswith("/actions/runs"):
+            runs = forge.workflow_runs.get(query["head_sha"], [])
+            self._respond_with_page(forge, runs, query, "workflow_runs")
+        else:
+            self._respond(200, b"[]")
 
-    def _respond(self, status: int, body: bytes) -> None:
+    def _respond_with_page(
+        self, forge: FakeForge, rows: list[dict[str, object]], query: dict[str, str], key: str = ""
+    ) -> None:
+        size_key = "limit" if forge.kind == "gitea" else "per_page"
+        size, page = min(int(query.get(size_key, 30)), forge.page_size), int(query.get("page", 1))
+        items = rows[(page - 1) * size : page * size]
+        link = {"Link": f'<{forge.url}/?page={page + 1}>; rel="next"'}
+        body = json.dumps({"total_count": len(rows), key: items} if key else items).encode()
+        self._respond(200, body, link if len(rows) > page * size else {})
+
+    def _respond(self, status: int, body: bytes, headers: dict[str, str] | None = None) -> None:
         self.send_response(status)
+        for name, value in (headers or {}).items():
+            self.send_header(name, value)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
@@ -71,7 +133,7 @@ class _Handler(BaseHTTPRequestHandler):
 def running_forge() -> Iterator[FakeForge]:
     """Yield a fake forge that listens on a free loopback port."""
     server = FakeForge()
-    threading.Thread(target=server.serve_forever, daemon=True).start()
+    threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     try:
         yield server
     finally:

@@ -1,0 +1,83 @@
+"""Which commits of a source count as verified for the release gate `--after`."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from reconciler.fsm.records import (
+    Deploy,
+    DeployTrigger,
+    OriginKind,
+    ServiceChange,
+    Source,
+    SourceHold,
+)
+from reconciler.fsm.state import State
+from reconciler.fsm.verified_commits import VerifiedCommits, find_verified_commits
+
+WATCH_MS = 100
+WEB = ServiceChange(service="web", action="update", owner="staging", watch_ms=WATCH_MS)
+
+
+def deploy(at_ms: int, commit: str, kind: OriginKind = "git", **fields: object) -> Deploy:
+    record = Deploy(
+        id=f"d-{at_ms}",
+        changes=(WEB,),
+        origin=DeployTrigger(kind=kind, source="staging", commit=commit),
+        started_ms=at_ms,
+        ended_ms=at_ms,
+        deadline_ms=0,
+        outcome="deployed",
+        committed=True,
+    )
+    return replace(record, **fields)
+
+
+def list_verified(applied: str, now_ms: int, *deploys: Deploy, watched: str = "") -> str:
+    state = State(
+        sources={"staging": Source(name="staging", url="", applied=applied)},
+        deploys={record.id: record for record in deploys},
+        watched=watched,
+    )
+    return "".join(find_verified_commits(state, "staging", now_ms).commits)
+
+
+def test_commit_counts_once_its_watch_has_ended() -> None:
+    deploys = deploy(0, "a"), deploy(200, "b")
+    assert list_verified("b", 299, *deploys) == "a"
+    assert list_verified("b", 300, *deploys, watched="d-200") == "a"
+    assert list_verified("b", 300, *deploys) == "ba"
+
+
+def test_commit_replaced_during_its_watch_is_skipped() -> None:
+    assert list_verified("b", 999, deploy(0, "a"), deploy(50, "b")) == "b"
+
+
+def test_failed_deploy_leaves_the_running_commit_verified() -> None:
+    assert list_verified("a", 999, deploy(0, "a"), deploy(50, "b", outcome="rolled_back")) == "a"
+
+
+def test_commit_without_changes_shares_the_watch_of_the_one_before() -> None:
+    first, unchanged = deploy(0, "a"), deploy(250, "c", changes=())
+    assert list_verified("c", 260, first, deploy(200, "b"), unchanged) == "a"
+    assert list_verified("c", 300, first, deploy(200, "b"), unchanged) == "cba"
+    reverted = first, deploy(200, "b", reverted_by="d-270"), unchanged, deploy(270, "b", "watch")
+    assert list_verified("c", 999, *reverted) == "a"
+    assert list_verified("d", 999, *reverted, deploy(400, "d", changes=())) == "da"
+
+
+def test_rollback_withdraws_all_commits_until_the_next_deploy() -> None:
+    deploys = deploy(0, "a"), deploy(200, "b"), deploy(400, "", "rollback")
+    assert list_verified("a", 999, *deploys) == ""
+    assert list_verified("c", 999, *deploys, deploy(600, "c")) == "c"
+
+
+def test_running_commit_counts_after_its_deploy_was_trimmed() -> None:
+    assert list_verified("b", 999, deploy(0, "a")) == "ba"
+
+
+def test_held_source_verifies_nothing() -> None:
+    source = Source(name="staging", url="", applied="a", hold=SourceHold(source="staging"))
+    assert find_verified_commits(State(sources={"staging": source}), "staging", 0) == (
+        VerifiedCommits((), "staging is held after a rollback")
+    )
