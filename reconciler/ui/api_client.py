@@ -450,6 +450,12 @@ def api_call_for_form(path: str, form: dict[str, str]) -> FormApiCall | None:
             )
         case ["sources", name, ("sync" | "suspend" | "resume") as operation]:
             return FormApiCall(path=f"/v1/sources/{name}/{operation}", use_idempotency_key=False)
+        case ["sources", name, "approve", commit]:
+            return FormApiCall(
+                path=f"/v1/sources/{name}/approve",
+                query={"commit": commit},
+                use_idempotency_key=False,
+            )
         case ["sources", name, "retry"]:
             return FormApiCall(
                 path=f"/v1/sources/{name}/sync", query={"retry": "true"}, use_idempotency_key=False

@@ -49,6 +49,7 @@ from reconciler.ui.api_client import (
 )
 from reconciler.ui.assets import ASSET_CONTENT_TYPES, asset_headers, load_asset
 from reconciler.ui.formatting import Json, format_sentence
+from reconciler.ui.waiting_commit_plans import WaitingCommitPlanCache
 from reconciler.util.clock import format_rfc3339
 
 if TYPE_CHECKING:
@@ -133,6 +134,7 @@ class WebUiApp:
         self.sessions = SessionCookieCipher(backend.cluster_key)
         self._provider: tuple[float, OidcProviderMetadata] | None = None
         self._discovery_lock = asyncio.Lock()
+        self._waiting_plans = WaitingCommitPlanCache()
 
     @staticmethod
     def is_ui_path(path: str) -> bool:
@@ -302,6 +304,8 @@ class WebUiApp:
             "user": await api.get("/v1/token"),
             "seen": browser.previous_visit_at or cluster["now"],
         }
+        if path.strip("/") == "sources":
+            cluster["waiting_plans"] = await self._waiting_plans.fetch_plans(api, cluster)
         context: Json = {"theme": browser.theme, "refused": refused, "rehearsal": rehearsal}
         cluster["detail"] = await detail_pages.load_detail_page(
             api, cluster, path, query, live=live
@@ -346,7 +350,8 @@ class WebUiApp:
         path, index = (browser.request.query_params.get(name, "") for name in ("page", "index"))
         query = {name: browser.request.query_params.get(name, "") for name in ("previews", "range")}
         last_page, ledger = "", self._backend.ledger
-        if str(ledger.state.index) == index:  # The browser already has this version.
+        # The browser already has this version, unless it lacks a plan that was not ready.
+        if str(ledger.state.index) == index and path != "/sources":
             await self._wait_for_state_change(ledger.state)
             api = self._session_client(browser)
         while api is not None:
@@ -358,11 +363,12 @@ class WebUiApp:
                     break
                 await asyncio.sleep(MIN_REFRESH_INTERVAL_S)  # The browser keeps the current page.
                 continue
+            awaits_plan = path == "/sources" and self._waiting_plans.has_pending_requests
             if _strip_timestamps(page) != _strip_timestamps(last_page):
                 last_page = page
                 yield b"".join(b"data: %s\n" % line for line in page.encode().split(b"\n")) + b"\n"
             await asyncio.sleep(MIN_REFRESH_INTERVAL_S)
-            if not api.stale:
+            if not api.stale and not awaits_plan:
                 await self._wait_for_state_change(rendered_state)
             api = self._session_client(browser)
         yield b"event: over\ndata:\n\n"

@@ -8,7 +8,7 @@ from typing import Any
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from reconciler.ui import actions, assets, charts, formatting, view_models
+from reconciler.ui import actions, assets, charts, formatting, release_gates, view_models
 from reconciler.ui.changes import changes_for_display
 from reconciler.ui.formatting import Json
 from reconciler.ui.view_models import AlarmCard
@@ -309,6 +309,8 @@ def _sync_status(source: Json) -> tuple[str, str, str]:
     """
     names = ", ".join(f"{row['name']} ({row['reason']})" for row in source.get("out_of_sync", ()))
     sign, sentence, advice = view_models.SOURCE_STATUS_DISPLAY[source["status"]]
+    if source["status"] == "waiting" and "tags" in source and "tag" not in source:
+        sentence = "Pending."
     if not names:
         return sign, sentence, advice
     if source["status"] == "synced" or (source["status"] == "held" and "hold" in source):
@@ -333,8 +335,14 @@ def _source_row(state: Json, source: Json) -> Json:
         **source,
         "commits": commits,
         "buttons": actions.source_actions(source),
+        "gate_phrases": release_gates.summarize_gates(source),
+        "waiting": release_gates.build_waiting_commit(
+            source, state.get("waiting_plans", {}).get(source["name"])
+        ),
         "why": ""
-        if is_failure_listed or not source["reason"]
+        if is_failure_listed
+        or not source["reason"]
+        or (source["status"] == "gated" and "gated" in source)  # listed gate by gate instead
         else formatting.format_sentence(source["reason"]),
         "sync_status": _sync_status(source),
         "fixes": [item for item in state["hotfixes"] if item["source"] == source["name"]],

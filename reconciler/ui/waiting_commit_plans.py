@@ -1,0 +1,91 @@
+"""Fetch the plans of the commits that wait at release gates, for the sources page.
+
+They come from the same endpoint as `mill plan --source`, which treats a commit as untrusted and
+decrypts no secrets for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import NamedTuple
+
+from msgspec.json import decode
+
+from reconciler.ui.api_client import PLAN_TIMEOUT_S, ApiResponseError, InProcessApiClient
+from reconciler.ui.formatting import Json, format_sentence
+
+PLAN_LIFETIME_S = 60.0
+"""A plan reads the repository, and a live page is rendered up to twice a second."""
+MAX_PLANS_PER_PAGE = 10
+MAX_CACHED_PLANS = 100
+
+
+class _CachedPlan(NamedTuple):
+    """A request for a plan. `previous` is shown while the request refreshes it."""
+
+    expires_at_s: float
+    request: asyncio.Task[Json]
+    previous: Json | None
+
+    @property
+    def latest(self) -> Json | None:
+        return self.request.result() if self.request.done() else self.previous
+
+
+class WaitingCommitPlanCache:
+    """Requests each waiting commit's plan with the user's token, and briefly keeps the result.
+
+    A slow request continues after its page was sent, so that a later update can show the plan.
+    """
+
+    def __init__(self) -> None:
+        self._plans: dict[tuple[str, ...], _CachedPlan] = {}
+
+    @property
+    def has_pending_requests(self) -> bool:
+        return any(not plan.request.done() for plan in self._plans.values())
+
+    async def fetch_plans(self, api: InProcessApiClient, cluster: Json) -> dict[str, Json | None]:
+        """Return the plans by source: None if one is not ready, and only `problem` if it failed."""
+        sources = [source for source in cluster["sources"] if "gated" in source]
+        plans = {
+            source["name"]: self._ensure_requested(api, cluster, source)
+            for source in sources[:MAX_PLANS_PER_PAGE]
+            if not api.stale  # only the leader plans
+        }
+        if plans:
+            await asyncio.wait([plan.request for plan in plans.values()], timeout=PLAN_TIMEOUT_S)
+        return {name: plan.latest for name, plan in plans.items()}
+
+    def _ensure_requested(
+        self, api: InProcessApiClient, cluster: Json, source: Json
+    ) -> _CachedPlan:
+        now_s = asyncio.get_running_loop().time()
+        self._plans = {
+            key: plan
+            for key, plan in list(self._plans.items())[-MAX_CACHED_PLANS:]
+            if now_s < plan.expires_at_s + PLAN_LIFETIME_S
+        }
+        name, commit = source["name"], source["gated"]["commit"]
+        # A plan is outdated once the source's settings or services change, or the earlier stage has
+        # run the commit and so determined its images.
+        revisions = [row["revision"] for row in cluster["services"] if row["owner"] == name]
+        settings = [source["path"], source["variables"], source["applied"]]
+        gates = [gate["open"] for gate in source["gated"]["gates"] if gate["gate"] == "after"]
+        key = (cluster["user"]["id"], name, commit, repr((settings, revisions, gates)))
+        cached = self._plans.get(key)
+        if cached is None or cached.expires_at_s <= now_s:
+            request = asyncio.create_task(_request_plan(api, name, commit))
+            previous = cached.latest if cached else None
+            self._plans[key] = _CachedPlan(now_s + PLAN_LIFETIME_S, request, previous)
+        return self._plans[key]
+
+
+async def _request_plan(api: InProcessApiClient, source: str, commit: str) -> Json:
+    try:
+        plan: Json = decode(
+            await api.send("POST", f"/v1/sources/{source}/plan", {"commit": commit})
+        )
+    except ApiResponseError as error:
+        return {"problem": " ".join(map(format_sentence, filter(None, (error.what, error.hint))))}
+    return plan

@@ -1,0 +1,91 @@
+"""The sources page shows what a commit waits for and its plan, and approves exactly that commit."""
+
+from __future__ import annotations
+
+import httpx
+
+from reconciler.fsm import commands as c
+from reconciler.fsm.records import GateState, GateVerdict, GitTag, ReleaseGates, Source
+from tests.api.cluster import ApiTestCluster
+from tests.ui.conftest import XSS_PAYLOAD, same_origin_headers, sign_in
+
+GATES = ReleaseGates(checks=("test",), window="* 9-15 * * 1-4", approval=True)
+FIRST, SECOND = "a" * 40, "c" * 40
+
+
+async def add_source(cluster: ApiTestCluster, **fields: object) -> None:
+    ledger = cluster.nodes[0].ledger
+    await ledger.propose(
+        c.PutSource(Source(name="prod", url="https://git.example.com/app.git", **fields))
+    )
+
+
+async def hold_at_gates(cluster: ApiTestCluster, commit: str) -> None:
+    states = (
+        GateState("checks", True, f"passed: {XSS_PAYLOAD}"),
+        GateState("window", False, "opens on Monday at 09:00"),
+        GateState("approval", False, "needs approval"),
+    )
+    verdict = GateVerdict(commit=commit, subject=XSS_PAYLOAD, author=XSS_PAYLOAD, states=states)
+    propose = cluster.nodes[0].ledger.propose
+    await propose(c.RecordGateVerdict(source="prod", gates=GATES, verdict=verdict))
+    await propose(c.RecordSourcePoll(name="prod", status="gated", head=commit))
+
+
+async def sign_in_as(cluster: ApiTestCluster, role: str) -> httpx.AsyncClient:
+    created = await cluster.client().post("/v1/tokens", json={"role": role, "name": role})
+    return await sign_in(cluster, token=created.json()["token"])
+
+
+def approved_commits(cluster: ApiTestCluster) -> list[str]:
+    source = cluster.nodes[0].state.sources["prod"]
+    return [approval.commit for approval in source.gate_progress.approvals]
+
+
+async def test_waiting_commit_is_shown_with_its_gates_and_plan(cluster: ApiTestCluster) -> None:
+    await add_source(cluster, gates=GATES)
+    await hold_at_gates(cluster, FIRST)
+    cluster.nodes[0].sources.commits[FIRST] = b"service search"
+    page = (await (await sign_in_as(cluster, "deploy")).get("/sources")).text
+    assert "opens on Monday at 09:00" in page
+    assert "registry.test/search:v1@" in page
+    assert f'action="/sources/prod/approve/{FIRST}"' in page
+    assert "<script>alert" not in page
+    read_only_page = (await (await sign_in_as(cluster, "read")).get("/sources")).text
+    assert "registry.test/search:v1@" in read_only_page
+    assert "/approve/" not in read_only_page
+
+
+async def test_plan_that_fails_is_explained(cluster: ApiTestCluster) -> None:
+    await add_source(cluster, gates=GATES)
+    await hold_at_gates(cluster, FIRST)
+    cluster.nodes[0].sources.fetch_error = "git.example.com refused the connection"
+    page = (await (await sign_in(cluster)).get("/sources")).text
+    assert "cannot be planned" in page
+    assert "refused the connection" in page
+
+
+async def test_approve_button_needs_permission_and_approves_only_the_commit_shown(
+    cluster: ApiTestCluster,
+) -> None:
+    await add_source(cluster, gates=GATES)
+    await hold_at_gates(cluster, FIRST)
+    await hold_at_gates(cluster, SECOND)
+    reader, deployer = await sign_in_as(cluster, "read"), await sign_in_as(cluster, "deploy")
+    headers, path = same_origin_headers(deployer), f"/sources/prod/approve/{SECOND}"
+    assert (await reader.post(path, headers=headers)).status_code == 403
+    assert (await deployer.post(path)).status_code == 403  # not sent by one of the UI's pages
+    outdated = await deployer.post(f"/sources/prod/approve/{FIRST}", headers=headers)
+    assert (outdated.status_code, approved_commits(cluster)) == (409, [])
+    assert (await deployer.post(path, headers=headers)).status_code == 303
+    assert approved_commits(cluster) == [SECOND]
+    assert "/approve/" not in (await deployer.get("/sources")).text
+
+
+async def test_environment_and_tags_of_a_source_are_shown(cluster: ApiTestCluster) -> None:
+    tags = (GitTag("v1.0.0", FIRST), GitTag("v1.1.0", SECOND))
+    await add_source(cluster, environment="staging", tags="v*.*.*", seen_tags=tags, applied=FIRST)
+    page = (await (await sign_in(cluster)).get("/sources")).text
+    assert "Environment <b>staging</b>" in page
+    assert "tags v*.*.* of https://git.example.com/app.git" in page
+    assert "Runs tag <b>v1.0.0</b>. The highest tag is <b>v1.1.0</b>." in page
