@@ -41,7 +41,7 @@ def test_plan_step_is_a_valid_command_line() -> None:
     argv = _step_command("Plan changes").split(" | ")[0].split()
     command = cli.get_command(click.Context(cli), argv[1])
     assert command is not None
-    assert command.make_context("plan", argv[2:]).params["source"] == "app"
+    assert command.make_context("plan", argv[2:]).params["source"] == "prod"
 
 
 def test_deploy_workflow_in_the_manual_ends_with_a_valid_git_wait() -> None:

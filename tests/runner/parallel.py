@@ -44,7 +44,11 @@ CLUSTER_LANES = {
         )
     ),
     "machines": ("machines",),
-    "members": ("machines/test_learner.py", "machines/test_membership.py"),
+    "members": (
+        "machines/test_learner.py",
+        "machines/test_membership.py",
+        "end_to_end/test_staging_to_production.py",
+    ),
     "faults": tuple(
         f"machines/test_{name}.py"
         for name in ("faults", "raw_ports", "partitions", "three_machines")

@@ -1,0 +1,200 @@
+"""`examples/repo` goes from a push to production and back, with a real Gitea and the CLI."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shlex
+import shutil
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.end_to_end.conftest import EndToEndCluster, eventually
+from tests.end_to_end.test_tasks import run_mill
+from tests.git.git_fixtures import GitWorkTree, git
+from tests.git.test_example_repository import EXAMPLE_REPO_DIR
+from tests.images.build import push_image, server_image
+from tests.images.compile import compile_server
+from tests.support.gitea import Gitea, running_gitea
+
+pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
+
+CHECK = "mill / manifests (push)"
+"""The status that Gitea Actions reports for the example's workflow. There is no runner, so it
+stays pending until the test reports a result.
+"""
+BUILT_SERVICE = """service "docs" {
+  build { context = "docs" }
+  port = 3000; cpu = 0.1; memory = "64M"
+}"""
+"""The example has only images from a registry, and a built one is promoted too."""
+DOCKERFILE = 'FROM scratch\nCOPY --chmod=755 server /server\nENTRYPOINT ["/server"]\n'
+WAIT_TIMEOUT_S = 120.0
+
+
+@pytest.fixture
+def gitea() -> Iterator[Gitea]:
+    with running_gitea() as running:
+        yield running
+
+
+@dataclass
+class Team:
+    """The users of one repository: they push to Gitea, run `mill`, and look at the results."""
+
+    cluster: EndToEndCluster
+    gitea: Gitea
+    clone: GitWorkTree
+    url: str
+
+    async def mill(self, command: str) -> str:
+        """Run a command that must succeed, and print its output for `pytest -s`."""
+        code, stdout, stderr = await run_mill(self.cluster, *shlex.split(command))
+        print(f"$ mill {command}\n{stdout}{stderr}")
+        assert code == 0, stdout + stderr
+        return stdout
+
+    async def add_source(self, name: str, options: str) -> None:
+        """Add a source with a webhook."""
+        added = await self.mill(
+            f"--json git add {name} {self.url} --secret-ref forge.token --forge gitea "
+            f"--forge-token forge.token --var registry={self.cluster.registry}/shop "
+            f"--var watch=2s {options}"
+        )
+        hook_url = f"http://127.0.0.1:{self.cluster.http_port()}/.well-known/mill/hooks/{name}"
+        self.gitea.add_webhook("app", hook_url, json.loads(added)["webhook_secret"])
+
+    def publish_image(self, name: str, tag: str, version: str) -> str:
+        registry = f"http://{self.cluster.registry}"
+        return push_image(registry, f"shop/{name}", tag, server_image(version, NAME=name))
+
+    async def push(self, ref: str = "main") -> str:
+        remote = self.gitea.add_credentials(self.url)
+        await asyncio.to_thread(git, self.clone.directory, "push", "-q", remote, ref)
+        return self.clone.head()
+
+    async def wait_for_status(
+        self,
+        commit: str,
+        source: str,
+        state: str,
+        *,
+        having: str = "",
+        lacking: tuple[str, ...] = (),
+    ) -> None:
+        """Wait until Gitea shows this status for the commit, with a matching description."""
+        statuses: dict[str, tuple[str, str]] = {}
+
+        async def is_shown() -> bool:
+            statuses.update(await asyncio.to_thread(self.gitea.read_statuses, "app", commit))
+            shown, text = statuses.get(f"mill/{source}", ("", ""))
+            return shown == state and having in text and not any(word in text for word in lacking)
+
+        try:
+            await eventually(is_shown, WAIT_TIMEOUT_S)
+        except (AssertionError, TimeoutError):
+            await self.mill(f"git show {source}")
+            raise
+        finally:
+            print(f"statuses of {commit[:7]}: {statuses}")
+
+    async def read_digests(self, suffix: str = "") -> dict[str, str]:
+        async with self.cluster.client() as client:
+            names = ("api", "docs", "web", "worker")
+            return {name: (await client.service(name + suffix)).digest for name in names}
+
+    async def expect_version(self, host: str, version: str) -> None:
+        url = f"http://127.0.0.1:{self.cluster.http_port('node-2')}/"
+        async with httpx.AsyncClient(trust_env=False) as client:
+            response = await client.get(url, headers={"host": host})
+        assert f" version={version} " in response.text
+
+    async def count_builds(self) -> int:
+        async with self.cluster.client() as client:
+            events = (await client.events(limit=10_000)).events
+        return sum(row.data.get("phase") == "building" for row in events)
+
+
+async def test_commit_goes_through_staging_checks_and_approval_to_production_and_back(
+    cluster: EndToEndCluster, gitea: Gitea, tmp_path: Path
+) -> None:
+    clone = GitWorkTree(tmp_path / "app")
+    team = Team(cluster, gitea, clone, gitea.create_private_repository("app"))
+    shutil.copytree(EXAMPLE_REPO_DIR, clone.directory, dirs_exist_ok=True)
+    for name, tag in (("api", "v1"), ("web", "v1"), ("web", "v2")):
+        team.publish_image(name, tag, tag)
+    async with cluster.client() as client:
+        await client.set_secret("forge.token", gitea.token)
+    # Staging never polls, so it learns of a push only from Gitea's webhook.
+    await team.add_source(
+        "staging",
+        "--poll 1h --environment staging --environment-host staging.example.com --var replicas=1",
+    )
+    await team.add_source("prod", "--poll 1s")
+    await team.mill("git gate prod --checks manifests --after staging --approval")
+    builds_before = await team.count_builds()
+
+    # The repository alone starts both environments, and production takes staging's build.
+    always_built = BUILT_SERVICE.replace("port =", 'pull = "always"; port =')
+    files = {"docs.mill": always_built, "docs/Dockerfile": DOCKERFILE}
+    clone.commit({**files, "docs/server": compile_server()}, "Add the shop")
+    first = await team.push()
+    await team.wait_for_status(first, "staging", "success")
+    await team.expect_version("staging.example.com", "v1")
+    await team.wait_for_status(first, "prod", "pending", having="check manifests is pending")
+    gitea.set_status("app", first, CHECK, "success")
+    await team.mill(f"git approve prod --commit {first[:7]}")
+    await team.wait_for_status(first, "prod", "success")
+    first_digests = await team.read_digests()
+    assert first_digests == await team.read_digests("-staging")
+    assert await team.count_builds() == builds_before + 1
+
+    # The next commit runs on staging, and waits for its check and then for an approval.
+    web = (clone.directory / "web.mill").read_text().replace("web:v1", "web:v2")
+    clone.commit({"web.mill": web, "docs.mill": BUILT_SERVICE}, "Release web 2")
+    second = await team.push()
+    await team.wait_for_status(second, "prod", "pending", having="check manifests is pending")
+    gitea.set_status("app", second, CHECK, "failure")
+    await team.wait_for_status(second, "staging", "success")
+    await team.wait_for_status(
+        second, "prod", "pending", having="check manifests failed", lacking=("staging",)
+    )
+    assert "prod: gated" in await team.mill("git show prod")
+    gitea.set_status("app", second, CHECK, "success")
+    await team.wait_for_status(second, "prod", "pending", having="approval", lacking=("check",))
+    await team.expect_version("staging.example.com", "v2")
+    await team.expect_version("app.example.com", "v1")
+
+    # The tag moves while production waits, and production still gets what staging ran.
+    moved = team.publish_image("web", "v2", "untested")
+    staged = await team.read_digests("-staging")
+    assert staged["web"][7:19] in await team.mill(f"plan --source prod --commit {second}")
+    await team.mill(f"git approve prod --commit {second[:7]}")
+    await team.mill(f"git wait prod --commit {second}")
+    await team.wait_for_status(second, "prod", "success")
+    assert await team.read_digests() == staged
+    assert moved not in staged.values()
+    await team.expect_version("app.example.com", "v2")
+
+    # A rollback passes no gate, and leaves staging alone.
+    await team.mill("git rollback prod --reason 'checkout fails'")
+    assert await team.read_digests() == first_digests
+    await team.expect_version("app.example.com", "v1")
+    await team.expect_version("staging.example.com", "v2")
+    await team.wait_for_status(second, "prod", "pending", having="held")
+
+    # The revert takes the same path, and ends the hold.
+    git(clone.directory, "revert", "--no-edit", second)
+    revert = await team.push()
+    await team.wait_for_status(revert, "staging", "success")
+    gitea.set_status("app", revert, CHECK, "success")
+    await team.mill(f"git approve prod --commit {revert[:7]}")
+    await team.wait_for_status(revert, "prod", "success")
+    assert await team.read_digests() == await team.read_digests("-staging")
+
+    for source in ("prod", "staging"):
+        await team.mill(f"git remove {source} --prune")
