@@ -85,8 +85,17 @@ class RaftTimings(msgspec.Struct, frozen=True):
     step_down_s: float = 1.0  # a leader steps down after this long without a quorum's response
     redial_s: float = 0.3
     silence_s: float = 2.0  # an unresponsive connection or handshake is closed after this long
-    tick_s: float = 0.05  # the Raft thread's longest wait
+    standby_ping_s: float = 60.0  # between pings on a connection that Raft does not need for now
+    tick_s: float = 0.05  # the Raft thread's longest wait while any work is in progress
     reopen_s: float = 5.0  # between attempts to reopen the log after a disk failure
+
+    @property
+    def learner_heartbeat_s(self) -> float:
+        """The interval between heartbeats to a learner, which starts no election.
+
+        It is below the election timeout, after which a learner asks its peers for a new leader.
+        """
+        return self.election_min_s * 2 / 3
 
 
 @dataclass(frozen=True)

@@ -30,7 +30,9 @@ from reconciler.raft.journal import COMMAND, NO_OP, Journal, RaftEntry, check_no
 from reconciler.raft.membership import LeadershipTransfer, MembershipManager, TransferCallback
 from reconciler.raft.messages import PreVote, PreVoteReply, TermRequest
 from reconciler.raft.pysyncobj_adapter import (
+    NoOpPoller,
     PeerTransport,
+    Poller,
     RaftListener,
     RaftPeer,
     SyncObjAdapter,
@@ -55,7 +57,7 @@ class RaftComponents(msgspec.Struct, frozen=True):
     snapshots: SnapshotStore
     machine: RaftStateMachine
     transport: PeerTransport
-    poller: object  # pysyncobj calls its poll(timeout_s)
+    poller: Poller
     listener: RaftListener
     disk: Disk
     archive: LogArchive | None = None  # None if the disk is simulated
@@ -81,7 +83,8 @@ class RaftNode(SyncObjAdapter):
         self.journal, self.snapshots = components.journal, components.snapshots
         self.machine, self.listener = components.machine, components.listener
         self._archive = components.archive
-        self.transport = components.transport
+        self.transport, self._io_poller = components.transport, components.poller
+        self.timing = timing
         self.elections, self.reads = PreVoteGate(self), ReadIndexTracker(self)
         self.replication = LogReplication(self)
         self.members = MembershipManager(self, me, bootstrap_members, components.disk)
@@ -112,7 +115,7 @@ class RaftNode(SyncObjAdapter):
             connectionTimeout=timing.silence_s,
             connectionRetryTime=timing.redial_s,
             journalFile=SyncObjJournal(components.journal),
-            pollerType=components.poller,
+            pollerType=NoOpPoller(),
         )
         super().__init__(RaftPeer(me), [], conf, nodeClass=RaftPeer, transport=components.transport)
         if is_rejoining(components.disk):
@@ -144,6 +147,17 @@ class RaftNode(SyncObjAdapter):
     def send_heartbeat(self) -> None:
         self._SyncObj__sendAppendEntries()
 
+    def needs_connection_to(self, peer: RaftPeer) -> bool:
+        """Return True if replication or the next election depends on the connection to `peer`.
+
+        While there is a leader, that excludes the connections between a learner and other
+        followers, which are most connections of a large cluster.
+        """
+        leader = self.elections.leader
+        if leader in (None, self.members.me, peer.id):
+            return True
+        return peer in self.voters and self.members.is_voter
+
     # Called from other threads.
 
     def propose(self, command: bytes, done: ProposalCallback) -> None:
@@ -165,12 +179,15 @@ class RaftNode(SyncObjAdapter):
     def doTick(self, timeToWait: float = 0.0) -> None:
         """Run one iteration of the Raft loop: hold elections, commit and apply entries, append
         proposals, and exchange messages with peers.
+
+        Waits up to `timeToWait` seconds for a message, or until the next deadline.
         """
         self.elections.check_election_timer()
         self.reads.start_queued_reads()
         self.journal.sync()  # the leader counts its own copy, so it must be durable first
         self.update_commit_index()
-        super().doTick(self.replication.cap_wait_for_commit_notice(timeToWait))
+        super().doTick(0.0)
+        self._io_poller.poll(min(timeToWait, self._time_to_next_deadline_s()))
         self.journal.sync()
         self.replication.send_deferred_acks()
         self.reads.complete_confirmed_reads()
@@ -185,6 +202,27 @@ class RaftNode(SyncObjAdapter):
             self.transfer = None
         self.members.tick()
         self.listener.flush()
+
+    def _time_to_next_deadline_s(self) -> float:
+        """Return how long the Raft thread may sleep unless a message or request arrives."""
+        now = monotonic()
+        if self.is_raft_leader:
+            deadline = min(self.next_heartbeat_time(), self.replication.next_deadline())
+        else:
+            deadline = self.election_deadline
+        if not self._is_idle():
+            deadline = min(deadline, now + self.timing.tick_s)
+        return max(0.0, min(deadline, self.transport.next_deadline()) - now)
+
+    def _is_idle(self) -> bool:
+        """Return True if the leader is active and nothing with a timeout of its own is pending."""
+        return (
+            self.elections.has_active_leader
+            and self.applied_index == self.journal.last_entry.index
+            and self.rejoin is None
+            and self.transfer is None
+            and not self._orphaned
+        )
 
     def append_as_leader(self, entry: RaftEntry, done: ProposalCallback) -> None:
         """Append an entry as the leader, and call `done` once it is committed and applied."""
@@ -373,7 +411,7 @@ class RaftNode(SyncObjAdapter):
 
     def _SyncObj__sendAppendEntries(self) -> None:
         self._SyncObj__newAppendEntriesTime = monotonic() + self.conf.appendEntriesPeriod
-        self.replication.send_entries_to_all_followers()
+        self.replication.send_entries_to_voters()
 
     def _SyncObj__applyLogEntries(self) -> bool:
         """Apply committed entries. Return False, so that pysyncobj does not send messages of its
@@ -425,6 +463,7 @@ class RaftNode(SyncObjAdapter):
         if not self.is_raft_leader:
             self._reject_proposals()
             return
+        self.replication.update_learners_if_due()
         if self.transfer is not None:
             self.replication.announce_commit_if_due()
             return  # proposals wait until the transfer ends
@@ -559,6 +598,14 @@ class PreVoteGate:
             return raft.leader
         return None
 
+    @property
+    def has_active_leader(self) -> bool:
+        """True if this node leads, or the leader sent a message within the election timeout."""
+        raft = self._raft
+        return raft.is_raft_leader or (
+            monotonic() - self._leader_alive_at <= raft.conf.raftMinTimeout
+        )
+
     def check_election_timer(self) -> None:
         """Start a pre-vote if the election timer has expired. Called before each tick."""
         raft = self._raft
@@ -586,10 +633,7 @@ class PreVoteGate:
     def on_pre_vote(self, peer: RaftPeer, request: PreVote) -> None:
         """Reply whether this node would vote for `peer`, without changing its term or vote."""
         raft = self._raft
-        has_no_leader = (
-            not raft.is_raft_leader
-            and monotonic() - self._leader_alive_at > raft.conf.raftMinTimeout
-        )
+        has_no_leader = not self.has_active_leader
         last = raft.journal.last_entry
         is_up_to_date = (request.last_term, request.last_index) >= (last.term, last.index)
         granted = (

@@ -33,6 +33,7 @@ from reconciler.raft.snapshot import LogArchive, ReplayInput, SnapshotStore
 from reconciler.raft.transport import TlsTransport
 
 STOP_TIMEOUT_S = 10.0  # the Raft thread's last tick may be in the middle of a slow sync
+MAX_WAIT_S = 1.0  # a tick waits for a message or its next deadline, but no longer than this
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
@@ -83,7 +84,6 @@ class RaftEngine:
         open_disk: DiskOpener = OsDisk,
     ) -> None:
         self.loop, self._deliver = loop, deliver
-        self._tick_s = settings.timing.tick_s
         self._completions: list[Callable[[], None]] = []
         self._leadership_changes: list[tuple[bool, int]] = []
         self._pending_updates: deque[RaftUpdate] = deque()
@@ -277,7 +277,7 @@ class RaftEngine:
     def _run(self) -> None:
         try:
             while not self._stop_requested:
-                self.raft.doTick(self._tick_s)
+                self.raft.doTick(MAX_WAIT_S)
             self._journal.close()
         except BaseException as error:  # noqa: BLE001  # fail-stop: logged and passed on
             _log.critical("log_failed error=%r", error, exc_info=error)

@@ -76,6 +76,7 @@ class MembershipManager:
         self._is_uncommitted = False  # the current configuration may still be truncated
         self.voters: list[RaftPeer] = []
         self.followers: list[RaftPeer] = []
+        self.non_voters: list[RaftPeer] = []  # learners, and members that are leaving
 
     @property
     def latest(self) -> Membership:
@@ -310,6 +311,7 @@ class MembershipManager:
         )
         others = {member.name for member in latest.all_members if member.name != self.me}
         self.followers = _sorted_peers(others | self._leaving.keys())
+        self.non_voters = [peer for peer in self.followers if peer not in self.voters]
         raft.set_voters(self.voters)
         for by_peer in (raft.next_index, raft.match_index, raft.last_response_times):
             for peer in by_peer.keys() - set(self.followers):

@@ -71,6 +71,23 @@ class RaftListener(Protocol):
         ...
 
 
+class Poller(Protocol):
+    """The source of the Raft thread's I/O events."""
+
+    def poll(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` for events, and handle them."""
+        ...
+
+
+class NoOpPoller:
+    """The poller that pysyncobj gets. `RaftNode` polls by itself, because it knows how long it may
+    wait only after pysyncobj's part of the tick.
+    """
+
+    def poll(self, timeout_s: float) -> None:
+        """Return immediately."""
+
+
 class PeerTransport(Transport):  # type: ignore[misc]  # pysyncobj has no types
     """Base class of Raft transports: converts between pysyncobj's dicts and typed messages.
 
@@ -97,6 +114,10 @@ class PeerTransport(Transport):  # type: ignore[misc]  # pysyncobj has no types
     def set_members(self, members: dict[str, Member]) -> None:
         """Connect to these members and reject all others. A member's address may have changed."""
         raise NotImplementedError
+
+    def next_deadline(self) -> float:
+        """Return the monotonic time by which the transport needs the next tick."""
+        return float("inf")
 
     def send(self, node: RaftPeer, message: dict[str, Any]) -> bool:
         """Convert and send the only messages that pysyncobj still creates: vote requests
@@ -194,6 +215,10 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def election_deadline(self) -> float:
         """The monotonic time at which the election timer expires."""
         return float(self._SyncObj__raftElectionDeadline)
+
+    def next_heartbeat_time(self) -> float:
+        """Return the monotonic time at which the leader sends its next heartbeat."""
+        return float(self._SyncObj__newAppendEntriesTime)
 
     @property
     def transfer_in_progress(self) -> bool:

@@ -38,6 +38,9 @@ class RaftProtocolError(ValueError):
 
 
 COMMIT_NOTICE_DELAY_S = 0.0005  # how long a commit notice waits for new entries to piggyback on
+LEARNER_BATCH_INTERVAL_S = 0.05
+"""The minimum interval between commit notices to learners. No commit waits for a learner, so a
+burst of entries costs each of them one message, one sync and one update of its edge."""
 
 
 class _SnapshotTransfer:
@@ -62,6 +65,9 @@ class LogReplication:
         self._probe_index: dict[str, int] = {}  # peer -> index suggested by its last rejection
         self._transfers: dict[str, _SnapshotTransfer] = {}
         self._announce_at = float("inf")  # when to send a separate commit notice
+        self._learners_due_at = float("-inf")  # when to send learners entries or a heartbeat
+        self._learners_notified_at = float("-inf")
+        self._learners_commit_index = 0  # the last commit index that learners were sent
         self._first_valid_number: dict[
             str, int
         ] = {}  # peer -> lower numbers predate its (re)addition
@@ -80,14 +86,28 @@ class LogReplication:
         raft.match_index[peer] = 0
         raft.last_response_times[peer] = monotonic()
         self._first_valid_number[peer.id] = self.next_number
+        self._learners_due_at = float("-inf")
         self._probe_index.pop(peer.id, None)
         self._transfers.pop(peer.id, None)
 
-    def send_entries_to_all_followers(self) -> None:
-        """Send every follower a heartbeat with the entries it lacks."""
-        raft, self._announce_at = self._raft, float("inf")
-        for peer in raft.members.followers:
-            if peer in raft.connected_peers:
+    def send_entries_to_voters(self) -> None:
+        """Send every voter a heartbeat with the entries it lacks."""
+        self._announce_at = float("inf")
+        self._send_to_connected(self._raft.voters)
+
+    def update_learners_if_due(self) -> None:
+        """Send every learner a heartbeat with the entries it lacks, after a commit or a pause."""
+        raft, now = self._raft, monotonic()
+        if now < self._learners_due_at:
+            return
+        self._learners_due_at = now + raft.timing.learner_heartbeat_s
+        if raft.commit_index != self._learners_commit_index:
+            self._learners_commit_index, self._learners_notified_at = raft.commit_index, now
+        self._send_to_connected(raft.members.non_voters)
+
+    def _send_to_connected(self, peers: list[RaftPeer]) -> None:
+        for peer in peers:
+            if peer in self._raft.connected_peers:
                 self.send(peer)
             else:
                 self._transfers.pop(peer.id, None)
@@ -98,19 +118,21 @@ class LogReplication:
         It is delayed briefly, because a client that just got its response often sends new entries
         that can carry it.
         """
-        if self._raft.is_raft_leader and self._raft.members.followers:
-            self._announce_at = min(self._announce_at, monotonic() + COMMIT_NOTICE_DELAY_S)
+        if not self._raft.is_raft_leader:
+            return
+        due_at = monotonic() + COMMIT_NOTICE_DELAY_S
+        if self._raft.voters:
+            self._announce_at = min(self._announce_at, due_at)
+        batch_at = max(due_at, self._learners_notified_at + LEARNER_BATCH_INTERVAL_S)
+        self._learners_due_at = min(self._learners_due_at, batch_at)
 
-    def cap_wait_for_commit_notice(self, wait_s: float) -> float:
-        """Return the poll timeout `wait_s`, shortened if the leader must send its commit index to
-        the followers sooner.
-        """
-        if self._announce_at == float("inf") or not self._raft.is_raft_leader:
-            return wait_s
-        return min(wait_s, max(0.0, self._announce_at - monotonic()))
+    def next_deadline(self) -> float:
+        """Return the monotonic time of the leader's next commit notice or message to learners."""
+        has_learners = bool(self._raft.members.non_voters)
+        return min(self._announce_at, self._learners_due_at) if has_learners else self._announce_at
 
     def announce_commit_if_due(self) -> None:
-        """Send the commit index to the followers if no entries have carried it. No response is
+        """Send the commit index to the voters if no entries have carried it. No response is
         requested.
         """
         if monotonic() < self._announce_at:
@@ -118,7 +140,7 @@ class LogReplication:
         self._announce_at = float("inf")
         raft, last = self._raft, self._raft.journal.last_entry
         notice = AppendEntries(raft.term, 0, raft.commit_index, last.index, last.term, [])
-        for peer in raft.members.followers:
+        for peer in raft.voters:
             if peer in raft.connected_peers:
                 if raft.next_index[peer] == last.index + 1:
                     raft.transport.transmit(peer, notice)
@@ -187,8 +209,10 @@ class LogReplication:
             # After the same rejection twice, wait for the heartbeat; otherwise both nodes would
             # spin.
             return
-        is_lagging = raft.next_index[peer] <= raft.members.last_sendable_index(peer)
-        if is_lagging or peer.id in self._transfers:
+        due_index = raft.members.last_sendable_index(peer)
+        if peer not in raft.voters:  # later entries wait for the next batch
+            due_index = min(due_index, self._learners_commit_index)
+        if raft.next_index[peer] <= due_index or peer.id in self._transfers:
             self.send(peer)
 
     def cancel_snapshot_transfers(self) -> None:
@@ -419,7 +443,7 @@ class ReadIndexTracker:
         self._acked_number[peer_id] = max(self._acked_number.get(peer_id, 0), number)
 
     def start_queued_reads(self) -> None:
-        """Start the queued linearizable reads by sending the followers one heartbeat, which
+        """Start the queued linearizable reads by sending the voters one heartbeat, which
         confirms this node's leadership for all of them.
         """
         if not self._queued:

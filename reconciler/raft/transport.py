@@ -27,9 +27,8 @@ MAX_BUFFERED_BYTES = 16 << 20  # a peer that stops reading is disconnected at th
 BULK_BUFFER_BYTES = 2 << 20  # bulk data is only queued below this level
 MAX_PENDING_HANDSHAKES = 64  # above this, the oldest unfinished handshake is closed
 ACCEPT_BACKOFF_S = 0.5  # pause in accepting after running out of file descriptors
-CONNECTION_CHECK_INTERVAL_S = (
-    0.02  # between checks for missing or silent peers; ticks can be far more frequent
-)
+MIN_CHECK_INTERVAL_S = 0.02  # between checks for missing or silent peers, even in a flood
+MAX_CHECK_INTERVAL_S = 0.35  # a later tick checks early, which saves a wake-up at the deadline
 ACCEPTS_PER_EVENT = 16  # so that a flood of connections leaves time for the members
 HANDSHAKE_BUDGET_S = 0.001  # per tick, for incoming handshakes, which are the most expensive work
 RECEIVES_PER_EVENT = 64  # of up to one TLS record (16 KiB) each
@@ -51,13 +50,13 @@ class TlsTransport(PeerTransport):
     def __init__(self, settings: RaftSettings, poller: EpollPoller) -> None:
         super().__init__()
         self._settings = settings
-        self._me, self._timing = settings.me, settings.timing
+        self._me, self.timing = settings.me, settings.timing
         self._members: dict[str, Member] = {}
         self.poller = poller
         self.reload_tls_identity()
         self._listener: socket.socket | None = None
         self._resume_accept_at = float("inf")
-        self._next_check_at = float("-inf")
+        self._checked_at = self._next_check_at = float("-inf")
         self._unauthenticated: deque[PeerConnection] = deque()
         self._ready_handshakes: dict[PeerConnection, int] = {}
         self._connected: dict[RaftPeer, PeerConnection] = {}
@@ -83,6 +82,7 @@ class TlsTransport(PeerTransport):
     def set_members(self, members: dict[str, Member]) -> None:
         """Connect to these members and reject all others. A member's address may have changed."""
         previous, self._members = self._members, members
+        self._check_soon()
         for name, member in previous.items():
             if members.get(name) != member:
                 self._dialled_at.pop(name, None)
@@ -115,13 +115,22 @@ class TlsTransport(PeerTransport):
     def tick(self) -> None:
         """Dial missing peers, close unresponsive connections and resume interrupted reads."""
         now = monotonic()
-        if now >= self._next_check_at:
-            self._next_check_at = now + CONNECTION_CHECK_INTERVAL_S
-            self._check_connections(now)
+        if now >= min(self._next_check_at, self._checked_at + MAX_CHECK_INTERVAL_S):
+            self._checked_at, self._next_check_at = now, float("inf")
+            deadline = max(self._check_connections(now), now + MIN_CHECK_INTERVAL_S)
+            self._next_check_at = min(self._next_check_at, deadline)
         unread, self._partially_read = self._partially_read, set()
         for connection in sorted(unread, key=lambda conn: conn.descriptor):
             connection.on_socket_ready(connection.descriptor, READ)
         self._advance_handshakes()
+
+    def next_deadline(self) -> float:
+        """Return the monotonic time of the next dial, ping or connection timeout."""
+        return self._next_check_at
+
+    def _check_soon(self) -> None:
+        """Bring the next check forward, because the connections or members have changed."""
+        self._next_check_at = min(self._next_check_at, self._checked_at + MIN_CHECK_INTERVAL_S)
 
     def _advance_handshakes(self) -> None:
         """Advance incoming handshakes within a short time budget, since members' messages wait
@@ -141,24 +150,26 @@ class TlsTransport(PeerTransport):
             if monotonic() >= deadline:
                 return
 
-    def _check_connections(self, now: float) -> None:
+    def _check_connections(self, now: float) -> float:
+        """Resume accepting, time out, ping and dial as due. Return when the next of these is."""
+        timing = self.timing
         if self._listener is not None and self._resume_accept_at <= now:
             self._resume_accept_at = float("inf")
             self.poller.subscribe(self._listener.fileno(), self._accept, READ)
-        for connection in [
-            *self._unauthenticated,
-            *self._dialled.values(),
-            *self._connected.values(),
-        ]:
-            if now - connection.last_received_at > self._timing.silence_s:
-                connection.close("timed out")
-            elif connection.peer is not None:
-                connection.ping_if_idle(now, self._timing.silence_s)
+        deadlines = [self._resume_accept_at]
+        for connection in [*self._unauthenticated, *self._dialled.values()]:
+            if connection.peer is None:
+                deadlines.append(connection.close_if_due(now, connection.last_received_at))
+        for peer, connection in list(self._connected.items()):
+            is_needed = self.raft.needs_connection_to(peer)
+            deadlines.append(connection.check_liveness(now, is_needed=is_needed))
         for name, member in self._members.items():
-            due = now - self._dialled_at.get(name, float("-inf")) >= self._timing.redial_s
-            if self._me.name > name and name not in self._dialled and due:
-                self._dialled_at[name] = now
-                self._dial(member)
+            if self._me.name > name and name not in self._dialled:
+                if now - self._dialled_at.get(name, float("-inf")) >= timing.redial_s:
+                    self._dialled_at[name] = now
+                    self._dial(member)
+                deadlines.append(self._dialled_at[name] + timing.redial_s)
+        return min(deadlines)
 
     def transmit(self, peer: RaftPeer, message: messages.RaftMessage) -> bool:
         """Queue a message and send as much as the socket accepts."""
@@ -212,6 +223,7 @@ class TlsTransport(PeerTransport):
         self._onNodeConnected(peer)
 
     def on_connection_closed(self, connection: PeerConnection, reason: str) -> None:
+        self._check_soon()
         self._ready_handshakes.pop(connection, None)
         if connection in self._unauthenticated:
             self._unauthenticated.remove(connection)
@@ -242,6 +254,7 @@ class TlsTransport(PeerTransport):
 
     def _accept(self, _descriptor: int, _mask: int) -> None:
         assert self._listener is not None
+        self._check_soon()
         for _ in range(ACCEPTS_PER_EVENT):
             try:
                 accepted, _address = self._listener.accept()
@@ -308,17 +321,30 @@ class PeerConnection:
             self._run_or_close(self._flush)
         return not self._closed
 
-    def ping_if_idle(self, now: float, silence_s: float) -> None:
-        """Ping the peer once if the connection has been idle for part of the timeout `silence_s`,
-        so that only a dead peer's connection times out.
+    def check_liveness(self, now: float, *, is_needed: bool) -> float:
+        """Ping an idle peer once, and close the connection if it does not respond. Return the time
+        at which to check again.
+
+        A connection that Raft does not need for now may be idle for much longer. Otherwise every
+        node would exchange pings with every other node all the time.
         """
+        timing = self._transport.timing
         fraction = PING_AFTER_ACCEPTED if self.dialled_name is None else PING_AFTER_DIALLED
-        if (
-            self._pinged_at < self.last_received_at < now - fraction * silence_s
-            and not self._closed
-        ):
+        idle_s = fraction * timing.silence_s
+        if self._pinged_at < self.last_received_at:
+            ping_at = self.last_received_at + idle_s + (0 if is_needed else timing.standby_ping_s)
+            if now < ping_at:
+                return ping_at
             self._pinged_at = now
             self.send(PING)
+        return self.close_if_due(now, self._pinged_at - idle_s)
+
+    def close_if_due(self, now: float, silent_since: float) -> float:
+        """Close the connection if it has been silent for too long. Return the time of that."""
+        timeout_at = silent_since + self._transport.timing.silence_s
+        if now >= timeout_at:
+            self.close("timed out")
+        return timeout_at
 
     def on_socket_ready(self, _descriptor: int, mask: int) -> None:
         """Handle the socket becoming readable or writable."""
