@@ -11,6 +11,28 @@ from reconciler.executor.builds.sandbox import (
 )
 from reconciler.executor.containerd.apparmor import HOST_APPARMOR, AppArmor
 from reconciler.executor.rpc.messages import MachineFault
+from reconciler.util.clock import Clock
+
+MAX_RESULT_AGE_S = 10.0
+"""How soon the cluster learns that software was installed or removed."""
+
+
+class OptionalFeatureCache:
+    """Caches the missing optional features, because every heartbeat reports them and the search
+    takes over a hundred system calls.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._expires_at = float("-inf")
+        self._missing: tuple[MachineFault, ...] = ()
+
+    def list_missing(self) -> tuple[MachineFault, ...]:
+        """Return a recent result of `find_missing_optional_features`."""
+        if (now := self._clock.monotonic()) >= self._expires_at:
+            self._missing = find_missing_optional_features()
+            self._expires_at = now + MAX_RESULT_AGE_S
+        return self._missing
 
 
 def find_missing_optional_features(apparmor: AppArmor = HOST_APPARMOR) -> tuple[MachineFault, ...]:

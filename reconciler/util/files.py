@@ -87,3 +87,15 @@ def parse_value_file(data: bytes) -> tuple[str, tuple[str, ...]]:
 def is_multiline(text: str) -> bool:
     """Return True if a value has several lines, in which case its final newline is part of it."""
     return "\n" in text.rstrip("\r\n")
+
+
+def read_kernel_file(path: str) -> str:
+    """Return the first 16 KiB of a file in /proc or /sys. Raises OSError.
+
+    This takes three system calls, and a fraction of the time of `Path.read_text`.
+    """
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        return os.read(descriptor, 16 << 10).decode()
+    finally:
+        os.close(descriptor)

@@ -1,6 +1,6 @@
 """Read container resource usage and kernel counters, and freeze containers, on cgroup v1 and v2.
 
-The cgroup v2 code has never run on a real host: it is tested only with recorded messages and files.
+The cgroup v2 code has never run on a real host: it is tested only with recorded files.
 """
 
 from __future__ import annotations
@@ -14,12 +14,8 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from google.protobuf.any_pb2 import Any
-
-from reconciler.executor.containerd import rpc
-from reconciler.executor.containerd.client import ContainerdClient, ContainerRuntimeError
-from reconciler.executor.containerd.generated import cgroups1_pb2, cgroups2_pb2
-from reconciler.executor.containerd.generated import tasks_pb2 as pb
+from reconciler.executor.containerd.client import ContainerRuntimeError
+from reconciler.util.files import read_kernel_file
 from reconciler.util.processes import CGROUP_ROOT
 
 _KERNEL_CMDLINE_FILES = ("boot/firmware/cmdline.txt", "boot/cmdline.txt")
@@ -35,11 +31,37 @@ class ContainerUsage(NamedTuple):
     memory_bytes: int
 
 
-async def fetch_all_container_usage(client: ContainerdClient) -> dict[str, ContainerUsage]:
-    """Return the resource usage of every running container in the namespace, by id, in one call."""
-    response = await client.call(rpc.TASK_METRICS, pb.MetricsRequest())
-    usage_by_id = {metric.id: parse_container_usage(metric.data) for metric in response.metrics}
-    return {name: usage for name, usage in sorted(usage_by_id.items()) if usage is not None}
+def read_container_usage(cgroup: str, root: Path = CGROUP_ROOT) -> ContainerUsage | None:
+    """Return the resource usage of a container's cgroup, or None if the cgroup is gone.
+
+    containerd reports the same values, but its shim reads some thirty files for them.
+    """
+    v1_memory, unified = f"{root}/memory/{cgroup}", f"{root}/{cgroup}"
+    with contextlib.suppress(OSError):
+        return ContainerUsage(
+            int(read_kernel_file(f"{root}/cpuacct/{cgroup}/cpuacct.usage")),
+            max(
+                int(read_kernel_file(f"{v1_memory}/memory.usage_in_bytes"))
+                - _read_counter(f"{v1_memory}/memory.stat", "total_inactive_file"),
+                0,
+            ),
+        )
+    with contextlib.suppress(OSError):
+        return ContainerUsage(
+            _read_counter(f"{unified}/cpu.stat", "usage_usec") * 1000,
+            max(
+                int(read_kernel_file(f"{unified}/memory.current"))
+                - _read_counter(f"{unified}/memory.stat", "inactive_file"),
+                0,
+            ),
+        )
+    return None
+
+
+def _read_counter(path: str, key: str) -> int:
+    """Return a value from a file of `key value` lines, or 0 if it has none. Raises OSError."""
+    _, is_present, rest = f"\n{read_kernel_file(path)}".partition(f"\n{key} ")
+    return int(rest.partition("\n")[0]) if is_present else 0
 
 
 @cache
@@ -86,24 +108,6 @@ def diagnose_memory_controller(root: Path = Path("/")) -> tuple[str, str] | None
     )
 
 
-def parse_container_usage(data: Any) -> ContainerUsage | None:
-    """Parse a task's cgroup v1 or v2 metrics. Return None for any other message type."""
-    kind = data.type_url.rpartition("/")[2]
-    if kind == "io.containerd.cgroups.v1.Metrics":
-        v1_metrics = cgroups1_pb2.Metrics.FromString(data.value)
-        return ContainerUsage(
-            v1_metrics.cpu.usage.total,
-            max(v1_metrics.memory.usage.usage - v1_metrics.memory.total_inactive_file, 0),
-        )
-    if kind == "io.containerd.cgroups.v2.Metrics":
-        v2_metrics = cgroups2_pb2.Metrics.FromString(data.value)
-        return ContainerUsage(
-            v2_metrics.cpu.usage_usec * 1000,
-            max(v2_metrics.memory.usage - v2_metrics.memory.inactive_file, 0),
-        )
-    return None
-
-
 def count_oom_kills(cgroup: str, root: Path = CGROUP_ROOT) -> int:
     """Return how many processes the kernel has OOM-killed in a container's cgroup, or 0 if the
     cgroup is gone.
@@ -111,14 +115,9 @@ def count_oom_kills(cgroup: str, root: Path = CGROUP_ROOT) -> int:
     containerd does not replay events, so this reveals kills that happened while no agent was
     running. The count is deleted with the task: read it before removing the container.
     """
-    relative = cgroup.lstrip("/")
-    for file in (
-        root / "memory" / relative / "memory.oom_control",
-        root / relative / "memory.events",
-    ):
+    for file in (f"{root}/memory/{cgroup}/memory.oom_control", f"{root}/{cgroup}/memory.events"):
         with contextlib.suppress(OSError):
-            match = re.search(r"^oom_kill (\d+)$", file.read_text(), re.MULTILINE)
-            return int(match[1]) if match else 0
+            return _read_counter(file, "oom_kill")
     return 0
 
 
@@ -127,11 +126,9 @@ def count_denied_forks(cgroup: str, root: Path = CGROUP_ROOT) -> int:
 
     Like `count_oom_kills`, the count starts again with each task, and is 0 if the cgroup is gone.
     """
-    relative = cgroup.lstrip("/")
-    for file in (root / "pids" / relative / "pids.events", root / relative / "pids.events"):
+    for file in (f"{root}/pids/{cgroup}/pids.events", f"{root}/{cgroup}/pids.events"):
         with contextlib.suppress(OSError):
-            match = re.search(r"^max (\d+)$", file.read_text(), re.MULTILINE)
-            return int(match[1]) if match else 0
+            return _read_counter(file, "max")
     return 0
 
 

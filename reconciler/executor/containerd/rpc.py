@@ -133,7 +133,6 @@ TASK_EXEC = ContainerdMethod(_TASKS, "Exec", tasks.ExecProcessRequest, Empty)
 TASK_RESIZE = ContainerdMethod(_TASKS, "ResizePty", tasks.ResizePtyRequest, Empty)
 TASK_CLOSE_IO = ContainerdMethod(_TASKS, "CloseIO", tasks.CloseIORequest, Empty)
 TASK_RESUME = ContainerdMethod(_TASKS, "Resume", tasks.ResumeTaskRequest, Empty)
-TASK_METRICS = ContainerdMethod(_TASKS, "Metrics", tasks.MetricsRequest, tasks.MetricsResponse)
 TASK_WAIT = ContainerdMethod(_TASKS, "Wait", tasks.WaitRequest, tasks.WaitResponse)
 
 EVENT_SUBSCRIBE = ContainerdMethod(

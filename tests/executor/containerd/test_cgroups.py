@@ -6,14 +6,13 @@ from pathlib import Path
 
 import pytest
 from google.protobuf.any_pb2 import Any
-from google.protobuf.text_format import Parse
 
 from reconciler.executor.containerd.cgroups import (
     ContainerUsage,
     count_denied_forks,
     count_oom_kills,
     diagnose_memory_controller,
-    parse_container_usage,
+    read_container_usage,
     remove_cgroup,
 )
 from reconciler.executor.containerd.containers import (
@@ -22,49 +21,33 @@ from reconciler.executor.containerd.containers import (
     ProcessExit,
     parse_task_event,
 )
-from reconciler.executor.containerd.generated import (
-    cgroups1_pb2,
-    cgroups2_pb2,
-    events_pb2,
-    task_events_pb2,
-)
+from reconciler.executor.containerd.generated import events_pb2, task_events_pb2
 
-# Metrics as containerd 1.6 reports them for each cgroup version, without the unused fields.
-V1_METRICS = """
-  pids { current: 3 limit: 4096 }
-  cpu { usage { total: 51234567 user: 30000000 } throttling { periods: 9 throttled_time: 7000 } }
-  memory { total_inactive_file: 4096 usage { limit: 67108864 usage: 1052672 } }
-  memory_oom_control { oom_kill: 2 }
-"""
-V2_METRICS = """
-  pids { current: 3 limit: 4096 }
-  cpu { usage_usec: 51234 user_usec: 30000 nr_periods: 9 throttled_usec: 7 }
-  memory { inactive_file: 4096 usage: 1052672 usage_limit: 67108864 swap_limit: 0 }
-  memory_events { max: 40 oom: 2 oom_kill: 2 }
-"""
+V1_USAGE_FILES = {
+    "cpuacct/mill/web/cpuacct.usage": "51234000\n",
+    "memory/mill/web/memory.usage_in_bytes": "1052672\n",
+    "memory/mill/web/memory.stat": "cache 8192\ninactive_file 0\ntotal_inactive_file 4096\n",
+}
+V2_USAGE_FILES = {
+    "mill/web/cpu.stat": "usage_usec 51234\nuser_usec 30000\nsystem_usec 21234\n",
+    "mill/web/memory.current": "1052672\n",
+    "mill/web/memory.stat": "anon 40960\ninactive_file 4096\nactive_file 8192\n",
+}
 V1_OOM_CONTROL = "oom_kill_disable 0\nunder_oom 0\noom_kill 2\n"
 V2_MEMORY_EVENTS = "low 0\nhigh 0\nmax 40\noom 2\noom_kill 2\noom_group_kill 0\n"
 
 
-def pack_metrics(version: int, text: str) -> Any:
-    kind = {1: cgroups1_pb2.Metrics, 2: cgroups2_pb2.Metrics}[version]
-    value = Parse(text, kind()).SerializeToString()
-    return Any(type_url=f"io.containerd.cgroups.v{version}.Metrics", value=value)
-
-
-def test_cgroup_v1_and_v2_metrics_are_parsed_into_the_same_units() -> None:
-    assert parse_container_usage(pack_metrics(1, V1_METRICS)) == ContainerUsage(
-        cpu_ns=51_234_567, memory_bytes=1_048_576
-    )
-    assert parse_container_usage(pack_metrics(2, V2_METRICS)) == ContainerUsage(
+@pytest.mark.parametrize("files", [V1_USAGE_FILES, V2_USAGE_FILES], ids=["v1", "v2"])
+def test_usage_is_read_in_the_same_units_from_cgroup_v1_and_v2(
+    tmp_path: Path, files: dict[str, str]
+) -> None:
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert read_container_usage("/mill/web", tmp_path) == ContainerUsage(
         cpu_ns=51_234_000, memory_bytes=1_048_576
     )
-
-
-def test_metrics_of_unknown_type_are_ignored() -> None:
-    assert (
-        parse_container_usage(Any(type_url="io.containerd.cgroups.v3.Metrics", value=b"x")) is None
-    )
+    assert read_container_usage("/mill/removed", tmp_path) is None
 
 
 @pytest.mark.parametrize(

@@ -152,8 +152,8 @@ async def test_cpu_and_memory_limits_are_written_to_the_cgroup(
         else _read_cgroup_file("", "cpu.max").split()[0]
     )
     assert reapplied_quota == quota
-    ((name, usage),) = (await cgroups.fetch_all_container_usage(client)).items()
-    assert name == "one"
+    usage = cgroups.read_container_usage(specs.spec().cgroup)
+    assert usage is not None
     assert 0 < usage.memory_bytes < 48 << 20
     assert usage.cpu_ns > 0
 

@@ -20,10 +20,7 @@ from tests.images.compile import IMAGE_CACHE_DIR
 ROOT = Path(__file__).parents[3]
 GENERATED = Path(generated.__file__).parent
 GO_SOURCE_DIR = Path("usr/share/gocode/src")
-DEBIAN_PACKAGES = (
-    "golang-github-containerd-containerd-dev",
-    "golang-github-containerd-cgroups-dev",
-)
+DEBIAN_PACKAGES = ("golang-github-containerd-containerd-dev",)
 UPSTREAM_PROTO_GLOBS = (
     "containerd/api/types/*.proto",
     "containerd/api/types/task/task.proto",
@@ -32,8 +29,6 @@ UPSTREAM_PROTO_GLOBS = (
     "containerd/api/services/images/v1/*.proto",
     "containerd/api/services/tasks/v1/*.proto",
     "containerd/runtime/v2/runc/options/oci.proto",
-    "cgroups/stats/v1/metrics.proto",
-    "cgroups/v2/stats/metrics.proto",
 )
 
 
