@@ -49,7 +49,7 @@ from reconciler.fsm.state import State
 from reconciler.ledger.host_certificates import HostCertificateCache, RouteLoginCache
 from reconciler.ledger.ledger import Ledger
 from reconciler.pki.certificates import TlsIdentity
-from reconciler.util.aio import wait_for_first_completed
+from reconciler.util.aio import completes_within, wait_for_first_completed
 
 if TYPE_CHECKING:
     from reconciler.edge.dns.process import DnsProcess
@@ -68,6 +68,8 @@ DRAIN_POLL_INTERVAL_S = 0.1
 """How often draining endpoints are checked for active requests. It is also the minimum time that
 each counts as busy, because Envoy acknowledges a change just before its workers apply it.
 """
+DRAINED_POLL_INTERVAL_S = 2.0
+"""The interval while none is busy. They get no new requests, and may stay on standby for hours."""
 
 STARTING_REPORT_DELAY_S = 0.5
 """The longest delay in reporting the served index while deploys are only starting containers. They
@@ -120,7 +122,7 @@ class EdgeController:
         self._dns_error = ""
         self._retry_delay_s, self._retry_at = RETRY_DELAY_S, 0.0
         self._published_at = 0.0
-        self._has_drains = asyncio.Event()
+        self._has_drains, self._has_busy_drains = asyncio.Event(), asyncio.Event()
         self._republish = asyncio.Event()
 
     @property
@@ -277,6 +279,8 @@ class EdgeController:
             if self._nat:
                 nat = build_service_nat(state, self._table, self._avoided_networks)
                 group.create_task(self._nat.apply(nat))
+        if self._error:
+            self._draining = {}  # Envoy may have sent requests to them until now
         self._mark_drains()
         problem = "; ".join(filter(None, (self._envoy_error, self._dns_error)))
         if not problem:
@@ -344,7 +348,8 @@ class EdgeController:
         }
         new = {ip for ip, port in draining if (ip, port) not in self._draining}
         old = {ip for ip, _ in draining if ip in self._busy_ips}
-        self._draining = draining
+        if draining != self._draining:  # a new object invalidates the poll in progress
+            self._draining = draining
         self._set_busy_ips(new | old)
         if draining:
             self._has_drains.set()
@@ -358,6 +363,7 @@ class EdgeController:
         """
         while True:
             await self._has_drains.wait()
+            await completes_within(DRAINED_POLL_INTERVAL_S, self._has_busy_drains.wait())
             await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
             polled = self._draining
             with contextlib.suppress(EnvoyError):
@@ -372,6 +378,10 @@ class EdgeController:
     def _set_busy_ips(self, ips: set[str]) -> None:
         if ips != self._busy_ips:
             self._busy_ips = frozenset(ips)
+            if ips:
+                self._has_busy_drains.set()
+            else:
+                self._has_busy_drains.clear()
             self._on_change()
 
     def _confirm(self, state: State) -> None:

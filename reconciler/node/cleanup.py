@@ -27,6 +27,7 @@ from reconciler.executor.storage.prune import PRUNE_NODE_RPC, NodePruned, PruneN
 from reconciler.fsm.images import digests_in_use, image_last_use_times
 from reconciler.fsm.records import ENDED_STATUSES
 from reconciler.fsm.state import State
+from reconciler.util.ticks import sleep_until_next_tick
 
 log = structlog.get_logger()
 
@@ -79,7 +80,7 @@ class DiskCleanup:
             group.create_task(self._watch_images())
             cleaned: State | None = None
             while True:
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await sleep_until_next_tick(POLL_INTERVAL_S)
                 state = self._ledger.state
                 if not (state.cluster and self._is_current()):
                     continue

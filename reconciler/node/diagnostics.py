@@ -18,8 +18,11 @@ import structlog
 from reconciler.edge.dns.messages import RESOLV_CONF, Address, parse_resolv_conf
 from reconciler.edge.envoy.raw_ports import (
     PortKey,
+    SocketDump,
+    dump_listening_sockets,
     is_port_free,
     listening_sockets,
+    parse_socket_dump,
     socket_inodes,
     socket_owner_names,
 )
@@ -31,6 +34,7 @@ from reconciler.net.netns import NodeNetworkLayout
 from reconciler.net.uplink import list_non_cluster_routes
 from reconciler.net.wireguard import TUNNEL_PORTS
 from reconciler.util.clock import Clock
+from reconciler.util.ticks import sleep_until_next_tick
 
 log = structlog.get_logger()
 
@@ -263,23 +267,27 @@ class PortUsageMonitor:
     def __init__(self, address: str, pids: Callable[[], Iterable[int]]) -> None:
         self._address = address
         self._pids = pids
+        self._owner_names: dict[int, str] = {}  # by socket inode
         self._last_sockets: dict[PortKey, frozenset[int]] = {}
         self.ports_in_use: tuple[OccupiedPort, ...] = ()
 
     async def run(self) -> None:
+        scanned = None
         while True:
             with contextlib.suppress(OSError):
-                await asyncio.to_thread(self.scan)
-            await asyncio.sleep(PORT_SCAN_INTERVAL_S)
+                if (dump := dump_listening_sockets()) != scanned:
+                    await asyncio.to_thread(self.scan, dump)
+                    scanned = dump
+            await sleep_until_next_tick(PORT_SCAN_INTERVAL_S)
 
-    def scan(self) -> None:
+    def scan(self, dump: SocketDump | None = None) -> None:
         """Scan the host's listening sockets, and store the ports that other programs use in
         `ports_in_use`.
 
         This takes a millisecond, unless a program has bound or released a port.
         """
         inodes_by_port: dict[PortKey, set[int]] = {}
-        for bound_socket in listening_sockets():
+        for bound_socket in parse_socket_dump(dump or dump_listening_sockets()):
             if bound_socket.port < FIRST_EPHEMERAL_PORT:
                 inodes_by_port.setdefault((bound_socket.protocol, bound_socket.port), set()).add(
                     bound_socket.inode
@@ -294,7 +302,10 @@ class PortUsageMonitor:
             for key, inodes in current.items()
             if not inodes & edge_sockets and not is_port_free(self._address, *key)
         }
-        names = socket_owner_names(set().union(*others.values()))
+        # Finding an owner reads the descriptors of all processes, so do it only for new sockets.
+        other_inodes = set().union(*others.values())
+        names = {inode: name for inode, name in self._owner_names.items() if inode in other_inodes}
+        self._owner_names = names = names | socket_owner_names(other_inodes - names.keys())
         self.ports_in_use = tuple(
             OccupiedPort(protocol, port, next((names[i] for i in inodes if i in names), ""))
             for (protocol, port), inodes in sorted(others.items())[:MAX_REPORTED_PORTS]

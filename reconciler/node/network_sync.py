@@ -10,14 +10,19 @@ import shutil
 import socket
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
 import structlog
 
 from reconciler.edge.controller import EdgeController
-from reconciler.edge.envoy.raw_ports import PING_INTERVAL_S, MonitoredPeer, PeerReachabilityMonitor
+from reconciler.edge.envoy.raw_ports import (
+    PING_INTERVAL_S,
+    MonitoredPeer,
+    PeerReachabilityMonitor,
+    TcpConnectionCounter,
+)
 from reconciler.edge.table import PrivateNetworks, private_network_members
 from reconciler.errors import MillError
 from reconciler.executor.agent.logs import LogStore
@@ -150,22 +155,36 @@ async def watch_peer_reachability(
 
     addresses = layout.addresses
 
+    cached: tuple[object, tuple[MonitoredPeer, ...]] = None, ()
+
     def peers() -> tuple[MonitoredPeer, ...]:
-        return tuple(
-            MonitoredPeer(
-                addresses.overlay_address(node.number),
-                addresses.node_subnet(node.number),
-                node.status == "down",
+        nonlocal cached
+        nodes = ledger.state.nodes
+        if cached[0] is not nodes:
+            cached = (
+                nodes,
+                tuple(
+                    MonitoredPeer(
+                        addresses.overlay_address(node.number),
+                        addresses.node_subnet(node.number),
+                        node.status == "down",
+                    )
+                    for node in nodes.values()
+                    if node.number != layout.number
+                ),
             )
-            for node in ledger.state.nodes.values()
-            if node.number != layout.number
-        )
+        return cached[1]
 
     while True:
         try:
-            await PeerReachabilityMonitor(
-                path, create_socket, edge.avoid_endpoints_in_networks, missed_pings
-            ).watch(peers)
+            with closing(await asyncio.to_thread(TcpConnectionCounter, path)) as counter:
+                await PeerReachabilityMonitor(
+                    path,
+                    create_socket,
+                    edge.avoid_endpoints_in_networks,
+                    missed_pings,
+                    lambda: counter.count_established() > 0,
+                ).watch(peers)
         except (MillError, OSError) as error:
             log.warning("peers_not_watched", reason=str(error))
         await asyncio.sleep(RETRY_DELAY_S)

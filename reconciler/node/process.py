@@ -22,6 +22,7 @@ from reconciler.node import start_attempts
 from reconciler.node.config import NodeConfig, load_node_config
 from reconciler.node.members import check_raft_log_exists
 from reconciler.node.node import NodeServer, ShutdownHooks
+from reconciler.util.ticks import sleep_until_next_tick
 
 log = structlog.get_logger()
 
@@ -58,7 +59,7 @@ async def _run_watchdog() -> None:
             mmap.mmap(-1, MEMORY_PROBE_BYTES).close()  # mapped but never touched, so it is free
         except OSError:
             _exit_out_of_memory()
-        await asyncio.sleep(WATCHDOG_INTERVAL_S)
+        await sleep_until_next_tick(WATCHDOG_INTERVAL_S)
 
 
 def notify_systemd(message: str) -> None:

@@ -57,6 +57,10 @@ SUCCESSOR_SUFFIX, PREDECESSOR_SUFFIX = "next", "last"
 DRAIN_TIME_S = 60
 """How long the connections of a replaced listener may stay open."""
 
+UNUSED_TIMER_INTERVAL = "60s"
+"""For Envoy's timers that cannot be turned off. Its watchdogs, which by default wake its threads 30
+times a second, only count stalls. The connection limit is checked on accept, not by a timer."""
+
 READY_POLL_INTERVAL_S = 0.05  # each poll costs 3 ms of CPU, and only while Envoy starts
 
 # The child records its identity (boot ID, PID, start time) before it executes Envoy, so no Envoy
@@ -425,7 +429,10 @@ def bootstrap_config(node: str) -> dict[str, Any]:
     options = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
     endpoint = {"endpoint": {"address": {"pipe": {"path": XDS_SOCKET}}}}
     back_off = {"retry_back_off": {"base_interval": "0.1s", "max_interval": "0.5s"}}
+    watchdog = {"miss_timeout": UNUSED_TIMER_INTERVAL, "megamiss_timeout": UNUSED_TIMER_INTERVAL}
     return {
+        "stats_flush_on_admin": True,  # there is no sink, and a flush visits every statistic
+        "watchdogs": {"main_thread_watchdog": watchdog, "worker_watchdog": watchdog},
         # Envoy never reloads a module. A different digest makes it outdated, so it is replaced.
         "node": {"id": node, "cluster": "mill", "metadata": {"answers": _module_digest()}},
         "admin": {"address": {"pipe": {"path": ADMIN_SOCKET, "mode": 0o600}}},
@@ -461,6 +468,7 @@ def bootstrap_config(node: str) -> dict[str, Any]:
             ]
         },
         "overload_manager": {
+            "refresh_interval": UNUSED_TIMER_INTERVAL,
             "resource_monitors": [
                 {
                     "name": "envoy.resource_monitors.global_downstream_max_connections",
@@ -470,7 +478,7 @@ def bootstrap_config(node: str) -> dict[str, Any]:
                         "max_active_downstream_connections": MAX_CONNECTIONS,
                     },
                 }
-            ]
+            ],
         },
     }
 

@@ -16,6 +16,7 @@ import struct
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from time import monotonic
 from typing import Any, NamedTuple
 
 import msgspec
@@ -32,6 +33,7 @@ from reconciler.edge.envoy.process import EnvoyError
 from reconciler.edge.envoy.upstreams import HTTP_SOCKET_MARK, build_tcp_cluster, load_assignment
 from reconciler.edge.table import EdgeTable, PublishedTcpUdpPort, UpstreamCluster
 from reconciler.language.spec import ListenProtocol
+from reconciler.net.netns import run_in_namespace
 
 log = structlog.get_logger()
 
@@ -310,6 +312,7 @@ _LISTEN_STATE, _UNCONNECTED_STATE = 1 << 10, 1 << 7
 """State masks (TCP_LISTEN, TCP_CLOSE) for listening TCP and unconnected UDP sockets."""
 
 PortKey = tuple[ListenProtocol, int]
+SocketDump = list[tuple[ListenProtocol, bytes]]
 
 
 class ListeningSocket(NamedTuple):
@@ -323,35 +326,52 @@ class ListeningSocket(NamedTuple):
 def listening_sockets() -> Iterator[ListeningSocket]:
     """Yield all listening sockets, including IPv6 ones, which may also occupy IPv4 ports.
 
+    Raises OSError if the kernel lacks sock_diag.
+    """
+    return parse_socket_dump(dump_listening_sockets())
+
+
+def parse_socket_dump(dump: SocketDump) -> Iterator[ListeningSocket]:
+    """Yield the sockets in a result of `dump_listening_sockets`."""
+    for protocol, messages in dump:
+        offset = 0
+        while offset < len(messages):
+            size = _NETLINK_HEADER.unpack_from(messages, offset)[0]
+            port, inode = _DIAG_RESPONSE.unpack_from(messages, offset + _NETLINK_HEADER.size)
+            yield ListeningSocket(protocol, int.from_bytes(port), inode)
+            offset += (size + 3) & ~3
+
+
+def dump_listening_sockets() -> SocketDump:
+    """Return the kernel's unparsed list of listening sockets, which is cheap to compare.
+
     Uses sock_diag(7), because `/proc/net/tcp` walks all connections however few lines are read.
     Raises OSError if the kernel lacks sock_diag.
     """
+    dump: SocketDump = []
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
         for family in (socket.AF_INET, socket.AF_INET6):
-            yield from _query_sock_diag(
-                kernel, "tcp", _DIAG_REQUEST.pack(family, socket.IPPROTO_TCP, 0, _LISTEN_STATE)
-            )
-            yield from _query_sock_diag(
-                kernel, "udp", _DIAG_REQUEST.pack(family, socket.IPPROTO_UDP, 0, _UNCONNECTED_STATE)
-            )
+            tcp = _DIAG_REQUEST.pack(family, socket.IPPROTO_TCP, 0, _LISTEN_STATE)
+            udp = _DIAG_REQUEST.pack(family, socket.IPPROTO_UDP, 0, _UNCONNECTED_STATE)
+            dump += ("tcp", _query_sock_diag(kernel, tcp)), ("udp", _query_sock_diag(kernel, udp))
+    return dump
 
 
-def _query_sock_diag(
-    kernel: socket.socket, protocol: ListenProtocol, request: bytes
-) -> Iterator[ListeningSocket]:
+def _query_sock_diag(kernel: socket.socket, request: bytes) -> bytes:
+    """Return the netlink messages of one dump, without the message that ends it."""
     head = _NETLINK_HEADER.pack(
         _NETLINK_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _DUMP_FLAGS, 0, 0
     )
     kernel.send(head + request)
+    messages = b""
     while True:
-        payload = memoryview(kernel.recv(1 << 16))
-        while payload:
-            size, kind, *_ = _NETLINK_HEADER.unpack_from(payload)
+        payload, offset = kernel.recv(1 << 16), 0
+        while offset < len(payload):
+            size, kind, _, _, _ = _NETLINK_HEADER.unpack_from(payload, offset)
             if kind in (_NLMSG_DONE, _NLMSG_ERROR):
-                return
-            port, inode = _DIAG_RESPONSE.unpack_from(payload, _NETLINK_HEADER.size)
-            yield ListeningSocket(protocol, int.from_bytes(port), inode)
-            payload = payload[(size + 3) & ~3 :]
+                return messages + payload[:offset]
+            offset += (size + 3) & ~3
+        messages += payload
 
 
 def socket_inodes(pid: int) -> set[int]:
@@ -401,8 +421,15 @@ def is_port_free(address: str, protocol: ListenProtocol, port: int) -> bool:
 # - No reply for 1.25 s: send no new traffic there, abort waiting requests, and retry them elsewhere
 #   if that is safe.
 # - `down` in the state: also close connections to virtual addresses, which survive a short outage.
+#
+# A node without connections has no request to abort. In a large cluster it pings the peers that
+# reply less often, so that its idle cost does not grow with their number.
 
 PING_INTERVAL_S = 0.25
+IDLE_PINGS_PER_S, MAX_IDLE_PING_INTERVAL_S = 10, 2.0
+"""The pace of a node without connections. Its first request to a dead peer is still aborted and
+retried before Envoy's connect timeout of 5 s.
+"""
 MAX_MISSED_PINGS = 5
 """A peer is unresponsive after this many consecutive missed pings. Pings are counted only while
 this process is reading, because an unread reply is still a reply.
@@ -430,7 +457,8 @@ class PeerReachabilityMonitor:
 
     `make_socket` creates a raw ICMP socket in the namespace at `netns_path`. `on_change` receives
     the networks of the unresponsive peers. `pings_since_contact` is updated in place: for each peer
-    that is up, the pings sent since its last reply or ping.
+    that is up, the pings sent since its last reply or ping. `has_connections` returns True if the
+    node may be waiting for a response from a peer.
     """
 
     def __init__(
@@ -439,7 +467,10 @@ class PeerReachabilityMonitor:
         make_socket: Callable[[], socket.socket],
         on_change: Callable[[frozenset[str]], None],
         pings_since_contact: dict[str, int] | None = None,
+        has_connections: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._has_connections = has_connections
+        self._next_round_at = 0.0  # when to ping the peers that have replied
         self._netns_path = netns_path
         self._make_socket = make_socket
         self._on_change = on_change
@@ -461,17 +492,33 @@ class PeerReachabilityMonitor:
                     task = asyncio.create_task(self._kill_connections(networks, mark))
                     kill_tasks.add(task)
                     task.add_done_callback(kill_tasks.discard)
-                await asyncio.sleep(PING_INTERVAL_S)
+                await asyncio.sleep(self._next_poll_delay_s())
         finally:
             icmp_socket.close()
             for task in kill_tasks:
                 task.cancel()
 
+    def _next_poll_delay_s(self) -> float:
+        """Return the ping interval while a reply is outstanding, or else the time to a round."""
+        if any(self._missed_pings.values()):
+            return PING_INTERVAL_S
+        return max(PING_INTERVAL_S, self._next_round_at - monotonic())
+
+    def _select_peers_to_ping(self, peers: tuple[MonitoredPeer, ...]) -> tuple[MonitoredPeer, ...]:
+        """Return all peers if a round is due, and otherwise those that have not replied."""
+        now = monotonic()
+        if now < self._next_round_at:
+            return tuple(peer for peer in peers if self._missed_pings[peer.address])
+        idle_interval_s = min(len(peers) / IDLE_PINGS_PER_S, MAX_IDLE_PING_INTERVAL_S)
+        if idle_interval_s > 2 * PING_INTERVAL_S and not self._has_connections():
+            self._next_round_at = now + idle_interval_s
+        return peers
+
     def _poll(
         self, icmp_socket: socket.socket, peers: tuple[MonitoredPeer, ...]
     ) -> list[tuple[frozenset[str], int | None]]:
-        """Read pending ICMP replies, ping each peer node again, and detect the peers that became
-        unresponsive or down.
+        """Read pending ICMP replies, ping the peer nodes that are due, and detect the peers that
+        became unresponsive or down.
 
         Returns the networks and socket marks of the connections to close.
         """
@@ -480,18 +527,22 @@ class PeerReachabilityMonitor:
             peer.address: self._missed_pings.get(
                 peer.address, MAX_MISSED_PINGS - MAX_INITIAL_MISSED_PINGS
             )
-            + 1
             for peer in peers
         }
         up = {
-            peer.address: self._pings_since_contact.get(peer.address, 0) + 1
+            peer.address: self._pings_since_contact.get(peer.address, 0)
             for peer in peers
             if not peer.down
         }
+        for peer in self._select_peers_to_ping(peers):
+            _send_ping(icmp_socket, peer.address, self._ping_id)
+            # A new peer's count rises from below zero. It skips zero, which means "replied".
+            missed = self._missed_pings[peer.address]
+            self._missed_pings[peer.address] = missed + 1 or 1
+            if not peer.down:
+                up[peer.address] += 1
         self._pings_since_contact.clear()
         self._pings_since_contact.update(up)
-        for peer in peers:
-            _send_ping(icmp_socket, peer.address, self._ping_id)
         unresponsive = frozenset(
             peer.network
             for peer in peers
@@ -557,6 +608,27 @@ class PeerReachabilityMonitor:
             return
         if out:
             log.info("connections_ended", command=" ".join(command), count=len(out.splitlines()))
+
+
+class TcpConnectionCounter:
+    """Reads the number of established TCP connections in a network namespace. Close it after use.
+
+    The constructor blocks, and raises OSError or `NetworkSetupError`.
+    """
+
+    def __init__(self, netns_path: str) -> None:
+        # The open file keeps showing the namespace in which it was opened.
+        self._descriptor = run_in_namespace(
+            Path(netns_path), lambda: os.open("/proc/thread-self/net/snmp", os.O_RDONLY)
+        )
+
+    def count_established(self) -> int:
+        lines = os.pread(self._descriptor, 16 << 10, 0).splitlines()
+        names, values = (line.split() for line in lines if line.startswith(b"Tcp:"))
+        return int(values[names.index(b"CurrEstab")])
+
+    def close(self) -> None:
+        os.close(self._descriptor)
 
 
 def _send_ping(icmp_socket: socket.socket, address: str, identity: bytes) -> None:

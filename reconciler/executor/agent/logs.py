@@ -37,6 +37,7 @@ from reconciler.executor.agent.logfile import (
     read_tail_with_errors,
 )
 from reconciler.executor.agent.logsearch import LogLineFilter
+from reconciler.util.ticks import sleep_until_next_tick
 
 RESPONSE_TIMEOUT_S = 10.0
 RETRY_DELAY_S = 0.02
@@ -100,7 +101,7 @@ class LogStore:
         While it is down, containers block on their output and Envoy buffers its own.
         """
         while True:
-            await asyncio.sleep(SUPERVISE_INTERVAL_S)
+            await sleep_until_next_tick(SUPERVISE_INTERVAL_S)
             with suppress(LogProcessError, OSError):
                 await self.ensure_running()
 

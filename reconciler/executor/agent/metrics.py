@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import shutil
 from array import array
 from bisect import bisect_left
@@ -18,7 +19,7 @@ import msgspec
 
 from reconciler.compat import DECODE_ERRORS
 from reconciler.errors import MillError
-from reconciler.executor.agent.logfile import LogFollower, parse_log_lines
+from reconciler.executor.agent.logfile import LOG_FILE_NAMES, LogFollower, parse_log_lines
 from reconciler.executor.agent.response_counts import (
     RecentResponseCounter,
     ResponseCountsQuery,
@@ -29,7 +30,8 @@ from reconciler.executor.rpc.peers import RpcMethod
 from reconciler.fsm.hosts import live_service_specs
 from reconciler.fsm.state import State
 from reconciler.util.clock import Clock, format_rfc3339
-from reconciler.util.files import write_private_file
+from reconciler.util.files import read_kernel_file, write_private_file
+from reconciler.util.ticks import sleep_until_next_tick
 
 STEP_DURATION_S, STEPS_PER_DAY = 300, 288
 """Time series cover one day, with a point every five minutes."""
@@ -44,6 +46,7 @@ LATENCY_BUCKETS_MS = (5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000)
 """The upper bounds of the latency histogram. Slower requests go into one more bucket."""
 UNKNOWN_HOST = ""
 """Stands for any host that no route matches, since clients can send arbitrary names."""
+_MEMINFO_RE = re.compile(r"Mem(Total|Available): +(\d+)")
 
 
 class MetricsRequest(msgspec.Struct, frozen=True):
@@ -230,7 +233,7 @@ class MetricsCollector:
             while True:
                 with contextlib.suppress(MillError, OSError):  # containerd is unavailable
                     await self.sample_container_usage()
-                await asyncio.sleep(SAMPLE_INTERVAL_S)
+                await sleep_until_next_tick(SAMPLE_INTERVAL_S)
 
     async def collect(self, request: MetricsRequest) -> NodeMetrics:
         """Return the node's current metrics."""
@@ -271,6 +274,7 @@ class MetricsCollector:
         started_ms = self._clock.wall_ms()
         follower = LogFollower(self._access_log_dir, format_rfc3339(started_ms - REPLAY_WINDOW_MS))
         while True:
+            version = _read_file_version(self._access_log_dir / LOG_FILE_NAMES[0])
             block = await asyncio.to_thread(follower.read)
             for line in parse_log_lines(block):
                 with contextlib.suppress(
@@ -288,7 +292,8 @@ class MetricsCollector:
                     )
                     if at_s * 1000 >= started_ms:
                         self.record_request(request)
-            await asyncio.sleep(0 if block else ACCESS_LOG_POLL_INTERVAL_S)
+            if not block:
+                await _wait_for_file_change(self._access_log_dir / LOG_FILE_NAMES[0], version)
 
     def record_request(self, line: AccessLogEntry) -> None:
         """Add one HTTP request from Envoy's access log to the node's traffic metrics."""
@@ -422,16 +427,29 @@ class _SavedSeries(msgspec.Struct, frozen=True):
     services: dict[str, bytes]
 
 
+def _read_file_version(path: Path) -> tuple[int, int, int] | None:
+    """Return a value that changes if the file is written or replaced, or None if it is missing."""
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_ino, status.st_size, status.st_mtime_ns
+
+
+async def _wait_for_file_change(path: Path, version: tuple[int, int, int] | None) -> None:
+    """Poll the file in the event loop, which costs far less than reading it in a thread."""
+    while True:
+        await sleep_until_next_tick(ACCESS_LOG_POLL_INTERVAL_S)
+        if _read_file_version(path) != version:
+            return
+
+
 def read_machine_usage(directory: Path) -> MachineUsage | None:
     """Return the usage of the directory's disk and of memory, or None if it cannot be read."""
     try:
         disk = shutil.disk_usage(directory)
-        meminfo = dict(
-            line.split(":", 1) for line in Path("/proc/meminfo").read_text().splitlines()
-        )
-        total, free = (
-            int(meminfo[name].split()[0]) * 1024 for name in ("MemTotal", "MemAvailable")
-        )
+        meminfo = dict(_MEMINFO_RE.findall(read_kernel_file("/proc/meminfo")))
+        total, free = int(meminfo["Total"]) * 1024, int(meminfo["Available"]) * 1024
     except (OSError, KeyError, ValueError):
         return None
     return MachineUsage(

@@ -37,6 +37,7 @@ from reconciler.executor.rpc.messages import (
     save_start_request,
 )
 from reconciler.util.aio import completes_within, wait_for_first_completed
+from reconciler.util.ticks import sleep_until_next_tick
 
 log = structlog.get_logger()
 
@@ -484,7 +485,7 @@ class AllocActor(msgspec.Struct):
     async def _watch_limits(self, read_hits: Callable[[], ResourceLimitHits]) -> None:
         """Report when the container hits a limit, which its first process may well survive."""
         while True:
-            await asyncio.sleep(LIMITS_POLL_INTERVAL_S)
+            await sleep_until_next_tick(LIMITS_POLL_INTERVAL_S)
             hits = read_hits()
             if hits != self.limit_hits:
                 self.limit_hits = hits

@@ -35,9 +35,10 @@ from reconciler.errors import MillError, Unavailable
 from reconciler.executor.containerd import clean_spawn, rpc
 from reconciler.executor.containerd.clean_spawn import MAX_OPEN_FILES
 from reconciler.language.container import CAPABILITIES
-from reconciler.util.aio import completes_within
+from reconciler.util.aio import wait_for_first_completed
 from reconciler.util.files import is_same_file, owner_only_file_opener
 from reconciler.util.processes import iter_command_lines, wait_for_exit
+from reconciler.util.ticks import sleep_until_next_tick
 
 log = structlog.get_logger()
 
@@ -386,14 +387,20 @@ class ContainerdSupervisor:
                 delay_s = min(delay_s * 2, MAX_RETRY_DELAY_S)
 
     async def _watch(self, pid: int) -> None:
-        """Check that the daemon responds, then wait until it exits or the next health check
-        is due.
-        """
-        if await asyncio.to_thread(is_daemon_responding, self._directory):
-            self._set_error("")
-        elif await asyncio.to_thread(find_daemon_pid, self._directory) == pid:
-            self._set_error(f"it is not responding (process {pid})")
-        await completes_within(HEALTH_CHECK_INTERVAL_S, wait_for_exit(pid))
+        """Check periodically that the daemon responds, until it exits."""
+        exited = asyncio.ensure_future(wait_for_exit(pid))
+        try:
+            while not exited.done():
+                if await asyncio.to_thread(is_daemon_responding, self._directory):
+                    self._set_error("")
+                elif await asyncio.to_thread(find_daemon_pid, self._directory) == pid:
+                    self._set_error(f"it is not responding (process {pid})")
+                await wait_for_first_completed(
+                    asyncio.shield(exited), sleep_until_next_tick(HEALTH_CHECK_INTERVAL_S)
+                )
+            exited.result()
+        finally:
+            exited.cancel()
 
     def _set_error(self, error: str) -> None:
         if error != self.error:

@@ -20,6 +20,7 @@ from typing import cast
 import structlog
 
 from reconciler.net.acceptor import ConnectionAcceptor
+from reconciler.util.ticks import sleep_until_next_tick
 
 log = structlog.get_logger()
 
@@ -140,7 +141,7 @@ class MutualTlsListener:
         """
         seen: set[str] = set()
         while True:
-            await asyncio.sleep(SWEEP_INTERVAL_S)
+            await sleep_until_next_tick(SWEEP_INTERVAL_S)
             if self._rejected_count:  # one summary line, so that a flood cannot fill the disk
                 log.info(
                     "door_refused", connections=self._rejected_count, last=self._last_rejection

@@ -1,0 +1,18 @@
+"""A shared schedule for periodic work, so that the loops of an idle process wake up together."""
+
+from __future__ import annotations
+
+import asyncio
+
+EARLY_WAKE_UP_S = 0.001
+"""A timer may fire this much too early. The same tick must not be waited for again."""
+
+
+async def sleep_until_next_tick(interval_s: float) -> None:
+    """Sleep until the event loop's time is the next multiple of `interval_s`.
+
+    Waking an idle process costs more than most periodic checks do. Loops that use this function,
+    with intervals that are multiples of each other, share their wake-ups.
+    """
+    now = asyncio.get_running_loop().time()
+    await asyncio.sleep(((now + EARLY_WAKE_UP_S) // interval_s + 1) * interval_s - now)
