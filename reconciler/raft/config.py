@@ -85,7 +85,8 @@ class RaftTimings(msgspec.Struct, frozen=True):
     step_down_s: float = 1.0  # a leader steps down after this long without a quorum's response
     redial_s: float = 0.3
     silence_s: float = 2.0  # an unresponsive connection or handshake is closed after this long
-    standby_ping_s: float = 60.0  # between pings on a connection that Raft does not need for now
+    voter_ping_s: float = 5.0  # how long a connection between two following voters may be idle
+    learner_ping_s: float = 60.0  # the same between a learner and a follower; no election needs it
     tick_s: float = 0.05  # the Raft thread's longest wait while any work is in progress
     reopen_s: float = 5.0  # between attempts to reopen the log after a disk failure
 

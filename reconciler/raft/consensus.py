@@ -9,7 +9,7 @@ runs in one thread, driven by `doTick`; if that raises, the node must stop.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, NoReturn
 
 import msgspec
@@ -147,16 +147,15 @@ class RaftNode(SyncObjAdapter):
     def send_heartbeat(self) -> None:
         self._SyncObj__sendAppendEntries()
 
-    def needs_connection_to(self, peer: RaftPeer) -> bool:
-        """Return True if replication or the next election depends on the connection to `peer`.
+    def peers_in_use(self) -> Collection[RaftPeer]:
+        """Return the peers with which this node exchanges Raft messages now.
 
-        While there is a leader, that excludes the connections between a learner and other
-        followers, which are most connections of a large cluster.
+        While there is a leader, followers send each other nothing.
         """
         leader = self.elections.leader
-        if leader in (None, self.members.me, peer.id):
-            return True
-        return peer in self.voters and self.members.is_voter
+        if leader is None or leader == self.members.me:
+            return self.connected_peers
+        return {RaftPeer(leader)}
 
     # Called from other threads.
 

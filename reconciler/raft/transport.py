@@ -37,6 +37,7 @@ PING = messages.TermRequest(0, (1 << 62) - 1)
 to it, and it changes nothing. Its number tells the response apart from those that Raft awaits."""
 PING_AFTER_DIALLED, PING_AFTER_ACCEPTED = 0.4, 0.6
 """Fractions of `silence_s`. They differ so that only one end of a connection normally pings."""
+_CLOSED_BY_PEER = "closed by the peer"
 _RECEIVE_BYTES = 64 << 10
 _SEND_BYTES = 256 << 10
 _FRAME_LENGTH = struct.Struct("<I")
@@ -62,6 +63,7 @@ class TlsTransport(PeerTransport):
         self._connected: dict[RaftPeer, PeerConnection] = {}
         self._dialled: dict[str, PeerConnection] = {}
         self._dialled_at: dict[str, float] = {}
+        self._closed_when_idle: set[RaftPeer] = set()
         self._partially_read: set[PeerConnection] = set()  # reading stopped at RECEIVES_PER_EVENT
 
     def reload_tls_identity(self) -> None:
@@ -160,9 +162,17 @@ class TlsTransport(PeerTransport):
         for connection in [*self._unauthenticated, *self._dialled.values()]:
             if connection.peer is None:
                 deadlines.append(connection.close_if_due(now, connection.last_received_at))
-        for peer, connection in list(self._connected.items()):
-            is_needed = self.raft.needs_connection_to(peer)
-            deadlines.append(connection.check_liveness(now, is_needed=is_needed))
+        if self._connected:
+            in_use = self.raft.peers_in_use()
+            voters = set(self.raft.voters if self.raft.members.is_voter else ())
+            for peer, connection in list(self._connected.items()):
+                if peer in in_use or connection.needs_frequent_pings:
+                    allowed_idle_s = 0.0
+                else:
+                    allowed_idle_s = (
+                        timing.voter_ping_s if peer in voters else timing.learner_ping_s
+                    )
+                deadlines.append(connection.check_liveness(now, allowed_idle_s))
         for name, member in self._members.items():
             if self._me.name > name and name not in self._dialled:
                 if now - self._dialled_at.get(name, float("-inf")) >= timing.redial_s:
@@ -218,6 +228,8 @@ class TlsTransport(PeerTransport):
         if previous is not None:
             previous.close("replaced by a newer connection")
         connection.peer = peer
+        connection.needs_frequent_pings = peer in self._closed_when_idle
+        self._closed_when_idle.discard(peer)
         self._connected[peer] = connection
         _log.info("log_peer_connected peer=%s", peer.id)
         self._onNodeConnected(peer)
@@ -236,6 +248,10 @@ class TlsTransport(PeerTransport):
         peer = connection.peer
         if peer is not None and self._connected.get(peer) is connection:
             del self._connected[peer]
+            # Version 0.5.0 never pings, and closes every connection that is idle for `silence_s`.
+            idle_s = monotonic() - connection.last_received_at
+            if reason == _CLOSED_BY_PEER and 0.75 < idle_s / self.timing.silence_s < 1.5:
+                self._closed_when_idle.add(peer)
             _log.info("log_peer_lost peer=%s why=%s", peer.id, reason)
             self._onNodeDisconnected(peer)
         elif peer is None:
@@ -291,6 +307,7 @@ class PeerConnection:
         self.peer: RaftPeer | None = None
         self.last_received_at = monotonic()
         self._pinged_at = float("-inf")
+        self.needs_frequent_pings = False
         self._tls: ssl.SSLSocket | None = None
         self._incoming, self._outgoing = bytearray(), bytearray()
         self._closed = False
@@ -321,18 +338,18 @@ class PeerConnection:
             self._run_or_close(self._flush)
         return not self._closed
 
-    def check_liveness(self, now: float, *, is_needed: bool) -> float:
+    def check_liveness(self, now: float, allowed_idle_s: float) -> float:
         """Ping an idle peer once, and close the connection if it does not respond. Return the time
         at which to check again.
 
-        A connection that Raft does not need for now may be idle for much longer. Otherwise every
+        `allowed_idle_s` delays the ping on a connection that Raft is not using. Otherwise every
         node would exchange pings with every other node all the time.
         """
         timing = self._transport.timing
         fraction = PING_AFTER_ACCEPTED if self.dialled_name is None else PING_AFTER_DIALLED
         idle_s = fraction * timing.silence_s
         if self._pinged_at < self.last_received_at:
-            ping_at = self.last_received_at + idle_s + (0 if is_needed else timing.standby_ping_s)
+            ping_at = self.last_received_at + idle_s + allowed_idle_s
             if now < ping_at:
                 return ping_at
             self._pinged_at = now
@@ -422,7 +439,7 @@ class PeerConnection:
             except ssl.SSLWantReadError:
                 return
             if not data:
-                self.close("closed by the peer")
+                self.close(_CLOSED_BY_PEER)
                 return
             self.last_received_at = monotonic()
             self._incoming += data
