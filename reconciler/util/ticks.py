@@ -14,5 +14,10 @@ async def sleep_until_next_tick(interval_s: float) -> None:
     Waking an idle process costs more than most periodic checks do. Loops that use this function,
     with intervals that are multiples of each other, share their wake-ups.
     """
+    await asyncio.sleep(time_to_next_tick_s(interval_s))
+
+
+def time_to_next_tick_s(interval_s: float) -> float:
+    """Return the seconds until the event loop's time is the next multiple of `interval_s`."""
     now = asyncio.get_running_loop().time()
-    await asyncio.sleep(((now + EARLY_WAKE_UP_S) // interval_s + 1) * interval_s - now)
+    return ((now + EARLY_WAKE_UP_S) // interval_s + 1) * interval_s - now

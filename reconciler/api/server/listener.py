@@ -32,6 +32,7 @@ from reconciler.api.server.problems import problem_response
 from reconciler.errors import Malformed
 from reconciler.executor.rpc.exec_frames import MAX_FRAME_BYTES
 from reconciler.net.acceptor import ConnectionAcceptor
+from reconciler.util.ticks import time_to_next_tick_s
 
 if TYPE_CHECKING:
     from uvicorn._types import ASGI3Application, HTTPScope
@@ -109,7 +110,7 @@ class EmbeddedUvicornServer(Server):
         while not await self.on_tick(ticks):
             ticks += 10
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(1.0):
+                async with asyncio.timeout(time_to_next_tick_s(1.0)):
                     await self._stop_requested.wait()
 
     @contextlib.contextmanager

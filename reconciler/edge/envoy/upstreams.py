@@ -114,9 +114,10 @@ _CLUSTER_DEFAULTS: dict[str, Any] = {
         "enforcing_consecutive_gateway_failure": 0,
         "enforcing_success_rate": 0,
         "enforcing_local_origin_success_rate": 0,
-        "interval": "0.5s",
+        # Every cluster has this timer, even when idle. An ejection lasts until its next run.
+        "interval": "1s",
         "base_ejection_time": "2s",
-        "max_ejection_time": "5s",
+        "max_ejection_time": "4s",
         "max_ejection_percent": 67,
     },
     # No TCP_USER_TIMEOUT: it treats a peer that does not read as dead (tcp(7)).

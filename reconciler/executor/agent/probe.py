@@ -314,7 +314,7 @@ async def _get(target: ProbeTarget, path: str, host: str, *, https: bool) -> _Pr
             ],
         )
         await loop.sock_sendall(sock, connection.send(request) or b"")
-        await loop.sock_sendall(sock, connection.send(h11.EndOfMessage()) or b"")
+        connection.send(h11.EndOfMessage())  # without a body, this produces no bytes
         while True:
             event = connection.next_event()
             if event is h11.NEED_DATA:
