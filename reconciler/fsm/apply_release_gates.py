@@ -26,7 +26,7 @@ from reconciler.fsm.transition import (
     copy_mapping_with_key,
     emit_event,
 )
-from reconciler.fsm.verified_commits import find_verified_commits
+from reconciler.fsm.verified_commits import find_verified_commits, has_workloads
 
 MAX_APPROVALS = 20
 """The number of approvals that a source keeps. Only the newest commits can still be deployed."""
@@ -49,6 +49,9 @@ def set_release_gates(state: State, command: c.SetReleaseGates) -> State:
         _check_no_cycle(state, source.name, gates.after)
     approvals = source.gate_progress.approvals if gates and gates.approval else ()
     source = replace(source, gates=gates, gate_progress=GateProgress(approvals=approvals))
+    if command.was is None and not has_workloads(state, source.name):
+        # The applied commit is exempt from gates. This one runs nothing, as with a wrong path.
+        source = replace(source, applied="")
     if source.status == "gated":
         source = replace(source, status="waiting", reason="", since_ms=state.time_ms)
     note = Note(kind="gates_set", subject=source.name, message=describe_gates(gates), by=command.by)

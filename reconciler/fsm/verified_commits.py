@@ -33,7 +33,16 @@ def find_verified_commits(state: State, name: str, now_ms: int) -> VerifiedCommi
         return VerifiedCommits(problem=f"{rolled_back} of {name} was rolled back")
     if not source.applied:
         return VerifiedCommits()
+    if not has_workloads(state, name):
+        return VerifiedCommits(problem=f"{name} runs no service or task")
     return VerifiedCommits(_replay_deploys(state, source, now_ms))
+
+
+def has_workloads(state: State, source: str) -> bool:
+    """Return True if a source owns a service or a task."""
+    return any(service.owner == source for service in state.services.values()) or any(
+        task.owner == source for task in state.tasks.values()
+    )
 
 
 def _find_rolled_back_service(state: State, source: str) -> str:

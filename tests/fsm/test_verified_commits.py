@@ -8,6 +8,7 @@ from reconciler.fsm.records import (
     Deploy,
     DeployTrigger,
     OriginKind,
+    Service,
     ServiceChange,
     Source,
     SourceHold,
@@ -37,6 +38,7 @@ def list_verified(applied: str, now_ms: int, *deploys: Deploy, watched: str = ""
     state = State(
         sources={"staging": Source(name="staging", url="", applied=applied)},
         deploys={record.id: record for record in deploys},
+        services={"web": Service(name="web", vip="", owner="staging")},
         watched=watched,
     )
     return "".join(find_verified_commits(state, "staging", now_ms).commits)
@@ -74,6 +76,11 @@ def test_rollback_withdraws_all_commits_until_the_next_deploy() -> None:
 
 def test_running_commit_counts_after_its_deploy_was_trimmed() -> None:
     assert list_verified("b", 999, deploy(0, "a")) == "ba"
+
+
+def test_source_without_workloads_verifies_nothing() -> None:
+    state = State(sources={"staging": Source(name="staging", url="", applied="a")})
+    assert find_verified_commits(state, "staging", 0).commits == ()
 
 
 def test_held_source_verifies_nothing() -> None:

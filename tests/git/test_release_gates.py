@@ -98,6 +98,20 @@ async def test_no_sync_option_opens_a_gate_except_a_bypass(
     await wait_until_gated(leader, repository.commit({"web.mill": "v3"}), "needs approval")
 
 
+async def test_commit_without_manifests_is_gated_once_the_path_is_corrected(
+    leader: LeaderHarness, repository: GitWorkTree
+) -> None:
+    commit = repository.commit({"docs/README": "", "deploy/web.mill": "v1"})
+    await leader.add_source(repository.url, path="/docs")
+    await leader.wait_for_status("synced", commit)
+    await set_gates(leader, APPROVAL)
+    commit = repository.commit({"deploy/web.mill": "v2"})
+    assert (await leader.wait_for_status("synced", commit)).applied == ""
+    corrected = Source(name="app", url="", path="/deploy")
+    await leader.ledger.propose(c.UpdateSource(source=corrected, settings=("path",)))
+    await wait_until_gated(leader, commit, "needs approval")
+
+
 async def test_retry_of_a_rolled_back_commit_waits_for_the_gates(
     leader: LeaderHarness, repository: GitWorkTree
 ) -> None:

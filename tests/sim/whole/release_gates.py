@@ -255,7 +255,8 @@ class GateScenario:
         return any(deploy.origin.commit == commit.sha for deploy in staged) and any(
             self.forge.find(deploy.origin.commit).version == commit.version
             and any(change.action != "unchanged" for change in deploy.changes)
-            and deploy.started_ms + WATCH_MS <= promotion.started_ms
+            and deploy.started_ms + (WATCH_MS if deploy.changes[0].from_revision else 0)
+            <= promotion.started_ms  # a new service has no version to go back to, so no watch
             for deploy in staged
         )
 
