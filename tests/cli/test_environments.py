@@ -42,3 +42,18 @@ async def test_manual_deploy_uses_the_environment_or_deploys_nothing(
 def test_empty_environment_name_and_seeding_all_volumes_are_rejected(offline: CliRunner) -> None:
     assert "requires a name" in offline("git", "add", "shop", "--environment", "").err
     assert "a single volume" in offline("volume", "restore", "--all", "--from", "db").err
+
+
+async def test_git_set_changes_host_and_shared_secrets(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    await upgrade_node_format(cluster.nodes[0].ledger)
+    await mill.run_async(*ADD_STAGING)
+    options = ("--environment-host", "test.example.com", "--secrets", "npm,smtp")
+    assert (await mill.run_async("git", "set", "shop-staging", *options)).code == 0
+    source = cluster.nodes[0].state.sources["shop-staging"]
+    assert (source.environment, source.environment_host, source.shared_secrets) == (
+        "staging",
+        "test.example.com",
+        ("npm", "smtp"),
+    )
