@@ -109,7 +109,7 @@ async def test_commit_without_manifests_is_gated_once_the_path_is_corrected(
     assert (await leader.wait_for_status("synced", commit)).applied == ""
     corrected = Source(name="app", url="", path="/deploy")
     await leader.ledger.propose(
-        c.UpdateSource(source=corrected, settings=("path",), preview_secret_ref="")
+        c.UpdateSource(source=corrected, settings=("path",), preview_secret_ref="", summary="path")
     )
     await wait_until_gated(leader, commit, "needs approval")
 
