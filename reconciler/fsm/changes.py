@@ -205,7 +205,8 @@ def _change_from_deploy(
     names = tuple(name for name, action in actions.items() if action != "unchanged")
     removal = bool(names) and all(actions[name] == "remove" for name in names)
     origin = deploy.origin
-    kind, summary = _describe_deploy(origin, _format_names(names), removal, preview)
+    secrets = tuple(f"secret {change.name}" for change in deploy.secrets if change.changes_value)
+    kind, summary = _describe_deploy(origin, _format_names(names or secrets), removal, preview)
     number = deploy.id.removeprefix("d-")
     return ClusterChange(
         index=int(number) if number.isdecimal() else state.index,

@@ -20,7 +20,14 @@ from msgspec.structs import replace
 
 from reconciler.compat import DECODE_ERRORS
 from reconciler.errors import MillError, NotFound
-from reconciler.fsm.records import Deploy, DeployTrigger, ManualAction, ServiceChange, TaskChange
+from reconciler.fsm.records import (
+    Deploy,
+    DeployTrigger,
+    ManualAction,
+    SecretPin,
+    ServiceChange,
+    TaskChange,
+)
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.transition import append_to_chunks, copy_mapping_with_key
 from reconciler.language.spec import Workload
@@ -78,6 +85,8 @@ class Receipt(ReceiptChainLink, frozen=True, kw_only=True, omit_defaults=True):
     origin: DeployTrigger
     changed: tuple[ReceiptChange, ...] = ()
     by_hand: tuple[ManualAction, ...] = ()
+    secrets: tuple[SecretPin, ...] = ()
+    """The declared secrets that the deploy changes, and their new versions (format 7)."""
 
 
 def append_deploy_receipt(state: State, deploy: Deploy) -> State:
@@ -131,6 +140,9 @@ def append_deploy_receipt(state: State, deploy: Deploy) -> State:
                 origin=deploy.origin,
                 changed=tuple(entry for entry in changed if entry.action != "unchanged"),
                 by_hand=tuple(state.by_hand.values()),
+                secrets=tuple(
+                    SecretPin(s.name, s.version) for s in deploy.secrets if s.changes_value
+                ),
             ),
         ),
     )

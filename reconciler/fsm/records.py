@@ -169,6 +169,13 @@ class SecretChange(Record, frozen=True, kw_only=True, since=7):
         return self.version != self.previous_version
 
     @property
+    def action(self) -> ChangeAction:
+        """What happens to the value."""
+        if not self.changes_value:
+            return "unchanged"
+        return "update" if self.previous_version else "create"
+
+    @property
     def is_new_generated_value(self) -> bool:
         return self.generated and not self.previous_version
 

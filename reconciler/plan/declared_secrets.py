@@ -29,11 +29,7 @@ class DeclaredSecretsPlan(msgspec.Struct, frozen=True):
     @property
     def rotated_names(self) -> frozenset[str]:
         """The existing secrets that get another value."""
-        return frozenset(
-            change.name
-            for change in self.changes
-            if change.changes_value and change.previous_version
-        )
+        return frozenset(change.name for change in self.changes if change.action == "update")
 
 
 def with_declared_secret_versions(
@@ -74,9 +70,7 @@ def add_secrets_to_plan(plan: DeployPlan, secrets: DeclaredSecretsPlan, state: S
         return plan
     warnings = (*secrets.warnings, *plan.warnings, *_outside_user_warnings(plan, secrets, state))
     rows = tuple(
-        SecretPlan(change.name, "update" if change.previous_version else "create")
-        for change in secrets.changes
-        if change.changes_value
+        SecretPlan(change.name, change.action) for change in secrets.changes if change.changes_value
     )
     return replace(
         plan,

@@ -169,7 +169,7 @@ def _find_previous_commit_position(state: State, history: Sequence[Deploy], sour
         if changed and deploy.origin.commit not in (*rejected, source.applied):
             return position
         changed |= any(change.action != "unchanged" for change in deploy.changes)
-        changed |= any(c.changes_value and c.previous_version > 0 for c in deploy.secrets)
+        changed |= any(change.action == "update" for change in deploy.secrets)
     raise Conflict(
         f"source {source.name} has no earlier commit to roll back to",
         hint=_deployed_commits_hint(history),

@@ -92,9 +92,8 @@ async def test_declared_secrets_rotate_roll_back_and_outlive_their_source(
     source, old, new = SourceBody(name="keys", url=repository.url), "old-plain-1", "new-plain-2"
 
     async def values_in_container() -> str:
-        return await run_mill(
-            cluster, "exec", "vault", "--", "sh", "-c", "echo $KEY; cat /password"
-        )
+        script = "echo $KEY; cat /password"
+        return await run_mill(cluster, "--quiet", "exec", "vault", "--", "sh", "-c", script)
 
     async with cluster.client("node-2") as client, cluster.client("node-3") as other_client:
 

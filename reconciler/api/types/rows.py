@@ -147,6 +147,7 @@ class DeployRecord(msgspec.Struct, frozen=True, kw_only=True):
     has no image. These four fields are absent if they do not apply.
 
     `watched_requests` is the number of requests that `watch_errors` saw, once its watch has ended.
+    `secrets` lists the declared secrets that get a new value, with their version numbers.
     """
 
     id: str
@@ -165,6 +166,7 @@ class DeployRecord(msgspec.Struct, frozen=True, kw_only=True):
     failed_for: str | UnsetType = UNSET
     build_failed: bool | UnsetType = UNSET
     watched_requests: int | UnsetType = UNSET
+    secrets: tuple[DeployService, ...] | UnsetType = UNSET
     warnings: tuple[str, ...] | UnsetType = UNSET
 
 

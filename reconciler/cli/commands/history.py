@@ -190,6 +190,10 @@ def _format_deploy_details(record: DeployRecord) -> list[str]:
     output += [f"  reverts {record.reverts}"] if record.reverts else []
     if isinstance(record.watched_requests, int):
         output.append(f"  watched   {record.watched_requests} requests for HTTP errors")
+    output += [
+        f"  secret    {secret.name}: {secret.action}, version {secret.to}"
+        for secret in record.secrets or ()
+    ]
     for service in record.services:
         revisions = (
             f" ({_format_revision(service.from_)} → {_format_revision(service.to)})"
@@ -468,6 +472,10 @@ def _format_receipts(response: ReceiptsAnswer) -> Iterator[str]:
                     else ""
                 )
                 + (f", on {', '.join(nodes)}" if nodes else "")
+            )
+        if running is None:
+            yield from (
+                f"  secret {pin.name}: version {pin.version}" for pin in entry.secrets or ()
             )
         if running is not None and deploy_origin.kind == "git":
             yield from _format_manual_overrides(response, entry)

@@ -19,7 +19,7 @@ from reconciler.fsm.apply import apply
 from reconciler.fsm.apply_restore import restore_conflict_reason
 from reconciler.fsm.codec import LogEntry, extract_backup_contents
 from reconciler.fsm.declared_secrets import state_seen_by_deploy
-from reconciler.fsm.records import Allocation, DeployFailure, DeployTrigger, Source
+from reconciler.fsm.records import Allocation, DeployFailure, DeployTrigger, Source, WorkloadMove
 from reconciler.fsm.sealing import age_key_secret_name, decrypt_secret_value, encrypt_secret_value
 from reconciler.language.preview import PreviewNamespace
 from reconciler.language.source import InvalidManifestError
@@ -235,7 +235,7 @@ async def test_route_password_changes_and_rolls_back_without_a_restart(
     text = FROM_FILE + service_manifest("web", extra='route "a.test" { auth = "api.key" }')
     old, new = (encrypt_for_fixture_key(f"api.key: joe:{word}") for word in ("old", "new"))
     await shop.push(text, old)
-    with pytest.raises(InvalidManifestError, match="the route a.test/: secret api.key"):
+    with pytest.raises(InvalidManifestError, match=r"the route a\.test/: secret api\.key"):
         await shop.admit(text, FILES[FIRST])
     assert actions(await shop.push(text, new)) == {}
     assert current_value(harness) == "joe:new"
@@ -280,7 +280,7 @@ async def test_source_writes_only_new_names_and_its_own(
     harness: AdmissionHarness, shop: SourceUnderTest
 ):
     harness.set_secret("api.key", "by hand")
-    with pytest.raises(InvalidManifestError, match="cannot write secret api.key: it was set manu"):
+    with pytest.raises(InvalidManifestError, match="it was set manually"):
         await shop.admit(FROM_FILE + WEB, FILES[FIRST])
     assert not (await shop.admit(GENERATED + WEB)).start.secrets
     harness.cluster.submit(c.AssignSecretToSource("api.key", "shop"))
@@ -294,15 +294,20 @@ async def test_source_writes_only_new_names_and_its_own(
         await blog.admit(GENERATED.replace("api.key", "git.later.webhook"))
 
 
-@pytest.mark.parametrize("block", [FROM_FILE, GENERATED])
+@pytest.mark.parametrize("first", ["shop", "blog"])
+@pytest.mark.parametrize("block", [FROM_FILE, GENERATED], ids=["from", "generate"])
 async def test_secret_follows_its_service_to_another_source_with_its_value(
-    harness: AdmissionHarness, shop: SourceUnderTest, block: str
+    harness: AdmissionHarness, shop: SourceUnderTest, block: str, first: str
 ):
     file = FILES[FIRST] if block == FROM_FILE else None
     await shop.push(block + WEB + OTHER, file)
     before = harness.cluster.state.secrets["api.key"]
+    blog = SourceUnderTest(harness, "blog")
+    harness.cluster.submit(c.RecordWorkloadMoves("shop", (WorkloadMove("web", "blog"),)))
+    if first == "shop":
+        await shop.push(OTHER)
+    assert actions(await blog.push(block + WEB, file)) == {"web": "unchanged"}
     await shop.push(OTHER)
-    await SourceUnderTest(harness, "blog").push(block + WEB, file)
     assert harness.cluster.state.secrets["api.key"] == replace(before, source="blog")
 
 

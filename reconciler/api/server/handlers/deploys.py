@@ -77,7 +77,7 @@ from reconciler.git.location import validate_branch_name
 from reconciler.language.container import attribute_granting_host_access
 from reconciler.language.limits import MAX_REPLICAS
 from reconciler.language.spec import Strategy, Workload
-from reconciler.plan.view import AlarmPlan, PlanView, ServicePlan, TaskPlan
+from reconciler.plan.view import AlarmPlan, PlanView, SecretPlan, ServicePlan, TaskPlan
 
 DEPLOY_HEADER = "mill-deploy"
 DEFAULT_DEPLOY_LIMIT, MAX_DEPLOY_LIMIT = 100, 1_000
@@ -119,6 +119,12 @@ def build_deploy_record(deploy: Deploy, now_ms: int) -> DeployRecord:
         build_failed=failed_service in unbuilt or UNSET,
         watched_requests=UNSET if deploy.watched_requests is None else deploy.watched_requests,
         warnings=deploy.warnings or UNSET,
+        secrets=tuple(
+            DeployService(s.name, s.action, s.previous_version, s.version)
+            for s in deploy.secrets
+            if s.changes_value
+        )
+        or UNSET,
     )
 
 
@@ -768,10 +774,11 @@ async def _summarize_rehearsal(ctx: RequestContext, request: DeployRequest) -> s
 
 def _summarize_plan(plan: PlanView) -> str:
     """Summarize a plan, as in "update web, create api". Unchanged items are omitted."""
-    planned: tuple[ServicePlan | TaskPlan | AlarmPlan, ...] = (
+    planned: tuple[ServicePlan | TaskPlan | AlarmPlan | SecretPlan, ...] = (
         *plan.services,
         *plan.tasks,
         *(plan.alarms or ()),
+        *(plan.secrets or ()),
     )
     actions = [f"{item.action} {item.name}" for item in planned if item.action != "unchanged"]
     return ", ".join(actions) or "no changes"

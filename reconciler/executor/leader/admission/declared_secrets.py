@@ -307,21 +307,32 @@ class _DeclaredSecretsPlanner:
     def _moves_here(self, secret: Secret) -> bool:
         """Return True if another source's secret follows a workload into this manifest.
 
-        Either source may deploy the commit that moves them first. So the workload may still belong
-        to the other source, or that source may already have dropped the block.
+        Either source may deploy the commit that moves them first. So the other source has either
+        dropped the block already, or this manifest takes over all its users of the secret.
         """
         state = self._state
         if not secret.source:
             return False
-        is_released = not is_declared_by_source(state, secret)
-        for spec in (*self._reading.manifest.services, *self._reading.manifest.tasks):
-            if not _uses_secret(spec, secret.name):
-                continue
-            record = state.services.get(spec.name) or state.tasks.get(spec.name)
-            if is_released or (record is not None and record.owner == secret.source):
-                return True
-        alarms = self._reading.manifest.alarms
-        return is_released and any(secret.name in alarm.secrets.values() for alarm in alarms)
+        manifest = self._reading.manifest
+        users = {
+            spec.name
+            for spec in (*manifest.services, *manifest.tasks)
+            if _uses_secret(spec, secret.name)
+        }
+        if not is_declared_by_source(state, secret):
+            return bool(users) or any(secret.name in a.secrets.values() for a in manifest.alarms)
+        owner_specs = [
+            *(state.live_spec(s.name) for s in state.services.values() if s.owner == secret.source),
+            *(
+                state.task_specs[t.spec_hash]
+                for t in state.tasks.values()
+                if t.owner == secret.source
+            ),
+        ]
+        owner_users = {
+            spec.name for spec in owner_specs if spec and _uses_secret(spec, secret.name)
+        }
+        return bool(owner_users) and owner_users <= users
 
     def _report_foreign_secret(self, secret: Secret, declaration: SecretDeclaration) -> None:
         if is_declared_by_source(self._state, secret):

@@ -107,7 +107,7 @@ def _check_hold(plan: DeployPlan, state: State, request: DeployRequest) -> None:
     source = state.sources.get(request.origin.source)
     if source is None or source.hold is None or not request.origin.commit:
         return
-    rotates_secret = any(c.changes_value and c.previous_version for c in plan.secrets)
+    rotates_secret = any(change.action == "update" for change in plan.secrets)
     releases_service = bool(list_moving_workloads(state, source.name) & {*source.hold.services})
     if (
         rotates_secret
