@@ -739,7 +739,9 @@ class VariableInterpolator:
             return value
 
         def on_unset(name: str) -> str:
-            if may_be_secret_variable(name) or coolify.GENERATED_SECRET_RE.match(name):
+            if recipe := coolify.describe_random_variable(name):
+                return self.project.secrets.placeholder_for_random_variable(owner, name, *recipe)
+            if may_be_secret_variable(name):
                 return self.project.secrets.placeholder_for_variable(owner, name, None)
             return variable_placeholder(name)
 

@@ -21,6 +21,7 @@ from reconciler.importers.writer import (
     OutputBlock,
     OutputValue,
     display_placeholders,
+    generated_secret_block,
     render_manifest,
     secret_setup_comments,
 )
@@ -74,7 +75,13 @@ def assemble_manifest(
         *re.findall(r"secret\(([^)]*)\)", manifest_text),
         *re.findall(r'\b(?:registry_)?auth += "(.*)"', manifest_text),
     }
-    secrets = tuple(item for item in project.secrets.by_name.values() if item.name in used)
+    needed = [item for item in project.secrets.by_name.values() if item.name in used]
+    secrets = tuple(item for item in needed if not item.generated_chars)
+    blocks[:0] = [
+        generated_secret_block(item.name, item.generated_chars)
+        for item in needed
+        if item.generated_chars
+    ]
     unset = sorted(set(re.findall(r"(?<!\$)\$\{var\.(\w+)\}", manifest_text)))
     if unset:
         block = OutputBlock(

@@ -8,8 +8,11 @@ from collections.abc import Iterable
 from reconciler.importers.writer import ImportedService, ImportProject, PublicUrl, to_mill_name
 from reconciler.importers.yaml_loader import YamlMapping, YamlNode, as_mapping, scalar_text
 
-GENERATED_SECRET_RE = re.compile(r"SERVICE_(PASSWORD(WITHSYMBOLS)?|(REAL)?BASE64|HEX)_")
-"""The start of a variable to which Coolify gives a random value."""
+_RANDOM_VARIABLE_RE = re.compile(
+    r"SERVICE_(PASSWORD(?:WITHSYMBOLS)?|(?:REAL)?BASE64|HEX)_(?:(32|64|128)_)?"
+)
+"""The start of a variable to which Coolify gives a random value, with its kind and length."""
+DEFAULT_RANDOM_LENGTH = 32
 DEFAULT_USER = "appuser"
 """Replaces the user names that Coolify generates."""
 
@@ -51,6 +54,24 @@ def assign_template_variables(
         if host := hosts.get(match[2], ""):
             project.given.setdefault(match[0], f"http://{host}" if match[1] == "URL" else host)
     return urls
+
+
+def describe_random_variable(name: str) -> tuple[int, str] | None:
+    """Return how to create the random value that a variable asks for, or None if it asks for none.
+
+    The result is a length for `generate`, or 0 and an instruction if letters and digits do not fit
+    the format. Despite its name, Coolify's BASE64 is only letters and digits.
+    """
+    match = _RANDOM_VARIABLE_RE.match(name)
+    if match is None:
+        return None
+    length = int(match[2] or DEFAULT_RANDOM_LENGTH)
+    instruction = {
+        "PASSWORDWITHSYMBOLS": f"{length} random characters, including symbols",
+        "REALBASE64": f"the output of openssl rand {length} | base64 -w0",
+        "HEX": f"the output of openssl rand -hex {length}",
+    }.get(match[1], "")
+    return 0 if instruction else length, instruction
 
 
 def convert_public_urls(service: ImportedService) -> dict[tuple[str, str], int]:

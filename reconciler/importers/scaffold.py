@@ -11,6 +11,7 @@ from reconciler.importers.writer import (
     PLACEHOLDER_END,
     PLACEHOLDER_START,
     OutputBlock,
+    generated_secret_block,
     render_manifest,
     to_mill_name,
 )
@@ -26,6 +27,8 @@ _DOCKERIGNORE_DEFAULTS = (
     ".dockerignore",
 )
 """Paths excluded from every image, mainly to keep passwords out."""
+_RANDOM_SECRET_CHARS = {"SECRET_KEY_BASE": 128}
+"""The secret variables that accept any random value, and the length to generate."""
 
 
 class ProjectScaffold(NamedTuple):
@@ -106,7 +109,12 @@ def _render_app_manifest(
     if env.attributes:
         for block in blocks:
             block.blocks.insert(0, env)
-    return render_manifest(blocks, [])
+    generated = [
+        generated_secret_block(secret, _RANDOM_SECRET_CHARS[key])
+        for key, secret in secret_names_by_variable(app, name).items()
+        if key in _RANDOM_SECRET_CHARS
+    ]
+    return render_manifest([*generated, *blocks], [])
 
 
 def _create_build_block(app: DetectedApp) -> OutputBlock:
@@ -119,6 +127,12 @@ def _create_build_block(app: DetectedApp) -> OutputBlock:
 def secret_names_by_variable(app: DetectedApp, name: str) -> dict[str, str]:
     """Map each of the app's secret environment variables to the name of its secret."""
     return {key: f"{name}.{key.lower().replace('_', '-')}" for key in app.secrets}
+
+
+def list_secrets_to_set(app: DetectedApp, name: str) -> list[str]:
+    """Return the names of the app's secrets that the cluster cannot generate."""
+    names = secret_names_by_variable(app, name)
+    return [secret for key, secret in names.items() if key not in _RANDOM_SECRET_CHARS]
 
 
 def _other_procfile_processes(directory: ProjectDirectory) -> list[tuple[str, str]]:

@@ -82,6 +82,11 @@ def format_literal(value: OutputValue) -> str:
             assert_never(value)
 
 
+def generated_secret_block(name: str, chars: int) -> OutputBlock:
+    """Return the `secret` block that makes the cluster generate a random value."""
+    return OutputBlock("secret", name, {"generate": chars})
+
+
 def _render_block(block: OutputBlock, depth: int) -> list[str]:
     indent = "  " * depth
     label = f" {_format_string(block.label)}" if block.label else ""
@@ -444,13 +449,15 @@ class ImportedSecret(msgspec.Struct, frozen=True):
     """A secret found during an import, which the user must store in the cluster before deploying.
 
     `value` is None if the files do not contain it, `origin` says where it came from, and `file`
-    names a file whose whole content is the secret.
+    names a file whose whole content is the secret. With `generated_chars`, the cluster generates a
+    value of that length instead.
     """
 
     name: str
     value: str | None
     origin: str
     file: str = ""
+    generated_chars: int = 0
 
     @property
     def secret_set_command(self) -> str:
@@ -484,6 +491,18 @@ class SecretCollector:
             origin = f"${{{name}}}" if value is None else f"{name} in .env"
             self._variables[name] = self._register(owner, name, value, origin)
         return _secret_placeholder(self._variables[name])
+
+    def placeholder_for_random_variable(self, owner: str, name: str, chars: int, hint: str) -> str:
+        """Register a variable that needs a random value as a secret, and return its placeholder.
+
+        The cluster generates `chars` characters. If that is 0, `hint` says how to create the value.
+        """
+        placeholder = self.placeholder_for_variable(owner, name, None)
+        secret_name = self._variables[name]
+        self.by_name[secret_name] = ImportedSecret(
+            secret_name, None, f"${{{name}}}: {hint}", generated_chars=chars
+        )
+        return placeholder
 
     def placeholder_for_value(
         self, owner: str, variable: str, value: str | None, origin: str

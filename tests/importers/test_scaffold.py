@@ -463,7 +463,9 @@ def test_procfile_adds_worker_service_and_release_task(tmp_path: Path) -> None:
     ]
     assert generated.services[1].command == ("sh", "-c", 'exec bundle exec sidekiq -q "a b"')
     assert [(task.name, task.run) for task in generated.tasks] == [("shop-release", "before")]
-    assert "mill secret set shop.secret-key-base" in result.output
+    assert "mill secret set" not in result.output
+    text = (project_dir / "app.mill").read_text()
+    assert 'secret "shop.secret-key-base" { generate = 128 }' in " ".join(text.split())
     assert all(
         "SECRET_KEY_BASE" in str(spec.env) for spec in (*generated.services, *generated.tasks)
     )

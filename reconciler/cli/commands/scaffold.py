@@ -312,17 +312,14 @@ def new(
 
 
 def _print_scaffold_summary(result: ProjectScaffold, directory: Path) -> None:
-    from reconciler.importers.scaffold import secret_names_by_variable
+    from reconciler.importers.scaffold import list_secrets_to_set
 
     click.echo(f"  {sanitize_line(result.name)}: {result.app.description}")
     click.echo(f"  wrote {', '.join(sorted(result.files))}")
     for guess in result.app.assumptions:
         click.echo(f"  guessed: {sanitize_line(guess)}")
     steps = [
-        *(
-            f"mill secret set {name}"
-            for name in secret_names_by_variable(result.app, result.name).values()
-        ),
+        *(f"mill secret set {name}" for name in list_secrets_to_set(result.app, result.name)),
         f"mill deploy {sanitize_line(str(directory))}",
     ]
     click.echo("  next: " + "\n        ".join(steps))
