@@ -190,6 +190,8 @@ def check_token_may_call_endpoint(endpoint: Endpoint, token: Token) -> None:
     """Raise a 403 error if the token's role, service limits or excluded rights forbid
     the endpoint.
     """
+    if endpoint.admits_secret_setters and token.sets_secrets:
+        return
     if has_permission(required_permission(endpoint), token):
         if endpoint.right is not None:
             check_token_has_right(endpoint.right, token)
@@ -202,7 +204,8 @@ def check_token_may_call_endpoint(endpoint: Endpoint, token: Token) -> None:
         )
     raise ForbiddenError(
         f"a token of role {token.role} may not {describe_endpoint_action(endpoint)}",
-        hint=f"use a token of role {endpoint.role}",
+        hint=f"use a token of role {endpoint.role}"
+        + (", or one created with --set-secrets" if endpoint.admits_secret_setters else ""),
     )
 
 

@@ -282,6 +282,8 @@ class Endpoint(msgspec.Struct, frozen=True):
     checks_service_scope: bool = False
     audit_exempt: bool = False
     right: TokenPermission | None = None
+    admits_secret_setters: bool = False
+    """Tokens that were created with `--set-secrets` may call it, whatever their role."""
     error_statuses: tuple[int, ...] = ()
 
     @property

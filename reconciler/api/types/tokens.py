@@ -26,6 +26,8 @@ class TokenBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     expires: str = ""
     name: str | UnsetType = UNSET
     without: tuple[Literal["exec", "secrets"], ...] | UnsetType = UNSET
+    set_secrets: bool | UnsetType = UNSET
+    """Lets a `read` or `deploy` token set secrets. A `deploy` token then lacks both permissions."""
     issuer: str | UnsetType = UNSET
 
 
@@ -42,6 +44,7 @@ class TokenMade(Answer, frozen=True, kw_only=True):
     name: str | UnsetType = UNSET
     login: str | UnsetType = UNSET
     without: tuple[str, ...] | UnsetType = UNSET
+    set_secrets: bool | UnsetType = UNSET
 
     def __repr__(self) -> str:
         return f"TokenMade(id={self.id!r}, token=***)"
@@ -64,6 +67,7 @@ class TokenRow(msgspec.Struct, frozen=True, kw_only=True):
     name: str | UnsetType = UNSET
     last_used: str | None = None
     without: tuple[str, ...] | UnsetType = UNSET
+    set_secrets: bool | UnsetType = UNSET
     issuer: str | UnsetType = UNSET
 
 
@@ -82,6 +86,7 @@ class WhoAsks(Answer, frozen=True, kw_only=True):
     services: tuple[str, ...]
     expires_at: str | None
     without: tuple[str, ...] | UnsetType = UNSET
+    set_secrets: bool | UnsetType = UNSET
 
 
 class Entry(Answer, frozen=True, kw_only=True):

@@ -9,6 +9,7 @@ import click
 
 from reconciler.cli import contexts
 from reconciler.cli.commands.completion import complete_context_names
+from reconciler.cli.commands.tokens import format_token_options
 from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
 from reconciler.cli.output import print_result, print_success, print_table, sanitize_line, warn
 from reconciler.errors import Conflict, NotFound
@@ -135,7 +136,7 @@ def whoami(settings: CliSettings) -> None:
     fields = {
         "Name": token.name,
         "Token ID": token.id,
-        "Role": token.role + "".join(f" --no-{right}" for right in token.without or ()),
+        "Role": token.role + format_token_options(token),
         "Services": ", ".join(token.services) or "all",
         "Expires": token.expires_at or "never",
         "Cluster": ", ".join(contexts.resolve_cluster(settings).addresses),

@@ -33,7 +33,7 @@ from reconciler.errors import Conflict, MillError, NotFound
 if TYPE_CHECKING:
     from reconciler.api.token_formats import LoginCode
     from reconciler.api.types.rows import StatusAnswer
-    from reconciler.api.types.tokens import TokenList, TokenMade, TokenRow
+    from reconciler.api.types.tokens import TokenList, TokenMade, TokenRow, WhoAsks
 
 TOKEN_HEADERS = ("ID", "ROLE", "SERVICES", "CREATED", "USED", "EXPIRES")
 
@@ -71,6 +71,12 @@ def token() -> None:
 @click.option("--no-exec", is_flag=True, help="Deny running commands in containers")
 @click.option("--no-secrets", is_flag=True, help="Deny reading the values of secrets")
 @click.option(
+    "--set-secrets",
+    is_flag=True,
+    help="With --role deploy or read: allow setting secrets, but not reading them; implies "
+    "--no-exec",
+)
+@click.option(
     "--join",
     is_flag=True,
     help="Create a join token for new machines, and print the `mill join` command",
@@ -95,6 +101,7 @@ def create(
     services: tuple[str, ...],
     no_exec: bool,
     no_secrets: bool,
+    set_secrets: bool,
     join: bool,
     uses: int | None,
     expires: str,
@@ -106,6 +113,7 @@ def create(
     Examples:
       mill token create --name alice --role admin
       mill token create --role deploy --service web > ci-token
+      mill token create --name bob --set-secrets
       mill token create --join --uses 2
 
     See also:
@@ -139,6 +147,7 @@ def create(
         expires=expires,
         name=name or UNSET,
         without=tuple(right for right, denied in denials if denied) or UNSET,
+        set_secrets=set_secrets or UNSET,
     )
     created = run_with_client(settings, lambda client: client.create_token(body))
     notice, credential = _format_created_token(created)
@@ -229,7 +238,7 @@ def _format_created_token(created: TokenMade) -> list[str]:
     """
     expiry = f" until {created.expires_at}" if created.expires_at else ""
     if created.role != "join":
-        restrictions = _format_denied_rights(created) + (
+        restrictions = format_token_options(created) + (
             f" for {', '.join(created.services)}" if created.services else ""
         )
         if created.login:
@@ -254,16 +263,17 @@ def _format_created_token(created: TokenMade) -> list[str]:
     ]
 
 
-def _format_denied_rights(token: TokenMade | TokenRow) -> str:
-    """Format the rights that a token lacks as options, such as ` --no-exec`."""
-    return "".join(f" --no-{right}" for right in token.without or ())
+def format_token_options(token: TokenMade | TokenRow | WhoAsks) -> str:
+    """Format how a token differs from its role as options, such as ` --no-exec`."""
+    granted = " --set-secrets" if token.set_secrets else ""
+    return granted + "".join(f" --no-{right}" for right in token.without or ())
 
 
 def _token_row(row: TokenRow) -> tuple[str, ...]:
     used = f"{row.used}/{row.uses}" if row.role == "join" else format_age(row.last_used)
     return (
         row.id,
-        row.role + _format_denied_rights(row),
+        row.role + format_token_options(row),
         ",".join(row.services) or "-",
         format_age(row.created_at),
         used,

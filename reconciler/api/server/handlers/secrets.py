@@ -14,6 +14,7 @@ from reconciler.api.server.endpoint import (
     find_idempotent_request_result,
     idempotent_request_id,
 )
+from reconciler.api.server.secret_permissions import check_token_may_set_secret
 from reconciler.api.types.answers import Removed
 from reconciler.api.types.rows import SecretAnswer, SecretBody, SecretList, SecretName, SecretSet
 from reconciler.compat import min_data_format_version_for
@@ -70,6 +71,7 @@ async def set_secret(ctx: RequestContext) -> Response:
         )
     body = ctx.decode_body(SecretBody)
     registries = tuple(sorted({_normalize_registry_host(host) for host in body.registries}))
+    check_token_may_set_secret(ctx.token, ctx.state, name, registries)
     if registries:
         check_all_nodes_support_format(
             min_data_format_version_for(BindSecretToRegistries(name, registries)), ctx.state
@@ -220,6 +222,7 @@ CALLS = (
         served_by="lead",
         response_type=SecretSet,
         body_type=SecretBody,
+        admits_secret_setters=True,
     ),
     Endpoint(
         "GET",

@@ -71,6 +71,8 @@ DEFAULT_JOIN_TOKEN_TTL_MS = 3_600_000
 async def create_token(ctx: RequestContext) -> Response:
     """Create a token. This response is the only place where its secret value is shown."""
     body = ctx.decode_body(TokenBody)
+    if body.set_secrets:
+        body = _restrict_secret_setter(body)
     without = _validate_excluded_rights(ctx, body)
     if body.join:
         return await _create_join_token(ctx, body)
@@ -98,9 +100,22 @@ async def create_token(ctx: RequestContext) -> Response:
         expires_ms=_compute_expiry_ms(ctx, body.expires, 0),
         name=_normalize_token_name(body.name or ""),
         without=without,
+        sets_secrets=bool(body.set_secrets),
         issuer=_validate_issuer(body),
     )
     return await _store_token_and_respond(ctx, token, secret)
+
+
+def _restrict_secret_setter(body: TokenBody) -> TokenBody:
+    """Return the request for a token that sets secrets, without the rights that would read them."""
+    if body.role not in ("deploy", "read") or body.services:
+        raise Unprocessable(
+            "--set-secrets applies only to a token of role deploy or read that is not limited to "
+            "services",
+            hint="secrets belong to the whole cluster; for an admin who may not read them, use "
+            "--role admin --no-secrets --no-exec",
+        )
+    return replace(body, without=("exec", "secrets")) if body.role == "deploy" else body
 
 
 def _validate_excluded_rights(ctx: RequestContext, body: TokenBody) -> tuple[TokenPermission, ...]:
@@ -234,6 +249,7 @@ async def _store_token_and_respond(ctx: RequestContext, token: Token, text: str)
             name=token.name or UNSET,
             login=_build_login_code(ctx, token, text) if token.name else UNSET,
             without=token.without or UNSET,
+            set_secrets=token.sets_secrets or UNSET,
         ),
         201,
     )
@@ -251,6 +267,7 @@ def _build_token_row(token: Token) -> TokenRow:
         name=token.name or UNSET,
         last_used=responses.rfc3339_or_none(token.used_ms),
         without=token.without or UNSET,
+        set_secrets=token.sets_secrets or UNSET,
         issuer=token.issuer or UNSET,
     )
 
@@ -335,6 +352,7 @@ async def show_caller_token(ctx: RequestContext) -> Response:
             services=token.services,
             expires_at=responses.rfc3339_or_none(token.expires_ms),
             without=token.without or UNSET,
+            set_secrets=token.sets_secrets or UNSET,
         )
     )
 
