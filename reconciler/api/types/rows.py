@@ -310,6 +310,8 @@ class ServiceAnswer(ServiceRow, frozen=True, kw_only=True):
     port: int | UnsetType = UNSET
     routes: tuple[RouteRow, ...] | UnsetType = UNSET
     ports: tuple[PortRow, ...] | UnsetType = UNSET
+    waiting: str | UnsetType = UNSET
+    """Why the service's `nodes`, devices or volumes leave no node for its missing replicas."""
 
 
 class ServiceList(Answer, frozen=True, kw_only=True):

@@ -601,6 +601,7 @@ def _format_service_details(service: ServiceAnswer, last: DeployRecord | None) -
         f"{service.replicas.healthy} of {service.replicas.desired} healthy",
         f"  owner        {sanitize_line(format_workload_owner(service))}",
     ]
+    output += [f"  waiting      {sanitize_line(service.waiting)}"] if service.waiting else []
     output += [
         f"  address      {sanitize_line(format_route_address(route))}"
         for route in service.routes or ()

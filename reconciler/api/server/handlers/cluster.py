@@ -40,6 +40,7 @@ from reconciler.fsm.records import ENDED_STATUSES, Allocation, Deploy, Revision,
 from reconciler.fsm.source_holds import find_commit_origin_of_revision
 from reconciler.fsm.state import State, sort_allocations_by_id
 from reconciler.plan.constraints import misplaced_service_warnings
+from reconciler.plan.volumes import start_blocked_reason
 
 MAX_ENDED_ALLOCATIONS = 100
 """How many finished allocations are shown with a service: enough to see how it fails."""
@@ -154,8 +155,20 @@ async def show_service(ctx: RequestContext) -> Response:
             port=spec.port if spec and spec.port else UNSET,
             routes=live_route_rows(state, ctx.backend, name) or UNSET,
             ports=build_listen_port_rows(state, ctx.backend.ports, name) or UNSET,
+            waiting=_describe_waiting_reason(state, name) or UNSET,
         )
     )
+
+
+def _describe_waiting_reason(state: State, name: str) -> str:
+    """Return why a service that lacks replicas has no node to start on, with a hint, or ""."""
+    spec = state.live_spec(name)
+    healthy = sum(
+        alloc.live and alloc.status == "healthy" for alloc in state.active_allocs_of_service(name)
+    )
+    if spec is None or healthy >= (1 if spec.per_node else spec.replicas):
+        return ""
+    return "; ".join(filter(None, start_blocked_reason(state, spec)))
 
 
 def build_post_deploy_watch_rows(state: State) -> tuple[WatchRow, ...]:
