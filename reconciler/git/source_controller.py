@@ -622,6 +622,7 @@ class SourceController:
         image_lost = needs_redeploy_for_lost_image(self._ledger.state, source)
         if (
             options.requires_redeploy
+            or (options.forced and last in source.quarantined)
             or (poll_state.no_cache_pending and poll_state.failed_polls)
             or (options != SyncOptions() and (image_lost or last != source.applied))
             or (image_lost and not poll_state.settled_head and last not in source.quarantined)

@@ -1,0 +1,117 @@
+"""Changing a source over HTTP and from the command line's options."""
+
+from __future__ import annotations
+
+import httpx
+import msgspec
+import pytest
+
+from reconciler.api.types.source_changes import SourceChangeBody
+from reconciler.api.types.sources import SourceBody
+from reconciler.cli.commands.source_changes import _build_change_body, change_source
+from reconciler.cli.commands.sources import add
+from reconciler.fsm import commands as c
+from reconciler.fsm.records import Preview, Source
+from tests.api.cluster import ApiTestCluster, upgrade_node_format
+
+URL = "https://git.test/team/app.git"
+
+
+@pytest.fixture
+async def admin(cluster: ApiTestCluster, api: httpx.AsyncClient) -> httpx.AsyncClient:
+    await upgrade_node_format(cluster.nodes[0].ledger)
+    await api.put("/v1/secrets/token", json={"value": "t0ken"})
+    return api
+
+
+async def change(api: httpx.AsyncClient, status: int = 200, **body: object) -> dict:
+    response = await api.put("/v1/sources/app", json=body)
+    assert response.status_code == status, response.text
+    return response.json()
+
+
+async def test_change_keeps_keys_gates_and_previews_which_follow_the_new_settings(
+    cluster: ApiTestCluster, admin: httpx.AsyncClient
+) -> None:
+    node, ssh_url = cluster.nodes[0], "git@github.com:team/app.git"
+    body = {"name": "app", "url": ssh_url, "variables": {"a": "1", "b": "2"}}
+    key = (await admin.post("/v1/sources", json=body)).json()["deploy_key"]
+    await admin.put("/v1/sources/app/previews", json={"host": "*.preview.test"})
+    await admin.put("/v1/sources/app/gates", json={"approval": True})
+    preview = Source(name="app-x", url=ssh_url, branch="x", secret_ref="git.app.key")
+    await node.ledger.propose(c.BeginPreview(preview, Preview(of="app", ref="x", slug="x")))
+    secrets = node.state.secrets
+
+    changed = await change(admin, url=URL, branch="trunk", variables={"a": None, "c": "3"})
+    assert (changed["variables"], changed["gates"]["approval"]) == ({"b": "2", "c": "3"}, True)
+    preview = node.state.sources["app-x"]
+    assert (preview.url, preview.branch, preview.secret_ref) == (URL, "x", "")
+    assert dict(preview.variables) == changed["variables"]
+    assert (await admin.get("/v1/secrets")).json()["secrets"] == [{"name": "token"}]
+
+    assert (await change(admin, url=ssh_url))["deploy_key"] == key
+    assert (node.state.secrets, node.state.sources["app-x"].secret_ref) == (secrets, "git.app.key")
+    assert "previews" in (await change(admin, 422, branch="HEAD"))["detail"]
+    assert (await admin.put("/v1/sources/app-x", json={"path": "/x"})).status_code == 409
+
+
+async def test_secrets_go_to_a_new_host_only_if_they_are_named_again(
+    admin: httpx.AsyncClient,
+) -> None:
+    forge = {"secret_ref": "token", "kind": "gitea"}
+    body = {"name": "app", "url": URL, "secret_ref": "token", "forge": forge}
+    await admin.post("/v1/sources", json=body)
+    assert "mill git set app" in (await admin.post("/v1/sources", json=body)).json()["hint"]
+    renamed = await change(admin, url="https://git.test/team/shop.git")
+    assert (renamed["secret_ref"], renamed["forge"]) == ("token", "https://git.test/api/v1")
+
+    url = "https://other.test/team/app.git"
+    assert "--secret-ref token" in (await change(admin, 422, url=url))["hint"]
+    assert "--forge-token" in (await change(admin, 422, url=url, secret_ref="token"))["hint"]
+    assert "--forge-token" in (await change(admin, 422, forge={"url": "https://x.test"}))["hint"]
+    moved = await change(admin, url=url, secret_ref="", forge=forge)
+    assert (moved["secret_ref"], moved["forge"]) == ("", "https://other.test/api/v1")
+
+
+async def test_environment_settings_and_tags_change_but_not_the_environment_name(
+    admin: httpx.AsyncClient,
+) -> None:
+    await admin.post("/v1/sources", json={"name": "app", "url": URL, "environment": "staging"})
+    changed = await change(admin, environment_host="s.test", secrets=["smtp.*"], tags="v*.*")
+    assert [changed[key] for key in ("environment_host", "secrets", "tags")] == [
+        "s.test",
+        ["smtp.*"],
+        "v*.*",
+    ]
+    assert "tags" not in await change(admin, branch="trunk")
+    assert "rename" in (await change(admin, 422, environment="qa"))["detail"]
+    for invalid in ({"branch": "-x"}, {"path": "/../x"}, {"poll": "1ms"}, {"secret_ref": "nope"}):
+        await change(admin, 422, **invalid)
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "https://ada:123/hunter2@git.test/app",
+        "https://a/hunter2@git.test/app",
+        "ssh://a:1/hunter2@h/x",
+    ],
+)
+async def test_url_with_a_slash_in_its_password_is_rejected_without_quoting_it(
+    admin: httpx.AsyncClient, url: str
+) -> None:
+    added = await admin.post("/v1/sources", json={"name": "app", "url": url})
+    assert (added.status_code, "hunter2" in added.text) == (422, False)
+    await admin.post("/v1/sources", json={"name": "app", "url": "https://git.test/@ada/app"})
+    assert "hunter2" not in str(await change(admin, 422, url=url))
+
+
+def test_every_setting_of_a_new_source_can_be_given_to_git_set() -> None:
+    assert {*SourceBody.__struct_fields__} - {"name"} == {*SourceChangeBody.__struct_fields__}
+    options = {param.name for param in change_source.params}
+    assert {param.name for param in add.params} <= options
+    special = {"pairs": ("a=1",), "no_rewrites": True, "privileged": True, "object_format": "sha1"}
+    given = {p.name: special.get(p.name, "") for p in add.params[1:] if p.expose_value}
+    body = msgspec.to_builtins(_build_change_body({**given, "unset_var": ("b",)}))
+    assert body.keys() == {*SourceChangeBody.__struct_fields__} - {"services", "hosts"}
+    assert body["variables"] == {"a": "1", "b": None}
