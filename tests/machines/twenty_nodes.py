@@ -219,19 +219,24 @@ class ClusterProof:
 
         The ingress cannot repeat those, because the replica may have acted on them.
         """
-        if not failed:
+        if not self.load.lost:
+            assert not failed, failed[:5]
             return
-        assert self.load.lost, failed[:5]
-        output = self.machines.mill(self.via, "logs", "--access", "web", "--since", "10m")
+        # The command fails for the lost machines, after it has printed the lines of the others.
+        output = self.machines.run_mill(
+            self.via, "logs", "--access", "web", "--since", "10m"
+        ).stdout
         lines = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
         allocs = {line["path"]: line.get("alloc") for line in lines}
+        assert self._lost_allocs & set(allocs.values()), "no request ever reached a lost replica"
         unexplained = [
             (request, allocs.get(request.path))
             for request in failed
             if request.method != "POST" or allocs.get(request.path) not in self._lost_allocs
         ]
         assert not unexplained, unexplained[:5]
-        report("  each failed request was a POST that had been sent to a lost machine")
+        if failed:
+            report("  each failed request was a POST that had been sent to a lost machine")
 
     def _check_no_write_lost(self) -> None:
         """Check that the cluster, and then each node's own state, has all acknowledged writes."""

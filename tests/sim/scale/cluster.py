@@ -29,6 +29,7 @@ from reconciler.executor.leader.loops import LeaderLoops
 from reconciler.executor.leader.nodes.controller import DriftCorrectionRecorder, NodeVersionRecorder
 from reconciler.executor.leader.nodes.devices import NodeDeviceRecorder
 from reconciler.executor.leader.nodes.membership import MembershipController
+from reconciler.executor.leader.nodes.operations import NodeOperations
 from reconciler.executor.leader.rehearsal.fakes import (
     RuntimeOperation,
     SimAgentServer,
@@ -39,7 +40,7 @@ from reconciler.executor.leader.rehearsal.fakes import (
     SimRuntime,
     serve,
 )
-from reconciler.executor.requests import DeployRequest
+from reconciler.executor.requests import DeployRequest, DrainStep
 from reconciler.executor.rpc.messages import (
     AgentReport,
     AgentRequest,
@@ -256,6 +257,16 @@ class LargeSimCluster(SimRaftCluster):
         deploy_id = self._run_on_leader(self._deploys.start(request, ignore_progress))
         self.run_until(lambda: self.state.deploys[deploy_id].is_finished, "a deploy")
         return self.state.deploys[deploy_id]
+
+    def drain(self, node: str) -> None:
+        """Drain a node, and follow its progress to the end as `mill drain` does."""
+
+        async def follow_drain() -> list[DrainStep]:
+            operations = NodeOperations(self.leader.ledger)
+            return [step async for step in operations.drain(node, int(MAX_WAIT_S * 1000))]
+
+        last_step = self._run_on_leader(follow_drain())[-1]
+        assert last_step.phase == "done", last_step
 
     def run_for(self, duration_s: float) -> None:
         """Advance the simulation by a fixed time."""

@@ -31,11 +31,12 @@ from tests.sim.whole.run import fail_on_logged_errors
 REPLICAS = 5
 SETTLE_S = 0.5
 """The simulated time after a deploy that still counts towards its cost."""
-FIRST_DEPLOY, UPDATE_ONE, IDLE_SECOND, UPDATE_ALL = PHASES = (
+FIRST_DEPLOY, UPDATE_ONE, IDLE_SECOND, UPDATE_ALL, DRAIN = (
     "first deploy",
     "update of one service",
     "idle second",
     "update of all services",
+    "drain of one node",
 )
 COSTS = ("messages", "bytes", "leader", "apply", "edge")
 """`leader` is the work of the leader's loops and Raft. Every node, the leader too, also does the
@@ -109,10 +110,14 @@ def measure_costs(
     allocations: int,
     *,
     count_lines: bool = False,
-    idle_s: float = 10.0,
+    quick: bool = False,
     report: Callable[[str, dict[str, float]], None] = lambda _phase, _costs: None,
 ) -> ClusterCosts:
-    """Simulate all phases at one size, and `report` the costs of each as it ends."""
+    """Simulate all phases at one size, and `report` the costs of each as it ends.
+
+    `quick` shortens the idle phase and omits the drain.
+    """
+    idle_s = 1.0 if quick else 10.0
     meter, costs = CostMeter(count_lines=count_lines), ClusterCosts(nodes, allocations)
     first, second = (make_services(allocations // REPLICAS, version) for version in (1, 2))
 
@@ -133,6 +138,9 @@ def measure_costs(
             world.run_for(idle_s)
         with phase(UPDATE_ALL):
             deploy_and_verify(world, second)
+        if not quick:
+            with phase(DRAIN):
+                world.drain(world.machines[-1].name)
         costs.largest_entry_bytes = world.largest_entry_bytes
         costs.snapshot_bytes = len(encode_state_snapshot(world.state))
     return costs
@@ -148,7 +156,7 @@ def find_excessive_growth(
     """
     factor = large.allocations / small.allocations
     problems = []
-    for phase in PHASES:
+    for phase in small.phases:
         for cost, tolerance in tolerances.items():
             is_replicated = cost == "bytes" and phase in (FIRST_DEPLOY, UPDATE_ALL)
             copies = (large.nodes - 1) / (small.nodes - 1) if is_replicated else 1.0

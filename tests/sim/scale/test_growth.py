@@ -10,7 +10,7 @@ from tests.sim.whole.world import member
 
 def test_executed_lines_messages_and_bytes_grow_no_faster_than_the_cluster() -> None:
     small, large = (
-        measure_costs(nodes, 15 * nodes, count_lines=True, idle_s=1.0) for nodes in (3, 9)
+        measure_costs(nodes, 15 * nodes, count_lines=True, quick=True) for nodes in (3, 9)
     )
     assert all(costs["leader"] and costs["messages"] for costs in small.phases.values())
     assert find_excessive_growth(small, large, LINE_TOLERANCES) == []

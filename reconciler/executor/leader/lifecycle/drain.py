@@ -16,6 +16,7 @@ import structlog
 
 from reconciler.errors import Conflict, MillError
 from reconciler.executor.leader.agent_pool import AgentPool
+from reconciler.executor.leader.lifecycle.pacing import pause_between_passes_s
 from reconciler.fsm import commands as c
 from reconciler.fsm.records import Allocation
 from reconciler.fsm.state import State
@@ -100,6 +101,8 @@ class DrainController(msgspec.Struct):
             except ProposalRejectedError as error:
                 log.info("command_refused", reason=error.what)
             if self._may_have_moves or draining_nodes(state):
+                if pause_s := pause_between_passes_s(state):
+                    await asyncio.sleep(pause_s)
                 await self.agents.wait_for_change(state, next_report, POLL_INTERVAL_S)
             else:
                 await self.ledger.wait_for_change(state)  # only a log entry starts a drain

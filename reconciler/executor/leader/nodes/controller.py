@@ -13,6 +13,7 @@ import structlog
 from reconciler.compat import copy_shared_fields
 from reconciler.errors import MillError
 from reconciler.executor.leader.agent_pool import AgentConnection, AgentPool
+from reconciler.executor.leader.lifecycle.pacing import pause_between_passes_s
 from reconciler.executor.leader.nodes.report_polling import wait_until_reported
 from reconciler.executor.requests import DrainStep
 from reconciler.executor.rpc.messages import DriftCorrection
@@ -23,7 +24,7 @@ from reconciler.fsm.apply_nodes import (
     node_public_key,
 )
 from reconciler.fsm.commands import RecordDrift
-from reconciler.fsm.records import persistent_volumes
+from reconciler.fsm.records import Allocation, persistent_volumes
 from reconciler.fsm.state import State
 from reconciler.ledger.ledger import Ledger
 from reconciler.plan.drain import (
@@ -60,6 +61,7 @@ class _DrainReporter(msgspec.Struct):
     )  # allocation → its replacement's node
     _warned: set[str] = msgspec.field(default_factory=set)
     _was_leader: bool = False
+    _next_capacity_check_at: float = 0.0
 
     async def steps(self) -> AsyncIterator[DrainStep]:
         self._started_at = self._now()
@@ -77,6 +79,8 @@ class _DrainReporter(msgspec.Struct):
             state = await self._next_state(state)
 
     async def _next_state(self, seen: State) -> State:
+        if pause_s := pause_between_passes_s(seen):
+            await asyncio.sleep(pause_s)
         remaining_s = self.timeout_s - (self._now() - self._started_at)
         await completes_within(
             max(0.0, min(DRAIN_POLL_INTERVAL_S, remaining_s)), self.ledger.wait_for_change(seen)
@@ -150,13 +154,11 @@ class _DrainReporter(msgspec.Struct):
         for name in sorted(services_being_deployed(state) & set(self._remaining.values())):
             deploy = state.running_deploy_for(name)
             yield f"{name}: will move after {deploy.id if deploy else 'its deploy'} has finished"
-        for alloc in next_allocs_to_move(state):
+        for alloc in self._allocs_due_for_capacity_check(state):
             spec = state.spec_of_alloc(alloc)
             if spec is not None and (spec.per_node or persistent_volumes(spec)):
                 continue  # it stops here last, or follows its volume
-            if alloc.node == self.name and not isinstance(
-                shortage := find_replacement_node(state, alloc), str
-            ):
+            if not isinstance(shortage := find_replacement_node(state, alloc), str):
                 missing = shortage.text.partition(": ")[2]
                 yield (
                     f"{alloc.service}: no other node has capacity for {alloc.id}: {missing}. It "
@@ -179,6 +181,17 @@ class _DrainReporter(msgspec.Struct):
             and self._now() - self._started_at >= LEADER_TRANSFER_TIMEOUT_S
         ):
             yield f"{self.name} is still the leader: no other node can take over leadership now"
+
+    def _allocs_due_for_capacity_check(self, state: State) -> list[Allocation]:
+        """Return the node's next allocations to move, unless they were checked a moment ago.
+
+        Finding a node for each of them takes a pass over all allocations of the cluster.
+        """
+        if self._now() < self._next_capacity_check_at:
+            return []
+        allocs = [alloc for alloc in next_allocs_to_move(state) if alloc.node == self.name]
+        self._next_capacity_check_at = self._now() + len(allocs) * pause_between_passes_s(state)
+        return allocs
 
     def _final_step(self, state: State) -> DrainStep | None:
         elapsed = self._now() - self._started_at
