@@ -90,6 +90,8 @@ def _with_settings(state: State, source: Source, values: Mapping[str, object]) -
     if changed & MANIFEST_SETTINGS:
         # Admission still rejects the very versions that were rolled back.
         source = replace(source, quarantined=())
+    if "url" in changed:  # another repository may use the same tag names for other commits
+        source = replace(source, seen_tags=())
     if changed & HISTORY_SETTINGS:
         source = replace(source, head="", rewritten="", rewritten_ms=0, history_changed=True)
     if source.status == "suspended" or source.hold is not None:

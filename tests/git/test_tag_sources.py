@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.errors import Unprocessable
 from reconciler.fsm import commands as c
@@ -113,6 +114,30 @@ async def test_failed_tag_that_is_deleted_no_longer_blocks_lower_tags(
     git(repository.directory, "tag", "-d", "v9.0.0")
     await leader.wait_for_status("synced", first)
     await leader.wait_for_status("synced", release(repository, "v1.0.1", "ok2"))
+
+
+async def test_changed_pattern_or_repository_allows_a_lower_tag(
+    leader: LeaderHarness, repository: GitWorkTree, tmp_path: Path
+) -> None:
+    async def change(**settings: str) -> None:
+        source = replace(leader.app_source, **settings)
+        await leader.ledger.propose(
+            c.UpdateSource(
+                source=source, settings=tuple(settings), preview_secret_ref="", summary=""
+            )
+        )
+
+    first = release(repository, "v1.0.0", "ok1")
+    mistake = release(repository, "v9.0.0", "ok9")
+    await leader.add_source(repository.url, tags=PATTERN)
+    await leader.wait_for_status("synced", mistake)
+    await change(tags="v1.*.*")
+    await leader.wait_for_status("synced", first)
+    other = GitWorkTree(tmp_path / "other")
+    same_tag = release(other, "v1.0.0", "other")
+    await change(url=other.url)
+    await leader.wait_for_status("synced", same_tag)
+    assert leader.live_images == {"web": "other"}
 
 
 async def test_unsigned_commit_of_a_tag_is_rejected_if_signatures_are_required(

@@ -19,7 +19,8 @@ from reconciler.executor.leader.admission.image_resolver import (
     resolve_images,
 )
 from reconciler.executor.requests import DeployRequest
-from reconciler.fsm.records import DeployTrigger
+from reconciler.fsm import commands as c
+from reconciler.fsm.records import DeployTrigger, Source
 from reconciler.fsm.state import State
 from reconciler.oci.registry_session import ImagePullError
 from tests.executor.admission_harness import AdmissionHarness, decrypt_secret, service_manifest
@@ -215,3 +216,11 @@ async def test_image_missing_from_backup_is_used_once_pushed_again(harness: Admi
     assert await moved_tag_warnings([web], harness.cluster.state, resolve_pushed, None) == (), (
         "it keeps none"
     )
+
+
+async def test_follow_is_rejected_for_a_source_that_follows_tags(harness: AdmissionHarness) -> None:
+    harness.cluster.submit(c.PutSource(Source(name="release", url="file:///app", tags="v*")))
+    text = service_manifest(image="registry.example.com/web:1.4.0", extra='  follow = "1.4.*"')
+    ((line, _, message),) = await harness.expect_problems(text, owner="release")
+    assert line == 5
+    assert "source release follows tags" in message
