@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 import structlog
 
+from reconciler.edge.batching import BATCH_DELAY_S, only_starts_new_services
 from reconciler.edge.dns import messages
 from reconciler.edge.envoy.process import EnvoyError, EnvoyProcess
 from reconciler.edge.envoy.raw_ports import PORT_NAME_PREFIX, RawPortTracker, raw_port_resource_name
@@ -218,6 +219,7 @@ class EdgeController:
             if served:
                 self._confirm(state)
             state = await self._wait_for_change(ledger, state)
+            state = await self._batch_new_replicas(ledger, attempted, state)
             if self._republish.is_set() or (not served and self._consume_due_retry()):
                 self._republish.clear()
                 attempted, served = state, await self._publish_all(state)
@@ -226,6 +228,21 @@ class EdgeController:
             elif served and self._promotion_delay_s() == 0:
                 self._builder.certificate_slots.promote()
                 served = await self._publish(state, self._publish_envoy(state))
+
+    async def _batch_new_replicas(self, ledger: Ledger, published: State, state: State) -> State:
+        """Wait up to BATCH_DELAY_S while the only unpublished changes are replicas of new services,
+        and return the newest state.
+        """
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(BATCH_DELAY_S):
+                while (
+                    not self._republish.is_set()
+                    and published.allocations is not state.allocations
+                    and _has_same_inputs_except_allocations(published, state)
+                    and only_starts_new_services(published, state)
+                ):
+                    state = await ledger.wait_for_change(state)
+        return state
 
     def _promotion_delay_s(self) -> float | None:
         """Return the seconds until new TLS certificates may move from their temporary Envoy secrets
@@ -417,9 +434,12 @@ def _has_same_edge_inputs(a: State, b: State) -> bool:
 
     States share their unchanged parts, so comparing by identity is enough.
     """
+    return a.allocations is b.allocations and _has_same_inputs_except_allocations(a, b)
+
+
+def _has_same_inputs_except_allocations(a: State, b: State) -> bool:
     return (
         a.services is b.services
-        and a.allocations is b.allocations
         and a.runs is b.runs
         and a.specs is b.specs
         and a.secrets is b.secrets

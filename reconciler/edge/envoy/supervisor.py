@@ -287,13 +287,13 @@ class EnvoySupervisor:
         restarted agent knows what Envoy may already have.
 
         The file is written first, so it is never behind Envoy. There is no fsync, because a power
-        failure also stops Envoy.
+        failure also stops Envoy. It is overwritten with one write of a fixed size, because ext4
+        flushes a file that replaces another.
         """
-        temporary = self._index_path.with_suffix(".new")
         try:
-            temporary.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            temporary.write_text(str(index))
-            temporary.replace(self._index_path)
+            self._index_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            with open(os.open(self._index_path, os.O_WRONLY | os.O_CREAT, 0o600), "w") as file:
+                file.write(f"{index:020}")
         except OSError as error:
             # A full disk must not stop traffic. At worst, a restarted agent publishes too early.
             log.warning("edge_index_not_kept", reason=str(error), at=str(self._index_path))
