@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_cluster import workloads_and_sources_using_secret
 from reconciler.fsm.apply_deploys import find_reverted_deploy
 from reconciler.fsm.apply_volumes import (
     containers_using_volumes,
@@ -14,6 +15,7 @@ from reconciler.fsm.apply_volumes import (
     deploy_using_volumes,
     services_using_volumes,
 )
+from reconciler.fsm.declared_secrets import is_generated_for_preview
 from reconciler.fsm.events import Note
 from reconciler.fsm.records import (
     BRANCH_REF_PREFIX,
@@ -563,7 +565,7 @@ def begin_preview(state: State, command: c.BeginPreview) -> State:
 
 
 def end_preview(state: State, command: c.EndPreview) -> State:
-    """Remove a preview and its volumes.
+    """Remove a preview, its volumes and the secrets that it generated.
 
     This is the only way in which data is deleted without a user naming it, so only volumes that are
     recorded as created for this preview are deleted.
@@ -607,6 +609,13 @@ def end_preview(state: State, command: c.EndPreview) -> State:
             volumes[record.name] = replace(record, node="", folder="", filled=False, copies=copies)
         else:
             del volumes[record.name]
+    own_secrets = [
+        secret.name
+        for secret in state.secrets.values()
+        if secret.source == name
+        and is_generated_for_preview(state, secret)
+        and not workloads_and_sources_using_secret(state, secret.name)
+    ]
     without_snapshots = [
         volume_name
         for volume_name in names
@@ -618,6 +627,6 @@ def end_preview(state: State, command: c.EndPreview) -> State:
         backups=copy_mapping_without_keys(state.backups, *without_snapshots),
         sources=copy_mapping_without_keys(state.sources, name),
         previewed=copy_mapping_without_keys(state.previewed, name),
-        secrets={key: secret for key, secret in state.secrets.items() if secret.source != name},
+        secrets=copy_mapping_without_keys(state.secrets, *own_secrets),
     )
     return emit_event(state, "", Note(kind="preview_ended", subject=name))

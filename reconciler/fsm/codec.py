@@ -26,6 +26,7 @@ from reconciler.compat import (
 from reconciler.errors import Conflict, Unprocessable
 from reconciler.fsm.apply_backups import volume_lineage
 from reconciler.fsm.commands import AnyCommand, RestoreState, StoreSpec
+from reconciler.fsm.declared_secrets import is_generated_for_preview
 from reconciler.fsm.images import PushedImage
 from reconciler.fsm.records import (
     CLUSTER_BACKUP_KEY,
@@ -311,7 +312,7 @@ def extract_backup_contents(state: State) -> BackupContents:
         secrets={
             name: secret
             for name, secret in sorted(state.secrets.items())
-            if secret.source not in state.previewed
+            if not is_generated_for_preview(state, secret)
         },
         sources={
             name: _suspend_source(s)

@@ -31,6 +31,14 @@ def is_declared_by_source(state: State, secret: Secret) -> bool:
     return bool(secret.file) and secret.source in state.sources
 
 
+def is_generated_for_preview(state: State, secret: Secret) -> bool:
+    """Return True if a preview generated the secret for itself.
+
+    The suffix excludes the secrets of a removed source that had the preview's name.
+    """
+    return secret.source in state.previewed and secret.name.endswith(f"-{secret.source}")
+
+
 def reject_manual_change_of_declared_secret(state: State, name: str, action: str) -> None:
     """Raise CommandRejectedError if only a commit may change the secret."""
     secret = state.secrets.get(name)

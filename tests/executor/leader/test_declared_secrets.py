@@ -12,6 +12,7 @@ from reconciler.errors import MillError, Unprocessable
 from reconciler.executor.leader.admission.admit import AdmittedDeploy
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
 from reconciler.executor.leader.admission.git_deploy_guards import VersionAlreadyRolledBackError
+from reconciler.executor.leader.previews import preview_namespace
 from reconciler.executor.leader.start_request import alloc_start_request, image_pull_request_for
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
@@ -19,7 +20,15 @@ from reconciler.fsm.apply import apply
 from reconciler.fsm.apply_restore import restore_conflict_reason
 from reconciler.fsm.codec import LogEntry, extract_backup_contents
 from reconciler.fsm.declared_secrets import state_seen_by_deploy
-from reconciler.fsm.records import Allocation, DeployFailure, DeployTrigger, Source, WorkloadMove
+from reconciler.fsm.records import (
+    Allocation,
+    DeployFailure,
+    DeployTrigger,
+    Preview,
+    PreviewSettings,
+    Source,
+    WorkloadMove,
+)
 from reconciler.fsm.sealing import age_key_secret_name, decrypt_secret_value, encrypt_secret_value
 from reconciler.language.preview import PreviewNamespace
 from reconciler.language.source import InvalidManifestError
@@ -361,6 +370,35 @@ async def test_preview_generates_its_own_value_unless_the_secret_is_allowed(
         await preview.push(FROM_FILE + WEB, FILES[SECOND], preview=namespace)
     assert re.fullmatch("[A-Za-z0-9]{32}", live_value(harness, "web-own"))
     assert live_value(harness, "web-allowed") == current_value(harness) == FIRST
+
+
+async def test_secret_of_a_preview_is_not_backed_up_and_ends_with_it(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    cluster, earlier_source = harness.cluster, SourceUnderTest(harness, "shop-pay")
+    await earlier_source.push(GENERATED)
+    cluster.submit(c.RemoveSource("shop-pay"))
+    cluster.submit(c.SetPreviews("shop", PreviewSettings(host="preview.test")))
+    source = Source(name="shop-pay", url="file:///shop", branch="pay")
+    cluster.submit(c.BeginPreview(source, Preview(of="shop", ref="refs/heads/pay", slug="pay")))
+    namespace = preview_namespace(cluster.state, "shop-pay")
+    await earlier_source.push(GENERATED + WEB, preview=namespace)
+    kept = cluster.state.secrets.keys() - {"api.key-shop-pay"}
+    assert "api.key" in kept < cluster.state.secrets.keys()
+    assert extract_backup_contents(cluster.state).secrets.keys() == kept
+    await earlier_source.push("")
+    assert cluster.submit(c.EndPreview("shop-pay")).secrets.keys() == kept
+
+
+async def test_certificate_of_an_environment_is_stored_under_its_own_name(
+    harness: AdmissionHarness,
+):
+    staging = SourceUnderTest(harness, "staging", environment="qa", environment_host="qa.test")
+    text = 'secret "shop.crt" { from = "secrets.yaml" }\n' + service_manifest(
+        "web", extra='route "a.test" { tls_secret = "shop" }'
+    )
+    with pytest.raises(InvalidManifestError, match=r"the route qa\.test/: secret shop-qa\.crt"):
+        await staging.admit(text, encrypt_for_fixture_key("shop.crt: not a certificate"))
 
 
 async def test_age_key_is_kept_in_backups_and_when_the_source_is_added_again(

@@ -340,8 +340,9 @@ class _DeclaredSecretsPlanner:
             hint = "use another name, or remove this block to use that source's value"
         else:
             owner = f"belongs to source {secret.source}" if secret.source else "was set manually"
-            hint = f"use another name, or have an admin run: mill secret assign {secret.name} "
-            hint += self._source
+            # A source's status shows only the message, and this fix is hard to guess.
+            owner += f"; an admin can allow it: mill secret assign {secret.name} {self._source}"
+            hint = "run that command, or use another name"
         self._report(
             declaration,
             f"source {self._source} cannot write secret {secret.name}: it {owner}",

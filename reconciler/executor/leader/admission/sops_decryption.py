@@ -51,7 +51,7 @@ def _decrypt_data_key(file: SopsFile, private_key: str) -> bytes:
     public_key = age_public_key(private_key)
     if public_key not in file.data_keys:
         raise SopsFileError(
-            f"it is not encrypted for this source's age key, {public_key}",
+            f"it is not encrypted for this source's age key, {public_key} (see mill git key)",
             hint="add that key to the recipients in .sops.yaml, then run: sops updatekeys FILE",
         )
     data_key = decrypt_age_message(private_key, file.data_keys[public_key])
