@@ -72,6 +72,7 @@ soak: $(STAMP)
 	$(BIN)/python -m tests.sim.soak --goal 10000
 	$(BIN)/python -m tests.sim.whole.good_deploys
 	$(BIN)/python -m tests.sim.whole.release_gates
+	$(BIN)/python -m tests.sim.whole.workload_moves
 	$(BIN)/python -m tests.sim.scale.growth
 	$(BIN)/python -m tests.proof.rounds --rounds 50
 	$(BIN)/python -m tests.proof.pushes

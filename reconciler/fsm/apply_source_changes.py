@@ -102,12 +102,14 @@ def _with_settings(state: State, source: Source, values: Mapping[str, object]) -
 def record_workload_moves(state: State, command: c.RecordWorkloadMoves) -> State:
     """Replace the list of services and tasks that a source keeps running for other sources."""
     source = require_source(state, command.source)
-    for move in command.moves:
-        if move not in source.moves:
-            message = f"{move.workload} to source {move.receiver}"
-            state = emit_event(
-                state, "", Note(kind="source_released", subject=source.name, message=message)
-            )
+    message = ", ".join(
+        f"{move.workload} to source {move.receiver}"
+        for move in command.moves
+        if move not in source.moves
+    )
+    if message:  # a log entry has at most one event
+        note = Note(kind="source_released", subject=source.name, message=message)
+        state = emit_event(state, "", note)
     source = replace(
         source,
         moves=command.moves,

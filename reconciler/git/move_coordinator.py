@@ -147,11 +147,18 @@ class MoveCoordinator:
             or is_same_repository(owner.url, other.url)
             or f"source {owner.name}" in other.reason  # it waits for a workload of this owner
         ]
+        # The owner's own head counts too: the move may be reverted before its commit is deployed.
+        candidates += [owner] if candidates else []
         declarations = await asyncio.gather(
             *(self._read_declared_names(other, owner) for other in candidates)
         )
         ranked = sorted(
-            zip(candidates, declarations, strict=True), key=lambda pair: pair[1] is None
+            (
+                (source, declared)
+                for source, declared in zip(candidates, declarations, strict=True)
+                if source is not owner or declared is not None
+            ),
+            key=lambda pair: pair[1] is None,
         )
         moves = []
         for name in sorted(names):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from tests.api.cluster import ApiTestCluster
+from msgspec.structs import replace
+
+from tests.api.cluster import ApiTestCluster, complete_deploy
 from tests.cli.conftest import CliRunner
 
 
@@ -43,3 +45,16 @@ async def test_folder_is_validated_listed_and_removed(
         assert message in result.err
     assert (await offline.run_async("folder", "remove", "media")).code == 0
     assert "not found" in (await offline.run_async("folder", "remove", "media")).err
+
+
+async def test_service_shows_why_no_node_matches_its_constraint(
+    offline: CliRunner, two_node_cluster: ApiTestCluster
+) -> None:
+    offline.address = two_node_cluster.nodes[1].url
+    await complete_deploy(two_node_cluster)
+    assert "waiting" not in (await offline.run_async("services", "web")).out
+    for machine, _, _ in two_node_cluster.log.nodes.values():
+        specs = {key: replace(spec, nodes=("gpu",)) for key, spec in machine.state.specs.items()}
+        machine.state = replace(machine.state, specs=specs, allocations={})
+    shown = await offline.run_async("services", "web")
+    assert "gpu" in shown.out.partition("  waiting  ")[2].splitlines()[0], shown.out

@@ -8,6 +8,7 @@ import pytest
 import pytest_asyncio
 
 from reconciler.executor.leader.admission.parser_pool import ParserPool
+from reconciler.fsm import commands as c
 from reconciler.git.decide import SyncOptions
 from reconciler.git.forkserver import GitForkServer
 from reconciler.git.poll import RepositoryPoller
@@ -108,6 +109,22 @@ async def test_service_survives_failing_receiver_until_no_source_declares_it(
         await node.admission.api.delete("/v1/sources/sites")
         node.controller.sync_now("shop")
         await node.wait_until(lambda state: "blog" not in state.services)
+
+
+async def test_service_stays_if_its_move_is_reverted_while_the_owner_is_gated(
+    node: AdmittingLeader, repository: GitWorkTree
+) -> None:
+    async with node.leading():
+        blog = await add_shop_and_sites(node, repository)
+        await node.controller.suspend("sites")
+        await node.sync("shop", move_blog(repository))
+        await node.admission.api.put("/v1/sources/shop/gates", json={"approval": True})
+        head = repository.commit({"sites/blog.mill": None, "shop/blog.mill": BLOG})
+        await node.sync("shop", head, "gated")
+        assert not node.state.sources["shop"].redeploy_index
+        await node.ledger.propose(c.ApproveCommit("shop", head, "ada"))
+        source = await node.sync("shop", head)
+    assert (node.identity_of("blog"), source.moves) == (blog, ())
 
 
 async def test_source_takes_only_services_that_are_released_and_within_its_limits(

@@ -1,0 +1,18 @@
+"""Tests of `mill git set`."""
+
+from __future__ import annotations
+
+from tests.api.cluster import ApiTestCluster
+from tests.cli.conftest import CliRunner
+
+
+async def test_git_set_changes_only_the_given_options(
+    offline: CliRunner, two_node_cluster: ApiTestCluster
+) -> None:
+    offline.address = two_node_cluster.nodes[1].url
+    await offline.run_async("git", "add", "app", "/srv/app", "--path", "deploy", "--privileged")
+    changed = await offline.run_async("git", "set", "app", "--branch", "trunk", "--no-privileged")
+    assert "follows trunk of /srv/app, path deploy" in changed.out, changed.err
+    source = two_node_cluster.nodes[0].state.sources["app"]
+    assert (source.branch, source.path, source.privileged) == ("trunk", "deploy", False)
+    assert (await offline.run_async("git", "set", "app")).code == 2
