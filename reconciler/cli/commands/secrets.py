@@ -146,7 +146,7 @@ def list_(settings: CliSettings) -> None:
 @click.argument("source")
 @pass_settings
 def assign_secret(settings: CliSettings, name: str, source: str) -> None:
-    """Let a git source manage an existing secret.
+    """Allow a git source to manage an existing secret.
 
     A source may write only new secrets and its own. Use this to move a secret that was set manually
     into a SOPS file. Its value stays the same until a commit changes it.
