@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
+import re
 import signal
 import socket
 import ssl
+from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
 from reconciler.fsm.records import UiSettings
 from reconciler.fsm.state import State
 from reconciler.language.spec import Route
 from reconciler.pki.certificates import certificate_fingerprint, create_ca, issue_tls_identity
+from reconciler.util.aio import completes_within
 from tests.edge.backends import EchoBackend, KeepAliveClient, next_loopback_address
 from tests.edge.nodes import HOST, EdgeNode, LoadGenerator, RequestFunction, start_web_service
 from tests.edge.states import (
@@ -25,6 +29,7 @@ from tests.edge.states import (
     with_next_index,
     without_service,
 )
+from tests.support.wait import wait_until
 
 
 async def test_state_is_served_as_routes_virtual_addresses_and_dns_names(node: EdgeNode) -> None:
@@ -131,6 +136,31 @@ async def test_new_or_rotated_certificate_is_served_without_restart(node: EdgeNo
             while await served_fingerprint() != certificate_fingerprint(identity.cert_pem):
                 await asyncio.sleep(0.01)
     assert node.envoy.pid == pid
+    await web.backend.kill()
+
+
+async def test_idle_edge_with_drained_replica_rarely_wakes_envoy(node: EdgeNode) -> None:
+    """Polling the drain, or Envoy's default watchdogs, would wake it dozens of times a second."""
+    web = await start_web_service(next_loopback_address())
+    standby = next_loopback_address()
+    node.start(FakeLedger(with_alloc(web.state, "web-bbbbbb", "web", standby, 80, "stopping")))
+    await node.wait_until_confirmed()
+    await node.wait_until(lambda edge: not edge.busy_ips)
+
+    def count_wake_ups() -> int:
+        statuses = Path(f"/proc/{node.envoy.pid}/task").glob("*/status")
+        pattern = re.compile(r"^voluntary_ctxt_switches:\s+(\d+)", re.MULTILINE)
+        return sum(int(pattern.findall(status.read_text())[0]) for status in statuses)
+
+    async def is_quiet() -> bool:
+        before = count_wake_ups()
+        return not await completes_within(1.0, wait_until(lambda: count_wake_ups() > before + 20))
+
+    for _ in range(10):  # Envoy is still starting at first
+        if await is_quiet():
+            break
+    else:
+        pytest.fail("an idle Envoy keeps waking up")
     await web.backend.kill()
 
 

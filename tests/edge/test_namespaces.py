@@ -8,6 +8,7 @@ import os
 import socket
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -16,7 +17,11 @@ import pytest_asyncio
 
 from reconciler.edge.envoy.listeners import IngressConfig
 from reconciler.edge.envoy.process import EnvoyProcess
-from reconciler.edge.envoy.raw_ports import MonitoredPeer, PeerReachabilityMonitor
+from reconciler.edge.envoy.raw_ports import (
+    MonitoredPeer,
+    PeerReachabilityMonitor,
+    TcpConnectionCounter,
+)
 from reconciler.edge.envoy.resources import ResourceBuilder
 from reconciler.edge.envoy.xds import AdsServer
 from reconciler.edge.table import (
@@ -31,6 +36,7 @@ from reconciler.edge.table import (
 from reconciler.net.netns import create_socket_in_namespace
 from tests.edge.backends import KeepAliveClient, free_port, next_loopback_address
 from tests.edge.raw import read_response
+from tests.support.wait import wait_until
 
 pytestmark = pytest.mark.containers
 
@@ -286,6 +292,64 @@ async def monitor_container(
     finally:
         watching.cancel()
         await asyncio.wait({watching, *publishing})
+
+
+async def test_node_without_connections_repeats_only_unanswered_pings(net: NamespacePair) -> None:
+    """The 19 peers are loopback addresses of the node's namespace."""
+    pings: Counter[str] = Counter()
+
+    class CountingSocket(socket.socket):
+        def sendto(self, data: bytes, address: tuple[str, int]) -> int:
+            pings[address[0]] += 1
+            return super().sendto(data, address)
+
+    def make_socket() -> socket.socket:
+        return CountingSocket(
+            fileno=create_socket_in_namespace(
+                net.node_path, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP
+            ).detach()
+        )
+
+    healthy, failing = "127.0.0.2", "10.77.9.9"
+    run_ip("-n", net.node, "address", "add", failing, "dev", "lo")
+    peers = [
+        MonitoredPeer(ip, f"{ip}/32") for ip in (failing, *(f"127.0.0.{n}" for n in range(2, 20)))
+    ]
+    changes: list[frozenset[str]] = []
+    with contextlib.closing(TcpConnectionCounter(net.node_path)) as counter:
+        monitor = PeerReachabilityMonitor(
+            net.node_path,
+            make_socket,
+            changes.append,
+            None,
+            lambda: counter.count_established() > 0,
+        )
+        watching = asyncio.create_task(monitor.watch(lambda: peers))
+        try:
+            await wait_until(lambda: pings[failing])
+            run_ip("-n", net.node, "address", "del", failing, "dev", "lo")
+            await wait_until(lambda: changes)
+            assert changes == [{f"{failing}/32"}]
+            assert pings[healthy] < pings[failing] - 2
+            with (
+                create_socket_in_namespace(
+                    net.node_path, socket.AF_INET, socket.SOCK_STREAM
+                ) as server,
+                create_socket_in_namespace(
+                    net.node_path, socket.AF_INET, socket.SOCK_STREAM
+                ) as client,
+            ):
+                server.bind((healthy, 0))
+                server.listen()
+                client.connect(server.getsockname())
+                pings.clear()
+                await wait_until(lambda: pings[healthy])
+                pings.clear()
+                await wait_until(lambda: pings[failing] >= 3)
+                assert pings[healthy] == pings[failing]
+        finally:
+            watching.cancel()
+            await asyncio.wait({watching})
 
 
 async def test_endpoint_on_unreachable_machine_soon_stops_getting_traffic(

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
 
+from reconciler.edge.envoy.raw_ports import socket_owner_names
 from reconciler.executor.rpc.messages import OccupiedPort
-from reconciler.node.diagnostics import ensure_ip_forwarding, find_port_conflicts
+from reconciler.node.diagnostics import PortUsageMonitor, ensure_ip_forwarding, find_port_conflicts
+from tests.support.ports import free_port
 
 
 def test_only_foreign_program_on_ingress_port_is_reported() -> None:
@@ -24,6 +28,23 @@ def test_only_foreign_program_on_ingress_port_is_reported() -> None:
     )
     assert fault.name == "port-tcp-80"
     assert fault.what.startswith("nginx is using tcp port 80")
+
+
+def test_owner_of_a_port_is_looked_up_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A lookup reads the descriptors of every process on the machine."""
+    lookups: Counter[int] = Counter()
+
+    def count_lookups(inodes: set[int]) -> dict[int, str]:
+        lookups.update(inodes)
+        return socket_owner_names(inodes)
+
+    monkeypatch.setattr("reconciler.node.diagnostics.socket_owner_names", count_lookups)
+    monitor = PortUsageMonitor("127.0.0.1", lambda: ())
+    with socket.create_server(("127.0.0.1", free_port())) as first:
+        monitor.scan()
+        with socket.create_server(("127.0.0.1", free_port())) as second:
+            monitor.scan()
+            assert [lookups[os.fstat(sock.fileno()).st_ino] for sock in (first, second)] == [1, 1]
 
 
 def test_disabled_ip_forwarding_is_enabled_again(tmp_path: Path) -> None:

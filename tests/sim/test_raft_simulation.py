@@ -110,7 +110,7 @@ def test_seed_replays_same_messages_in_another_process() -> None:
         (mutants.forget_vote, 28),
         (mutants.take_old_ack, 0),
         (mutants.trust_the_name, 0),
-        (mutants.install_older_snapshot, 4),
+        (mutants.install_older_snapshot, 123),
         (mutants.change_again_at_once, 0),
         (mutants.count_learners, 0),
         (mutants.stand_without_a_vote, 0),

@@ -1,0 +1,20 @@
+"""The shared schedule of periodic loops."""
+
+import asyncio
+
+import pytest
+
+from reconciler.util.ticks import time_to_next_tick_s
+
+
+@pytest.mark.parametrize(
+    ("now", "interval_s", "wakes_at"),
+    [(100.2, 1.0, 101.0), (100.9, 1.0, 101.0), (101.3, 2.0, 102.0), (101.9999999, 2.0, 104.0)],
+)
+async def test_loops_wake_once_at_each_multiple_of_their_interval(
+    monkeypatch: pytest.MonkeyPatch, now: float, interval_s: float, wakes_at: float
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio.get_running_loop(), "time", lambda: now)
+        delay_s = time_to_next_tick_s(interval_s)
+    assert now + delay_s == pytest.approx(wakes_at)
