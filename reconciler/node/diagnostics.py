@@ -42,7 +42,7 @@ HOST_CHECK_INTERVAL_S = 30.0
 """Checks repeat because a firewall reload, a sysctl change, Docker or a VPN can alter the host at
 any time.
 """
-PORT_SCAN_INTERVAL_S = 2.0
+PORT_SCAN_INTERVAL_S = 4.0
 MAX_REPORTED_PORTS = 200
 FIRST_EPHEMERAL_PORT = 32_768
 """The kernel assigns ports from here on to short-lived sockets (ip(7)), so they are not reported.

@@ -163,16 +163,7 @@ class TlsTransport(PeerTransport):
             if connection.peer is None:
                 deadlines.append(connection.close_if_due(now, connection.last_received_at))
         if self._connected:
-            in_use = self.raft.peers_in_use()
-            voters = set(self.raft.voters if self.raft.members.is_voter else ())
-            for peer, connection in list(self._connected.items()):
-                if peer in in_use or connection.needs_frequent_pings:
-                    allowed_idle_s = 0.0
-                else:
-                    allowed_idle_s = (
-                        timing.voter_ping_s if peer in voters else timing.learner_ping_s
-                    )
-                deadlines.append(connection.check_liveness(now, allowed_idle_s))
+            deadlines.append(self._check_established_connections(now))
         for name, member in self._members.items():
             if self._me.name > name and name not in self._dialled:
                 if now - self._dialled_at.get(name, float("-inf")) >= timing.redial_s:
@@ -180,6 +171,23 @@ class TlsTransport(PeerTransport):
                     self._dial(member)
                 deadlines.append(self._dialled_at[name] + timing.redial_s)
         return min(deadlines)
+
+    def _check_established_connections(self, now: float) -> float:
+        """Ping and time out the peers as due, and return the time of the next check."""
+        timing, members = self.timing, self.raft.members
+        # Names are compared instead of peers, whose hash is computed in Python.
+        in_use = {peer.id for peer in self.raft.peers_in_use()}
+        voters = {peer.id for peer in members.voters} if members.is_voter else set()
+        deadline = float("inf")
+        for peer, connection in list(self._connected.items()):
+            if peer.id in in_use or connection.needs_frequent_pings:
+                allowed_idle_s = 0.0
+            elif peer.id in voters:
+                allowed_idle_s = timing.voter_ping_s
+            else:
+                allowed_idle_s = timing.learner_ping_s
+            deadline = min(deadline, connection.check_liveness(now, allowed_idle_s))
+        return deadline
 
     def transmit(self, peer: RaftPeer, message: messages.RaftMessage) -> bool:
         """Queue a message and send as much as the socket accepts."""

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
+TICK_S = 2.0
+"""The shortest interval of an idle node's periodic work."""
+MIN_ALIGNED_DELAY_S = 10.0
 EARLY_WAKE_UP_S = 0.001
 """A timer may fire this much too early. The same tick must not be waited for again."""
 
@@ -21,3 +24,14 @@ def time_to_next_tick_s(interval_s: float) -> float:
     """Return the seconds until the event loop's time is the next multiple of `interval_s`."""
     now = asyncio.get_running_loop().time()
     return ((now + EARLY_WAKE_UP_S) // interval_s + 1) * interval_s - now
+
+
+def shorten_to_tick(delay_s: float) -> float:
+    """Shorten a long delay by less than TICK_S, so that it ends together with other periodic work.
+
+    A delay that is short, or no multiple of TICK_S, is returned unchanged. So a loop keeps its
+    period.
+    """
+    if delay_s < MIN_ALIGNED_DELAY_S or delay_s % TICK_S:
+        return delay_s
+    return delay_s - TICK_S + time_to_next_tick_s(TICK_S)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from reconciler.util.ticks import time_to_next_tick_s
+from reconciler.util.ticks import shorten_to_tick, time_to_next_tick_s
 
 
 @pytest.mark.parametrize(
@@ -18,3 +18,13 @@ async def test_loops_wake_once_at_each_multiple_of_their_interval(
         patch.setattr(asyncio.get_running_loop(), "time", lambda: now)
         delay_s = time_to_next_tick_s(interval_s)
     assert now + delay_s == pytest.approx(wakes_at)
+
+
+@pytest.mark.parametrize(("delay_s", "expected_s"), [(10.0, 9.5), (15.0, 15.0), (2.0, 2.0)])
+async def test_delay_is_shortened_only_if_the_period_stays_the_same(
+    monkeypatch: pytest.MonkeyPatch, delay_s: float, expected_s: float
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio.get_running_loop(), "time", lambda: 100.5)
+        shortened_s = shorten_to_tick(delay_s)
+    assert shortened_s == pytest.approx(expected_s)

@@ -8,10 +8,14 @@ import asyncio
 import contextlib
 import socket
 import ssl
+import time
 from collections.abc import Generator
+from email.utils import formatdate
+from functools import lru_cache
 from typing import TYPE_CHECKING, cast
 
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from uvicorn.server import ServerState
 
 from reconciler.util.imports import stub_module
 
@@ -32,7 +36,6 @@ from reconciler.api.server.problems import problem_response
 from reconciler.errors import Malformed
 from reconciler.executor.rpc.exec_frames import MAX_FRAME_BYTES
 from reconciler.net.acceptor import ConnectionAcceptor
-from reconciler.util.ticks import time_to_next_tick_s
 
 if TYPE_CHECKING:
     from uvicorn._types import ASGI3Application, HTTPScope
@@ -61,6 +64,23 @@ _ALLOWED_HOST_HEADER_COUNTS = {"1.0": (0, 1), "1.1": (1,)}
 """The number of Host headers that each HTTP version allows (RFC 9112, section 3.2)."""
 
 _BODY_FRAMING_HEADERS = frozenset({b"content-length", b"transfer-encoding"})
+
+
+@lru_cache(maxsize=1)
+def _format_date_header(unix_time_s: int) -> tuple[bytes, bytes]:
+    return b"date", formatdate(unix_time_s, usegmt=True).encode()
+
+
+class _LazyDateServerState(ServerState):
+    """uvicorn's shared state, with a Date header that is computed on use instead of by a timer."""
+
+    @property
+    def default_headers(self) -> list[tuple[bytes, bytes]]:
+        return [_format_date_header(int(time.time()))]
+
+    @default_headers.setter
+    def default_headers(self, _headers: list[tuple[bytes, bytes]]) -> None:
+        """Ignore the initial value that the base class assigns."""
 
 
 class EmbeddedUvicornServer(Server):
@@ -92,6 +112,7 @@ class EmbeddedUvicornServer(Server):
                 ssl_context_factory=(lambda _config, _default: tls) if tls is not None else None,
             )
         )
+        self.server_state = _LazyDateServerState()
         self.ready = asyncio.Event()
         self.idle_connections: dict[StrictHttpProtocol, None] = {}
         self._stop_requested = asyncio.Event()
@@ -102,16 +123,8 @@ class EmbeddedUvicornServer(Server):
         self._stop_requested.set()
 
     async def main_loop(self) -> None:
-        """Run until a stop is requested, waking once a second instead of uvicorn's ten times.
-
-        uvicorn refreshes the Date header on every tenth tick, so ticks advance by ten.
-        """
-        ticks = 0
-        while not await self.on_tick(ticks):
-            ticks += 10
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(time_to_next_tick_s(1.0)):
-                    await self._stop_requested.wait()
+        """Wait until a stop is requested. uvicorn's own loop wakes up ten times a second."""
+        await self._stop_requested.wait()
 
     @contextlib.contextmanager
     def capture_signals(self) -> Generator[None, None, None]:

@@ -34,6 +34,7 @@ from reconciler.edge.envoy.upstreams import HTTP_SOCKET_MARK, build_tcp_cluster,
 from reconciler.edge.table import EdgeTable, PublishedTcpUdpPort, UpstreamCluster
 from reconciler.language.spec import ListenProtocol
 from reconciler.net.netns import run_in_namespace
+from reconciler.util.ticks import time_to_next_tick_s
 
 log = structlog.get_logger()
 
@@ -426,9 +427,9 @@ def is_port_free(address: str, protocol: ListenProtocol, port: int) -> bool:
 # reply less often, so that its idle cost does not grow with their number.
 
 PING_INTERVAL_S = 0.25
-IDLE_PINGS_PER_S, MAX_IDLE_PING_INTERVAL_S = 10, 2.0
-"""The pace of a node without connections. Its first request to a dead peer is still aborted and
-retried before Envoy's connect timeout of 5 s.
+MAX_PEERS_AT_FULL_PACE, IDLE_PING_INTERVAL_S = 5, 2.0
+"""With more peers, a node without connections uses this interval. Its first request to a dead peer
+is still aborted and retried before Envoy's connect timeout of 5 s.
 """
 MAX_MISSED_PINGS = 5
 """A peer is unresponsive after this many consecutive missed pings. Pings are counted only while
@@ -509,9 +510,8 @@ class PeerReachabilityMonitor:
         now = monotonic()
         if now < self._next_round_at:
             return tuple(peer for peer in peers if self._missed_pings[peer.address])
-        idle_interval_s = min(len(peers) / IDLE_PINGS_PER_S, MAX_IDLE_PING_INTERVAL_S)
-        if idle_interval_s > 2 * PING_INTERVAL_S and not self._has_connections():
-            self._next_round_at = now + idle_interval_s
+        if len(peers) > MAX_PEERS_AT_FULL_PACE and not self._has_connections():
+            self._next_round_at = now + time_to_next_tick_s(IDLE_PING_INTERVAL_S)
         return peers
 
     def _poll(

@@ -37,7 +37,7 @@ from reconciler.executor.rpc.messages import (
     save_start_request,
 )
 from reconciler.util.aio import completes_within, wait_for_first_completed
-from reconciler.util.ticks import sleep_until_next_tick
+from reconciler.util.ticks import shorten_to_tick, sleep_until_next_tick
 
 log = structlog.get_logger()
 
@@ -567,7 +567,7 @@ class AllocActor(msgspec.Struct):
             if awaits_port and tracker.healthy is None:
                 awaits_port = not await wait_for_open_port(target, since_ms / 1000, delay_s)
             else:
-                await asyncio.sleep(delay_s)
+                await asyncio.sleep(shorten_to_tick(delay_s))
             pause_count = self.pause_counts[self.alloc]
             result = await self._probe_once(request, target, first=tracker.healthy is None)
             if pause_count % 2 or pause_count != self.pause_counts[self.alloc]:

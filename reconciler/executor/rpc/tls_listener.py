@@ -20,7 +20,7 @@ from typing import cast
 import structlog
 
 from reconciler.net.acceptor import ConnectionAcceptor
-from reconciler.util.ticks import sleep_until_next_tick
+from reconciler.util.ticks import time_to_next_tick_s
 
 log = structlog.get_logger()
 
@@ -30,8 +30,8 @@ MAX_UNAUTHENTICATED_CONNECTIONS = 256
 """Lower than the API's limit, because there are fewer nodes than API clients."""
 MAX_CONNECTIONS_PER_NODE = 256
 """A node needs one connection for its session and one for each `mill logs -f` that it serves."""
-SWEEP_INTERVAL_S = 1.0
-"""How soon the connections of a removed node are closed."""
+SWEEP_INTERVAL_S, RESWEEP_INTERVAL_S = 2.0, 1.0
+"""How soon the connections of a removed node are noticed, and then closed."""
 
 
 class MutualTlsListener:
@@ -141,7 +141,9 @@ class MutualTlsListener:
         """
         seen: set[str] = set()
         while True:
-            await sleep_until_next_tick(SWEEP_INTERVAL_S)
+            await asyncio.sleep(
+                RESWEEP_INTERVAL_S if seen else time_to_next_tick_s(SWEEP_INTERVAL_S)
+            )
             if self._rejected_count:  # one summary line, so that a flood cannot fill the disk
                 log.info(
                     "door_refused", connections=self._rejected_count, last=self._last_rejection
