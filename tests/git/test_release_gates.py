@@ -8,6 +8,11 @@ import pytest
 
 from reconciler.alarms.source_rules import source_alarms
 from reconciler.fsm import commands as c
+from reconciler.fsm.codec import (
+    decode_backup_contents,
+    encode_backup_contents,
+    extract_backup_contents,
+)
 from reconciler.fsm.receipts import query_receipts
 from reconciler.fsm.records import DeployTrigger, PreviewSettings, ReleaseGates, Source
 from reconciler.git.decide import RefTip, SyncOptions, plan_previews
@@ -112,6 +117,23 @@ async def test_commit_without_manifests_is_gated_once_the_path_is_corrected(
         c.UpdateSource(source=corrected, settings=("path",), preview_secret_ref="", summary="path")
     )
     await wait_until_gated(leader, commit, "needs approval")
+
+
+async def test_lost_image_is_rebuilt_from_the_running_commit_while_a_newer_one_waits(
+    leader: LeaderHarness, repository: GitWorkTree
+) -> None:
+    running = await leader.commit_and_add_source(repository, "images.mill/web:v1")
+    await leader.sources.suspend("app")
+    await set_gates(leader, APPROVAL)
+    gated = repository.commit({"web.mill": "v2"})
+    await leader.sources.resume("app")
+    await leader.wait_until(lambda state: len(state.deploys) == 2 and not state.active_deploy)
+    await wait_until_gated(leader, gated, "needs approval")
+    await leader.assert_no_writes(polls=3)
+    assert set(leader.executor.requested_commits) == {running}
+    backup = encode_backup_contents(extract_backup_contents(leader.ledger.state))
+    restored = decode_backup_contents(backup).sources["app"]
+    assert (restored.gates, restored.status, restored.applied) == (APPROVAL, "suspended", running)
 
 
 async def test_retry_of_a_rolled_back_commit_waits_for_the_gates(

@@ -38,7 +38,7 @@ from tests.sim.whole.users import PULL_BUDGET_MS, service
 from tests.sim.whole.world import SimCluster
 
 MINUTE_MS = 60_000
-WATCH_MS = 3_000
+WATCH_MS = 2_000
 GATES = ReleaseGates(checks=("test",), after="staging", window="*/2 * * * *", approval=True)
 ACTIONS = ("push", "check", "check", "approve", "approve", "skip_minute", "forge", "kill", "bypass")
 
@@ -88,9 +88,9 @@ class SimForge:
     ) -> PollResult:
         await self._delay()
         record = self.find(commit)
-        image = "registry/canary:exits" if record.is_broken else "registry/canary:ok"
-        spec = (
-            service("canary", image=image, user=record.version, watch_ms=WATCH_MS)
+        image = "registry/web:exits" if record.is_broken else "registry/web:ok"
+        spec = (  # `web` has a route, without which `watch` has no effect
+            service("web", image=image, user=record.version, watch_ms=WATCH_MS, depends_on=())
             if path == "/staging"
             else service("shop", user=commit[:2])
         )
@@ -156,7 +156,7 @@ class GateScenario:
         return self.world.cluster_invariants.newest
 
     def run(self, actions: int) -> None:
-        """Perform random actions, then open all gates and wait until production has the head."""
+        """Perform random actions, then release three commits, each held up by another gate."""
         self.forge.push()
         source = Source(name="staging", url="file:///app", path="/staging", poll_ms=1_000)
         prod = msgspec.structs.replace(
@@ -167,26 +167,42 @@ class GateScenario:
         for _ in range(actions):
             self._act(self.world.rng.choice(ACTIONS))
             self._wait(self.world.rng.choice((0.05, 0.5, 2.0)))
-        self._release_head()
-
-    def _release_head(self) -> None:
-        """Take a good commit through all gates, killing the leader right after its approval."""
         self.forge.is_down = False
-        for _ in range(5):  # a deploy may fail, and so be quarantined, if its node dies
-            head = self.forge.push()
+        for last_gate in ("checks", "approval", "window"):
+            # A deploy may fail, and so be quarantined, if its node dies.
+            if not any(self._release_new_commit(last_gate) for _ in range(5)):
+                raise AssertionError(f"production is stuck: {self.state.sources}")
+
+    def _release_new_commit(self, last_gate: str) -> bool:
+        """Push a good commit, open `last_gate` after all others, and kill the leader at once.
+
+        Return True if the commit reaches production.
+        """
+        head = self.forge.push()
+        if last_gate != "checks":
             head.check = "passed"
+        if last_gate != "approval":
             self._approve(head)
-            if not self.leaders_killed:
+        is_held = True
+        for _ in range(100):
+            leader = self.recorder.wait_for_leader().process
+            assert leader is not None
+            is_window_open = leader.clock.wall_ms() // MINUTE_MS % 2 == 0
+            if is_window_open == (is_held and last_gate == "window"):
+                self._act("skip_minute")
+            self._wait(0.3)
+            prod = self.state.sources["prod"]
+            if prod.applied == head.sha:
+                return True
+            if any(head.sha in source.quarantined for source in self.state.sources.values()):
+                break
+            verdict = prod.gate_progress.verdict
+            states = verdict.states if verdict and verdict.commit == head.sha else ()
+            if is_held and [item.gate for item in states if not item.is_open] == [last_gate]:
+                is_held, head.check = False, "passed"
+                self._approve(head)
                 self._act("kill")
-            for _ in range(30):
-                self._wait(1.0)
-                if self.state.sources["prod"].applied == head.sha:
-                    return
-                if "window is closed" in self.state.sources["prod"].reason:
-                    self._act("skip_minute")
-                if any(head.sha in source.quarantined for source in self.state.sources.values()):
-                    break
-        raise AssertionError(f"production is stuck behind open gates: {self.state.sources}")
+        return False
 
     def _act(self, action: str) -> None:
         rng, world = self.world.rng, self.world

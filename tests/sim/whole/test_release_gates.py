@@ -8,6 +8,6 @@ from tests.sim.whole.release_gates import run_gate_scenario
 
 
 def test_gates_hold_while_leaders_die(tmp_path: Path) -> None:
-    scenario = run_gate_scenario(seed=1, actions=25, directory=tmp_path)
-    assert scenario.leaders_killed
-    assert 0 < len(set(scenario.promoted)) < len(scenario.forge.commits)
+    scenario = run_gate_scenario(seed=1, actions=8, directory=tmp_path)
+    assert scenario.leaders_killed >= 3
+    assert len(set(scenario.promoted)) >= 3
