@@ -412,7 +412,8 @@ ALARM_KINDS: dict[str, str] = {
     "processes": "a service reached its limit of processes and threads",
     "room": "no node has enough capacity for a replica",
     "deploy": "a deploy was rolled back and no later one has fixed it, or a deploy is stuck",
-    "source": "a source is failing, unreachable or held, or has been waiting for too long",
+    "source": "a source is failing, unreachable or held, or has been waiting for too long; "
+    "or its checks have been unreadable for an hour",
     "task": "the last run of a task failed, or a run cannot start",
     "schedule": "a task missed its scheduled start",
     "backup": "a backup failed or is overdue, or no backup location is set",
