@@ -13,9 +13,9 @@ import socket
 from reconciler.errors import MillError
 from reconciler.executor.agent.probe import INITIAL_PROBE_TIMES_MS, ProbeTarget
 
-MIN_POLL_INTERVAL_S = 0.01
-POLL_INTERVAL_PER_AGE = 0.1
-"""The interval grows with the container's age, so that polling adds at most a tenth to its startup
+MIN_POLL_INTERVAL_S = 0.005
+POLL_INTERVAL_PER_AGE = 0.05
+"""The interval grows with the container's age, so that polling adds at most 5 % to its startup
 time, and a slow start causes few attempts.
 """
 
