@@ -48,6 +48,8 @@ class EdgeNode:
             HostCertificateCache(CLUSTER_KEY),
             RouteLoginCache(CLUSTER_KEY),
         )
+        self.reported_index = 0
+        """The confirmed index when the controller last reported a change."""
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -105,6 +107,7 @@ class EdgeNode:
         return [row.to_text() for rrset in response.answer for row in rrset]
 
     def _wake(self) -> None:
+        self.reported_index = self.edge.confirmed_index
         self._changed.set()
         self._changed = asyncio.Event()
 

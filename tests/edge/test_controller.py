@@ -27,6 +27,7 @@ from tests.edge.states import (
     with_alloc,
     with_live_service,
     with_next_index,
+    with_pending_service,
     without_service,
 )
 from tests.support.wait import wait_until
@@ -48,6 +49,17 @@ async def test_state_is_served_as_routes_virtual_addresses_and_dns_names(node: E
     await node.wait_until_confirmed()
     assert (await node.client().request())[0] == 404
     await web.backend.kill()
+
+
+async def test_new_replica_is_served_and_reported_without_a_further_entry(node: EdgeNode) -> None:
+    vip = next_loopback_address()
+    state = with_pending_service(State(), service_spec("db"), vip, "d1")
+    node.start(FakeLedger(state))
+    await node.wait_until_confirmed()
+    state = with_alloc(state, "db-1", "db", next_loopback_address(), live=False, deploy="d1")
+    await node.apply_state(state)
+    assert await node.resolve("db.mill") == [vip]
+    await node.wait_until(lambda _: node.reported_index == state.index)
 
 
 async def test_web_ui_host_change_alone_triggers_publish(node: EdgeNode) -> None:

@@ -310,6 +310,32 @@ async def test_container_link_is_set_up_and_removed_without_running_a_program(
     assert "inet6" not in node_ends
 
 
+async def test_link_created_by_version_0_6_is_kept_and_can_be_removed(tag: str) -> None:
+    layout = NodeNetworkLayout(tag, "node-1", 1)
+    await node_network.ensure_node_network(layout)
+    name, link = layout.container_netns("web-1"), layout.container_veth_name("web-1")
+    ip("netns", "add", name)
+    await network_command.run_ip(
+        name,
+        f"link add eth0 address 02:4d:0a:4d:01:02 type veth peer name {link} "
+        f"netns {layout.node_netns}",
+        "link set lo up",
+        "addr replace 10.77.1.2/24 dev eth0",
+        "link set eth0 addrgenmode none up",
+        "route replace default via 10.77.1.1",
+    )
+    await network_command.run_ip(
+        layout.node_netns, f"link set {link} addrgenmode none master {layout.bridge} up"
+    )
+    index = ip("-n", layout.node_netns, "link", "show", link).partition(":")[0]
+    netns = await node_network.ensure_container_network(layout, "web-1", "10.77.1.2")
+    assert ip("-n", layout.node_netns, "link", "show", link).partition(":")[0] == index
+    with closing(listen(netns, "0.0.0.0", 80)):
+        assert connect_from(layout.node_netns_path, "10.77.1.2", 80)
+        await node_network.remove_container_network(layout, "web-1")
+        assert link not in ip("-n", layout.node_netns, "link", "show")
+
+
 async def test_missing_bridge_is_named_in_the_error(tag: str) -> None:
     layout = NodeNetworkLayout(tag, "node-1", 1)
     await node_network.ensure_node_network(layout)
