@@ -15,7 +15,6 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, cast
 
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
-from uvicorn.server import ServerState
 
 from reconciler.util.imports import stub_module
 
@@ -29,7 +28,7 @@ with (
     from uvicorn.config import Config
     from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
     from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
-    from uvicorn.server import Server
+    from uvicorn.server import Server, ServerState
 
 from reconciler.api.server.endpoint import STREAM_KEEPALIVE_INTERVAL_S
 from reconciler.api.server.problems import problem_response
