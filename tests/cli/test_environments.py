@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from tests.api.cluster import ApiTestCluster, upgrade_node_format
 from tests.cli.conftest import CliRunner
 
@@ -57,3 +59,18 @@ async def test_git_set_changes_host_and_shared_secrets(
         "test.example.com",
         ("npm", "smtp"),
     )
+
+
+async def test_manual_deploy_sends_the_files_that_the_variables_of_the_environment_select(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    await upgrade_node_format(cluster.nodes[0].ledger)
+    await mill.run_async(*ADD_STAGING)
+    for size in ("small", "medium", "large"):
+        mill.write(f"{size}.env", f"# {size}")
+    text = 'variables { size = "large" }\nservice "web" { env_file = "${var.size}.env" }'
+    deploy = ("deploy", str(mill.write("app.mill", text)), "--detach", "--environment", "staging")
+    for options, file in (((), "small.env"), (("--var", "size=medium"), "medium.env")):
+        await mill.run_async(*deploy, *options)  # the test cluster only records this manifest
+        sent = cluster.nodes[0].deploys.requests.pop().files
+        assert sorted(Path(name).name for name in sent) == ["app.mill", file]

@@ -118,6 +118,7 @@ def deploy(
       docs/images.md#when-an-image-is-rebuilt
     """
     texts, options = _build_deploy_request(
+        settings,
         (*given, *paths),
         prune,
         strategy,
@@ -191,7 +192,7 @@ def plan(
         raise click.UsageError("--branch, --commit and --post require --source")
     else:
         texts, options = _build_deploy_request(
-            (*given, *paths), prune, strategy, timeout, pairs, environment
+            settings, (*given, *paths), prune, strategy, timeout, pairs, environment
         )
         with attach_manifest_excerpts_to_errors(texts):
             response = run_with_client(settings, lambda client: client.plan(texts, options))
@@ -226,7 +227,7 @@ def rehearse(
       docs/deploys.md#dry-run-rehearse-a-deploy
     """
     texts, options = _build_deploy_request(
-        (*given, *paths), prune, strategy, timeout, pairs, environment
+        settings, (*given, *paths), prune, strategy, timeout, pairs, environment
     )
 
     def on_progress(partial_result: RehearsalReport) -> None:
@@ -385,6 +386,7 @@ def delete(settings: CliSettings, services: tuple[str, ...]) -> int:
 
 
 def _build_deploy_request(
+    settings: CliSettings,
     paths: Sequence[str],
     prune: bool,
     strategy: str | None,
@@ -398,7 +400,9 @@ def _build_deploy_request(
     from reconciler.api.client import DeployOptions
 
     variables = manifests.parse_manifest_variables(pairs)
-    return manifests.load_files_for_deploy_request(paths, variables), DeployOptions(
+    # The cluster adds an environment's variables, and they may select files: `${var.env}.yaml`.
+    defaults = _fetch_environment_variables(settings, environment) if environment else {}
+    return manifests.load_files_for_deploy_request(paths, defaults | variables), DeployOptions(
         prune=prune,
         strategy=strategy or "",
         timeout=timeout or "",
@@ -407,6 +411,19 @@ def _build_deploy_request(
         no_cache=no_cache,
         environment=environment,
     )
+
+
+def _fetch_environment_variables(settings: CliSettings, environment: str) -> dict[str, str]:
+    """Return the variables of the source that `--environment` selects.
+
+    The result is empty for an unknown or ambiguous name, which the cluster then rejects.
+    """
+    response = run_with_client(settings, lambda client: client.sources())
+    sources = [row for row in response.sources if row.environment and not row.preview]
+    matches = [row for row in sources if row.environment == environment]
+    if len(matches) != 1:
+        matches = [row for row in sources if row.name == environment]
+    return matches[0].variables if matches else {}
 
 
 def _confirm_prune(
