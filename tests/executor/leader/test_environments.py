@@ -263,3 +263,34 @@ async def test_seeding_from_wrong_volume_is_rejected_with_a_hint(
     with pytest.raises(MillError) as caught:
         check_volume_can_be_seeded(harness.cluster.state, volume, from_volume, "")
     assert caught.value.hint.endswith(hint)
+
+
+@pytest.mark.parametrize("user", ["production", "other environment", "git source"])
+async def test_environment_cannot_reach_a_foreign_secret_whose_name_has_its_suffix(
+    harness: AdmissionHarness, user: str
+) -> None:
+    stored_name = "password-live-staging"
+    harness.set_secret(stored_name, "not staging's")
+    if user == "production":
+        await harness.deploy(DB.replace("(password)", f"({stored_name})"))
+    elif user == "other environment":
+        harness.cluster.submit(c.PutSource(Source(name="a", url="/a", environment="live-staging")))
+        await deploy_commit(harness, "a", DB)
+    else:
+        harness.cluster.submit(c.PutSource(Source(name="a", url="/a", secret_ref=stored_name)))
+    text = service_manifest("job", extra='env { A = "${secret(password-live)}" }')
+    harness.cluster.submit(c.PutSource(STAGING))
+    with pytest.raises(InvalidManifestError, match=f"may not use secret {stored_name}"):
+        await deploy_commit(harness, STAGING.name, text)
+
+    allowed = replace(STAGING, name="allowed", shared_secrets=(stored_name,))
+    harness.cluster.submit(c.PutSource(allowed))
+    await deploy_commit(harness, allowed.name, text)
+
+
+async def test_environment_keeps_its_secret_if_production_starts_to_use_it(
+    harness: AdmissionHarness,
+) -> None:
+    await deploy_both(harness)
+    await harness.deploy(service_manifest("job", extra='env { A = "${secret(password-staging)}" }'))
+    await deploy_commit(harness, STAGING.name, WEB + DB.replace("0.1", "0.2"), "2" * 40)

@@ -49,6 +49,7 @@ from reconciler.executor.leader.admission.environments import (
     check_hotfix_has_all_routes,
     environment_collision_problems,
     environment_of_request,
+    foreign_secret_problems,
     omitted_from_environment_warnings,
 )
 from reconciler.executor.leader.admission.gated_sources import follow_with_checks_problems
@@ -460,6 +461,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
                 *follow_with_checks_problems(reading, state, request.owner),
                 *follow_with_tags_problems(reading, state, request.owner),
                 *environment_collision_problems(reading, state, request),
+                *foreign_secret_problems(reading, state, request),
                 *internal_secret_use_problems(reading, state),
                 *manifest_reference_problems(reading, state, removed),
                 *alarm_authorization_problems(reading, state, request),

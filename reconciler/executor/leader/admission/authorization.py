@@ -52,7 +52,7 @@ def internal_secret_use_problems(reading: ManifestReadResult, state: State) -> l
             )
             for spec in reading.specs_in_source_order()
             for resource, field in referenced_resources(spec).items()
-            for name in _secret_names(resource)
+            for name in list_secret_names(resource)
             if name in internal_keys
         ]
         if internal_keys
@@ -428,7 +428,8 @@ def _image_repository(image: str) -> str:
 # Helpers that describe a resource and locate it in the manifest.
 
 
-def _secret_names(resource: ResourceRef) -> tuple[str, ...]:
+def list_secret_names(resource: ResourceRef) -> tuple[str, ...]:
+    """Return the secrets that a reference may stand for. A certificate may be a pair of them."""
     if resource.kind != "secret":
         return ()
     return (

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from reconciler.errors import NotFound, Unprocessable
+from reconciler.executor.leader.admission.authorization import list_secret_names
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.records import Source
 from reconciler.fsm.state import State
@@ -18,6 +19,7 @@ from reconciler.language.spec import (
     Workload,
     referenced_resources,
 )
+from reconciler.language.suffixed_names import matches_any_pattern
 from reconciler.plan.diff import describe_owner
 
 _EXCLUSIVE_RESOURCE_KINDS = ("host", "volume")
@@ -143,6 +145,56 @@ def environment_collision_problems(
                     f"{_describe_location(*outsiders[user])}",
                     _resource_collision_hint(resource),
                 )
+
+
+def foreign_secret_problems(
+    reading: ManifestReadResult, state: State, request: DeployRequest
+) -> Iterator[Problem]:
+    """Yield a problem for each secret that an environment takes for its own, but that belongs to
+    something outside it.
+
+    A suffix does not make a name unique: `db-live` in the environment `eu` has the stored name of
+    `db` in the environment `live-eu`, and production may call a secret `db-eu`.
+    """
+    environment = environment_of_request(state, request)
+    if environment is None:
+        return
+    users = _users_of_foreign_secrets(state, environment.name)
+    for spec in reading.specs_in_source_order():
+        for resource, field in referenced_resources(spec).items():
+            if matches_any_pattern(resource.name, environment.shared_secrets):
+                continue
+            for name in filter(users.__contains__, list_secret_names(resource)):
+                yield reading.field_position(spec.name, field).to_problem(
+                    f"environment {environment.name} may not use secret {name}: it belongs to "
+                    f"{users[name]}",
+                    f"use another name, or ask an admin to allow it: mill git set "
+                    f"{environment.source} --secrets "
+                    + ",".join((*environment.shared_secrets, resource.name)),
+                )
+
+
+def _users_of_foreign_secrets(state: State, environment: str) -> dict[str, str]:
+    """Map each secret that is used or declared only outside an environment to one of its users."""
+    users: dict[str, str] = {}
+    own: set[str] = set()
+    for name, alarm in state.alarms.items():
+        users |= dict.fromkeys(alarm.spec.secrets.values(), f"alarm {name}")
+    for name, source in state.sources.items():
+        users |= dict.fromkeys((source.secret_ref, source.forge_secret), f"source {name}")
+    for spec, owner in _running_workloads(state):
+        names = [name for used in referenced_resources(spec) for name in list_secret_names(used)]
+        if _environment_name(spec) == environment:
+            own.update(names)
+        elif not spec.guise:  # a preview borrows the secrets of its source
+            users |= dict.fromkeys(names, f"{spec.name} {_describe_location(spec, owner)}")
+    for name, secret in state.secrets.items():
+        if declarer := state.sources.get(secret.source):
+            if declarer.environment == environment and declarer.name not in state.previewed:
+                own.add(name)
+            else:
+                users[name] = f"source {declarer.name}"
+    return {name: user for name, user in users.items() if name not in own}
 
 
 def omitted_from_environment_warnings(
