@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -26,12 +27,14 @@ from reconciler.fsm.records import (
     DeployTrigger,
     Preview,
     PreviewSettings,
+    ReleaseGates,
     Source,
     WorkloadMove,
 )
 from reconciler.fsm.sealing import age_key_secret_name, decrypt_secret_value, encrypt_secret_value
 from reconciler.language.preview import PreviewNamespace
 from reconciler.language.source import InvalidManifestError
+from reconciler.node.leadership import PushValidator
 from reconciler.plan.diff import outdated_secret_warnings
 from reconciler.plan.view import SecretPlan
 from tests.executor.admission_harness import KEY, AdmissionHarness, decrypt_secret, service_manifest
@@ -450,3 +453,42 @@ async def test_age_key_of_a_removed_source_does_not_block_a_restore(
     harness: AdmissionHarness, shop: SourceUnderTest
 ):
     assert restore_conflict_reason(harness.cluster.submit(c.RemoveSource(shop.name))) == ""
+
+
+@pytest.mark.parametrize("is_source_removed", [False, True])
+async def test_other_source_cannot_overwrite_an_undeclared_secret_that_is_still_in_use(
+    harness: AdmissionHarness, shop: SourceUnderTest, is_source_removed: bool
+):
+    await shop.push(GENERATED + WEB)
+    if is_source_removed:
+        harness.cluster.submit(c.RemoveSource(shop.name))
+    else:
+        await shop.push(WEB)
+    blog = SourceUnderTest(harness, "blog")
+    with pytest.raises(InvalidManifestError, match=r"mill secret assign api\.key blog"):
+        await blog.admit(FROM_FILE + service_manifest("blog", extra=USES_KEY), FILES[SECOND])
+
+
+@pytest.mark.parametrize("gates", [None, ReleaseGates(approval=True)], ids=["ungated", "gated"])
+async def test_push_is_decrypted_only_if_no_gate_holds_its_commit(
+    harness: AdmissionHarness, gates: ReleaseGates | None
+):
+    shop = SourceUnderTest(harness, gates=gates)
+    leader = SimpleNamespace(is_leader=True, state=harness.cluster.state)
+    validate_push = PushValidator(SimpleNamespace(ledger=leader, plan=harness.admission.plan))
+    damaged = FILES[FIRST].replace(b"YWdl", b"AAAA")
+    result = await validate_push(shop.name, shop.request(FROM_FILE + WEB, damaged).files)
+    assert ("cannot decrypt" in repr(result)) == (gates is None)
+    invalid = await validate_push(shop.name, shop.request(FROM_FILE + WEB).files)
+    assert "secrets.yaml" in repr(invalid)
+
+
+async def test_alarm_address_changes_and_rolls_back_with_its_commit(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    text = FROM_FILE + 'alarm "team" { slack = "api.key" }\n' + OTHER
+    await shop.push(text, FILES[FIRST])
+    assert actions(await shop.push(text, FILES[SECOND])) == {}
+    assert current_value(harness) == SECOND
+    await shop.roll_back()
+    assert current_value(harness) == FIRST

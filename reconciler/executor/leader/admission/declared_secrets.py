@@ -307,8 +307,9 @@ class _DeclaredSecretsPlanner:
     def _moves_here(self, secret: Secret) -> bool:
         """Return True if another source's secret follows a workload into this manifest.
 
-        Either source may deploy the commit that moves them first. So the other source has either
-        dropped the block already, or this manifest takes over all its users of the secret.
+        Either source may deploy the commit that moves them first, so the other source may still
+        have the block. In both cases, this manifest must take over all its users of the secret: a
+        database may depend on a value whose block was removed.
         """
         state = self._state
         if not secret.source:
@@ -319,20 +320,20 @@ class _DeclaredSecretsPlanner:
             for spec in (*manifest.services, *manifest.tasks)
             if _uses_secret(spec, secret.name)
         }
-        if not is_declared_by_source(state, secret):
-            return bool(users) or any(secret.name in a.secrets.values() for a in manifest.alarms)
+        # The workloads of a removed source are managed manually.
+        owner = secret.source if secret.source in state.sources else MANUAL_OWNER
         owner_specs = [
-            *(state.live_spec(s.name) for s in state.services.values() if s.owner == secret.source),
-            *(
-                state.task_specs[t.spec_hash]
-                for t in state.tasks.values()
-                if t.owner == secret.source
-            ),
+            *(state.live_spec(s.name) for s in state.services.values() if s.owner == owner),
+            *(state.task_specs[t.spec_hash] for t in state.tasks.values() if t.owner == owner),
         ]
         owner_users = {
             spec.name for spec in owner_specs if spec and _uses_secret(spec, secret.name)
         }
-        return bool(owner_users) and owner_users <= users
+        if not owner_users <= users:
+            return False
+        if is_declared_by_source(state, secret):
+            return bool(owner_users)
+        return bool(users) or any(secret.name in a.secrets.values() for a in manifest.alarms)
 
     def _report_foreign_secret(self, secret: Secret, declaration: SecretDeclaration) -> None:
         if is_declared_by_source(self._state, secret):
