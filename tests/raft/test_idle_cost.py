@@ -88,7 +88,7 @@ async def test_idle_follower_wakes_for_heartbeats_and_not_for_each_peer(
         assert counts[learner, "ping"] <= 3  # from the leader; each peer would add three more
 
 
-async def test_learner_gets_a_burst_of_entries_in_batches(
+async def test_learners_get_entries_in_batches_and_follow_a_new_leader(
     work: RaftWork, cluster: ReplicaCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("reconciler.raft.replication.LEARNER_BATCH_INTERVAL_S", 0.5)
@@ -99,10 +99,6 @@ async def test_learner_gets_a_burst_of_entries_in_batches(
     assert len(await cluster.wait_for_agreement()) == 40
     assert all(work.counts[learner, "entries"] < 20 for learner in LEARNERS)
 
-
-async def test_learners_follow_a_new_leader_over_their_idle_connections(
-    cluster: ReplicaCluster,
-) -> None:
     await cluster.stop(cluster.name_of(await cluster.wait_for_leader()))
     leader = await cluster.wait_for_leader()
     index, _ = await leader.propose(b"after")

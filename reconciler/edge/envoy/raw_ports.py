@@ -388,12 +388,19 @@ def socket_inodes(pid: int) -> set[int]:
 
 
 def socket_owner_names(inodes: set[int]) -> dict[int, str]:
-    """Map socket inodes to program names. Scans all processes, which takes tens of milliseconds."""
+    """Map socket inodes to program names.
+
+    A scan of all processes takes tens of milliseconds. It starts with the highest PIDs, because a
+    new socket usually belongs to a new process, and stops when all owners are known.
+    """
     names: dict[int, str] = {}
-    for entry in os.scandir("/proc") if inodes else ():
-        if entry.name.isdigit() and (owned := inodes & socket_inodes(int(entry.name))):
+    pids = [int(name) for name in os.listdir("/proc") if name.isdigit()] if inodes else []
+    for pid in sorted(pids, reverse=True):
+        if owned := (inodes & socket_inodes(pid)) - names.keys():
             with suppress(FileNotFoundError, ProcessLookupError):
-                names |= dict.fromkeys(owned, Path(entry.path, "comm").read_text().strip())
+                names |= dict.fromkeys(owned, Path(f"/proc/{pid}/comm").read_text().strip())
+            if len(names) == len(inodes):
+                break
     return names
 
 
