@@ -33,7 +33,7 @@ def hpack_headers(*pairs: tuple[str, str]) -> bytes:
 
 
 async def test_idle_envoy_that_only_pings_is_not_disconnected(tmp_path: Path) -> None:
-    """Envoy pings every 10 s on a stream that may be idle for days."""
+    """Envoy pings every 60 s on a stream that may be idle for days."""
     ads = AdsServer()
     await ads.start(tmp_path / "xds.sock", 0, {})
     try:

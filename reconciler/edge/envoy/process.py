@@ -425,7 +425,7 @@ def bootstrap_config(node: str) -> dict[str, Any]:
     second.
     """
     source = {"ads": {}, "resource_api_version": "V3", "initial_fetch_timeout": "0s"}
-    http2 = {"connection_keepalive": {"interval": "10s", "timeout": "5s"}}
+    http2 = {"connection_keepalive": {"interval": "60s", "timeout": "5s"}}
     options = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
     endpoint = {"endpoint": {"address": {"pipe": {"path": XDS_SOCKET}}}}
     back_off = {"retry_back_off": {"base_interval": "0.1s", "max_interval": "0.5s"}}

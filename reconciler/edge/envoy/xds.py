@@ -360,8 +360,8 @@ MAX_MESSAGE_BYTES = 64 << 20
 STOP_GRACE_S = 0.2
 
 _ALLOW_PINGS_OPTION = ("grpc.http2.max_ping_strikes", 0)
-"""Envoy pings every 10 s (`process.py`). By default gRPC disconnects after more than two pings in
-five idle minutes (gRFC A8), which made every idle Envoy reconnect every 50 s.
+"""Envoy pings every 60 s (`process.py`). By default gRPC disconnects after more than two pings in
+five idle minutes (gRFC A8), which made every idle Envoy reconnect again and again.
 """
 
 _ADS_SERVICE_NAME = "envoy.service.discovery.v3.AggregatedDiscoveryService"

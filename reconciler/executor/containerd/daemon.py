@@ -353,8 +353,8 @@ def _unmount_below(directory: Path) -> None:
 #
 # Every node that uses the daemon may supervise it, and the first to notice restarts it.
 
-HEALTH_CHECK_INTERVAL_S = 10.0
-"""How often to check that a running daemon still responds."""
+HEALTH_CHECK_INTERVAL_S, UNHEALTHY_CHECK_INTERVAL_S = 30.0, 10.0
+"""How often to check that a running daemon still responds. An exit is noticed at once."""
 RETRY_DELAY_S, MAX_RETRY_DELAY_S = 0.5, 10.0
 
 
@@ -395,8 +395,9 @@ class ContainerdSupervisor:
                     self._set_error("")
                 elif await asyncio.to_thread(find_daemon_pid, self._directory) == pid:
                     self._set_error(f"it is not responding (process {pid})")
+                interval_s = UNHEALTHY_CHECK_INTERVAL_S if self.error else HEALTH_CHECK_INTERVAL_S
                 await wait_for_first_completed(
-                    asyncio.shield(exited), sleep_until_next_tick(HEALTH_CHECK_INTERVAL_S)
+                    asyncio.shield(exited), sleep_until_next_tick(interval_s)
                 )
             exited.result()
         finally:
