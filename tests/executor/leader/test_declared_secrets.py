@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from reconciler.compat import min_data_format_version_for
 from reconciler.errors import MillError, Unprocessable
 from reconciler.executor.leader.admission.admit import AdmittedDeploy
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
@@ -19,7 +20,7 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
 from reconciler.fsm.apply_restore import restore_conflict_reason
-from reconciler.fsm.codec import LogEntry, extract_backup_contents
+from reconciler.fsm.codec import LogEntry, check_all_nodes_support_format, extract_backup_contents
 from reconciler.fsm.declared_secrets import state_seen_by_deploy
 from reconciler.fsm.records import (
     Allocation,
@@ -422,7 +423,9 @@ async def test_older_node_blocks_secret_blocks_but_not_other_commits(
     state = harness.cluster.state
     old_node = replace(state.nodes["node-2"], format=6, version="0.6.0")
     harness.cluster.state = replace(state, nodes=state.nodes | {"node-2": old_node})
-    await shop.admit(OTHER)
+    admitted = await shop.admit(OTHER)
+    for command in (*admitted.store_commands, admitted.start):
+        check_all_nodes_support_format(min_data_format_version_for(command), harness.cluster.state)
     with pytest.raises(MillError, match="node-2") as caught:
         await shop.admit(GENERATED + WEB)
     assert "`secret` block" in str(caught.value)
@@ -492,3 +495,13 @@ async def test_alarm_address_changes_and_rolls_back_with_its_commit(
     assert current_value(harness) == SECOND
     await shop.roll_back()
     assert current_value(harness) == FIRST
+
+
+async def test_password_list_that_would_lock_a_route_of_another_manifest_is_rejected(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    await shop.push(FROM_FILE + OTHER, encrypt_for_fixture_key("api.key: joe:old"))
+    await harness.deploy(service_manifest("web", extra='route "a.test" { auth = "api.key" }'))
+    with pytest.raises(InvalidManifestError, match=r"route a\.test/: secret.*app\.mill:1:1"):
+        await shop.admit(FROM_FILE + OTHER, FILES[FIRST])
+    await shop.push(FROM_FILE + OTHER, encrypt_for_fixture_key("api.key: joe:new"))

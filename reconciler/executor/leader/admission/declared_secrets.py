@@ -36,7 +36,7 @@ from reconciler.fsm.records import SealedText, Secret, SecretChange, SecretPin, 
 from reconciler.fsm.sealing import MAX_SECRET_VALUE_BYTES, SecretSealer, age_key_secret_name
 from reconciler.fsm.secret_versions import next_version_number
 from reconciler.fsm.state import State
-from reconciler.language.read import ManifestReadResult
+from reconciler.language.read import ManifestReadResult, SourcePosition
 from reconciler.language.secret_blocks import SecretDeclaration
 from reconciler.language.sops_file import SopsFileError
 from reconciler.language.source import Problem
@@ -100,6 +100,7 @@ def changed_route_secret_problems(
         for spec in reading.manifest.services
     )
     reading = replace(reading, manifest=replace(reading.manifest, services=services))
+    reading = _with_other_routes_using_passwords(reading, state, rotated)
     state = replace(state, services={})  # so that every route counts as new
     return [
         replace(problem, hint="correct the secret's entry with `sops edit`, and push")
@@ -108,6 +109,35 @@ def changed_route_secret_problems(
             *route_certificate_problems(reading, state, unseal, now_ms)[0],
         )
     ]
+
+
+def _with_other_routes_using_passwords(
+    reading: ManifestReadResult, state: State, rotated: frozenset[str]
+) -> ManifestReadResult:
+    """Add the routes of other manifests whose password list changes, located at its block.
+
+    Their certificates are left out: the edge keeps serving the last valid one, and a host that this
+    repository does not control must not block a renewal.
+    """
+    names = {spec.name for spec in reading.manifest.services}
+    others = tuple(
+        replace(
+            spec,
+            routes=tuple(
+                replace(route, tls_secret="") for route in spec.routes if route.auth in rotated
+            ),
+        )
+        for name in sorted(state.services.keys() - names)
+        if (spec := state.live_spec(name)) and rotated & {*spec.auth_secrets}
+    )
+    positions = dict(reading.positions)
+    for spec in others:
+        # In an environment, the stored name has a suffix, and may be shortened.
+        blocks = [block for block in reading.secrets if block.sops_file]
+        block = next((b for b in blocks if spec.routes[0].auth.startswith(b.name)), blocks[0])
+        positions[spec.name] = {"": SourcePosition(block.file, block.line, block.column)}
+    manifest = replace(reading.manifest, services=reading.manifest.services + others)
+    return replace(reading, manifest=manifest, positions=positions)
 
 
 class _DeclaredSecretsPlanner:
