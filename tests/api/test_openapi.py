@@ -54,7 +54,16 @@ async def test_openapi_lists_the_accepted_parameters_and_content_types(
     document = (await api.get("/v1/openapi.json")).json()
     parameters = document["paths"]["/v1/deploy"]["post"]["parameters"]
     names = {p["name"] for p in parameters if p["in"] == "query"}
-    assert names == {"prune", "strategy", "timeout", "var", "detach", "wait", "no_cache"}
+    assert names == {
+        "prune",
+        "strategy",
+        "timeout",
+        "var",
+        "detach",
+        "wait",
+        "no_cache",
+        "environment",
+    }
     content = document["paths"]["/v1/deploy"]["post"]["requestBody"]["content"]
     assert set(content) == {"text/plain", "multipart/form-data", "application/json"}
     status = document["paths"]["/v1/status"]["get"]["parameters"]
