@@ -16,3 +16,6 @@ async def test_git_set_changes_only_the_given_options(
     source = two_node_cluster.nodes[0].state.sources["app"]
     assert (source.branch, source.path, source.privileged) == ("trunk", "deploy", False)
     assert (await offline.run_async("git", "set", "app")).code == 2
+    added = await offline.run_async("git", "add", "prod", "/srv/app", "--suspended")
+    assert "to start deploying, run: mill git resume prod" in added.out, added.err
+    assert two_node_cluster.nodes[0].state.sources["prod"].status == "suspended"

@@ -134,8 +134,9 @@ async def test_commit_goes_through_staging_checks_and_approval_to_production_and
         "staging",
         "--poll 1h --environment staging --environment-host staging.example.com --var replicas=1",
     )
-    await team.add_source("prod", "--poll 1s")
+    await team.add_source("prod", "--poll 1s --suspended")
     await team.mill("git gate prod --checks manifests --after staging --approval")
+    await team.mill("git resume prod")
     builds_before = await team.count_builds()
 
     # The repository alone starts both environments, and production takes staging's build.

@@ -51,6 +51,8 @@ class SourceBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """The host name that replaces the manifest's hosts in the environment."""
     secrets: tuple[str, ...] | UnsetType = UNSET
     """Names or patterns of the production secrets that the environment may use."""
+    suspended: bool | UnsetType = UNSET
+    """Deploy nothing until the source is resumed, so that its gates can be set first."""
 
 
 class PreviewsBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -94,11 +94,12 @@ def change_source(settings: CliSettings, /, name: str, **options: Any) -> None:
 
 def copy_source_options(add_command: click.Command) -> None:
     """Give `mill git set` every option of `mill git add`, without its default."""
-    own_names = {param.name for param in change_source.params}
+    # `mill git suspend` and `mill git resume` take the place of --suspended.
+    omitted = {"suspended", *(param.name for param in change_source.params)}
     options = [
         copy.copy(param)
         for param in add_command.params
-        if isinstance(param, click.Option) and param.expose_value and param.name not in own_names
+        if isinstance(param, click.Option) and param.expose_value and param.name not in omitted
     ]
     for option in options:
         option.show_default = False

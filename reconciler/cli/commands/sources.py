@@ -180,6 +180,11 @@ git.add_command(credential)
     help="With --environment: production secrets that it may use, such as registry,smtp.* "
     "(default: none)",
 )
+@click.option(
+    "--suspended",
+    is_flag=True,
+    help="Deploy nothing until `mill git resume`, so that you can set release gates first",
+)
 @pass_settings
 def add(
     settings: CliSettings,
@@ -202,6 +207,7 @@ def add(
     environment: str | None,
     environment_host: str,
     shared_secrets: str,
+    suspended: bool,
 ) -> None:
     """Add a git repository as a source.
 
@@ -244,6 +250,7 @@ def add(
         environment=environment or UNSET,
         environment_host=environment_host or UNSET,
         secrets=tuple(shared_secrets.replace(",", " ").split()) or UNSET,
+        suspended=suspended or UNSET,
     )
     response = run_with_client(settings, lambda client: client.add_source(body))
     if settings.json:
@@ -268,6 +275,9 @@ def add(
             f"{sanitize_line(response.name)}"
         )
         print_repository_setup(settings, response, shows_deploy_key=True)
+    if suspended and not (settings.json or settings.quiet):
+        name = sanitize_line(response.name)
+        print_lines([f"  {name} is suspended; to start deploying, run: mill git resume {name}"])
 
 
 copy_source_options(add)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
 from starlette.responses import Response
 
 from reconciler.api.server import responses
@@ -39,9 +40,11 @@ async def show_source(ctx: RequestContext) -> Response:
 
 
 async def add_source(ctx: RequestContext) -> Response:
-    """Add a git source to the cluster, and check it for commits immediately."""
+    """Add a git source to the cluster. Unless it is suspended, check it for commits immediately."""
     body = ctx.decode_body(SourceBody)
     source = validate_source(ctx.state, body)
+    if body.suspended:
+        source = replace(source, status="suspended")
     if source.name not in ctx.state.sources:  # otherwise adding it fails, and must change nothing
         await prepare_repository(ctx, source, body.object_format or None)
     await ctx.backend.sources.add(source)
