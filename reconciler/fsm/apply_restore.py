@@ -9,6 +9,7 @@ from reconciler.errors import Unprocessable
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_images import _without_tag
 from reconciler.fsm.codec import backup_digest, decode_backup_contents
+from reconciler.fsm.commit_images import record_images_of_applied_commit
 from reconciler.fsm.events import Note
 from reconciler.fsm.images import PushedImage
 from reconciler.fsm.receipts import merge_restored_receipts
@@ -109,6 +110,8 @@ def restore_state(state: State, command: c.RestoreState) -> State:
             name: replace(source, since_ms=state.time_ms) for name, source in backup.sources.items()
         },
     )
+    for name in sorted(state.sources):  # a backup has no records for image promotion
+        state = record_images_of_applied_commit(state, name)
     return emit_event(
         state,
         "",

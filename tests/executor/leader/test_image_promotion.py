@@ -9,8 +9,12 @@ from reconciler.executor.leader.admission.admit import AdmittedDeploy
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_deploys import RETAINED_REVISIONS
+from reconciler.fsm.apply_restore import restore_state
+from reconciler.fsm.codec import backup_digest, encode_backup_contents, extract_backup_contents
+from reconciler.fsm.commit_images import find_commit_images
 from reconciler.fsm.images import PRUNE_ALL_TAGS_RETENTION, expired_image_digests
-from reconciler.fsm.records import DeployTrigger, ReleaseGates, Source
+from reconciler.fsm.records import DeployTrigger, ReleaseGates, Source, WorkloadMove
+from reconciler.fsm.state import State
 from tests.executor.admission_harness import AdmissionHarness
 from tests.executor.leader.test_same_image import admit_built, set_format
 
@@ -132,3 +136,38 @@ async def test_external_tag_that_moved_after_staging_keeps_the_digest_of_staging
     bypassing = await promote(harness, commit("prod", 2, image))
     assert digests_of(bypassing) == {moved}
     assert "staging has no record of running" in bypassing.start.warnings[0]
+
+
+async def test_restored_cluster_promotes_the_digest_that_staging_runs(
+    harness: AdmissionHarness,
+) -> None:
+    add_sources(harness)
+    staged = harness.push("promoted", "first")
+    await stage(harness, commit("staging", 1, f'image = "{harness.host}/promoted:v1"'))
+    data = encode_backup_contents(extract_backup_contents(harness.cluster.state))
+    command = c.RestoreState(sha256=backup_digest(data), part=0, parts=1, data=data)
+    record = find_commit_images(restore_state(State(), command), "staging", f"{1:040x}")
+    assert record is not None
+    assert {image.digest for image in record.images} == {staged}
+
+
+async def test_built_service_keeps_its_image_and_containers_when_it_moves(
+    harness: AdmissionHarness,
+) -> None:
+    add_sources(harness, None)
+    harness.cluster.submit(c.PutSource(Source(name="shop", url="file:///app")))
+    await stage(harness, commit("shop", 1), digest(1))
+    moves = (WorkloadMove("report", "prod"), WorkloadMove("web", "prod"))
+    harness.cluster.submit(c.RecordWorkloadMoves("shop", moves))
+    build = 'build {\n context = "shop"\n args { MODE = "${var.mode}" }\n}'
+    request = commit("prod", 1, build)
+    files = {"app.mill": request.files["app.mill"], "shop/": request.files["./"]}
+    admitted = await promote(harness, replace(request, files=files))
+    assert (digests_of(admitted), admitted.unbuilt_specs) == ({digest(1)}, ())
+    containers = {alloc.id for alloc in harness.cluster.state.active_allocs_of_service("web")}
+    for command in admitted.store_commands:
+        harness.cluster.submit(command)
+    harness.cluster.run_deploy(admitted.start)
+    state = harness.cluster.state
+    assert state.services["web"].owner == "prod"
+    assert {alloc.id for alloc in state.active_allocs_of_service("web")} == containers
