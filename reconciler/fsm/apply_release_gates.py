@@ -125,6 +125,12 @@ def admit_deploy_through_gates(state: State, origin: DeployTrigger) -> tuple[Sta
     source = state.sources.get(origin.source)
     if source is None or source.gates is None or origin.kind != "git" or not origin.commit:
         return state, origin
+    if origin.commit != source.applied:
+        # Otherwise a force push could bring the replaced commit back without a new approval.
+        progress = source.gate_progress
+        approvals = tuple(item for item in progress.approvals if item.commit != source.applied)
+        state = _put_progress(state, source, replace(progress, approvals=approvals))
+        source = state.sources[source.name]
     if approval := find_approval(source, origin.commit):
         origin = replace(origin, approved_by=approval.by)
     if bypass := find_bypass(source, origin.commit, state.time_ms):

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_sources import require_source, update_repository_tracking
 from reconciler.fsm.events import Note
-from reconciler.fsm.records import Source
+from reconciler.fsm.records import GateProgress, Source
 from reconciler.fsm.sealing import deploy_key_secret_name, generated_secret_names
 from reconciler.fsm.state import State
 from reconciler.fsm.transition import CommandRejectedError, copy_mapping_with_key, emit_event
@@ -87,6 +87,9 @@ def _with_settings(state: State, source: Source, values: Mapping[str, object]) -
         redeploy_index=state.index,
         gate_progress=replace(source.gate_progress, verdict=None),
     )
+    if changed & (MANIFEST_SETTINGS | HISTORY_SETTINGS):
+        # Approvals and the bypass were given for a plan that no longer applies.
+        source = replace(source, gate_progress=GateProgress())
     if changed & MANIFEST_SETTINGS:
         # Admission still rejects the very versions that were rolled back.
         source = replace(source, quarantined=())

@@ -139,7 +139,8 @@ class MoveCoordinator:
         state = self._ledger.state
         if not names or not state.all_nodes_support_format(WORKLOAD_MOVES_FORMAT):
             return []
-        receivers = {move.receiver for move in list_pending_moves(state, owner.name)}
+        pending = list_pending_moves(state, owner.name)
+        receivers = {move.receiver for move in pending}
         candidates = [
             other
             for other in _list_other_sources(state, owner)
@@ -166,7 +167,25 @@ class MoveCoordinator:
                 if (declared is None or name in declared) and _is_name_allowed(other, name):
                     moves.append(WorkloadMove(name, other.name))
                     break
+            else:
+                moves += [
+                    move
+                    for move in pending
+                    if move.workload == name and self._is_withdrawal_gated(move)
+                ]
         return moves
+
+    def _is_withdrawal_gated(self, move: WorkloadMove) -> bool:
+        """Return True if the receiver's head, which lacks the workload, has yet to pass its gates.
+
+        Ending the move would let that commit remove a running service.
+        """
+        receiver = self._ledger.state.sources.get(move.receiver)
+        head = self._declarations.get(move.receiver)
+        if receiver is None or receiver.gates is None or head is None:
+            return False
+        is_deployed = receiver.status == "synced" and receiver.head == head.commit
+        return not is_deployed and _is_name_allowed(receiver, move.workload)
 
     async def _record_moves(
         self, source: Source, moves: list[WorkloadMove], *, redeploy: bool = False

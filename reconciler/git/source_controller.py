@@ -43,7 +43,13 @@ from reconciler.git.decide import (
 )
 from reconciler.git.gate_decisions import describe_closed_gates
 from reconciler.git.gatekeeper import Gatekeeper, GateReaders, seconds_until_gates_may_open
-from reconciler.git.location import GitCredentials, GitLocation, parse_credentials, parse_location
+from reconciler.git.location import (
+    TAG_REF_PREFIX,
+    GitCredentials,
+    GitLocation,
+    parse_credentials,
+    parse_location,
+)
 from reconciler.git.messages import (
     NO_VARIABLES,
     BranchOrPathMissing,
@@ -136,6 +142,7 @@ class _SourcePollState:
     def __init__(self, gatekeeper: Gatekeeper) -> None:
         self.gatekeeper = gatekeeper
         self.next_repair_at = 0.0  # when a lost image may next be rebuilt behind closed gates
+        self.repair_problem = ""  # why the running commit could not be deployed again
         self.settled_head = ""
         self.retry_commit: CommitManifests | None = None
         self.retry_at = 0.0
@@ -331,14 +338,22 @@ class SourceController:
         """
         source = self._get_source(name)
         location = parse_location(source.url)
+        credentials = load_source_credentials(source, location, self._read_secret)
         if source.tags and not branch:
-            branch, commit = resolve_followed_ref(source, commit)
+            tag = None
+            if self._tag_poller and not commit:  # a tag may have been pushed since the last poll
+                tag = await self._tag_poller.find_next_tag(source, location, credentials)
+            branch, commit = (
+                (TAG_REF_PREFIX + tag.name, tag.commit)
+                if tag
+                else resolve_followed_ref(source, commit)
+            )
         poll_result = await reader(
             location,
             branch or source.branch,
             source.path,
             commit,
-            credentials=load_source_credentials(source, location, self._read_secret),
+            credentials=credentials,
             variables=dict(source.variables),
         )
         match poll_result:
@@ -532,6 +547,8 @@ class SourceController:
         poll_state.failed_polls = poll_state.failed_attempts = 0
         poll_state.retry_at = poll_state.retry_after_s = 0.0
         poll_state.gatekeeper.keep_confirmations(commit.sha, options)
+        if poll_state.repair_problem:
+            reason += f"\ncannot deploy the running commit again: {poll_state.repair_problem}"
         await self._record(make_source_status_command(source, "gated", reason, head=commit.sha))
         await self._repair_applied_commit(source, poll_state, options)
 
@@ -567,6 +584,8 @@ class SourceController:
             poll_state,
             SyncOptions(discard_hotfix=options.discard_hotfix, discards=discards),
         )
+        current = self._ledger.state.sources.get(source.name, source)
+        poll_state.repair_problem = "" if current.status == "synced" else current.reason
         poll_state.no_cache_pending = no_cache_pending
         poll_state.wake.set()  # to show the waiting commit again
 
@@ -726,6 +745,7 @@ class SourceController:
         options: SyncOptions,
     ) -> None:
         log.info("source_applying", source=source.name, commit=commit.sha)
+        poll_state.repair_problem = ""
         watch = asyncio.create_task(self._record_deploying(source.name, commit.sha))
         try:
             async with self._polling_during_build(source.name, poll_state, commit.files):

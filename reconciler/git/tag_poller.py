@@ -36,18 +36,9 @@ class TagPoller:
         The tag is recorded before its commit is returned, so nothing is deployed that the next
         leader could not compare with. Raises MillError if it cannot be recorded.
         """
-        listing = await self._poller.find_highest_tag(
-            location, source.tags, credentials=credentials
-        )
-        if isinstance(listing, RepositoryUnreachable):
-            return listing
-        highest = next(
-            (
-                GitTag(ref.removeprefix(TAG_REF_PREFIX), commit)
-                for ref, commit in listing.commits.items()
-            ),
-            None,
-        )
+        highest = await self._find_highest_tag(source, location, credentials)
+        if isinstance(highest, RepositoryUnreachable):
+            return highest
         tag = choose_tag(source, highest)
         if tag is None:
             return BranchOrPathMissing(f"no tag matches {source.tags} yet; push one to deploy it")
@@ -75,3 +66,29 @@ class TagPoller:
         if isinstance(result, CommitRejected):
             return CommitRejected(f"cannot deploy tag {tag.name}: {result.reason}", tag.commit)
         return result
+
+    async def find_next_tag(
+        self, source: Source, location: GitLocation, credentials: GitCredentials | None
+    ) -> GitTag | None:
+        """Return the tag that the next poll would deploy, if any, without recording it."""
+        highest = await self._find_highest_tag(source, location, credentials)
+        if isinstance(highest, RepositoryUnreachable):
+            return None
+        tag = choose_tag(source, highest)
+        return tag if tag and not describe_moved_tag(source, tag) else None
+
+    async def _find_highest_tag(
+        self, source: Source, location: GitLocation, credentials: GitCredentials | None
+    ) -> GitTag | RepositoryUnreachable | None:
+        listing = await self._poller.find_highest_tag(
+            location, source.tags, credentials=credentials
+        )
+        if isinstance(listing, RepositoryUnreachable):
+            return listing
+        return next(
+            (
+                GitTag(ref.removeprefix(TAG_REF_PREFIX), commit)
+                for ref, commit in listing.commits.items()
+            ),
+            None,
+        )

@@ -15,6 +15,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.records import DeployFailure, Source
 from reconciler.fsm.state import State
 from reconciler.git.decide import CommitDeployer
+from reconciler.git.gatekeeper import GateReaders
 from reconciler.git.poll import RepositoryPoller
 from reconciler.git.source_controller import SourceController
 from reconciler.ledger.ledger import Ledger
@@ -63,6 +64,7 @@ class AdmittingLeader:
                 self.ledger, supervisor._start_commit_deploy, supervisor._count_services
             ),
             lambda _: None,
+            gate_readers=GateReaders(self.poller),
             parse_manifests=self.parser.read,
         )
         self.deploys_may_finish.set()

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from reconciler.errors import Unprocessable
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_source_tags import MAX_SEEN_TAGS
-from reconciler.fsm.records import GitTag, Source
+from reconciler.fsm.records import GitTag, ReleaseGates, Source
+from reconciler.git.decide import SyncOptions
 from reconciler.git.forkserver import GitForkServer
 from reconciler.git.location import parse_location
 from reconciler.git.messages import CommitManifests, RefListing
@@ -222,3 +223,23 @@ def test_webhook_triggers_poll_only_for_push_of_matching_tag(
 def test_invalid_tag_pattern_is_rejected(pattern: str) -> None:
     with pytest.raises(Unprocessable, match="invalid tag pattern"):
         validate_tag_pattern(pattern)
+
+
+async def test_gated_tag_source_finds_a_new_tag_and_redeploys_its_running_one(
+    idle_leader: LeaderHarness, repository: GitWorkTree, poller: RepositoryPoller, server: GitServer
+) -> None:
+    leader, running = idle_leader, release(repository, "v1.0.0", "ok1")
+    git(repository.directory, "branch", "-m", "trunk")
+    async with running_controller(leader):
+        await leader.add_source(server.url(repository), tags=PATTERN, poll_ms=10**7)
+        await leader.wait_for_status("synced", running)
+        await leader.ledger.propose(c.SetReleaseGates("app", ReleaseGates(approval=True)))
+        waiting = release(repository, "v1.1.0", "ok2")
+        leader.sources.sync_now("app", SyncOptions(discards=("web",)))
+        await leader.wait_until(lambda state: len(state.deploys) == 2)
+        await leader.wait_for_status("gated", waiting)
+        assert leader.executor.requested_commits == [running] * 2
+        # `mill git approve --commit` and `mill git sync --now` often come before the next poll.
+        await leader.sources.suspend("app")
+        newest = release(repository, "v1.2.0", "ok3")
+        assert (await leader.sources.read_commit("app", "", "", poller.read_commit)).sha == newest
