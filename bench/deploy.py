@@ -1,6 +1,6 @@
 """Time deploys from POST to `done` on three real nodes, against plain containerd and Docker Swarm.
 
-Usage: `python -m bench.deploy [--runs 5] [--sizes 1,10,50] [--no-swarm]`
+Usage: `python -m bench.deploy [--runs 5] [--sizes 5,50] [--no-swarm]`
 
 Images are already pulled, services are ready 100 ms after they start, and health checks run every
 second. Each round gives every system the same work in turn, so that machine noise affects them
@@ -20,6 +20,8 @@ from contextlib import asynccontextmanager
 from datetime import datetime
 from pathlib import Path
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import compare_durations, for_readme, publish
 from bench.floor import BASE_WORKLOADS, READY_AFTER_MS, CtrClient, Workload, small_workloads
 from bench.swarm import SETTLE_S, SwarmClient, SwarmUnavailableError, running_swarm
 from reconciler.api.client import Client, DeployOptions
@@ -32,6 +34,7 @@ from tests.support.ports import free_base_port
 
 DEPLOY_PHASES = ("admit", "schedule", "pull", "start", "health", "settle", "commit+route", "retire")
 NODES = 3
+TARGET_RATIO = 1.3
 MILESTONES = ("healthy", "routed", "done")
 LARGE_DEPLOY_SERVICES = 20
 """Deploys with at least this many services are repeated less often."""
@@ -290,6 +293,59 @@ def print_report(samples: dict[str, PhaseSamples], sizes: Sequence[int]) -> None
         )
 
 
+def publish_figures(samples: dict[str, PhaseSamples], sizes: Sequence[int]) -> None:
+    """Publish the comparisons with `ctr run` and, if it ran, with Docker Swarm."""
+    first_s, update = samples["mill seed"]["done"], samples["mill update"]
+    publish(
+        for_readme(
+            compare_durations(
+                "first deploy of two services, POST to `done`",
+                first_s,
+                "the same containers with `ctr run`",
+                samples["floor seed"]["done"],
+                f"{TARGET_RATIO}",
+            )
+        )
+    )
+    for size in sizes:
+        if size > 1:
+            target = f"{TARGET_RATIO}" if size >= LARGE_DEPLOY_SERVICES else ""
+            publish(
+                compare_durations(
+                    f"{size} services in one deploy",
+                    samples[f"mill {size}"]["done"],
+                    "`ctr run`",
+                    samples[f"floor {size}"]["done"],
+                    target,
+                )
+            )
+    publish(
+        compare_durations(
+            "an update with a `before` task",
+            samples["mill update behind a task"]["done"],
+            "without it",
+            update["done"],
+        )
+    )
+    if swarm_s := samples["swarm 1 s"].get("done"):
+        publish(
+            compare_durations(
+                "first deploy of two services",
+                first_s,
+                "Docker Swarm, probes every second",
+                swarm_s,
+            )
+        )
+        publish(
+            compare_durations(
+                "an update until its new routes serve, including 1 s of `bake`",
+                update["routed"],
+                "Swarm, `start-first`, until healthy",
+                samples["swarm 1 s update"]["healthy"],
+            )
+        )
+
+
 def _print_ratio(
     samples: dict[str, PhaseSamples],
     title: str,
@@ -338,12 +394,15 @@ async def measure(runs: int, sizes: Sequence[int], *, with_swarm: bool) -> dict[
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--runs", type=int, default=5)
-    parser.add_argument("--sizes", default="1,10,50")
+    parser.add_argument("--sizes", default="5,50")
     parser.add_argument("--no-swarm", action="store_true")
     options = parser.parse_args()
     sizes = [int(size) for size in options.sizes.split(",")]
-    print_report(asyncio.run(measure(options.runs, sizes, with_swarm=not options.no_swarm)), sizes)
+    samples = asyncio.run(measure(options.runs, sizes, with_swarm=not options.no_swarm))
+    print_report(samples, sizes)
+    publish_figures(samples, sizes)
 
 
 if __name__ == "__main__":
+    treat_termination_as_interrupt()
     main()

@@ -21,6 +21,8 @@ from pathlib import Path
 
 import httpx
 
+from bench.cleanup import treat_termination_as_interrupt
+from bench.figures import compare_durations, for_readme, publish
 from bench.floor import NAMESPACE, READY_AFTER_MS, CtrClient, Workload
 from buildkitd.get import ensure_compiled
 from reconciler.api.types.sources import SourceBody
@@ -230,12 +232,43 @@ async def main(rounds: int, nodes: int) -> int:
         f"{concurrent_s:.1f} s, "
         f"{concurrent_s / mill_s:.1f} times one changed line"
     )
+    manual_samples_s, mill_samples_s = zip(*elapsed, strict=True)
+    publish(
+        for_readme(
+            compare_durations(
+                "one changed line, from `git push` to the first response with it, including 1 s of "
+                "`bake`",
+                mill_samples_s,
+                "the same steps by hand",
+                manual_samples_s,
+                f"{TARGET_RATIO}, and {TARGET_S:g} s",
+            )
+        )
+    )
+    # A first deploy has no `bake`.
+    publish(
+        compare_durations(
+            "the first push of a service, when nothing is built yet",
+            first[1:],
+            "by hand",
+            [first[0] - SETTLE_S],
+        )
+    )
+    publish(
+        compare_durations(
+            f"{CONCURRENT_PUSHES} new services from as many concurrent pushes",
+            [concurrent_s],
+            "the first push of one",
+            first[1:],
+        )
+    )
     return 0 if ratio <= TARGET_RATIO else 1
 
 
 if __name__ == "__main__":
-    read = argparse.ArgumentParser(description=__doc__)
-    read.add_argument("--rounds", type=int, default=9)
-    read.add_argument("--nodes", type=int, default=1)
-    asked = read.parse_args()
-    raise SystemExit(asyncio.run(main(asked.rounds, asked.nodes)))
+    treat_termination_as_interrupt()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--nodes", type=int, default=1)
+    options = parser.parse_args()
+    raise SystemExit(asyncio.run(main(options.rounds, options.nodes)))
