@@ -19,7 +19,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
@@ -320,17 +320,25 @@ def cluster_proof(
         try:
             yield ClusterProof(machines, ClusterLoad(machines))
         finally:
+            _set_interrupt_handler(signal.SIG_IGN)  # an interrupt would leave machines behind
             report("removing the machines")
             if logs is not None:
                 logs.mkdir(parents=True, exist_ok=True)
                 for log in directory.glob("agent-*.log"):
                     shutil.copy(log, logs / f"{directory.name}-{log.name}")
+    _set_interrupt_handler(_interrupt_once)
+
+
+def _set_interrupt_handler(
+    handler: Callable[[int, FrameType | None], None] | signal.Handlers,
+) -> None:
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signum, handler)
 
 
 def _interrupt_once(_signum: int, _frame: FrameType | None) -> None:
     """Raise KeyboardInterrupt, and ignore further signals so that the cleanup can finish."""
-    for signum in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(signum, signal.SIG_IGN)
+    _set_interrupt_handler(signal.SIG_IGN)
     raise KeyboardInterrupt
 
 
@@ -359,8 +367,7 @@ def _parse_arguments() -> argparse.Namespace:
 def main() -> int:
     """Operate and upgrade a large cluster under load, and check every request and write."""
     options, started_at = _parse_arguments(), time.monotonic()
-    for signum in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(signum, _interrupt_once)
+    _set_interrupt_handler(_interrupt_once)
     try:
         with tempfile.TemporaryDirectory() as name:
             directory = Path(name)
