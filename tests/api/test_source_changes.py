@@ -107,11 +107,13 @@ async def test_url_with_a_slash_in_its_password_is_rejected_without_quoting_it(
 
 
 def test_every_setting_of_a_new_source_can_be_given_to_git_set() -> None:
-    assert {*SourceBody.__struct_fields__} - {"name"} == {*SourceChangeBody.__struct_fields__}
+    settings = {*SourceBody.__struct_fields__} - {"name", "suspended"}
+    assert settings == {*SourceChangeBody.__struct_fields__}
     options = {param.name for param in change_source.params}
-    assert {param.name for param in add.params} <= options
+    add_params = [param for param in add.params if param.name != "suspended"]
+    assert {param.name for param in add_params} <= options
     special = {"pairs": ("a=1",), "no_rewrites": True, "privileged": True, "object_format": "sha1"}
-    given = {p.name: special.get(p.name, "") for p in add.params[1:] if p.expose_value}
+    given = {p.name: special.get(p.name, "") for p in add_params[1:] if p.expose_value}
     body = msgspec.to_builtins(_build_change_body({**given, "unset_var": ("b",)}))
     assert body.keys() == {*SourceChangeBody.__struct_fields__} - {"services", "hosts"}
     assert body["variables"] == {"a": "1", "b": None}
