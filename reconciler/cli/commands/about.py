@@ -11,7 +11,7 @@ from reconciler.errors import MillError
 from reconciler.version import VERSION
 
 
-@click.command(cls=MillCommand)
+@click.command("version", cls=MillCommand)
 @click.option("--client", "client_only", is_flag=True, help="Do not contact the cluster")
 @pass_settings
 def version(settings: CliSettings, client_only: bool) -> None:

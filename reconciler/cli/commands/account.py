@@ -24,7 +24,7 @@ _force_option = click.option(
 )
 
 
-@click.group(cls=MillGroup)
+@click.group("context", cls=MillGroup)
 def context() -> None:
     """List, switch and remove saved clusters.
 
@@ -100,7 +100,7 @@ def remove_context(settings: CliSettings, name: str, force: bool) -> None:
     _forget_context(settings, name, force)
 
 
-@click.command(cls=MillCommand)
+@click.command("logout", cls=MillCommand)
 @_force_option
 @pass_settings
 def logout(settings: CliSettings, force: bool) -> None:
@@ -123,7 +123,7 @@ def logout(settings: CliSettings, force: bool) -> None:
     _warn_of_overrides(settings)
 
 
-@click.command(cls=MillCommand)
+@click.command("whoami", cls=MillCommand)
 @pass_settings
 def whoami(settings: CliSettings) -> None:
     """Show the name and role of the token in use.

@@ -40,7 +40,7 @@ _passphrase_file_option = click.option(
 )
 
 
-@click.command(cls=MillCommand)
+@click.command("backup", cls=MillCommand)
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @_passphrase_file_option
 @click.option(
@@ -90,7 +90,7 @@ def backup(settings: CliSettings, file: Path, passphrase_file: Path | None, stal
         warn("this backup is from one node's local state and may lack recent changes", settings)
 
 
-@click.command(cls=MillCommand)
+@click.command("restore", cls=MillCommand)
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False), required=False)
 @click.option(
     "--store",

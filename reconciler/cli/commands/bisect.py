@@ -50,7 +50,7 @@ class _BisectJob(NamedTuple):
     routed: bool
 
 
-@click.command(cls=MillCommand)
+@click.command("bisect", cls=MillCommand)
 @click.argument("service", shell_complete=complete_service_names)
 @click.argument("check", nargs=-1, required=True)
 @click.option(

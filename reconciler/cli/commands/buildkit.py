@@ -14,7 +14,7 @@ from reconciler.cli.platform_check import require_linux
 from reconciler.errors import MillError
 
 
-@click.group(cls=MillGroup)
+@click.group("buildkit", cls=MillGroup)
 def buildkit() -> None:
     """Manage BuildKit, which builds images on this machine.
 
@@ -23,7 +23,7 @@ def buildkit() -> None:
     """
 
 
-@buildkit.command()
+@buildkit.command("install")
 @pass_settings
 def install(settings: CliSettings) -> None:
     """Compile BuildKit and install it next to mill.

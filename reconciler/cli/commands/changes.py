@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from reconciler.api.types.changes import ChangeList, ChangeRow
 
 
-@click.command(cls=MillCommand)
+@click.command("changes", cls=MillCommand)
 @click.argument("name", default="", shell_complete=complete_service_names)
 @click.option(
     "--previews",

@@ -12,7 +12,7 @@ from reconciler.cli.options import CliSettings, MillCommand
 from reconciler.errors import MillError
 
 
-@click.command(cls=MillCommand)
+@click.command("completion", cls=MillCommand)
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]), metavar="SHELL")
 @click.pass_context
 def completion(context: click.Context, shell: str) -> None:

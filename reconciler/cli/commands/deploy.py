@@ -75,7 +75,7 @@ def _manifest_options(command: F) -> F:
     return command
 
 
-@click.command(cls=MillCommand)
+@click.command("deploy", cls=MillCommand)
 @_manifest_options
 @click.option(
     "--allow-empty",
@@ -137,7 +137,7 @@ def deploy(
         return follow_deploy_stream(settings, lambda client: client.deploy(texts, options))
 
 
-@click.command(cls=MillCommand)
+@click.command("plan", cls=MillCommand)
 @_manifest_options
 @click.option(
     "--source",
@@ -199,7 +199,7 @@ def plan(
     print_result(settings, response, lambda: format_plan(response))
 
 
-@click.command(cls=MillCommand)
+@click.command("rehearse", cls=MillCommand)
 @_manifest_options
 @pass_settings
 def rehearse(
@@ -257,7 +257,7 @@ def rehearse(
     return int(response.verdict in ("fails", "gap"))
 
 
-@click.command(cls=MillCommand)
+@click.command("rollback", cls=MillCommand)
 @click.argument("service", metavar="SERVICE...", shell_complete=complete_service_names)
 @click.argument("also", nargs=-1, metavar="", shell_complete=complete_service_names)
 @click.option(
@@ -324,7 +324,7 @@ def _offer_hold(settings: CliSettings, services: tuple[str, ...]) -> bool:
     )
 
 
-@click.command(cls=MillCommand)
+@click.command("restart", cls=MillCommand)
 @click.argument("service", metavar="SERVICE...", shell_complete=complete_service_names)
 @click.argument("also", nargs=-1, metavar="", shell_complete=complete_service_names)
 @pass_settings
@@ -345,7 +345,7 @@ def restart(settings: CliSettings, service: str, also: tuple[str, ...]) -> int:
     return follow_deploy_stream(settings, lambda client: client.restart(service, *also))
 
 
-@click.command(cls=MillCommand)
+@click.command("scale", cls=MillCommand)
 @click.argument("target", metavar="SERVICE=N")
 @pass_settings
 def scale(settings: CliSettings, target: str) -> int:
@@ -364,7 +364,7 @@ def scale(settings: CliSettings, target: str) -> int:
     return follow_deploy_stream(settings, lambda client: client.scale(service, int(count)))
 
 
-@click.command(cls=MillCommand)
+@click.command("delete", cls=MillCommand)
 @click.argument(
     "services", nargs=-1, required=True, metavar="NAME...", shell_complete=complete_service_names
 )

@@ -49,7 +49,7 @@ _SIZE_RE = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,9})?)(?:([KMGT])(i?))?")
 PrintMessage = Callable[[str], None]
 
 
-@click.group(cls=MillGroup, invoke_without_command=True)
+@click.group("dev", cls=MillGroup, invoke_without_command=True)
 @click.option(
     "--nodes",
     type=click.IntRange(1, MAX_NODES),

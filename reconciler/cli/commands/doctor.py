@@ -69,7 +69,7 @@ class DoctorFinding(NamedTuple):
     line: str
 
 
-@click.command(cls=MillCommand)
+@click.command("doctor", cls=MillCommand)
 @pass_settings
 def doctor(settings: CliSettings) -> int:
     """Diagnose node problems and suggest fixes.

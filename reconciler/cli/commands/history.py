@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from reconciler.fsm.receipts import Receipt
 
 
-@click.command(cls=MillCommand)
+@click.command("deploys", cls=MillCommand)
 @click.option(
     "-n",
     "--limit",
@@ -77,7 +77,7 @@ def deploys(settings: CliSettings, limit: int) -> None:
     )
 
 
-@click.command(cls=MillCommand)
+@click.command("deploy-show", cls=MillCommand)
 @click.argument("deploy", metavar="[ID]", required=False)
 @click.option("-f", "--follow", is_flag=True, help="Stream the deploy's progress until it finishes")
 @pass_settings
@@ -107,7 +107,7 @@ def deploy_show(settings: CliSettings, deploy: str | None, follow: bool) -> int:
     return 0
 
 
-@click.command(cls=MillCommand)
+@click.command("cancel", cls=MillCommand)
 @click.argument("deploy", metavar="ID")
 @pass_settings
 def cancel(settings: CliSettings, deploy: str) -> None:
@@ -213,7 +213,7 @@ def _format_revision(number: int) -> str:
 # -- setting history and hotfixes ------------------------------------------------------------------
 
 
-@click.command(cls=MillCommand)
+@click.command("why", cls=MillCommand)
 @click.argument("name", shell_complete=complete_service_names)
 @click.argument("field", metavar="[SETTING]", default="")
 @pass_settings
@@ -305,7 +305,7 @@ def _format_value_change(row: WhyRow) -> str:
     )
 
 
-@click.group(cls=MillGroup)
+@click.group("hotfix", cls=MillGroup)
 def hotfix() -> None:
     """Manage manual changes that override git.
 
@@ -386,7 +386,9 @@ class _ReceiptGroup(MillGroup):
         return super().resolve_command(ctx, args) if args[0] in self.commands else ("", _show, args)
 
 
-@click.group(cls=_ReceiptGroup, invoke_without_command=True, subcommand_metavar="[ID|DAY]")
+@click.group(
+    "receipt", cls=_ReceiptGroup, invoke_without_command=True, subcommand_metavar="[ID|DAY]"
+)
 @click.pass_context
 def receipt(context: click.Context) -> None:
     """Show what ran at a given time, and who deployed it.
@@ -489,7 +491,7 @@ def _format_receipts(response: ReceiptsAnswer) -> Iterator[str]:
         )
 
 
-@receipt.command()
+@receipt.command("save")
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @pass_settings
 def save(settings: CliSettings, file: Path) -> None:
@@ -506,7 +508,7 @@ def save(settings: CliSettings, file: Path) -> None:
     _verify_receipts(settings, data, ())
 
 
-@receipt.command()
+@receipt.command("verify")
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False, exists=True))
 @click.argument("known", nargs=-1)
 @pass_settings

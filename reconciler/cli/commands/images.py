@@ -80,7 +80,7 @@ def images(context: click.Context) -> None:
     )
 
 
-@images.command()
+@images.command("prune")
 @click.option(
     "--all",
     "all_tags",

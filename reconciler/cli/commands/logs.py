@@ -82,7 +82,7 @@ since_option = click.option(
 )
 
 
-@click.command(cls=MillCommand)
+@click.command("logs", cls=MillCommand)
 @click.argument("names", nargs=-1, metavar="[NAME]...", shell_complete=complete_service_names)
 @click.option("-f", "--follow", is_flag=True, help="Stream new lines")
 @click.option(

@@ -58,7 +58,7 @@ _name_option = click.option(
 )
 
 
-@click.command(cls=MillCommand)
+@click.command("init", cls=MillCommand)
 @_data_option
 @_advertise_option
 @_name_option
@@ -148,7 +148,7 @@ def init(
     )
 
 
-@click.command(cls=MillCommand)
+@click.command("join", cls=MillCommand)
 @click.argument("at", metavar="ADDR")
 @_data_option
 @_advertise_option
@@ -222,7 +222,7 @@ def join(settings: CliSettings, at: str, data: Path, advertise: str, name: str) 
     print_notice(settings, *_offer_agent_start(settings, data))
 
 
-@click.command(cls=MillCommand)
+@click.command("agent", cls=MillCommand)
 @_data_option
 @click.option(
     "--recover",
@@ -285,7 +285,7 @@ def agent(
     return run_agent(installation, config, recover=recover, rejoin=rejoin)
 
 
-@click.command(cls=MillCommand)
+@click.command("leave", cls=MillCommand)
 @_data_option
 @click.option(
     "--timeout",

@@ -62,7 +62,7 @@ def add_manifest_path_options(command: F) -> F:
     return click.argument("given", nargs=-1, metavar="[PATH]...")(command)
 
 
-@click.command(cls=MillCommand)
+@click.command("validate", cls=MillCommand)
 @add_manifest_path_options
 @click.option(
     "--var",
@@ -117,7 +117,7 @@ def validate(
     return 0
 
 
-@click.command(cls=MillCommand)
+@click.command("fmt", cls=MillCommand)
 @click.option(
     "--check",
     is_flag=True,

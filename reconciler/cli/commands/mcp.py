@@ -235,7 +235,7 @@ TOOLS = {
 }
 
 
-@click.command(cls=MillCommand)
+@click.command("mcp", cls=MillCommand)
 @pass_settings
 def mcp(settings: CliSettings) -> None:
     """Run a Model Context Protocol server for AI assistants.

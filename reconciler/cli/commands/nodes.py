@@ -28,7 +28,7 @@ KEY_POLL_INTERVAL_S, MAX_KEY_POLLS = 0.5, 60
 """Nodes that can reach each other switch to new keys within seconds."""
 
 
-@click.command(cls=MillCommand)
+@click.command("drain", cls=MillCommand)
 @click.argument("node", shell_complete=complete_node_names)
 @click.option(
     "--timeout",
@@ -59,7 +59,7 @@ def drain(settings: CliSettings, node: str, timeout: str) -> int:
     )
 
 
-@click.command(cls=MillCommand)
+@click.command("undrain", cls=MillCommand)
 @click.argument("node", shell_complete=complete_node_names)
 @pass_settings
 def undrain(settings: CliSettings, node: str) -> None:
@@ -78,7 +78,7 @@ def undrain(settings: CliSettings, node: str) -> None:
     )
 
 
-@click.command(cls=MillCommand)
+@click.command("encrypt", cls=MillCommand)
 @click.option(
     "--off",
     is_flag=True,
@@ -126,7 +126,7 @@ def encrypt(settings: CliSettings, off: bool) -> int:
     return 0 if done else 1
 
 
-@click.command(cls=MillCommand)
+@click.command("remove", cls=MillCommand)
 @click.argument("node", shell_complete=complete_node_names)
 @pass_settings
 def remove(settings: CliSettings, node: str) -> None:

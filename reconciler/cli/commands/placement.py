@@ -14,7 +14,7 @@ from reconciler.cli.output import print_table, sanitize_line
 FOLDER_HEADERS = ("FOLDER", "PATH", "NODES", "MOUNT", "FOR", "USED BY")
 
 
-@click.command(cls=MillCommand)
+@click.command("label", cls=MillCommand)
 @click.argument("node", shell_complete=complete_node_names)
 @click.argument("name", metavar="LABEL")
 @click.option("--off", is_flag=True, help="Remove the label; running containers are not stopped")
@@ -47,7 +47,7 @@ def label(settings: CliSettings, node: str, name: str, off: bool) -> None:
     )
 
 
-@click.group(cls=MillGroup)
+@click.group("folder", cls=MillGroup)
 def folder() -> None:
     """Manage the host directories that containers may mount.
 

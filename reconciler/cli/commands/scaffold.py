@@ -236,7 +236,7 @@ def _print_import_summary(result: ImportResult, output: str | None, settings: Cl
         click.echo(f"  {sanitize_line(secret.secret_set_command)}", err=True)
 
 
-@click.command(cls=MillCommand)
+@click.command("new", cls=MillCommand)
 @click.argument(
     "folder",
     metavar="[DIR]",

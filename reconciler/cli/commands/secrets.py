@@ -33,7 +33,7 @@ MAX_VALUE_BYTES = 2 * 1024 * 1024
 """The API's size limit for a request body."""
 
 
-@click.group(cls=MillGroup)
+@click.group("secret", cls=MillGroup)
 def secret() -> None:
     """Manage secrets.
 
@@ -246,7 +246,7 @@ CERTIFICATE_HEADERS = ("HOST", "CERTIFICATE", "EXPIRES", "STATUS")
 MAX_FILE_BYTES = 64 * 1024
 
 
-@click.group(cls=MillGroup, invoke_without_command=True)
+@click.group("certificates", cls=MillGroup, invoke_without_command=True)
 @click.pass_context
 def certificates(context: click.Context) -> None:
     """Manage automatic HTTPS certificates.

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from reconciler.api.types.sources import ForgeBody, SourceAnswer, SourceList
 
 
-@click.group(cls=MillGroup)
+@click.group("git", cls=MillGroup)
 def git() -> None:
     """Manage the git repositories that the cluster deploys.
 

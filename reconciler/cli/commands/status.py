@@ -119,7 +119,7 @@ _limit_option = click.option(
 )
 
 
-@click.command(cls=MillCommand)
+@click.command("status", cls=MillCommand)
 @click.option(
     "--at",
     type=click.IntRange(min=1),
@@ -161,7 +161,7 @@ def _has_failure(active: Sequence[AlarmRow]) -> bool:
     return any(alarm.severity != "soon" for alarm in active)
 
 
-@click.command(cls=MillCommand)
+@click.command("nodes", cls=MillCommand)
 @pass_settings
 def nodes(settings: CliSettings) -> None:
     """List nodes and their reserved resources.
@@ -183,7 +183,7 @@ def nodes(settings: CliSettings) -> None:
             warn(warning, settings)
 
 
-@click.command(cls=MillCommand)
+@click.command("events", cls=MillCommand)
 @click.option("-f", "--follow", is_flag=True, help="Stream new events")
 @_limit_option
 @click.option(
@@ -217,7 +217,7 @@ async def _follow_events(settings: CliSettings, client: Client, after: int | Non
             click.echo(format_cluster_event(row))
 
 
-@click.command(cls=MillCommand)
+@click.command("audit", cls=MillCommand)
 @since_option
 @click.option(
     "--user",
@@ -387,7 +387,7 @@ def format_source_table_row(row: SourceRow) -> tuple[str, ...]:
 # -- services, their allocations and their routes --------------------------------------------------
 
 
-@click.command(cls=MillCommand)
+@click.command("services", cls=MillCommand)
 @click.argument("name", required=False, shell_complete=complete_service_names)
 @pass_settings
 def services(settings: CliSettings, name: str | None) -> None:
@@ -410,7 +410,7 @@ def services(settings: CliSettings, name: str | None) -> None:
     )
 
 
-@click.command(cls=MillCommand)
+@click.command("ps", cls=MillCommand)
 @click.argument("names", nargs=-1, metavar="[SERVICE]...", shell_complete=complete_service_names)
 @pass_settings
 def ps(settings: CliSettings, names: tuple[str, ...]) -> None:
@@ -460,7 +460,7 @@ def ps(settings: CliSettings, names: tuple[str, ...]) -> None:
         )
 
 
-@click.command(cls=MillCommand)
+@click.command("routes", cls=MillCommand)
 @pass_settings
 def routes(settings: CliSettings) -> None:
     """List HTTP routes and published ports.
@@ -651,7 +651,7 @@ def _alloc_row(service: ServiceRow, row: AllocationRow) -> tuple[str, ...]:
 # -- alarms ----------------------------------------------------------------------------------------
 
 
-@click.group(cls=MillGroup, invoke_without_command=True)
+@click.group("alarms", cls=MillGroup, invoke_without_command=True)
 @click.option(
     "--check",
     is_flag=True,
@@ -774,7 +774,7 @@ TOP_ALLOC_HEADERS = ("ALLOCATION", "NODE", "CPU", "RESERVED", "MEMORY", "RESERVE
 TOP_HOST_HEADERS = ("HOST", "REQUESTS/S", "FAILED/S", "P90 LATENCY")
 
 
-@click.command(cls=MillCommand)
+@click.command("top", cls=MillCommand)
 @click.option(
     "-n",
     "--count",

@@ -113,7 +113,7 @@ class _RunCommand(MillCommand):
         )
 
 
-@click.command(cls=_RunCommand, context_settings={"allow_interspersed_args": False})
+@click.command("run", cls=_RunCommand, context_settings={"allow_interspersed_args": False})
 @click.argument("name", shell_complete=complete_service_names)
 @_command_argument
 @click.option(
@@ -178,7 +178,7 @@ def run(
     return _run_with_pipes(settings, body)
 
 
-@click.command(cls=MillCommand, context_settings={"allow_interspersed_args": True})
+@click.command("spawn", cls=MillCommand, context_settings={"allow_interspersed_args": True})
 @click.argument("task", required=False)
 @_command_argument
 @click.option("--image", default="", metavar="IMAGE", help="Image to run instead of a task")
@@ -231,7 +231,7 @@ def spawn(
     return min(EXIT_FAILURE, _spawn_run(settings, body, wait=wait, announce=True))
 
 
-@click.command(cls=MillCommand)
+@click.command("kill", cls=MillCommand)
 @click.argument("runs", nargs=-1, required=True, metavar="RUN...")
 @pass_settings
 def kill(settings: CliSettings, runs: tuple[str, ...]) -> None:
@@ -257,7 +257,7 @@ def kill(settings: CliSettings, runs: tuple[str, ...]) -> None:
     )
 
 
-@click.command(cls=MillCommand)
+@click.command("tasks", cls=MillCommand)
 @click.argument("name", required=False, shell_complete=complete_service_names)
 @pass_settings
 def tasks(settings: CliSettings, name: str | None) -> None:

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 TOKEN_HEADERS = ("ID", "ROLE", "SERVICES", "CREATED", "USED", "EXPIRES")
 
 
-@click.group(cls=MillGroup)
+@click.group("token", cls=MillGroup)
 def token() -> None:
     """Manage API tokens and join tokens.
 
@@ -286,7 +286,7 @@ def _token_row(row: TokenRow) -> tuple[str, ...]:
 MAX_LOGIN_INPUT_CHARS = 64 * 1024
 
 
-@click.command(cls=MillCommand)
+@click.command("login", cls=MillCommand)
 @click.argument("line", nargs=-1)
 @pass_settings
 def login(settings: CliSettings, line: tuple[str, ...]) -> None:

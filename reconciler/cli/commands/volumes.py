@@ -50,7 +50,7 @@ COPY_PROGRESS_INTERVAL_S = 2.0
 _yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation")
 
 
-@click.group(cls=MillGroup)
+@click.group("volume", cls=MillGroup)
 def volume() -> None:
     """Manage persistent volumes and their backups.
 
@@ -375,7 +375,7 @@ _snapshot_option = click.option(
 )
 
 
-@volume.command()
+@volume.command("store")
 @click.argument("location", required=False)
 @click.option(
     "--key-file",
@@ -494,7 +494,7 @@ def _print_backup_store(settings: CliSettings, response: StoreAnswer) -> None:
             warn(f"the last attempt failed: {response.failure}", settings)
 
 
-@volume.command()
+@volume.command("backup")
 @click.argument("name")
 @pass_settings
 def backup(settings: CliSettings, name: str) -> int:
@@ -509,7 +509,7 @@ def backup(settings: CliSettings, name: str) -> int:
     return _run_volume_job(settings, name, "backup", "")
 
 
-@volume.command()
+@volume.command("restore")
 @click.argument("name", required=False)
 @_snapshot_option
 @click.option(
@@ -575,7 +575,7 @@ def restore(
     )
 
 
-@volume.command()
+@volume.command("verify")
 @click.argument("name")
 @_snapshot_option
 @pass_settings
