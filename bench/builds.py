@@ -26,9 +26,9 @@ from reconciler.errors import NotFound
 from reconciler.executor.builds.builder import BuildImageRequest, ImageBuilder, store_build_context
 from reconciler.executor.containerd.cgroups import remove_cgroup
 from reconciler.executor.storage.image_push import ImageCatalog
-from reconciler.git.worktree import LocalBuildContext
-from reconciler.language.build import built_image_name
-from reconciler.language.spec import Build
+from reconciler.git.local_build_context import LocalBuildContext
+from reconciler.language.build_block import built_image_name
+from reconciler.language.spec import ImageBuildSpec
 from reconciler.net.netns import NodeNetworkLayout
 from tests.executor.image_cluster import ImageCluster, containerd_daemons
 
@@ -66,7 +66,7 @@ async def time_mill_build(builder: ImageBuilder, app: Path) -> float:
             yield chunk
 
     await store_build_context(builder.images, context.content_hash, chunks(), "bench")
-    build_spec = Build(content=context.content_hash)
+    build_spec = ImageBuildSpec(content=context.content_hash)
     started_at = time.monotonic()
     async for step in builder.run_build(
         BuildImageRequest(
@@ -131,7 +131,7 @@ async def main() -> None:
                 f"/mill-{tag}",
                 bytes(32),
             )
-            stack.callback(builder.remove_leftovers)
+            stack.callback(builder.clean_up_previous_process_files)
             for number in range(ROUNDS + 1):
                 (app / "app").write_text(f"version {number}\n")
                 buildah_s = await time_buildah_build(work_dir, app)

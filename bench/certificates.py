@@ -27,16 +27,16 @@ from bench.figures import compare_durations, publish
 from bench.proxies import cpu_s
 from reconciler.edge import controller as follow
 from reconciler.edge.controller import EdgeController
-from reconciler.edge.dns.process import DnsProcess, Listener
+from reconciler.edge.dns.process_control import DnsListenAddress, DnsProcess
 from reconciler.edge.envoy.listeners import IngressConfig
 from reconciler.edge.envoy.process import EnvoyProcess
-from reconciler.edge.envoy.resources import ResourceBuilder
 from reconciler.edge.envoy.xds import AdsServer
-from reconciler.fsm.records import CertificateRecord, SealedText
-from reconciler.fsm.sealing import encrypt_secret_value
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.fsm.secret_encryption import encrypt_secret_value
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import CertificateRecord, EncryptedText
 from reconciler.language.spec import Route
-from reconciler.ledger.host_certificates import HostCertificateCache
+from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.pki.certificates import ClusterCa, create_ca, issue_tls_identity
 from tests.edge.states import FakeLedger, service_spec, with_alloc, with_live_service
 
@@ -65,7 +65,7 @@ def with_host(state: State, number: int, port: int, ca: ClusterCa | None) -> Sta
         state,
         certificates={
             **state.certificates,
-            host: CertificateRecord(pair=SealedText(nonce, sealed)),
+            host: CertificateRecord(pair=EncryptedText(nonce, sealed)),
         },
     )
 
@@ -110,8 +110,10 @@ class EdgeNode:
         self.ingress = IngressConfig(ADDRESS, free_port(), free_port())
         self.envoy = EnvoyProcess(directory / "edge")
         self._progressed = asyncio.Event()
-        self._dns = DnsProcess(directory / "dns", (Listener(ADDRESS, free_port()),))
-        self._builder = ResourceBuilder(self.ingress, issue_tls_identity(create_ca(), "node.test"))
+        self._dns = DnsProcess(directory / "dns", (DnsListenAddress(ADDRESS, free_port()),))
+        self._builder = XdsResourceBuilder(
+            self.ingress, issue_tls_identity(create_ca(), "node.test")
+        )
         self._edge = EdgeController(
             self.envoy,
             AdsServer(),
@@ -136,7 +138,7 @@ class EdgeNode:
         Polling with requests would cost Envoy a millisecond per handshake and distort the result.
         """
         self.log.write(state)
-        while self._edge.confirmed_index < state.index:
+        while self._edge.served_log_index < state.index:
             self._progressed.clear()
             await self._progressed.wait()
 
@@ -192,7 +194,7 @@ async def measure_host_additions(
 
 
 async def main(hosts: int, rounds: int) -> None:
-    gc.freeze()  # as a node does (`node/process.py`)
+    gc.freeze()  # as a node does (`node/process_lifecycle.py`)
     (server, endpoint), ca = await start_backend(b"a"), create_ca()
     median_ms, medians_s = 0.0, []
     with tempfile.TemporaryDirectory(prefix="mill-bench-") as directory:

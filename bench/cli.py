@@ -18,7 +18,14 @@ import msgspec
 
 from bench.cleanup import treat_termination_as_interrupt
 from bench.figures import compare_durations, publish
-from reconciler.api.types.rows import CpuUse, MemoryUse, NodeRow, Replicas, ServiceRow, StatusAnswer
+from reconciler.api.types.rows import (
+    ClusterStatusResponse,
+    CpuUse,
+    MemoryUse,
+    NodeRow,
+    ReplicaCounts,
+    ServiceRow,
+)
 
 MILL_ENTRY_CODE = "from reconciler.cli.program import main; main()"
 TARGET_RATIO = 1.5
@@ -54,7 +61,7 @@ def build_status_response() -> bytes:
             image="registry.example.com/app:v1",
             digest="sha256:" + "0" * 64,
             revision=n + 1,
-            replicas=Replicas(2, 2),
+            replicas=ReplicaCounts(2, 2),
             owner="manual",
             diverged=False,
             allocations=(),
@@ -62,7 +69,7 @@ def build_status_response() -> bytes:
         for n in range(10)
     )
     body = msgspec.json.encode(
-        StatusAnswer(
+        ClusterStatusResponse(
             index=1,
             cluster="bench",
             node="node-1",

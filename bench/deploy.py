@@ -86,7 +86,7 @@ class DeployTimer:
                 break
         return max(starts)
 
-    async def remove(self) -> None:
+    async def remove_services(self) -> None:
         options = DeployOptions(prune=True)
         events = [event async for event in self._client.deploy({"app.mill": ""}, options)]
         assert events[-1].step.outcome == "deployed", events[-1].data
@@ -155,8 +155,8 @@ async def benchmark_cluster(
         print,
     )
     try:
-        async with dev.running() as bootstrap:
-            paths = daemon_paths(dev.data / "containerd")
+        async with dev.start_and_stop_on_exit() as bootstrap:
+            paths = daemon_paths(dev.data_dir / "containerd")
             ctr = CtrClient(paths.socket, paths.runc_root)
             for image in sorted({workload.image for workload in BASE_WORKLOADS}):
                 await ctr.pull(f"{registry}/{image}")
@@ -171,7 +171,7 @@ async def benchmark_cluster(
                 await mill.deploy(
                     [*everywhere, Workload("fill", "api:v1", 8080, 3, 0.02, 16, "/health")]
                 )
-                await mill.remove()
+                await mill.remove_services()
                 yield mill, ctr
     finally:
         await dev.reset(volumes=True)
@@ -191,7 +191,7 @@ async def run_round(
     _add_samples(samples["mill update"], await mill.deploy(BASE_WORKLOADS))
     migrated = await mill.deploy(BASE_WORKLOADS, migrating=True)
     _add_samples(samples["mill update behind a task"], {"done": migrated["done"]})
-    await mill.remove()
+    await mill.remove_services()
     _add_samples(
         samples["floor seed"], {"done": await ctr.time_until_ready(registry, BASE_WORKLOADS)}
     )
@@ -208,7 +208,7 @@ async def run_round(
         if size >= LARGE_DEPLOY_SERVICES and number % 2:
             continue  # half as many runs
         _add_samples(samples[f"mill {size}"], await mill.deploy(small_workloads(size)))
-        await mill.remove()
+        await mill.remove_services()
         _add_samples(
             samples[f"floor {size}"],
             {"done": await ctr.time_until_ready(registry, small_workloads(size))},

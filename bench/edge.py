@@ -28,10 +28,10 @@ from bench.cleanup import treat_termination_as_interrupt
 from bench.figures import Figure, compare_durations, publish
 from reconciler.edge.envoy.listeners import IngressConfig
 from reconciler.edge.envoy.process import EnvoyProcess
-from reconciler.edge.envoy.resources import ResourceBuilder
 from reconciler.edge.envoy.xds import AdsServer
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
@@ -122,10 +122,10 @@ def print_latency_row(
 
 def build_edge_table(
     hosts: int, endpoints: tuple[UpstreamEndpoint, ...], extra: UpstreamEndpoint | None = None
-) -> EdgeTable:
+) -> EdgeRoutingTable:
     names = [f"s{n:05}" for n in range(hosts)] + (["zz-new"] if extra else [])
     overrides = {"zz-new": (extra,)} if extra else {}
-    return EdgeTable(
+    return EdgeRoutingTable(
         tuple(UpstreamCluster(name, overrides.get(name, endpoints)) for name in names),
         tuple(
             VirtualAddress(f"127.94.{n >> 8}.{n & 255}", 8080, name)
@@ -216,10 +216,10 @@ class EdgeBenchmark:
     def __init__(self, directory: Path) -> None:
         self.ingress = IngressConfig(ADDRESS, free_port())
         self.envoy, self.ads = EnvoyProcess(directory), AdsServer()
-        self.builder = ResourceBuilder(self.ingress)
+        self.builder = XdsResourceBuilder(self.ingress)
         self.index = 0
 
-    async def start(self, first: EdgeTable, host: bytes) -> float:
+    async def start(self, first: EdgeRoutingTable, host: bytes) -> float:
         async def serve() -> None:
             resources = self.builder.build(first)
             await self.ads.start(self.envoy.xds_socket, 0, resources)
@@ -228,9 +228,11 @@ class EdgeBenchmark:
 
         return await time_ms(serve)
 
-    async def publish(self, edge_table: EdgeTable) -> None:
+    async def publish_xds_resources(self, edge_table: EdgeRoutingTable) -> None:
         self.index += 1
-        publication = await self.ads.publish(self.index, self.builder.build(edge_table), 60)
+        publication = await self.ads.publish_xds_resources(
+            self.index, self.builder.build(edge_table), 60
+        )
         assert publication.acked, publication.error
 
     async def stop(self) -> None:
@@ -245,21 +247,21 @@ async def measure_config_changes(
     for n in range(rounds):
         endpoint, expected_body = ((b, b"b"), (a, b"a"))[n % 2]
         full = build_edge_table(hosts, (a,))
-        moved = EdgeTable(
+        moved = EdgeRoutingTable(
             (UpstreamCluster("s00000", (endpoint,)), *full.clusters[1:]), full.addresses, full.hosts
         )
         started_at = time.perf_counter()
-        await bench.publish(moved)
+        await bench.publish_xds_resources(moved)
         acks.append(1000 * (time.perf_counter() - started_at))
         await wait_for_backend(port, b"s00000.example.com", expected_body)
         traffic.append(1000 * (time.perf_counter() - started_at))
     print_latency_row(f"{hosts} hosts: endpoints changed → ACK", acks)
     print_latency_row(f"{hosts} hosts: endpoints changed → traffic", traffic)
     for _ in range(max(5, rounds // 5)):
-        await bench.publish(build_edge_table(hosts, (a,)))
+        await bench.publish_xds_resources(build_edge_table(hosts, (a,)))
 
         async def add() -> None:
-            await bench.publish(build_edge_table(hosts, (a,), b))
+            await bench.publish_xds_resources(build_edge_table(hosts, (a,), b))
             await wait_for_backend(port, b"zz-new.example.com", b"b")
 
         new.append(await time_ms(add))

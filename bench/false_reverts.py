@@ -11,8 +11,12 @@ import sys
 
 from bench.cleanup import treat_termination_as_interrupt
 from bench.figures import Figure, publish
-from reconciler.executor.agent.response_counts import RecentResponseCounter, ResponseCountsQuery
-from reconciler.plan.http_errors import ERROR_WINDOW_S, exceeds_error_limit, merge_response_counts
+from reconciler.executor.agent.http_error_counts import RecentResponseCounter, ResponseCountsQuery
+from reconciler.plan.error_rate_rollback import (
+    ERROR_WINDOW_S,
+    exceeds_error_limit,
+    merge_response_counts,
+)
 
 DEPLOYS = 1_000
 REQUESTS_PER_S = 50

@@ -23,8 +23,8 @@ from pathlib import Path
 
 import msgspec
 
-from reconciler.executor.containerd.spec import build_seccomp_profile
-from reconciler.language.container import DEFAULT_CAPABILITIES
+from reconciler.executor.containerd.oci_runtime_spec import build_seccomp_profile
+from reconciler.language.container_settings import DEFAULT_CAPABILITIES
 from tests.support.ports import free_port
 
 READY_AFTER_MS = 100

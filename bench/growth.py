@@ -58,7 +58,7 @@ async def measure_relative_slowdown(existing_count: int, runs: int) -> float:
                 await mill.deploy(batch)
                 print(f"{first + SERVICES_PER_DEPLOY} containers are running", flush=True)
             full_times = await time_additional_service(mill, ctr, registry, runs, "b")
-            await mill.remove()
+            await mill.remove_services()
     growth = [after / before for before, after in zip(empty_times, full_times, strict=True)]
     print(
         f"one more service, ms: mill {empty_times[0] * 1e3:.0f}, beside {existing_count} "

@@ -14,7 +14,7 @@ from pathlib import Path
 from bench.cleanup import treat_termination_as_interrupt
 from bench.figures import Figure, publish
 from reconciler.dev.cluster import find_node_pids
-from reconciler.edge.dns import messages
+from reconciler.edge.dns import control_messages
 from reconciler.executor.agent import logwriter
 from reconciler.node.config import load_node_config
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
@@ -50,15 +50,15 @@ async def main() -> None:
 
 def _memory_by_process(cluster: EndToEndCluster, node: str) -> Iterator[tuple[str, float]]:
     """Yield the name and PSS in MB of the node process and its two companion processes."""
-    file = cluster.dev.data / node / "node.json"
+    file = cluster.dev.data_dir / node / "node.json"
     config = load_node_config(file)
     (node_pid,) = find_node_pids(str(file))
     yield "node", _pss_mb(node_pid)
     for name, companion_dir in (
         ("log", logwriter.log_writer_process_handle(Path(config.data) / "logs")),
-        ("dns", messages.dns_process_directory(Path(config.run) / "dns")),
+        ("dns", control_messages.dns_process_directory(Path(config.run) / "dns")),
     ):
-        process = companion_dir.find_process()
+        process = companion_dir.find_running_process()
         assert process is not None, name
         yield name, _pss_mb(process.pid)
 

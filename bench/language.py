@@ -19,7 +19,7 @@ import hcl2
 
 from bench.cleanup import treat_termination_as_interrupt
 from bench.figures import compare_durations, publish
-from reconciler.executor.leader.admission.parser_pool import ParserPool
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.language.read import read_manifest
 from reconciler.language.spec import spec_hash
 
@@ -58,14 +58,14 @@ async def time_cached_reads_ms(files: dict[str, bytes]) -> tuple[float, float]:
     """Return the milliseconds of the first read and of each repeated read of the same files."""
     reader = ParserPool()
     try:
-        await reader.read({"warm.mill": b""}, {})
+        await reader.parse_manifest({"warm.mill": b""}, {})
         started_at = time.perf_counter()
-        first = await reader.read(files, {})
+        first = await reader.parse_manifest(files, {})
         first_ms = (time.perf_counter() - started_at) * 1000
         assert not first.problems
         started_at = time.perf_counter()
         for _ in range(100):
-            await reader.read(files, {})
+            await reader.parse_manifest(files, {})
         return first_ms, (time.perf_counter() - started_at) * 10
     finally:
         await reader.close()

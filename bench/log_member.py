@@ -19,13 +19,13 @@ from pathlib import Path
 
 from bench.log_loops import TOKEN, VALUE_BYTES, run_closed_loop
 from reconciler.api.server.app import ApiServer
-from reconciler.api.server.backend import ApiBackend
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.fsm import commands as c
-from reconciler.fsm.sealing import NONCE_BYTES, encrypt_secret_value
-from reconciler.ledger.ledger import Ledger, StateHistory, StateMachine
-from reconciler.raft.config import Member as LogMember
-from reconciler.raft.config import RaftSettings
-from reconciler.raft.replica import RaftReplica
+from reconciler.fsm.secret_encryption import NONCE_BYTES, encrypt_secret_value
+from reconciler.ledger.replicated_state import Ledger, StateHistory, StateMachine
+from reconciler.raft.async_replica import RaftReplica
+from reconciler.raft.settings_and_members import RaftMember as LogMember
+from reconciler.raft.settings_and_members import RaftSettings
 from reconciler.util.clock import RealClock
 from tests.api.cluster import (
     FakeDeployOperations,
@@ -46,10 +46,10 @@ class NullStateMachine:
     def apply(self, index: int, command: bytes) -> object:
         return index
 
-    def dump(self) -> bytes:
+    def serialize_snapshot(self) -> bytes:
         return b""
 
-    def load(self, snapshot: bytes) -> None:
+    def load_snapshot(self, snapshot: bytes) -> None:
         return None
 
     def reset(self) -> None:
@@ -69,7 +69,7 @@ class BenchmarkMember:
             self.machine if ports else NullStateMachine(),
         )
         self.apply_times: dict[int, float] = {}
-        self.replica.on_applied(self._record_apply_time)
+        self.replica.add_applied_callback(self._record_apply_time)
 
     def _settings(self, directory: Path, member_list: str, snapshot_bytes: int) -> RaftSettings:
         pairs = (item.split("=") for item in member_list.split(","))
@@ -96,15 +96,15 @@ class BenchmarkMember:
     async def start(self) -> None:
         if self.ports:
             self.ledger = Ledger(self.replica, self.machine, RealClock())
-            self.replica.on_applied(self.ledger.on_applied)
+            self.replica.add_applied_callback(self.ledger.notify_state_changed)
         await self.replica.start()
         if self.ports:
             self.server = ApiServer(self._backend())
             await self.server.start(port=self.ports[self.names.index(self.name)])
 
-    def _backend(self) -> ApiBackend:
+    def _backend(self) -> ApiServerDependencies:
         # Setting a secret uses only the ledger.
-        return ApiBackend(
+        return ApiServerDependencies(
             node=self.name,
             ledger=self.ledger,
             history=StateHistory(self.replica),
@@ -145,7 +145,7 @@ class BenchmarkMember:
             return
         name, nonce = f"w{number}", os.urandom(NONCE_BYTES)
         sealed = encrypt_secret_value(KEY, nonce, name, "v" * VALUE_BYTES)
-        await self.ledger.propose(c.SetSecret(name, nonce, sealed))
+        await self.ledger.propose_command(c.SetSecret(name, nonce, sealed))
 
     async def _fill(self, count: int) -> int:
         async def write_entries(number: int) -> None:
@@ -157,9 +157,9 @@ class BenchmarkMember:
 
     async def _bootstrap(self) -> bool:
         digest = hashlib.sha256(TOKEN.encode()).hexdigest()
-        await self.ledger.propose(c.InitCluster("mill-bench", "t-bench", digest))
+        await self.ledger.propose_command(c.InitCluster("mill-bench", "t-bench", digest))
         for number, (name, port) in enumerate(zip(self.names, self.ports, strict=True), 1):
-            await self.ledger.propose(
+            await self.ledger.propose_command(
                 c.RegisterNode(
                     name=name,
                     number=number,

@@ -55,11 +55,11 @@ class LogProcessMonitor:
     """Reads the resource usage of a node process and its log writer."""
 
     def __init__(self, cluster: EndToEndCluster) -> None:
-        file = cluster.dev.data / "node-1" / "node.json"
+        file = cluster.dev.data_dir / "node-1" / "node.json"
         (self._node_pid,) = find_node_pids(str(file))
         log_writer = logwriter.log_writer_process_handle(
             Path(load_node_config(file).data) / "logs"
-        ).find_process()
+        ).find_running_process()
         assert log_writer is not None
         self._processes = {"node": self._node_pid, "log process": log_writer.pid}
 

@@ -24,7 +24,7 @@ import structlog
 
 from bench.cleanup import treat_termination_as_interrupt
 from bench.figures import compare_durations, publish
-from reconciler.executor.leader.volumes.operations import VolumeOperations
+from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.language.spec import Volume
 from reconciler.pki.certificates import create_ca, issue_tls_identity
 from tests.executor.drain_helpers import service

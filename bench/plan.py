@@ -13,13 +13,13 @@ from collections.abc import Callable
 
 from bench.cleanup import treat_termination_as_interrupt
 from bench.figures import Figure, compare_durations, publish
-from reconciler.fsm.records import Allocation, Node, Revision, Service
 from reconciler.fsm.state import State
-from reconciler.language.spec import Health, Route, ServiceSpec, spec_hash
+from reconciler.fsm.state_records import Allocation, Node, Revision, Service
+from reconciler.language.spec import HealthCheckSpec, Route, ServiceSpec, spec_hash
+from reconciler.plan.deploy_plan import make_deploy_plan
 from reconciler.plan.diff import DesiredService, diff_services
 from reconciler.plan.placement import PlacementRequest, place_replicas
-from reconciler.plan.plan import make_deploy_plan
-from reconciler.plan.reservations import nodes_by_image_digest, reservations_by_node
+from reconciler.plan.resource_reservations import nodes_by_image_digest, reservations_by_node
 
 
 def make_nodes(count: int) -> list[Node]:
@@ -45,7 +45,7 @@ def make_specs(count: int, replicas: int) -> list[ServiceSpec]:
             replicas=replicas,
             cpu_milli=100 + n % 7 * 50,
             memory_bytes=(100 + n % 5 * 50) * 10**6,
-            health=Health(kind="tcp"),
+            health=HealthCheckSpec(kind="tcp"),
             routes=(Route(host=f"s{n}.example.com"),),
         )
         for n in range(count)

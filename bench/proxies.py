@@ -30,9 +30,9 @@ from bench.edge import ADDRESS, build_edge_table, free_port
 from bench.figures import Figure, publish
 from reconciler.edge.envoy.listeners import IngressConfig
 from reconciler.edge.envoy.process import EnvoyProcess
-from reconciler.edge.envoy.resources import ResourceBuilder
 from reconciler.edge.envoy.xds import AdsServer
-from reconciler.edge.table import UpstreamEndpoint
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.routing_table import UpstreamEndpoint
 from reconciler.executor.agent.logs import LogStore
 from reconciler.node.network_sync import open_access_log_pipes
 from reconciler.pki.certificates import create_ca, issue_tls_identity
@@ -284,7 +284,7 @@ async def main(rounds: int, seconds: int) -> None:
             await ads.start(
                 envoy.xds_socket,
                 0,
-                ResourceBuilder(ingress, identity).build(
+                XdsResourceBuilder(ingress, identity).build(
                     build_edge_table(10, (UpstreamEndpoint(ADDRESS, port),))
                 ),
             )

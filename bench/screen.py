@@ -18,10 +18,10 @@ from typing import NamedTuple
 
 from bench.cleanup import treat_termination_as_interrupt
 from bench.figures import Figure, publish
-from reconciler.compat import FORMAT
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, ServiceChange, Slot
+from reconciler.fsm.state_records import DeployTrigger, ReplicaSlot, ServiceChange
 from reconciler.language.spec import spec_hash
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import ApiTestCluster
 from tests.ui.browser import BrowserTab, launch_browser
 
@@ -150,9 +150,13 @@ async def flap_allocations(cluster: ApiTestCluster) -> None:
     for alloc in list(ledger.state.allocations.values())[
         :: SERVICES * REPLICAS // FLAPPING_ALLOCATIONS
     ]:
-        await ledger.propose(c.SetAllocStatus(alloc=alloc.id, status="running", was="healthy"))
+        await ledger.propose_command(
+            c.SetAllocStatus(alloc=alloc.id, status="running", was="healthy")
+        )
         await asyncio.sleep(0.25)
-        await ledger.propose(c.SetAllocStatus(alloc=alloc.id, status="healthy", was="running"))
+        await ledger.propose_command(
+            c.SetAllocStatus(alloc=alloc.id, status="healthy", was="running")
+        )
 
 
 @asynccontextmanager
@@ -163,7 +167,7 @@ async def large_cluster() -> AsyncIterator[ApiTestCluster]:
     try:
         ledger = cluster.nodes[0].ledger
         for number in range(2, NODES + 1):
-            await ledger.propose(
+            await ledger.propose_command(
                 c.RegisterNode(
                     name=f"node-{number}",
                     number=number,
@@ -185,8 +189,11 @@ async def large_cluster() -> AsyncIterator[ApiTestCluster]:
 
 async def record_successful_deploy(cluster: ApiTestCluster, names: list[str]) -> None:
     """Write all log entries of a successful deploy."""
-    node, slots = cluster.nodes[0], tuple(Slot(f"node-{1 + n % NODES}") for n in range(REPLICAS))
-    propose = node.ledger.propose
+    node, slots = (
+        cluster.nodes[0],
+        tuple(ReplicaSlot(f"node-{1 + n % NODES}") for n in range(REPLICAS)),
+    )
+    propose = node.ledger.propose_command
     deploy_id = await node.deploys.propose_deploy(
         tuple(
             ServiceChange(

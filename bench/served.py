@@ -25,7 +25,7 @@ from bench.cleanup import treat_termination_as_interrupt
 from bench.figures import compare_durations, for_readme, publish
 from bench.floor import NAMESPACE, READY_AFTER_MS, CtrClient, Workload
 from buildkitd.get import ensure_compiled
-from reconciler.api.types.sources import SourceBody
+from reconciler.api.types.sources import AddSourceRequest
 from reconciler.executor.containerd.daemon import daemon_paths
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.executor.image_cluster import containerd_daemons
@@ -155,7 +155,7 @@ class PushDeployedApp:
         clone = await create_app_repository(directory / name)
         (clone.directory / "app.mill").write_text(MANIFEST.format(name=name))
         async with cluster.client() as client:
-            await client.add_source(SourceBody(name=name, url=f"mill://{name}"))
+            await client.add_source(AddSourceRequest(name=name, url=f"mill://{name}"))
         return cls(cluster, clone, name)
 
     async def time_push_to_response(self, version: str) -> float:

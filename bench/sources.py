@@ -22,7 +22,7 @@ import httpx
 from bench.cleanup import treat_termination_as_interrupt
 from bench.figures import Figure, format_duration, publish
 from reconciler.api.client import Client
-from reconciler.api.types.sources import SourceBody
+from reconciler.api.types.sources import AddSourceRequest
 from reconciler.dev.cluster import find_node_pids
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.git.git_fixtures import GitServer, GitWorkTree
@@ -56,7 +56,7 @@ async def main() -> None:
                     idle_repository = GitWorkTree(Path(temp_dir) / "git" / f"r{number}")
                     idle_repository.commit({"README": "nothing to run"})
                     await client.add_source(
-                        SourceBody(name=f"r{number}", url=forge.url(idle_repository))
+                        AddSourceRequest(name=f"r{number}", url=forge.url(idle_repository))
                     )
 
                 async def all_seen() -> bool:
@@ -92,7 +92,7 @@ async def _measure_push_latency(
 ) -> list[float]:
     """Print the delays with a webhook and with polling, and return the former, in seconds."""
     app.commit({"app.mill": _manifest(cluster.registry, 0)})
-    secret = str((await client.add_source(SourceBody(name="app", url=url))).webhook_secret)
+    secret = str((await client.add_source(AddSourceRequest(name="app", url=url))).webhook_secret)
     await _wait_for_deploy(client, app.head())
     for name, rounds in (("with polling", POLL_ROUNDS), ("with a webhook", WEBHOOK_ROUNDS)):
         latencies_s = []
@@ -147,7 +147,7 @@ async def _wait_for_deploy(client: Client, commit: str) -> float:
 
 async def _measure_idle_cpu(cluster: EndToEndCluster) -> float:
     """Return the fraction of a core that the idle node process and its children use."""
-    (node,) = find_node_pids(str(cluster.dev.data / "node-1" / "node.json"))
+    (node,) = find_node_pids(str(cluster.dev.data_dir / "node-1" / "node.json"))
     before = _process_tree_cpu_s(node)
     await asyncio.sleep(IDLE_S)
     return (_process_tree_cpu_s(node) - before) / IDLE_S

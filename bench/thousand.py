@@ -20,13 +20,13 @@ import structlog
 
 from bench.cleanup import treat_termination_as_interrupt
 from bench.figures import compare_durations, publish
-from reconciler.language.spec import Health
+from reconciler.language.spec import HealthCheckSpec
 from tests.executor.world import service, world
 from tests.growth.history import rss_bytes
 
 SIZES = (100, 1_000)
 DEPLOY_TIMEOUT_S, IDLE_S = 3_600.0, 5.0
-PASSING_HEALTH_CHECK = Health(
+PASSING_HEALTH_CHECK = HealthCheckSpec(
     kind="command", command=("check",), interval_ms=10_000, deadline_ms=3_600_000
 )
 NODES = 5

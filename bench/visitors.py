@@ -31,7 +31,7 @@ from bench.edge import (
 )
 from bench.figures import Figure, compare_durations, publish
 from bench.proxies import wait_for_port
-from reconciler.edge.table import UpstreamEndpoint
+from reconciler.edge.routing_table import UpstreamEndpoint
 
 HOST = b"s00000.example.com"
 FILE_SERVER_CONFIG = """worker_processes 1; daemon off; pid {folder}/pid; error_log /dev/null;

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from reconciler.cli.helptext import list_options, parse_help
+from reconciler.cli.helptext import list_visible_options, parse_help
 from reconciler.cli.main import SECTIONS, cli
 
 _HEAD = """\
@@ -53,7 +53,7 @@ def _render_command(full_name: str, command: click.Command) -> Iterator[str]:
         yield f".br\n{_escape_roff(paragraph)}"
     for argument, text in parsed.arguments:
         yield f".br\n\\fI{_escape_roff(argument)}\\fR {_escape_roff(text)}"
-    for spelling, text in list_options(command):
+    for spelling, text in list_visible_options(command):
         yield f".br\n\\fB{_escape_roff(spelling)}\\fR {_escape_roff(text)}"
     for line in ("Examples:", *parsed.examples):
         yield f".br\n{_escape_roff(line)}"

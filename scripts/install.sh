@@ -58,4 +58,4 @@ printf '#!%s/.venv/bin/python\nfrom reconciler.cli.program import main\nmain()\n
 chmod +x .venv/bin/mill
 "$PYTHON" -m buildkitd.get --into .venv/bin >/dev/null
 # Generate the parser tables once at install time, so that later processes start quickly.
-.venv/bin/python -c "from reconciler.language.read import warm; warm()"
+.venv/bin/python -c "from reconciler.language.read import warm_parser_cache; warm_parser_cache()"

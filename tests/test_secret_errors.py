@@ -11,12 +11,17 @@ from urllib3.util import parse_url
 
 from reconciler.api.server.oidc import discover_provider
 from reconciler.errors import MillError, Unprocessable, redact_url
-from reconciler.executor.leader.certificates.operations import _resolve_directory_url
-from reconciler.git.location import parse_credentials, parse_location
+from reconciler.executor.leader.certificates.acme_configuration import _resolve_directory_url
+from reconciler.git.repository_url import parse_credentials, parse_location
 from reconciler.git.ssh_keys import normalize_private_key
 from reconciler.language.backups import parse_backup_location
 from reconciler.language.read import read_manifest
-from reconciler.net.outbound import HttpRequestError, outbound_client, post_json, proxy_for
+from reconciler.net.external_http import (
+    HttpRequestError,
+    create_external_http_client,
+    post_json,
+    proxy_url_for,
+)
 from reconciler.pki.basic_auth import parse_basic_auth_logins
 from reconciler.pki.pem import parse_host_certificate
 
@@ -43,7 +48,7 @@ def check_store(location: str) -> None:
 
 def check_proxy(url: str) -> None:
     """Reject the proxy, or hand it to urllib3 as git and ACME requests do."""
-    proxy = proxy_for("https://example.com", {"https_proxy": url})
+    proxy = proxy_url_for("https://example.com", {"https_proxy": url})
     assert parse_url(proxy).host == "host.test"
     raise Unprocessable("accepted")
 
@@ -88,7 +93,7 @@ async def test_token_that_is_an_invalid_header_value_is_not_quoted(separator: st
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     header = f"token {SECRET_PREFIX}{separator}{SECRET_SUFFIX}"
-    async with server, outbound_client() as client:
+    async with server, create_external_http_client() as client:
         with pytest.raises(HttpRequestError, match="secret") as rejected:
             await post_json(url, {"Authorization": header}, {})
         assert_secret_hidden(format_error_report(rejected.value))

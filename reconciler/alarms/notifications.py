@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.alarms.alarm import SEVERITY_RANK, Alarm, group_by_root_cause
-from reconciler.fsm.records import SentNotification
+from reconciler.fsm.state_records import SentNotification
 from reconciler.language.spec import AlarmSpec
 from reconciler.util.clock import format_rfc3339
 
@@ -34,7 +34,7 @@ _CONTROL_CHARS_RE = re.compile(
 )
 
 
-class AlarmGroup(msgspec.Struct, frozen=True):
+class RootCauseAlarmGroup(msgspec.Struct, frozen=True):
     """A root-cause alarm with the alarms that it caused."""
 
     root: Alarm
@@ -42,14 +42,14 @@ class AlarmGroup(msgspec.Struct, frozen=True):
     last_change: str = ""
 
 
-class Notification(msgspec.Struct, frozen=True, kw_only=True):
+class AlarmNotification(msgspec.Struct, frozen=True, kw_only=True):
     """One message to a receiver about new and resolved alarms.
 
     `began`: the new alarms. `over`: the resolved alarms. `more`: the number of omitted new alarms.
     """
 
     cluster: str
-    began: tuple[AlarmGroup, ...] = ()
+    began: tuple[RootCauseAlarmGroup, ...] = ()
     over: tuple[SentNotification, ...] = ()
     more: int = 0
     told: tuple[SentNotification, ...] = ()
@@ -70,7 +70,7 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True):
         ).hexdigest()[:24]
 
 
-class AlarmObservation(msgspec.Struct):
+class AlarmFirstAndLastSeen(msgspec.Struct):
     """When this leader first and last observed an alarm, by the monotonic clock.
 
     `first_ms` is `first_s` by the wall clock.
@@ -87,13 +87,13 @@ def build_due_notification(
     cluster: str,
     active_alarms: Iterable[Alarm],
     sent_records: Mapping[str, SentNotification],
-    observations: Mapping[str, AlarmObservation],
+    observations: Mapping[str, AlarmFirstAndLastSeen],
     silenced: Iterable[str],
     now_ms: int,
     now_s: float,
     notify_delay_s: float,
     resolve_delay_s: float = RESOLVE_DELAY_S,
-) -> Notification | None:
+) -> AlarmNotification | None:
     """Return the notification of new and resolved alarms that should be sent to `receiver` now, or
     None.
 
@@ -111,7 +111,7 @@ def build_due_notification(
         previous = previous_records.get(root.id)
         if (
             not _is_subscribed(root, spec)
-            or is_silenced(root, silences)
+            or is_alarm_silenced(root, silences)
             or root.id == f"message:{receiver}"
             or now_s - observations[root.id].first_s < notify_delay_s
         ):
@@ -128,7 +128,7 @@ def build_due_notification(
             and bool(previous.over_ms)
             and now_ms - previous.over_ms < RECURRENCE_WINDOW_MS
         )
-        firing.append(AlarmGroup(root, tuple(group[1:])))
+        firing.append(RootCauseAlarmGroup(root, tuple(group[1:])))
         onset_ms = root.since_ms or observations[root.id].first_ms
         occurrence.append(previous.over_ms or previous.at_ms if previous else onset_ms)
         records.append(
@@ -153,7 +153,7 @@ def build_due_notification(
         return None
     resolved_records = [replace(record, over_ms=now_ms) for record in resolved[:MAX_RESOLVED]]
     occurrence += [record.at_ms for record in resolved_records]
-    return Notification(
+    return AlarmNotification(
         cluster=cluster,
         began=tuple(firing[:MAX_CAUSES]),
         over=tuple(resolved_records),
@@ -163,7 +163,7 @@ def build_due_notification(
     )
 
 
-def is_silenced(alarm: Alarm, silences: frozenset[str]) -> bool:
+def is_alarm_silenced(alarm: Alarm, silences: frozenset[str]) -> bool:
     """Return whether an operator has muted the alarm by its id, its kind or its subject."""
     return not silences.isdisjoint((alarm.id, alarm.kind, alarm.subject))
 
@@ -178,7 +178,7 @@ def _is_subscribed(root: Alarm, spec: AlarmSpec) -> bool:
 
 def _is_resolved(
     record: SentNotification,
-    observations: Mapping[str, AlarmObservation],
+    observations: Mapping[str, AlarmFirstAndLastSeen],
     now_s: float,
     resolve_delay_s: float,
 ) -> bool:
@@ -194,7 +194,7 @@ def sanitize_to_single_line(text: str, max_chars: int = MAX_FIELD_CHARS) -> str:
     return single_line if len(single_line) <= max_chars else f"{single_line[: max_chars - 1]}…"
 
 
-def format_notification_title(message: Notification) -> str:
+def format_notification_title(message: AlarmNotification) -> str:
     """Return a one-line title that names the notification's most severe alarm."""
     if message.began:
         count = len(message.began) + message.more - 1
@@ -206,7 +206,7 @@ def format_notification_title(message: Notification) -> str:
     )
 
 
-def format_notification_body(message: Notification, max_chars: int) -> str:
+def format_notification_body(message: AlarmNotification, max_chars: int) -> str:
     """Format the notification as plain text of at most `max_chars` characters.
 
     Alarm groups that do not fit are omitted and counted in a last line.
@@ -230,7 +230,7 @@ def format_notification_body(message: Notification, max_chars: int) -> str:
     return "\n\n".join(included)
 
 
-def _format_alarm_group(group: AlarmGroup) -> list[str]:
+def _format_alarm_group(group: RootCauseAlarmGroup) -> list[str]:
     root = group.root
     since = (
         f" (since {format_rfc3339(root.since_ms)[:16].replace('T', ' ')} UTC)"
@@ -260,7 +260,7 @@ def _format_alarm_group(group: AlarmGroup) -> list[str]:
     return lines
 
 
-def build_webhook_payload(message: Notification) -> dict[str, object]:
+def build_webhook_payload(message: AlarmNotification) -> dict[str, object]:
     """Return the notification as the JSON object that a webhook receives."""
 
     def encode_alarm(alarm: Alarm) -> dict[str, object]:

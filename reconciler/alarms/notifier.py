@@ -17,28 +17,28 @@ import msgspec
 import structlog
 
 from reconciler.alarms.alarm import Alarm
-from reconciler.alarms.channels import (
+from reconciler.alarms.last_change_before_alarm import add_last_changes_to_notification
+from reconciler.alarms.notification_channels import (
     NotificationDeliveryError,
     ReadSecret,
     ping_heartbeat_url,
     send_notification,
 )
-from reconciler.alarms.last_change import add_last_changes_to_notification
 from reconciler.alarms.notifications import (
     RESOLVE_DELAY_S,
-    AlarmGroup,
-    AlarmObservation,
-    Notification,
+    AlarmFirstAndLastSeen,
+    AlarmNotification,
+    RootCauseAlarmGroup,
     build_due_notification,
-    is_silenced,
+    is_alarm_silenced,
 )
 from reconciler.errors import MillError, NotFound
 from reconciler.fsm.commands import RecordSentNotifications
-from reconciler.fsm.records import SentNotification
 from reconciler.fsm.state import State
-from reconciler.language.blocks import NOTIFICATION_CHANNELS
+from reconciler.fsm.state_records import SentNotification
+from reconciler.language.nested_blocks import NOTIFICATION_CHANNELS
 from reconciler.language.spec import AlarmSpec
-from reconciler.ledger.ledger import Ledger
+from reconciler.ledger.replicated_state import Ledger
 
 log = structlog.get_logger()
 
@@ -91,7 +91,7 @@ class AlarmNotifier(msgspec.Struct):
     now_ms: Callable[[], int]
     timings: NotifierTimings = NotifierTimings()
     delivery_errors: dict[str, str] = {}
-    _observations: dict[str, AlarmObservation] = {}
+    _observations: dict[str, AlarmFirstAndLastSeen] = {}
     _uncommitted_records: dict[str, dict[str, SentNotification]] = {}
     """Records of notifications that were sent but may not be in the log yet, by receiver."""
 
@@ -107,7 +107,7 @@ class AlarmNotifier(msgspec.Struct):
                     NotificationTarget(name, channel)
                     for name, target in state.alarms.items()
                     for channel in (*NOTIFICATION_CHANNELS, "heartbeat")
-                    if channel in target.spec.secrets
+                    if channel in target.spec.secret_names_by_attribute
                 }
                 if receivers:
                     self._observe_alarms(state)
@@ -130,12 +130,12 @@ class AlarmNotifier(msgspec.Struct):
         now_s, alarms = self.ledger.clock.monotonic(), list(self.list_alarms(state))
         for alarm in alarms:
             observation = self._observations.setdefault(
-                alarm.id, AlarmObservation(now_s, now_s, self.now_ms())
+                alarm.id, AlarmFirstAndLastSeen(now_s, now_s, self.now_ms())
             )
             observation.last_s = now_s
         for record in state.told.values():
             if not record.over_ms:  # If an earlier leader reported it, count its absence from now.
-                self._observations.setdefault(record.alarm, AlarmObservation(now_s, now_s))
+                self._observations.setdefault(record.alarm, AlarmFirstAndLastSeen(now_s, now_s))
         unresolved_ids = {record.alarm for record in state.told.values() if not record.over_ms}
         for name in [
             name
@@ -149,7 +149,7 @@ class AlarmNotifier(msgspec.Struct):
     async def _run_receiver(self, receiver: NotificationTarget) -> None:
         """Send the receiver's notifications, and retry failed ones with a growing delay."""
         delay_s = RETRY_DELAY_S
-        undelivered: Notification | None = None
+        undelivered: AlarmNotification | None = None
         settings = self._receiver_settings(receiver)
         while True:
             if settings != (settings := self._receiver_settings(receiver)):
@@ -188,7 +188,9 @@ class AlarmNotifier(msgspec.Struct):
         """Return the receiver's `alarm` block, or None if a deploy has just removed the channel."""
         target = self.ledger.state.alarms.get(receiver.name)
         return (
-            target.spec if target is not None and receiver.channel in target.spec.secrets else None
+            target.spec
+            if target is not None and receiver.channel in target.spec.secret_names_by_attribute
+            else None
         )
 
     def _receiver_settings(self, receiver: NotificationTarget) -> object:
@@ -196,7 +198,10 @@ class AlarmNotifier(msgspec.Struct):
         spec = self._alarm_spec(receiver)
         if spec is None:
             return None
-        names = (spec.secrets[receiver.channel], spec.key if receiver.channel == "webhook" else "")
+        names = (
+            spec.secret_names_by_attribute[receiver.channel],
+            spec.key if receiver.channel == "webhook" else "",
+        )
         return spec, [self.ledger.state.secrets.get(name) for name in names]
 
     async def _wait_for_retry(
@@ -218,16 +223,16 @@ class AlarmNotifier(msgspec.Struct):
             name for name, until in self.ledger.state.silences.items() if until > now_ms
         )
 
-    def _drop_if_silenced(self, message: Notification | None) -> Notification | None:
+    def _drop_if_silenced(self, message: AlarmNotification | None) -> AlarmNotification | None:
         if message and any(
-            is_silenced(cause.root, self._active_silences()) for cause in message.began
+            is_alarm_silenced(cause.root, self._active_silences()) for cause in message.began
         ):
             return None
         return message
 
     def _due_notification(
         self, receiver: NotificationTarget, spec: AlarmSpec
-    ) -> Notification | None:
+    ) -> AlarmNotification | None:
         state = self.ledger.state
         message = build_due_notification(
             str(receiver),
@@ -253,7 +258,7 @@ class AlarmNotifier(msgspec.Struct):
         while pending := self._uncommitted_records.get(str(receiver)):
             batch_keys = list(pending)[:MAX_RECORDS_PER_ENTRY]
             try:
-                await self.ledger.propose(
+                await self.ledger.propose_command(
                     RecordSentNotifications(tuple(pending[key] for key in batch_keys))
                 )
                 for key in batch_keys:
@@ -281,7 +286,7 @@ class AlarmNotifier(msgspec.Struct):
         """
         while True:
             try:
-                await self.ledger.read()
+                await self.ledger.read_linearizable()
             except MillError as error:
                 log.info("no_heartbeat", to=str(receiver), reason=error.what)
             else:
@@ -303,7 +308,11 @@ class AlarmNotifier(msgspec.Struct):
                 f"alarm {name} not found",
                 hint="add an alarm block to a manifest; see docs/language.md",
             )
-        channels = [channel for channel in NOTIFICATION_CHANNELS if channel in target.spec.secrets]
+        channels = [
+            channel
+            for channel in NOTIFICATION_CHANNELS
+            if channel in target.spec.secret_names_by_attribute
+        ]
         return dict(
             zip(
                 channels,
@@ -325,9 +334,9 @@ class AlarmNotifier(msgspec.Struct):
             what="this is a test notification; no action is needed",
             who="nobody",
         )
-        message = Notification(
+        message = AlarmNotification(
             cluster=self.ledger.state.cluster,
-            began=(AlarmGroup(alarm),),
+            began=(RootCauseAlarmGroup(alarm),),
             occurrence=(secrets.randbits(64),),
         )
         error = await _deliver(

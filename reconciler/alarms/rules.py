@@ -18,16 +18,20 @@ from reconciler.alarms.alarm import (
     format_name_list,
     make_alarm,
 )
-from reconciler.alarms.source_rules import source_alarms
-from reconciler.alarms.stalls import stalled_operation_alarms
-from reconciler.alarms.task_rules import task_alarms
-from reconciler.executor.leader.certificates.controller import certificate_issues, renewal_time_ms
+from reconciler.alarms.source_rules import evaluate_git_source_alarms
+from reconciler.alarms.stalled_operation_rules import evaluate_stalled_operation_alarms
+from reconciler.alarms.task_rules import evaluate_task_alarms
+from reconciler.executor.leader.certificates.renewal_loop import (
+    list_certificate_problems,
+    renewal_time_ms,
+)
 from reconciler.executor.rpc.messages import MachineFault, MachineUsage
 from reconciler.fsm.apply_nodes import all_nodes_support_encryption
+from reconciler.fsm.certificate_hosts import hosts_needing_acme_certificate
 from reconciler.fsm.codec import node_mill_version
-from reconciler.fsm.events import Note
-from reconciler.fsm.hosts import hosts_needing_acme_certificate
-from reconciler.fsm.records import (
+from reconciler.fsm.events import ClusterEventData
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
     ACME_SERVER_ENTRY,
     CLUSTER_BACKUP_KEY,
     ENDED_STATUSES,
@@ -37,10 +41,12 @@ from reconciler.fsm.records import (
     Deploy,
     Service,
 )
-from reconciler.fsm.state import State
-from reconciler.language.render import format_approximate_duration, format_approximate_size
 from reconciler.language.spec import ServiceSpec
-from reconciler.ledger.host_certificates import TlsSite, tls_site_warnings
+from reconciler.language.value_formatting import (
+    format_approximate_duration,
+    format_approximate_size,
+)
+from reconciler.ledger.certificate_cache import CertificateWithHosts, host_certificate_warnings
 from reconciler.plan import backups
 from reconciler.plan.backups import missing_image_hints, services_awaiting_image_restore
 from reconciler.plan.capacity import find_node_for_replica
@@ -94,7 +100,7 @@ class ReportedNodeHealth(msgspec.Struct, frozen=True, kw_only=True):
     """The last probe result of each allocation that is running but not healthy."""
 
 
-class ClusterObservation(msgspec.Struct, frozen=True, kw_only=True):
+class AlarmEvaluationInputs(msgspec.Struct, frozen=True, kw_only=True):
     """The inputs to alarm evaluation that are not in the Raft log, such as the agents' health
     reports.
 
@@ -103,13 +109,15 @@ class ClusterObservation(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     nodes: Mapping[str, ReportedNodeHealth] = {}
-    sites: Iterable[TlsSite] = ()
+    sites: Iterable[CertificateWithHosts] = ()
     login_errors: tuple[str, ...] = ()
     delivery_errors: Mapping[str, str] = {}
     separate_machines: bool = False
 
 
-def evaluate_alarms(state: State, observed: ClusterObservation, now_ms: int) -> tuple[Alarm, ...]:
+def evaluate_alarms(
+    state: State, observed: AlarmEvaluationInputs, now_ms: int
+) -> tuple[Alarm, ...]:
     """Return all active alarms, machine alarms first.
 
     The ids are unique, and every `cause` refers to an alarm in the result.
@@ -120,11 +128,11 @@ def evaluate_alarms(state: State, observed: ClusterObservation, now_ms: int) -> 
             _machine_alarms(state, observed),
             _node_alarms(state, observed),
             deploys,
-            service_alarms(state, now_ms),
-            task_alarms(state, {alarm.subject for alarm in deploys}),
+            evaluate_service_alarms(state, now_ms),
+            evaluate_task_alarms(state, {alarm.subject for alarm in deploys}),
             _secret_alarms(state),
-            source_alarms(state, now_ms),
-            stalled_operation_alarms(state, now_ms),
+            evaluate_git_source_alarms(state, now_ms),
+            evaluate_stalled_operation_alarms(state, now_ms),
             _backup_alarms(state, observed, now_ms),
             _volume_alarms(state, observed, now_ms),
             _ephemeral_data_alarms(state, observed),
@@ -146,7 +154,7 @@ def evaluate_alarms(state: State, observed: ClusterObservation, now_ms: int) -> 
 # -- machines --------------------------------------------------------------------------------
 
 
-def _machine_alarms(state: State, observed: ClusterObservation) -> Iterator[Alarm]:
+def _machine_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alarm]:
     """Yield alarms about hosts, notification delivery, version skew and encryption.
 
     Nodes come from the reports, because the state is empty until a node has read its log.
@@ -194,7 +202,7 @@ def _machine_alarms(state: State, observed: ClusterObservation) -> Iterator[Alar
                 ),
             )
         if report.usage is not None:
-            yield from resource_usage_alarms(name, report.usage)
+            yield from evaluate_resource_usage_alarms(name, report.usage)
     for receiver, reason in sorted(observed.delivery_errors.items()):
         yield make_alarm(
             "message",
@@ -223,7 +231,7 @@ def _machine_alarms(state: State, observed: ClusterObservation) -> Iterator[Alar
         )
 
 
-def _is_fault_relevant(state: State, observed: ClusterObservation, fault: MachineFault) -> bool:
+def _is_fault_relevant(state: State, observed: AlarmEvaluationInputs, fault: MachineFault) -> bool:
     """Return whether a failed host check deserves an alarm.
 
     A closed port may not matter: client traffic can be directed to other nodes on purpose.
@@ -253,7 +261,7 @@ def _host_check_alarm(name: str, fault: MachineFault) -> Alarm:
     )
 
 
-def resource_usage_alarms(name: str, usage: MachineUsage) -> Iterator[Alarm]:
+def evaluate_resource_usage_alarms(name: str, usage: MachineUsage) -> Iterator[Alarm]:
     """Yield alarms if a node is low on disk space or memory."""
     full = usage.disk_free_bytes < min(
         usage.disk_bytes // DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
@@ -300,7 +308,7 @@ def version_skew_warnings(state: State) -> Iterator[str]:
         )
 
 
-def _node_alarms(state: State, observed: ClusterObservation) -> Iterator[Alarm]:
+def _node_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alarm]:
     for name in sorted(state.nodes):
         node = state.nodes[name]
         if node.status == "down":
@@ -451,7 +459,7 @@ def _secret_alarms(state: State) -> Iterator[Alarm]:
         yield make_alarm("secret", name, "soon", text, line=f"mill restart {name}")
 
 
-def _backup_alarms(state: State, observed: ClusterObservation, now_ms: int) -> Iterator[Alarm]:
+def _backup_alarms(state: State, observed: AlarmEvaluationInputs, now_ms: int) -> Iterator[Alarm]:
     subjects = {CLUSTER_BACKUP_KEY: "cluster", IMAGES_BACKUP_KEY: "images"}
     for overdue in backups.find_backup_problems(state, now_ms):
         command = (
@@ -471,7 +479,7 @@ def _backup_alarms(state: State, observed: ClusterObservation, now_ms: int) -> I
             line=command,
         )
     images_without_backup = (
-        backups.workloads_without_image_backup(state)
+        backups.workloads_whose_image_has_no_backup(state)
         if observed.separate_machines and state.store is None
         else []
     )
@@ -487,7 +495,7 @@ def _backup_alarms(state: State, observed: ClusterObservation, now_ms: int) -> I
         )
 
 
-def _volume_alarms(state: State, observed: ClusterObservation, now_ms: int) -> Iterator[Alarm]:
+def _volume_alarms(state: State, observed: AlarmEvaluationInputs, now_ms: int) -> Iterator[Alarm]:
     """Yield alarms for volumes that are nearly full or could not be moved.
 
     A volume whose size is not enforced can go on to fill the disk.
@@ -531,7 +539,7 @@ def _is_move_still_needed(state: State, volume: str, now_ms: int) -> bool:
     )
 
 
-def _ephemeral_data_alarms(state: State, observed: ClusterObservation) -> Iterator[Alarm]:
+def _ephemeral_data_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alarm]:
     """Yield alarms for `VOLUME` directories of images whose data is lost with the container."""
     declared: dict[str, set[str]] = {}
     for report in observed.nodes.values():
@@ -546,9 +554,11 @@ def _ephemeral_data_alarms(state: State, observed: ClusterObservation) -> Iterat
             yield Alarm(kind="data", subject=name, severity="soon", what=warnings[0], told=warnings)
 
 
-def _certificate_alarms(state: State, observed: ClusterObservation, now_ms: int) -> Iterator[Alarm]:
+def _certificate_alarms(
+    state: State, observed: AlarmEvaluationInputs, now_ms: int
+) -> Iterator[Alarm]:
     for site in observed.sites:
-        lines = () if site.is_acme else tuple(tls_site_warnings(site, now_ms))
+        lines = () if site.is_acme else tuple(host_certificate_warnings(site, now_ms))
         if lines:
             is_expired = site.certificate is None or site.certificate.not_after_ms <= now_ms
             yield Alarm(
@@ -569,7 +579,7 @@ def _certificate_alarms(state: State, observed: ClusterObservation, now_ms: int)
             told=observed.login_errors,
             hint="set the secret again, with one USER:PASSWORD per line",
         )
-    errors_by_host = certificate_issues(state, now_ms)
+    errors_by_host = list_certificate_problems(state, now_ms)
     acme_error = errors_by_host.pop(ACME_SERVER_ENTRY, "")
     if acme_error and _needs_acme(state, now_ms):
         yield make_alarm(
@@ -650,7 +660,7 @@ class _FailureHistory(msgspec.Struct):
     restart_reason: str = ""
 
 
-def service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
+def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
     """Yield the alarms of each service, sorted by name, with each cause before its symptoms."""
     by_service: dict[str, list[Allocation]] = {}
     for alloc in state.allocations.values():
@@ -721,7 +731,8 @@ def service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             )
             cause = f"restarts:{name}"
         available = healthy + sum(
-            alloc.is_recycling and now_ms - alloc.started_ms < spec.health.deadline_ms
+            alloc.is_restarting_after_planned_exit
+            and now_ms - alloc.started_ms < spec.health.deadline_ms
             for alloc in live
         )
         if (
@@ -788,7 +799,7 @@ def _count_planned_gaps(
     A deploy may stop old replicas before its commit, and a per-node service takes time to start on
     a new node. A deadline limits both.
     """
-    deploy = state.running_deploy_for(spec.name)
+    deploy = state.running_deploy_for_workload(spec.name)
     if deploy is not None and not deploy.committed:
         if deploy.outcome == "running":
             return sum(service == spec.name for service, _ in deploy.vacated)
@@ -898,7 +909,7 @@ def _find_failed_dependency(
 def _find_capacity_shortage(
     state: State, service: Service, spec: ServiceSpec
 ) -> CapacityShortage | None:
-    revision = service.revision(service.live)
+    revision = service.find_revision(service.live)
     ready = {node.name for node in state.nodes.values() if node.is_schedulable}
     if revision is None or spec.per_node:
         return None
@@ -939,12 +950,14 @@ def _collect_failure_histories(state: State, now_ms: int) -> dict[str, _FailureH
     return histories
 
 
-def _recent_notes(state: State, from_ms: int) -> Iterator[tuple[int, Note]]:
+def _recent_notes(state: State, from_ms: int) -> Iterator[tuple[int, ClusterEventData]]:
     """Yield the cluster events about allocations and nodes since `from_ms`, with their times,
     newest first.
     """
     for chunk in reversed(state.events):
-        notes = [(event.at_ms, event.data) for event in chunk if isinstance(event.data, Note)]
+        notes = [
+            (event.at_ms, event.data) for event in chunk if isinstance(event.data, ClusterEventData)
+        ]
         for at_ms, note in reversed(notes):
             if at_ms < from_ms:
                 return

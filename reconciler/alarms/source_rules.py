@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from reconciler.alarms.alarm import Alarm, make_alarm
-from reconciler.fsm.apply_release_gates import find_waiting_verdict
-from reconciler.fsm.events import Note
-from reconciler.fsm.records import Source, hosted_repository_name
-from reconciler.fsm.source_holds import describe_source_hold
+from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
+from reconciler.fsm.display_messages import format_stored_reason_for_display
+from reconciler.fsm.events import ClusterEventData
+from reconciler.fsm.source_deploy_holds import describe_source_hold
 from reconciler.fsm.state import State
-from reconciler.fsm.stored_message_wording import format_stored_reason_for_display
+from reconciler.fsm.state_records import Source, hosted_repository_name
 from reconciler.util.clock import format_rfc3339
 
 BLOCKED_GRACE_MS = 90_000
@@ -53,7 +53,7 @@ class _SourceEpisode(NamedTuple):
     has_failed: bool
 
 
-def source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
+def evaluate_git_source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
     """Yield an alarm for each git source that is failing, unreachable or stuck. Previews raise
     none.
     """
@@ -103,7 +103,7 @@ def _forge_alarms(source: Source, now_ms: int) -> Iterator[Alarm]:
     """Yield an alarm if a source's checks have been unreadable for an hour. Any other wait at a
     gate is intended.
     """
-    verdict = find_waiting_verdict(source)
+    verdict = find_gate_verdict_of_waiting_commit(source)
     if verdict is None or not verdict.forge_error_since_ms:
         return
     if now_ms - verdict.forge_error_since_ms >= FORGE_GRACE_MS:
@@ -156,7 +156,7 @@ def _read_episode(state: State, name: str) -> _SourceEpisode:
     since_ms, has_failed = 0, False
     for event in (event for chunk in reversed(state.events) for event in reversed(chunk)):
         note = event.data
-        if not isinstance(note, Note) or note.subject != name:
+        if not isinstance(note, ClusterEventData) or note.subject != name:
             continue
         if note.kind in (
             "source_synced",

@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from reconciler.alarms.alarm import Alarm, make_alarm
-from reconciler.fsm.records import Run, Task
+from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
-from reconciler.fsm.stored_message_wording import format_stored_reason_for_display
+from reconciler.fsm.state_records import Task, TaskRun
 from reconciler.util.clock import format_rfc3339
 
 _OVERLAP_SUFFIXES = (" was still running", " still ran")
 """Stored reasons for a run that was skipped because of overlap; 0.5.0 wrote the second."""
 
 
-def task_alarms(state: State, failed_deploys: Collection[str]) -> Iterator[Alarm]:
+def evaluate_task_alarms(state: State, failed_deploys: Collection[str]) -> Iterator[Alarm]:
     """Yield alarms for tasks whose last run failed or that missed a scheduled start.
 
     `failed_deploys` holds the ids of the deploys that have an alarm.
     """
-    runs: dict[str, list[Run]] = {}
+    runs: dict[str, list[TaskRun]] = {}
     for run in sorted(state.runs.values(), key=lambda run: (run.scheduled_ms, run.id)):
         runs.setdefault(run.name, []).append(run)
     for name, task in sorted(state.tasks.items()):
@@ -62,8 +62,8 @@ def task_alarms(state: State, failed_deploys: Collection[str]) -> Iterator[Alarm
 
 
 def _find_failure(
-    state: State, task: Task, runs: list[Run], failed_deploys: Collection[str]
-) -> Run | None:
+    state: State, task: Task, runs: list[TaskRun], failed_deploys: Collection[str]
+) -> TaskRun | None:
     """Return the task's newest failed run that should raise an alarm, or None.
 
     Manual runs are ignored, as are runs of other versions unless their failed deploy is unresolved.
@@ -84,7 +84,7 @@ def _find_failure(
     return None
 
 
-def _find_survived_oom(task: Task, runs: list[Run]) -> Run | None:
+def _find_survived_oom(task: Task, runs: list[TaskRun]) -> TaskRun | None:
     """Return the last successful run, if the kernel killed one of its processes for memory."""
     run = next((run for run in reversed(runs) if run.has_succeeded), None)
     if run is None or "out of memory" not in run.reason or run.cause == "manual":
@@ -93,7 +93,7 @@ def _find_survived_oom(task: Task, runs: list[Run]) -> Run | None:
     return run if (run.spec_hash, run.digest) == (task.spec_hash, task.digest) else None
 
 
-def _is_current_version(task: Task, run: Run) -> bool:
+def _is_current_version(task: Task, run: TaskRun) -> bool:
     """Return whether `run` ran the version of the task that is deployed now."""
     return (run.spec_hash, run.digest) == (
         task.spec_hash,
@@ -101,7 +101,9 @@ def _is_current_version(task: Task, run: Run) -> bool:
     ) and run.ended_ms >= task.at_ms
 
 
-def _belongs_to_unresolved_deploy(state: State, run: Run, failed_deploys: Collection[str]) -> bool:
+def _belongs_to_unresolved_deploy(
+    state: State, run: TaskRun, failed_deploys: Collection[str]
+) -> bool:
     """Return whether `run` belongs to a failed deploy that nothing has superseded."""
     deploy = state.deploys.get(run.deploy)
     if deploy is None or deploy.outcome == "deployed":
@@ -116,7 +118,7 @@ def _belongs_to_unresolved_deploy(state: State, run: Run, failed_deploys: Collec
     )
 
 
-def _has_missed_schedule(state: State, task: Task, runs: list[Run]) -> bool:
+def _has_missed_schedule(state: State, task: Task, runs: list[TaskRun]) -> bool:
     """Return whether a task missed its last scheduled start, and no later run has made up
     for it.
     """

@@ -14,7 +14,7 @@ API_PORT = 4400
 QueryParams = Sequence[tuple[str, str]]
 
 
-def base_url(address: str) -> str:
+def address_to_base_url(address: str) -> str:
     """Return the URL for host:port, such as `http://127.0.0.1:4400` or `https://10.0.0.1:4400`.
 
     An address that already has a scheme only loses its trailing slash.

@@ -38,7 +38,7 @@ class SseMessage(msgspec.Struct, frozen=True):
     data: str
 
 
-class Step(msgspec.Struct, frozen=True, kw_only=True):
+class ProgressEventData(msgspec.Struct, frozen=True, kw_only=True):
     """The decoded `data:` of an event in a deploy, drain or backup stream.
 
     It has the fields of all phases: absent fields get defaults, and fields from newer versions are
@@ -79,13 +79,16 @@ class DeployEvent(msgspec.Struct, frozen=True):
 
     id: int | None
     event: str
-    step: Step
+    step: ProgressEventData
     data: str
 
     @property
-    def terminal(self) -> bool:
+    def is_final_event(self) -> bool:
         """Return True if this is the last event of the stream."""
         return self.event in ("done", "failed")
+
+    # Earlier names, which scripts may use.
+    terminal = is_final_event
 
 
 class InvalidEventStreamError(ValueError):
@@ -158,7 +161,7 @@ class SseDecoder:
         return SseMessage(id_, event or "message", "\n".join(data)) if data else None
 
 
-async def with_keepalive(
+async def add_keepalive_comments(
     frames: AsyncGenerator[bytes, None],
     closing: asyncio.Event,
     interval_s: float | None,
@@ -248,3 +251,8 @@ async def cancel_and_wait(future: asyncio.Future[T] | None) -> None:
         await asyncio.wait({future})
         if not future.cancelled():
             future.exception()  # mark the exception as retrieved
+
+
+# Earlier names, which scripts may import.
+Step = ProgressEventData
+with_keepalive = add_keepalive_comments

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from reconciler.api import fast_get
-from reconciler.api.address import API_PORT, QueryParams, base_url
+from reconciler.api import lightweight_http_get
+from reconciler.api.address import API_PORT, QueryParams, address_to_base_url
 from reconciler.cli.options import EXIT_INTERRUPTED, CliSettings
 from reconciler.cli.output import print_lines, print_progress_step_json, print_success, warn
 from reconciler.errors import Malformed, MillError, NotFound, Unavailable
@@ -24,7 +24,7 @@ from reconciler.util import files
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
-    from reconciler.api.sse import Step
+    from reconciler.api.sse import ProgressEventData
 
 _PEM_PREFIX = "-----BEGIN "
 _ADDRESS_HINT = "use the form 10.0.0.1:4400 or http://127.0.0.1:4400; separate several with commas"
@@ -85,7 +85,7 @@ def contexts_file_path() -> Path:
     return default_path if default_path.exists() and not xdg_path.exists() else xdg_path
 
 
-def resolve_cluster(settings: CliSettings) -> ClusterContext:
+def resolve_cluster_context(settings: CliSettings) -> ClusterContext:
     """Return the cluster selected by the options, the environment or the current context."""
     address = settings.address or ("" if settings.context else os.environ.get("MILL_ADDRESS", ""))
     token = _validate_token(
@@ -228,7 +228,11 @@ def remove_address_from_context(name: str, address: str) -> bool:
     with _edit_contexts() as saved:
         cluster = saved.clusters.get(name)
         remaining = (
-            tuple(a for a in cluster.addresses if base_url(a) != base_url(address))
+            tuple(
+                a
+                for a in cluster.addresses
+                if address_to_base_url(a) != address_to_base_url(address)
+            )
             if cluster is not None
             else ()
         )
@@ -293,14 +297,16 @@ def _find_context_by_address(
     never sent there.
     """
     for _, cluster in sorted(saved.clusters.items()):
-        if set(map(base_url, addresses)) & set(map(base_url, cluster.addresses)):
+        if set(map(address_to_base_url, addresses)) & set(
+            map(address_to_base_url, cluster.addresses)
+        ):
             return cluster
     return None
 
 
 def _uses_tls(addresses: tuple[str, ...]) -> bool:
     """Return True if any address uses TLS and therefore needs the cluster's CA."""
-    return any(base_url(address).startswith("https:") for address in addresses)
+    return any(address_to_base_url(address).startswith("https:") for address in addresses)
 
 
 def _parse_addresses(address: str) -> tuple[str, ...]:
@@ -317,7 +323,7 @@ def validate_node_address(text: str) -> str:
     from urllib.parse import urlsplit
 
     try:
-        url = urlsplit(base_url(text))
+        url = urlsplit(address_to_base_url(text))
         port = url.port
     except ValueError:
         port, url = None, urlsplit("")
@@ -348,7 +354,7 @@ def _validate_token(text: str) -> str:
 T = TypeVar("T")
 
 
-class JsonAttributeDict(dict[str, object]):
+class AttributeAccessDict(dict[str, object]):
     """A decoded JSON object from an API response, whose keys can be read as attributes. Missing
     keys read as None.
 
@@ -361,12 +367,12 @@ class JsonAttributeDict(dict[str, object]):
 
 def run_with_client(settings: CliSettings, work: Callable[[Client], Awaitable[T]]) -> T:
     """Run `work` with a full API client, which is imported on demand, and return its result."""
-    from reconciler.cli import session
+    from reconciler.cli import api_session
 
-    return session.run_with_client(settings, work)
+    return api_session.run_with_client(settings, work)
 
 
-def send_change_and_print_result(
+def send_write_request_and_print_result(
     settings: CliSettings, work: Callable[[Client], Awaitable[T]], format_result: Callable[[T], str]
 ) -> T:
     """Run a request that changes something, and print one line made by `format_result`."""
@@ -377,8 +383,8 @@ def send_change_and_print_result(
 
 def run_operation_with_progress(
     settings: CliSettings,
-    start: Callable[[Client], AsyncGenerator[Step, None]],
-    format_step: Callable[[Step], Sequence[str]],
+    start: Callable[[Client], AsyncGenerator[ProgressEventData, None]],
+    format_step: Callable[[ProgressEventData], Sequence[str]],
     interrupt_message: str,
 ) -> int:
     """Start a long-running cluster operation, such as a node drain, print its progress, and return
@@ -419,7 +425,7 @@ def fetch_api_resource(settings: CliSettings, *path: str, params: QueryParams = 
     return _decode_response(
         fast_body
         if fast_body is not None
-        else run_with_client(settings, lambda client: client.read(*path, params=params))
+        else run_with_client(settings, lambda client: client.get_raw_response(*path, params=params))
     )
 
 
@@ -432,11 +438,11 @@ def fetch_api_resource_or_stale(
     fast_body = _try_fast_get(settings, path, params)
     if fast_body is not None:
         return _decode_response(fast_body), frozenset()
-    from reconciler.cli.session import read_with_stale_fallback
+    from reconciler.cli.api_session import read_with_stale_fallback
 
     async def work(client: Client, stale: bool) -> bytes:
         query = [*params, ("stale", "ok")] if stale else params
-        return await client.read(*path, params=query)
+        return await client.get_raw_response(*path, params=query)
 
     body, unresponsive = read_with_stale_fallback(settings, work)
     return _decode_response(body), unresponsive
@@ -445,14 +451,14 @@ def fetch_api_resource_or_stale(
 def _try_fast_get(settings: CliSettings, path: Sequence[str], params: QueryParams) -> bytes | None:
     if settings.why:
         return None  # the fast path cannot send the --why header
-    cluster = resolve_cluster(settings)
-    return fast_get.try_fast_get(
+    cluster = resolve_cluster_context(settings)
+    return lightweight_http_get.try_get_without_http_library(
         cluster.addresses,
         cluster.token,
         cluster.ca_pem(),
-        fast_get.build_path_and_query(path, params),
+        lightweight_http_get.build_path_and_query(path, params),
     )
 
 
 def _decode_response(body: bytes) -> object:
-    return json.loads(body, object_hook=JsonAttributeDict)
+    return json.loads(body, object_hook=AttributeAccessDict)

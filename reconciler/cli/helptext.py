@@ -47,7 +47,7 @@ def parse_help(command: click.Command) -> CommandHelp:
     )
 
 
-def list_options(command: click.Command) -> list[tuple[str, str]]:
+def list_visible_options(command: click.Command) -> list[tuple[str, str]]:
     """Return the spelling and description of each visible option, without `--help`."""
     context = click.Context(command)
     return [
@@ -57,7 +57,9 @@ def list_options(command: click.Command) -> list[tuple[str, str]]:
     ]
 
 
-def walk_commands(group: click.Group, path: str = "mill") -> Iterator[tuple[str, click.Command]]:
+def iter_all_commands(
+    group: click.Group, path: str = "mill"
+) -> Iterator[tuple[str, click.Command]]:
     """Yield every command below the group with its full name, without hidden aliases."""
     context = click.Context(group)
     for name in group.list_commands(context):
@@ -65,7 +67,7 @@ def walk_commands(group: click.Group, path: str = "mill") -> Iterator[tuple[str,
         if command is not None and command.name == name:
             yield f"{path} {name}", command
             if isinstance(command, click.Group):
-                yield from walk_commands(command, f"{path} {name}")
+                yield from iter_all_commands(command, f"{path} {name}")
 
 
 def write_help(
@@ -86,7 +88,7 @@ def write_help(
             if not subcommand.hidden
         ],
         "Arguments": list(parsed.arguments),
-        "Options": [*list_options(command), ("-h, --help", "Show this help")],
+        "Options": [*list_visible_options(command), ("-h, --help", "Show this help")],
     }
     for heading, rows in tables.items():
         if rows:

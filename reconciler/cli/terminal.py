@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from reconciler.cli.options import EXIT_INTERRUPTED, CliSettings
 from reconciler.cli.output import sanitize_container_line
-from reconciler.executor.rpc.exec_frames import (
+from reconciler.executor.rpc.exec_session_frames import (
     CONTROL,
     EXIT_CONNECTION_LOST,
     STDERR,

@@ -1,4 +1,4 @@
 """Start and find companions: the DNS and log processes, which outlive the agent.
 
-Start with `launch.py`.
+Start with `process_launcher.py`.
 """

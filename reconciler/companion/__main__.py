@@ -9,7 +9,7 @@ from __future__ import annotations
 import importlib
 import sys
 
-from reconciler.util.imports import hide_modules, stub_module
+from reconciler.util.optional_imports import hide_modules, stub_module
 
 # asyncio, msgspec and hashlib work without these modules, which saves 2 MB per companion. dnspython
 # would load another 2 MB of modules to check the versions of optional dependencies that are not

@@ -27,7 +27,7 @@ import msgspec
 from reconciler import IMPORT_ROOT
 from reconciler.api.client import Client
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable
-from reconciler.executor.agent.runtime import remove_runtime_dirs
+from reconciler.executor.agent.container_runtime import remove_runtime_dirs
 from reconciler.executor.containerd.cgroups import remove_cgroup
 from reconciler.executor.containerd.daemon import (
     daemon_paths,
@@ -38,10 +38,15 @@ from reconciler.executor.containerd.daemon import (
 )
 from reconciler.machine.installation import host_cpu_milli, host_memory_bytes
 from reconciler.machine.teardown import remove_containers, stop_companion_processes, wipe_data_dir
+from reconciler.net import machine_network as network_outside
 from reconciler.net import node_network
-from reconciler.net import uplink as network_outside
-from reconciler.node.config import NodeConfig, PeerConfig, data_dir_tag, load_node_config
-from reconciler.node.members import move_raft_log_aside_for_rejoin
+from reconciler.node.config import (
+    NodeConfig,
+    PeerConfig,
+    load_node_config,
+    resource_name_tag_for_data_dir,
+)
+from reconciler.node.membership_tracking import move_raft_log_aside_for_rejoin
 from reconciler.pki.certificates import create_ca, issue_tls_identity, write_ca, write_identity
 from reconciler.util.files import owner_only_file_opener, write_private_file
 from reconciler.util.processes import iter_command_lines
@@ -86,8 +91,8 @@ class DevClusterOptions(msgspec.Struct, frozen=True):
         return self.data.resolve()
 
     @property
-    def tag(self) -> str:
-        return data_dir_tag(self.data)
+    def resource_name_tag(self) -> str:
+        return resource_name_tag_for_data_dir(self.data)
 
     @property
     def run_dir(self) -> Path:
@@ -96,7 +101,7 @@ class DevClusterOptions(msgspec.Struct, frozen=True):
 
         Its path is short, and a reboot clears it.
         """
-        return Path("/run") / f"mill-{self.tag}"
+        return Path("/run") / f"mill-{self.resource_name_tag}"
 
     @property
     def node_names(self) -> list[str]:
@@ -118,7 +123,7 @@ class DevClusterOptions(msgspec.Struct, frozen=True):
         )
 
 
-class DevClusterIdentity(msgspec.Struct, frozen=True):
+class DevClusterCredentials(msgspec.Struct, frozen=True):
     """The id, API token and size of a dev cluster, stored in `dev.json` (mode 0600)."""
 
     cluster: str
@@ -126,7 +131,7 @@ class DevClusterIdentity(msgspec.Struct, frozen=True):
     nodes: int
 
 
-def load_or_bootstrap_dev_cluster(options: DevClusterOptions) -> DevClusterIdentity:
+def load_or_bootstrap_dev_cluster(options: DevClusterOptions) -> DevClusterCredentials:
     """Load the dev cluster's identity from its data directory, or create a new cluster there.
 
     Each node's configuration is rewritten, because ports may have changed.
@@ -135,7 +140,7 @@ def load_or_bootstrap_dev_cluster(options: DevClusterOptions) -> DevClusterIdent
     options.run_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     path = options.data_dir / "dev.json"
     if path.exists():
-        identity = msgspec.json.decode(path.read_bytes(), type=DevClusterIdentity)
+        identity = msgspec.json.decode(path.read_bytes(), type=DevClusterCredentials)
         if identity.nodes != options.nodes:
             raise Conflict(
                 f"{options.data} holds a cluster of {identity.nodes} nodes",
@@ -148,9 +153,11 @@ def load_or_bootstrap_dev_cluster(options: DevClusterOptions) -> DevClusterIdent
     return identity
 
 
-def _bootstrap_cluster(options: DevClusterOptions, path: Path) -> DevClusterIdentity:
-    identity = DevClusterIdentity(
-        cluster=f"dev-{options.tag}", token=secrets.token_urlsafe(24), nodes=options.nodes
+def _bootstrap_cluster(options: DevClusterOptions, path: Path) -> DevClusterCredentials:
+    identity = DevClusterCredentials(
+        cluster=f"dev-{options.resource_name_tag}",
+        token=secrets.token_urlsafe(24),
+        nodes=options.nodes,
     )
     ca = create_ca()
     write_ca(options.data_dir / "ca", ca)
@@ -165,7 +172,7 @@ def _bootstrap_cluster(options: DevClusterOptions, path: Path) -> DevClusterIden
     return identity
 
 
-def _write_configs(options: DevClusterOptions, identity: DevClusterIdentity) -> None:
+def _write_configs(options: DevClusterOptions, identity: DevClusterCredentials) -> None:
     peers = tuple(options.build_peer_config(number) for number in range(1, options.nodes + 1))
     paths = daemon_paths(options.data_dir / "containerd")
     for peer in peers:
@@ -173,7 +180,7 @@ def _write_configs(options: DevClusterOptions, identity: DevClusterIdentity) -> 
         run_dir = options.run_dir / str(peer.number)
         config = NodeConfig(
             name=peer.name,
-            tag=options.tag,
+            tag=options.resource_name_tag,
             data=str(options.data_dir / peer.name),
             run=str(run_dir),
             peers=peers,
@@ -182,7 +189,7 @@ def _write_configs(options: DevClusterOptions, identity: DevClusterIdentity) -> 
             token_sha256=hashlib.sha256(identity.token.encode()).hexdigest(),
             containerd=str(paths.socket),
             runc_root=str(paths.runc_root),
-            namespace=f"mill-{options.tag}-{peer.number}",
+            namespace=f"mill-{options.resource_name_tag}-{peer.number}",
             host_netns=str(options.run_dir / "host.netns"),
             dns_port=base + 3,
             http_port=base + 4,
@@ -218,13 +225,13 @@ class DevCluster(msgspec.Struct):
     _host_warnings: set[str] = msgspec.field(default_factory=set)
 
     @property
-    def data(self) -> Path:
+    def data_dir(self) -> Path:
         """The absolute path of the data directory."""
         return self.options.data_dir
 
     @property
-    def tag(self) -> str:
-        return self.options.tag
+    def resource_name_tag(self) -> str:
+        return self.options.resource_name_tag
 
     @property
     def run_dir(self) -> Path:
@@ -245,22 +252,22 @@ class DevCluster(msgspec.Struct):
     # -- lifecycle ---------------------------------------------------------------------------------
 
     @contextlib.asynccontextmanager
-    async def running(self) -> AsyncIterator[DevClusterIdentity]:
+    async def start_and_stop_on_exit(self) -> AsyncIterator[DevClusterCredentials]:
         """Start the cluster and yield once it serves. On exit, stop it and its containers, but keep
         its state.
         """
         with self._lock_data_dir():
-            new = not (self.data / "dev.json").exists()
+            new = not (self.data_dir / "dev.json").exists()
             identity = load_or_bootstrap_dev_cluster(self.options)
             await self._kill_orphaned_nodes()
             outdated_reason = await asyncio.to_thread(
-                stop_daemon_if_outdated, self.data / "containerd"
+                stop_daemon_if_outdated, self.data_dir / "containerd"
             )
             if outdated_reason:
                 self.print_message(
                     f"containerd is still running an older version: {outdated_reason}"
                 )
-            await asyncio.to_thread(start_daemon, self.data / "containerd")
+            await asyncio.to_thread(start_daemon, self.data_dir / "containerd")
             await node_network.bind_mount_host_namespace(self.run_dir / "host.netns")
             control = await self._start_control_server()
             try:
@@ -278,8 +285,8 @@ class DevCluster(msgspec.Struct):
 
     @contextlib.contextmanager
     def _lock_data_dir(self) -> Iterator[None]:
-        self.data.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with open(self.data / "lock", "w", opener=owner_only_file_opener) as lock:
+        self.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with open(self.data_dir / "lock", "w", opener=owner_only_file_opener) as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
@@ -292,7 +299,7 @@ class DevCluster(msgspec.Struct):
     # -- nodes -----------------------------------------------------------------------------
 
     async def _spawn_node(self, name: str) -> None:
-        node_dir = self.data / name
+        node_dir = self.data_dir / name
         path = os.pathsep.join(filter(None, (IMPORT_ROOT, os.environ.get("PYTHONPATH"))))
         log = node_dir / "node.log"
         # opening a local file does not block
@@ -333,7 +340,7 @@ class DevCluster(msgspec.Struct):
         timeout.
         """
         self._expected_running.discard(name)
-        config = str(self.data / name / "node.json")
+        config = str(self.data_dir / name / "node.json")
         try:
             async with asyncio.timeout(STOP_TIMEOUT_S):
                 await terminate_node_processes(config, signum)
@@ -343,16 +350,16 @@ class DevCluster(msgspec.Struct):
         if child is not None:
             await child.wait()
 
-    async def kill(self, name: str) -> None:
+    async def kill_node(self, name: str) -> None:
         """Simulate a power cut: stop one node's process, Envoy, DNS, containers and
         network link.
         """
         self._check_node_exists(name)
         await self._stop_node(name, signal.SIGKILL)
-        config = load_node_config(self.data / name / "node.json")
+        config = load_node_config(self.data_dir / name / "node.json")
         await stop_companion_processes(config)
         await remove_containers(config)
-        await node_network.disconnect_from_hub(config.layout)
+        await node_network.disconnect_from_dev_hub_bridge(config.network_layout)
         self.print_message(f"{name} is off")
 
     async def start(self, name: str, *, rejoin: bool = False) -> None:
@@ -362,10 +369,10 @@ class DevCluster(msgspec.Struct):
         line.
         """
         self._check_node_exists(name)
-        if name in self._children or find_node_pids(str(self.data / name / "node.json")):
+        if name in self._children or find_node_pids(str(self.data_dir / name / "node.json")):
             raise Conflict(f"{name} is already running", hint=f"stop it with: mill dev kill {name}")
         if rejoin:
-            move_raft_log_aside_for_rejoin(load_node_config(self.data / name / "node.json"))
+            move_raft_log_aside_for_rejoin(load_node_config(self.data_dir / name / "node.json"))
         await self._spawn_node(name)
         self.print_message(f"{name} is on")
 
@@ -379,31 +386,31 @@ class DevCluster(msgspec.Struct):
 
     async def _shut_down(self) -> None:
         await asyncio.gather(*(self._stop_node(name, signal.SIGTERM) for name in self.node_names))
-        configs = [load_node_config(self.data / name / "node.json") for name in self.node_names]
+        configs = [load_node_config(self.data_dir / name / "node.json") for name in self.node_names]
         await asyncio.gather(*(stop_companion_processes(config) for config in configs))
         await asyncio.gather(*(remove_containers(config) for config in configs))
-        await asyncio.to_thread(stop_daemon, self.data / "containerd")
-        remove_cgroup(f"/mill-{self.tag}")
-        await node_network.remove_all_namespaces(self.tag)
-        remove_runtime_dirs(self.tag)
+        await asyncio.to_thread(stop_daemon, self.data_dir / "containerd")
+        remove_cgroup(f"/mill-{self.resource_name_tag}")
+        await node_network.remove_all_namespaces(self.resource_name_tag)
+        remove_runtime_dirs(self.resource_name_tag)
 
     async def _kill_orphaned_nodes(self) -> None:
         """Kill node processes that outlived a killed `mill dev`. Their containers, Envoy and DNS
         keep running, and the new processes adopt them.
         """
         for name in self.node_names:
-            await terminate_node_processes(str(self.data / name / "node.json"), signal.SIGKILL)
+            await terminate_node_processes(str(self.data_dir / name / "node.json"), signal.SIGKILL)
 
     async def reset(self, *, volumes: bool = False) -> list[Path]:
         """Delete the cluster's processes, containers, networks and state. Volume data is deleted
         only if `volumes` is set. Return the volume directories that remain.
         """
         if (
-            not (self.data / "dev.json").exists()
-            and self.data.exists()
+            not (self.data_dir / "dev.json").exists()
+            and self.data_dir.exists()
             and any(
                 p.name not in ("lock", "containerd") and not (p / "volumes").is_dir()
-                for p in self.data.iterdir()
+                for p in self.data_dir.iterdir()
             )
         ):
             raise MillError(
@@ -412,34 +419,34 @@ class DevCluster(msgspec.Struct):
             )
         with self._lock_data_dir():
             for number in range(1, 254):
-                config = self.data / f"node-{number}" / "node.json"
+                config = self.data_dir / f"node-{number}" / "node.json"
                 if config.exists():
                     await terminate_node_processes(str(config), signal.SIGKILL)
                     await stop_companion_processes(load_node_config(config))
-            await asyncio.to_thread(purge_daemon, self.data / "containerd")
-            remove_cgroup(f"/mill-{self.tag}")
-            await node_network.remove_all_namespaces(self.tag)
-            remove_runtime_dirs(self.tag)
+            await asyncio.to_thread(purge_daemon, self.data_dir / "containerd")
+            remove_cgroup(f"/mill-{self.resource_name_tag}")
+            await node_network.remove_all_namespaces(self.resource_name_tag)
+            remove_runtime_dirs(self.resource_name_tag)
             if volumes:
-                shutil.rmtree(self.data, ignore_errors=True)
+                shutil.rmtree(self.data_dir, ignore_errors=True)
                 return []
             volume_dirs = [
                 volume_dir
-                for node in self.data.glob("node-*")
+                for node in self.data_dir.glob("node-*")
                 for volume_dir in wipe_data_dir(node, "node.json")
             ]
-            for entry in self.data.iterdir():
+            for entry in self.data_dir.iterdir():
                 if not entry.is_dir():
                     entry.unlink()
                 elif not (entry / "volumes").is_dir():
                     shutil.rmtree(entry, ignore_errors=True)
         with contextlib.suppress(OSError):
-            self.data.rmdir()
+            self.data_dir.rmdir()
         return sorted(volume_dirs)
 
     # -- readiness ---------------------------------------------------------------------------------
 
-    async def _wait_until_ready(self, identity: DevClusterIdentity, *, new: bool) -> None:
+    async def _wait_until_ready(self, identity: DevClusterCredentials, *, new: bool) -> None:
         """Wait until every node serves. For an existing cluster a majority is enough: a node that
         cannot start is reported, and can be restored from the others.
         """
@@ -452,7 +459,7 @@ class DevCluster(msgspec.Struct):
                     if dead and (new or 2 * len(dead) >= len(self.node_names)):
                         raise Unavailable(
                             f"{dead[0]} did not start: {self._last_log_line(dead[0])}",
-                            at=str(self.data / dead[0] / "node.log"),
+                            at=str(self.data_dir / dead[0] / "node.log"),
                         )
                     for name in dead:
                         if name not in reported:
@@ -473,7 +480,7 @@ class DevCluster(msgspec.Struct):
             ) from error
 
     async def _is_serving(
-        self, identity: DevClusterIdentity, dead: list[str], blocking_warnings: re.Pattern[str]
+        self, identity: DevClusterCredentials, dead: list[str], blocking_warnings: re.Pattern[str]
     ) -> bool:
         """Return True if every live node sees all other live nodes and has no warning that matches
         `blocking_warnings`.
@@ -501,7 +508,7 @@ class DevCluster(msgspec.Struct):
         return True
 
     def _last_log_line(self, name: str) -> str:
-        lines = (self.data / name / "node.log").read_text(errors="replace").splitlines()
+        lines = (self.data_dir / name / "node.log").read_text(errors="replace").splitlines()
         return lines[-1] if lines else "its log is empty"
 
     # -- control socket ----------------------------------------------------------------------------
@@ -520,7 +527,7 @@ class DevCluster(msgspec.Struct):
         try:
             match args:
                 case ["kill", name]:
-                    await self.kill(name)
+                    await self.kill_node(name)
                 case ["start", name]:
                     await self.start(name)
                 case ["start", name, "--rejoin"]:
@@ -557,7 +564,7 @@ async def terminate_node_processes(config: str, signum: signal.Signals) -> None:
 
 def control_socket_path(data: Path) -> Path:
     """Return the path of the control socket of the `mill dev` that uses this data directory."""
-    return Path("/run") / f"mill-{data_dir_tag(data)}" / "dev.sock"
+    return Path("/run") / f"mill-{resource_name_tag_for_data_dir(data)}" / "dev.sock"
 
 
 def send_control_command(data: Path, *args: str) -> None:

@@ -18,15 +18,18 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 import structlog
 
-from reconciler.edge.batching import BATCH_DELAY_S, only_starts_new_services
-from reconciler.edge.dns import messages
+from reconciler.edge.dns import control_messages
 from reconciler.edge.envoy.process import EnvoyError, EnvoyProcess
-from reconciler.edge.envoy.raw_ports import PORT_NAME_PREFIX, RawPortTracker, raw_port_resource_name
-from reconciler.edge.envoy.resources import ResourceBuilder
 from reconciler.edge.envoy.supervisor import EnvoySupervisor
+from reconciler.edge.envoy.tcp_udp_ports import (
+    PORT_NAME_PREFIX,
+    TcpUdpPortTracker,
+    raw_port_resource_name,
+)
 from reconciler.edge.envoy.xds import AdsServer
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     UpstreamCluster,
     UpstreamEndpoint,
     acme_challenge_responses,
@@ -34,26 +37,27 @@ from reconciler.edge.table import (
     allocation_endpoint,
     build_dns_zone,
     build_dns_zone_with_previews,
-    build_edge_table,
+    build_edge_routing_table,
+    can_receive_traffic_on_any_port,
     exclude_endpoints_in_networks,
     has_dns_aliases,
     routable_endpoints,
-    serves_undeclared_ports,
     service_dns_records,
-    services_with_held_requests,
+    services_whose_requests_wait_for_a_backend,
     with_basic_auth_users,
 )
-from reconciler.edge.undeclared_ports import ServiceNatController, build_service_nat
+from reconciler.edge.service_nat_controller import ServiceNatController, build_service_nat
+from reconciler.edge.update_batching import BATCH_DELAY_S, is_change_only_starting_new_services
 from reconciler.errors import MillError
-from reconciler.fsm.records import Allocation, Run
 from reconciler.fsm.state import State
-from reconciler.ledger.host_certificates import HostCertificateCache, RouteLoginCache
-from reconciler.ledger.ledger import Ledger
+from reconciler.fsm.state_records import Allocation, TaskRun
+from reconciler.ledger.certificate_cache import BasicAuthCredentialsCache, HostCertificateCache
+from reconciler.ledger.replicated_state import Ledger
 from reconciler.pki.certificates import TlsIdentity
-from reconciler.util.aio import completes_within, wait_for_first_completed
+from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
 
 if TYPE_CHECKING:
-    from reconciler.edge.dns.process import DnsProcess
+    from reconciler.edge.dns.process_control import DnsProcess
 
 log = structlog.get_logger()
 
@@ -90,11 +94,11 @@ class EdgeController:
         self,
         envoy: EnvoyProcess,
         ads: AdsServer,
-        builder: ResourceBuilder,
+        builder: XdsResourceBuilder,
         dns: DnsProcess,
         on_change: Callable[[], None] = lambda: None,
         certificates: HostCertificateCache | None = None,
-        logins: RouteLoginCache | None = None,
+        logins: BasicAuthCredentialsCache | None = None,
         nat: ServiceNatController | None = None,
     ) -> None:
         self._nat = nat
@@ -105,15 +109,15 @@ class EdgeController:
         self._dns = dns
         self._on_change = on_change
         self._config = IncrementalEdgeConfig()
-        self._ports = RawPortTracker(
+        self._ports = TcpUdpPortTracker(
             builder.raw_ports_listen_address,
             self._supervisor.pids,
-            lambda: self._supervisor.connected_clusters(PORT_NAME_PREFIX),
+            lambda: self._supervisor.upstreams_with_open_connections(PORT_NAME_PREFIX),
             self._on_ports_changed,
         )
-        self._table = EdgeTable()
+        self._table = EdgeRoutingTable()
         self._avoided_networks: frozenset[str] = frozenset()
-        self._zone: messages.Zone | None = None
+        self._zone: control_messages.DnsZone | None = None
         self._confirmed_index = 0
         self._delayed_report: asyncio.TimerHandle | None = None
         self._busy_ips: frozenset[str] = frozenset()
@@ -127,14 +131,14 @@ class EdgeController:
         self._republish = asyncio.Event()
 
     @property
-    def confirmed_index(self) -> int:
+    def served_log_index(self) -> int:
         """The highest Raft log index whose routes and DNS records both Envoy and DNS serve on this
         node; initially 0.
         """
         return self._confirmed_index
 
     @property
-    def busy_ips(self) -> frozenset[str]:
+    def draining_ips_with_active_requests(self) -> frozenset[str]:
         """The IPs of draining endpoints that still have requests or connections through this node.
 
         This is at least as recent as the Raft log index that the node reports as served.
@@ -149,7 +153,7 @@ class EdgeController:
         return self._supervisor.error or self._error
 
     @property
-    def outdated_reason(self) -> str:
+    def envoy_upgrade_blocked_reason(self) -> str:
         """The reason why an outdated Envoy has not been replaced, or "" if it is current."""
         return self._supervisor.outdated_reason
 
@@ -159,7 +163,7 @@ class EdgeController:
         nat_warnings = (self._nat.warning,) if self._nat and self._nat.warning else ()
         return (*self._ports.warnings, *self._supervisor.warnings, *nat_warnings)
 
-    def pids(self) -> list[int]:
+    def envoy_pids(self) -> list[int]:
         """Return the IDs of the Envoy processes that hold this node's ports."""
         return self._supervisor.pids()
 
@@ -168,7 +172,7 @@ class EdgeController:
         self._builder.certificate = certificate
         self._republish.set()
 
-    def avoid_endpoints_in_networks(self, networks: frozenset[str]) -> None:
+    def exclude_unreachable_networks(self, networks: frozenset[str]) -> None:
         """Stop sending new traffic to endpoints in these networks, unless a service has
         no others.
         """
@@ -187,7 +191,7 @@ class EdgeController:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._supervisor.run())
                 group.create_task(self._watch_drains())
-                group.create_task(self._ports.watch())
+                group.create_task(self._ports.poll_unavailable_ports())
                 if self._nat:
                     group.create_task(self._nat.run())
                 group.create_task(self._watch_state(ledger, state))
@@ -204,7 +208,7 @@ class EdgeController:
         traffic to allocations that stopped long ago.
         """
         state = ledger.state
-        served = await self._supervisor.recover()
+        served = await self._supervisor.adopt_running_envoy_processes()
         while state.index < served:
             self._set_error(
                 f"waiting for the Raft log to catch up to index {served}, which this edge "
@@ -226,7 +230,7 @@ class EdgeController:
             elif not _has_same_edge_inputs(attempted, state):
                 attempted, served = state, await self._publish_changes(state)
             elif served and self._promotion_delay_s() == 0:
-                self._builder.certificate_slots.promote()
+                self._builder.certificate_slots.move_to_permanent_filter_chains()
                 served = await self._publish(state, self._publish_envoy(state))
 
     async def _batch_new_replicas(self, ledger: Ledger, published: State, state: State) -> State:
@@ -239,7 +243,7 @@ class EdgeController:
                     not self._republish.is_set()
                     and published.allocations is not state.allocations
                     and _has_same_inputs_except_allocations(published, state)
-                    and only_starts_new_services(published, state)
+                    and is_change_only_starting_new_services(published, state)
                 ):
                     state = await ledger.wait_for_change(state)
         return state
@@ -250,7 +254,7 @@ class EdgeController:
         """
         if not self._builder.certificate_slots.has_occupied_slots:
             return None
-        if self._supervisor.is_http3_stale:
+        if self._supervisor.is_http3_listener_outdated:
             return CHAIN_PROMOTION_DELAY_S  # HTTP/3 still needs them in their temporary slots
         return max(0.0, self._published_at + CHAIN_PROMOTION_DELAY_S - monotonic())
 
@@ -269,14 +273,14 @@ class EdgeController:
         self._table = table
         return await self._publish(state, self._publish_envoy(state))
 
-    def _desired_table(self, state: State) -> EdgeTable:
+    def _desired_table(self, state: State) -> EdgeRoutingTable:
         self._config.update(state)
-        table = self._ports.select_open_ports(
+        table = self._ports.select_ports_to_listen_on(
             exclude_endpoints_in_networks(self._config.table, self._avoided_networks)
         )
         if self._logins:
-            table = with_basic_auth_users(table, partial(self._logins.users, state))
-        sites = self._certificates.list_tls_sites(state) if self._certificates else ()
+            table = with_basic_auth_users(table, partial(self._logins.htpasswd_lines, state))
+        sites = self._certificates.list_certificates_with_hosts(state) if self._certificates else ()
         return msgspec.structs.replace(
             table, sites=sites, challenges=acme_challenge_responses(state)
         )
@@ -308,7 +312,9 @@ class EdgeController:
         return not problem
 
     async def _publish_envoy(self, state: State) -> None:
-        publication = await self._supervisor.publish(state.index, self._builder.build(self._table))
+        publication = await self._supervisor.publish_xds_resources(
+            state.index, self._builder.build(self._table)
+        )
         self._builder.certificate_slots.record_envoy_response(acked=publication.acked)
         self._published_at = monotonic()
         self._envoy_error = publication.error
@@ -388,7 +394,9 @@ class EdgeController:
                 ports = {
                     raw_port_resource_name(p) for p in self._table.ports if p.service in services
                 }
-                busy = await self._supervisor.busy_ips(polled, services | ports)
+                busy = await self._supervisor.endpoint_ips_with_active_requests(
+                    polled, services | ports
+                )
                 if polled is self._draining:
                     self._set_busy_ips(busy)
 
@@ -453,20 +461,22 @@ def _has_same_inputs_except_allocations(a: State, b: State) -> bool:
 
 
 def _has_same_node_support(a: State, b: State) -> bool:
-    return a.nodes is b.nodes or serves_undeclared_ports(a) == serves_undeclared_ports(b)
+    return a.nodes is b.nodes or can_receive_traffic_on_any_port(
+        a
+    ) == can_receive_traffic_on_any_port(b)
 
 
 class IncrementalEdgeConfig:
     """Envoy's routing table and the DNS zone for the latest cluster state, updated incrementally.
 
-    The result equals what `table.py` computes from scratch. Without this, every step of a deploy
-    made each node process all allocations, which was costly with 400 of them.
+    The result equals what `routing_table.py` computes from scratch. Without this, every step of a
+    deploy made each node process all allocations, which was costly with 400 of them.
     """
 
     def __init__(self) -> None:
         self._state: State | None = None
-        self.table = EdgeTable()
-        self.zone = messages.Zone({}, {})
+        self.table = EdgeRoutingTable()
+        self.zone = control_messages.DnsZone({}, {})
         self._endpoints: dict[str, dict[str, UpstreamEndpoint]] = {}
 
     def update(self, state: State) -> None:
@@ -481,7 +491,7 @@ class IncrementalEdgeConfig:
                 self._update_runs(before.runs, state)
 
     def _rebuild(self, state: State) -> None:
-        self.table, self.zone = build_edge_table(state), build_dns_zone(state)
+        self.table, self.zone = build_edge_routing_table(state), build_dns_zone(state)
         self._endpoints = defaultdict(dict)
         for alloc in state.allocations.values():
             endpoint = allocation_endpoint(state, alloc)
@@ -518,14 +528,14 @@ class IncrementalEdgeConfig:
     def _update_zone(
         self,
         state: State,
-        services: dict[str, messages.Service],
-        names: dict[str, messages.DnsAllocationRecord],
+        services: dict[str, control_messages.DnsServiceRecord],
+        names: dict[str, control_messages.DnsAllocationRecord],
     ) -> None:
         new_zone = build_dns_zone_with_previews(state, services, names)
         if new_zone != self.zone:
             self.zone = new_zone
 
-    def _update_runs(self, before: dict[str, Run], state: State) -> None:
+    def _update_runs(self, before: dict[str, TaskRun], state: State) -> None:
         """Update the DNS names of task runs, which affect nothing else in the edge."""
         after, names, names_changed = state.runs, dict(self.zone.allocations), False
         for key in before.keys() - after.keys():
@@ -579,6 +589,7 @@ def _has_same_service_config(a: State, b: State) -> bool:
         and _has_same_node_support(a, b)
         and (
             a.deploys is b.deploys
-            or services_with_held_requests(a) == services_with_held_requests(b)
+            or services_whose_requests_wait_for_a_backend(a)
+            == services_whose_requests_wait_for_a_backend(b)
         )
     )

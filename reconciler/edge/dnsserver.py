@@ -3,8 +3,8 @@
 It outlives the agent and keeps the last zone in memory while no agent is connected. Its sockets are
 created in their network namespaces, but the process stays in the host's. It reads a
 `DnsServerConfig` as JSON from standard input. Zones arrive on the Unix socket `DIRECTORY/.dns` as
-frames of a 4-byte length and msgpack (see `dns/process.py`). A newer version starts with the newest
-zone and its predecessor's sockets, so that no query is lost.
+frames of a 4-byte length and msgpack (see `dns/process_control.py`). A newer version starts with
+the newest zone and its predecessor's sockets, so that no query is lost.
 """
 
 from __future__ import annotations
@@ -19,29 +19,29 @@ from typing import assert_never, cast
 
 import msgspec
 
-from reconciler.companion.directory import (
+from reconciler.companion.process_directory import (
     EXIT_TIMEOUT_S,
-    CompanionDirectory,
+    CompanionProcessDirectory,
     limit_file_size,
-    signal_ready_and_read_config,
+    notify_parent_ready_and_read_config,
 )
-from reconciler.edge.dns.authority import NO_RESPONSE, ZoneResolver, zone_with_preview_aliases
-from reconciler.edge.dns.forwarder import FORWARD_TIMEOUT_S, DnsForwarder
-from reconciler.edge.dns.messages import (
+from reconciler.edge.dns.control_messages import (
     MAX_FRAME_BYTES,
     BindFailure,
-    DnsHello,
+    DnsControlHandshake,
+    DnsListenAddress,
     DnsServerConfig,
     DrainDnsServer,
-    Listener,
     PublishZone,
     StopDnsServer,
-    ZoneAck,
+    ZonePublishedAck,
     dns_process_directory,
     encode_frame,
     read_frame,
 )
-from reconciler.net.sockets import (
+from reconciler.edge.dns.forwarder import FORWARD_TIMEOUT_S, DnsForwarder
+from reconciler.edge.dns.zone_resolver import NO_RESPONSE, ZoneResolver, zone_with_preview_aliases
+from reconciler.net.socket_handover import (
     create_ipv4_socket_in_netns,
     duplicate_bound_sockets,
     is_in_netns,
@@ -186,7 +186,7 @@ class DnsServer:
     ) -> None:
         self._control_writers.add(writer)
         try:
-            writer.write(encode_frame(DnsHello(self._fingerprint)))
+            writer.write(encode_frame(DnsControlHandshake(self._fingerprint)))
             while not self._stopped.is_set():
                 self._handle_control_message(await read_frame(reader), writer)
                 await writer.drain()
@@ -206,7 +206,7 @@ class DnsServer:
             case PublishZone(index, zone):
                 self._newest, self._resolver = message, ZoneResolver(zone, index)
                 self._namespace_resolvers.clear()
-                writer.write(encode_frame(ZoneAck(index)))
+                writer.write(encode_frame(ZonePublishedAck(index)))
             case StopDnsServer():
                 self._stopped.set()
             case DrainDnsServer():
@@ -233,7 +233,7 @@ def main() -> int:
     Also return 0 if a server already runs in this directory. Return 1, with a BindFailure on
     standard error, if binding fails.
     """
-    config = msgspec.json.decode(signal_ready_and_read_config(), type=DnsServerConfig)
+    config = msgspec.json.decode(notify_parent_ready_and_read_config(), type=DnsServerConfig)
     directory = Path(config.folder)
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     companion = dns_process_directory(directory)
@@ -262,7 +262,7 @@ def main() -> int:
     return 0
 
 
-def _bind_listener(listener: Listener) -> _SocketPair:
+def _bind_listener(listener: DnsListenAddress) -> _SocketPair:
     udp_socket = create_ipv4_socket_in_netns(listener.netns, socket.SOCK_DGRAM)
     tcp_socket = create_ipv4_socket_in_netns(listener.netns, socket.SOCK_STREAM)
     tcp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -273,12 +273,14 @@ def _bind_listener(listener: Listener) -> _SocketPair:
     return udp_socket, tcp_socket
 
 
-def _take_over_sockets(companion: CompanionDirectory, config: DnsServerConfig) -> list[_SocketPair]:
+def _take_over_sockets(
+    companion: CompanionProcessDirectory, config: DnsServerConfig
+) -> list[_SocketPair]:
     """Take over the running server's sockets and ask it to exit.
 
     New queries queue in the sockets.
     """
-    previous = companion.find_process()
+    previous = companion.find_running_process()
     if previous is None:
         raise ProcessLookupError(
             f"cannot take over the DNS sockets: no running DNS server found for {companion.path}"
@@ -302,7 +304,7 @@ def _take_over_sockets(companion: CompanionDirectory, config: DnsServerConfig) -
 
 
 def _find_listener_socket(
-    sockets: list[socket.socket], listener: Listener, kind: int
+    sockets: list[socket.socket], listener: DnsListenAddress, kind: int
 ) -> socket.socket:
     """Return the socket in `sockets` that has type `kind` and is bound to the listener's address
     and network namespace.

@@ -12,12 +12,12 @@ import msgspec
 
 from reconciler.errors import Conflict, MillError, Unprocessable
 from reconciler.fsm.events import BuildFinishedEvent, BuildOutputEvent, BuildStartedEvent
-from reconciler.fsm.records import DeployFailure, DeployTrigger
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger
 from reconciler.language.spec import Strategy
 
 if TYPE_CHECKING:
     from reconciler.fsm.state import State
-    from reconciler.language.preview import PreviewNamespace
+    from reconciler.language.preview_rewriting import PreviewNamespace
 
 MAX_KEY_CHARS = 255
 """The maximum length of an Idempotency-Key: enough for UUIDs and CI run identifiers."""
@@ -43,7 +43,7 @@ class IdempotencyKeyReusedError(Unprocessable):
         )
 
 
-def idempotency_key_to_store(state: State, request: str) -> str:
+def encode_idempotency_key_for_storage(state: State, request: str) -> str:
     """Return the form of a request's idempotency key to store in the Raft log.
 
     While an older node could become the leader, this is only the key's first line.
@@ -119,7 +119,7 @@ PreDeployMessage = DeployQueued | BuildStartedEvent | BuildOutputEvent | BuildFi
 """A progress message for a client whose deploy is still queued or building."""
 
 
-class EarlyBuildFailedError(Conflict):
+class PreDeployBuildFailedError(Conflict):
     """A build that runs before its deploy failed, so no deploy was created (409)."""
 
     problem_type = "not-built"
@@ -129,7 +129,7 @@ class EarlyBuildFailedError(Conflict):
         self.failure = failure
 
 
-class DrainStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class NodeDrainProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The progress of a drain. The stream ends after one `done` or `failed`.
 
     `draining`: the drain was recorded, and `left` allocations have to move. `leader`: leadership
@@ -151,7 +151,7 @@ class DrainStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     volume: str = ""
 
 
-class MoveStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class VolumeMoveProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The progress of a volume move. The stream ends after one `done` or `failed`.
 
     `moving`: the move to `node` was recorded; `message` names the volumes that move with it.
@@ -172,7 +172,7 @@ class MoveStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     elapsed: float = -1.0
 
 
-class BackupStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class BackupJobProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The progress of a backup, restore or verification. The stream ends after one `done` or
     `failed`.
 
@@ -211,7 +211,7 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return f"JoinRequest(id={self.id!r}, name={self.name!r}, token=***)"
 
 
-class JoinedNode(msgspec.Struct, frozen=True, kw_only=True):
+class JoinResponseNodeInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A node of the cluster, as reported to a joining node. Addresses are host:port."""
 
     name: str
@@ -221,7 +221,7 @@ class JoinedNode(msgspec.Struct, frozen=True, kw_only=True):
     log: str
 
 
-class JoinedMember(msgspec.Struct, frozen=True, kw_only=True):
+class JoinResponseRaftMember(msgspec.Struct, frozen=True, kw_only=True):
     """A member of the Raft cluster, as reported to a joining node: its name, its address and
     whether it votes.
     """
@@ -239,8 +239,8 @@ class JoinResponse(msgspec.Struct, frozen=True, kw_only=True):
     number: int
     certificate: str
     ca: str
-    nodes: tuple[JoinedNode, ...]
-    members: tuple[JoinedMember, ...]
+    nodes: tuple[JoinResponseNodeInfo, ...]
+    members: tuple[JoinResponseRaftMember, ...]
     prefix: str = ""
 
 
@@ -258,7 +258,7 @@ class JoinTokenExpiredError(MillError):
     status = 403
 
 
-class RunBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class StartTaskRunRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A request to start a one-off run of a task, a service's image or any image (`POST
     /v1/tasks/spawn`).
 
@@ -280,7 +280,7 @@ class RunBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     piped: bool = False
 
 
-class CertificatesBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ConfigureAcmeRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The body of `PUT /v1/certificates`. Null fields stay unchanged.
 
     `authority` is `letsencrypt`, `letsencrypt-staging` or an ACME directory URL, and `agree`
@@ -300,3 +300,8 @@ class CertificatesBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
     def __repr__(self) -> str:
         return f"CertificatesBody({self.authority!r}, ***)"
+
+
+# Earlier names, which scripts may import.
+RunBody = StartTaskRunRequest
+CertificatesBody = ConfigureAcmeRequest

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from reconciler.fsm.records import ENDED_STATUSES, Allocation
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
 
 _IdsByName = dict[str, tuple[str, ...]]
 
@@ -25,7 +25,7 @@ class _IndexedAllocations(dict[str, Allocation]):
     ids_by_service: _IdsByName
 
 
-def copy_allocations_with(
+def copy_allocations_with_update(
     allocations: Mapping[str, Allocation], *updated: Allocation
 ) -> dict[str, Allocation]:
     """Return an indexed copy of `allocations` in which the `updated` ones are added or replaced."""

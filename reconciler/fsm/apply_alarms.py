@@ -5,13 +5,13 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import AlarmReceiver, Deploy
-from reconciler.fsm.state import State
-from reconciler.fsm.transition import (
+from reconciler.fsm.apply_helpers import (
     CommandRejectedError,
     copy_mapping_with_key,
     copy_mapping_without_keys,
 )
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import AlarmReceiver, Deploy
 
 MAX_SENT_NOTIFICATIONS = 2_000
 """The maximum number of recorded notifications; the oldest resolved ones are dropped first."""

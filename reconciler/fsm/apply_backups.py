@@ -7,28 +7,28 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_helpers import CommandRejectedError, copy_mapping_with_key, emit_event
 from reconciler.fsm.apply_volumes import (
     _stop_allocs_using_volume,
-    demote_volume_directory_to_copy,
     deploy_using_volumes,
+    keep_volume_directory_as_old_copy,
     services_using_volumes,
 )
-from reconciler.fsm.events import Note
+from reconciler.fsm.deploy_receipts import record_manual_action
+from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.images import PushedImage
-from reconciler.fsm.receipts import record_manual_action
-from reconciler.fsm.records import (
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,
     IMAGES_BACKUP_KEY,
     BackupJob,
     BackupJobKind,
     BackupSnapshot,
+    InactiveVolumeCopy,
     VolumeBackups,
-    VolumeCopy,
     VolumeRecord,
     volume_dir_name,
 )
-from reconciler.fsm.state import State
-from reconciler.fsm.transition import CommandRejectedError, copy_mapping_with_key, emit_event
 
 MAX_SNAPSHOTS = 400
 """The maximum number of snapshots recorded per volume, which exceeds the limit of `keep`. The store
@@ -65,7 +65,7 @@ def set_backup_store(state: State, command: c.SetBackupStore) -> State:
     return emit_event(
         replace(state, store=store),
         "",
-        Note(kind="store_set", subject=store.location if store else "none"),
+        ClusterEventData(kind="store_set", subject=store.location if store else "none"),
     )
 
 
@@ -120,7 +120,7 @@ def begin_backup_job(state: State, command: c.BeginBackupJob) -> State:
     )
 
 
-def find_volume_copy(state: State, volume: str, directory: str) -> VolumeCopy | None:
+def find_volume_copy(state: State, volume: str, directory: str) -> InactiveVolumeCopy | None:
     """Return the copy of a volume with this directory name, unless it is marked as deleted."""
     record = state.volumes.get(volume)
     return (
@@ -168,7 +168,9 @@ def activate_restored_volume(state: State, command: c.ActivateRestoredVolume) ->
         )
     copies = tuple(copy for copy in record.copies if copy.folder != job.folder)
     record = replace(
-        demote_volume_directory_to_copy(replace(record, copies=copies), "replaced", state.time_ms),
+        keep_volume_directory_as_old_copy(
+            replace(record, copies=copies), "replaced", state.time_ms
+        ),
         node=job.node,
         folder=job.folder,
         filled=True,
@@ -189,7 +191,7 @@ def activate_restored_volume(state: State, command: c.ActivateRestoredVolume) ->
     )
 
 
-def volume_lineage(state: State, volume: str) -> str:
+def volume_data_lineage_id(state: State, volume: str) -> str:
     """Return an id for the origin of a volume's data (its lineage), which stays the same across
     clusters.
 
@@ -257,7 +259,7 @@ def end_backup_job(state: State, command: c.EndBackupJob) -> State:
     return emit_event(
         _put_backups(state, command.volume, updated),
         "",
-        Note(
+        ClusterEventData(
             kind=_JOB_EVENT_KINDS[job.kind][bool(command.error)],
             subject=command.volume or "cluster",
             message=command.error,
@@ -291,7 +293,7 @@ def _emit_image_job_event(
     return emit_event(
         state,
         "",
-        Note(
+        ClusterEventData(
             kind="image_restored" if kind == "volume_restored" else kind,
             subject="images",
             message=error or job.snapshot,
@@ -307,7 +309,7 @@ def _discard_partial_restore(state: State, volume: str, job: BackupJob) -> State
     record = state.volumes.get(volume)
     if record is None or find_volume_copy(state, volume, job.folder) is not None:
         return state
-    partial_copy = VolumeCopy(
+    partial_copy = InactiveVolumeCopy(
         node=job.node, folder=job.folder, why="partial", since_ms=state.time_ms
     )
     return replace(

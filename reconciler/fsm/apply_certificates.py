@@ -5,16 +5,16 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.events import Note
-from reconciler.fsm.hosts import hosts_needing_acme_certificate
-from reconciler.fsm.records import ACME_SERVER_ENTRY, CertificateRecord
-from reconciler.fsm.state import State
-from reconciler.fsm.transition import (
+from reconciler.fsm.apply_helpers import (
     CommandRejectedError,
     copy_mapping_with_key,
     copy_mapping_without_keys,
     emit_event,
 )
+from reconciler.fsm.certificate_hosts import hosts_needing_acme_certificate
+from reconciler.fsm.events import ClusterEventData
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import ACME_SERVER_ENTRY, CertificateRecord
 
 
 def set_acme_account(state: State, command: c.SetAcmeAccount) -> State:
@@ -34,7 +34,7 @@ def set_acme_account(state: State, command: c.SetAcmeAccount) -> State:
     return emit_event(
         replace(state, acme=account, certificates=issued),
         "",
-        Note(kind="authority_set", subject=account.directory if account else "none"),
+        ClusterEventData(kind="authority_set", subject=account.directory if account else "none"),
     )
 
 
@@ -78,7 +78,7 @@ def store_certificate(state: State, command: c.StoreCertificate) -> State:
             ),
         ),
         "",
-        Note(kind="certificate_issued", subject=command.host),
+        ClusterEventData(kind="certificate_issued", subject=command.host),
     )
 
 
@@ -110,7 +110,9 @@ def fail_certificate_order(state: State, command: c.FailCertificateOrder) -> Sta
     return emit_event(
         state,
         "",
-        Note(kind="certificate_failed", subject=command.host or "authority", message=command.error),
+        ClusterEventData(
+            kind="certificate_failed", subject=command.host or "authority", message=command.error
+        ),
     )
 
 

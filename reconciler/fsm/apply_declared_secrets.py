@@ -5,11 +5,11 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_helpers import ResourceMissingError, copy_mapping_with_key
 from reconciler.fsm.declared_secrets import reject_manual_change_of_declared_secret
-from reconciler.fsm.records import Secret, SecretVersion
-from reconciler.fsm.sealing import age_key_secret_name
+from reconciler.fsm.secret_encryption import age_key_secret_name
 from reconciler.fsm.state import State
-from reconciler.fsm.transition import ResourceMissingError, copy_mapping_with_key
+from reconciler.fsm.state_records import Secret, SecretVersion
 
 
 def create_source_age_key(state: State, command: c.CreateSourceAgeKey) -> State:

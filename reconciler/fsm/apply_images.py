@@ -5,23 +5,23 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.events import BuildFinishedEvent, BuildStartedEvent, Note
+from reconciler.fsm.apply_helpers import (
+    CommandRejectedError,
+    copy_mapping_with_key,
+    copy_mapping_without_keys,
+    emit_event,
+)
+from reconciler.fsm.events import BuildFinishedEvent, BuildStartedEvent, ClusterEventData
 from reconciler.fsm.images import (
     MAX_IMAGES,
     ImageName,
     PushedImage,
     digests_in_use,
     find_image,
-    referenced_digests,
+    image_digests_referenced_by_state,
 )
-from reconciler.fsm.records import Deploy
 from reconciler.fsm.state import State
-from reconciler.fsm.transition import (
-    CommandRejectedError,
-    copy_mapping_with_key,
-    copy_mapping_without_keys,
-    emit_event,
-)
+from reconciler.fsm.state_records import Deploy
 
 # Images pushed to the cluster.
 
@@ -66,7 +66,7 @@ def push_image(state: State, command: c.PushImage) -> State:
     return emit_event(
         state,
         "",
-        Note(
+        ClusterEventData(
             kind="image_pushed",
             subject=f"{command.repository}:{command.tag}",
             message=f"{command.digest} by {command.by}",
@@ -93,7 +93,9 @@ def set_image_nodes(state: State, command: c.SetImageNodes) -> State:
 
 def remove_unused_images(state: State, command: c.RemoveUnusedImages) -> State:
     """Remove those of the given images that are unused and have not been pushed again."""
-    referenced = digests_in_use(state) if command.ignore_ended else referenced_digests(state)
+    referenced = (
+        digests_in_use(state) if command.ignore_ended else image_digests_referenced_by_state(state)
+    )
     removed = [
         digest
         for digest in command.digests
@@ -120,7 +122,7 @@ def unname_image(state: State, command: c.UnnameImage) -> State:
         other for other in image.names if other.repository != command.repository
     ):
         images = copy_mapping_with_key(state.images, image.digest, replace(image, names=remaining))
-    elif image.digest in referenced_digests(state):
+    elif image.digest in image_digests_referenced_by_state(state):
         raise CommandRejectedError(
             f"cannot delete the image: {command.repository}@{image.digest} is in use",
             "delete its tags instead; an image that is running or is needed for a "
@@ -131,7 +133,7 @@ def unname_image(state: State, command: c.UnnameImage) -> State:
     return emit_event(
         replace(state, images=images),
         "",
-        Note(
+        ClusterEventData(
             kind="image_unnamed",
             subject=f"{command.repository}:{command.reference}",
             message=f"{image.digest} by {command.by}",
@@ -155,7 +157,7 @@ def _without_tag(image: PushedImage, name: ImageName) -> PushedImage:
 # Images that a deploy builds before it starts any container.
 
 
-def pending_builds(state: State, deploy: Deploy) -> dict[str, str]:
+def images_still_to_build(state: State, deploy: Deploy) -> dict[str, str]:
     """Map each image that a deploy still has to build to the first service or task that uses it."""
     builds: dict[str, str] = {}
     for change in deploy.changes:
@@ -233,7 +235,7 @@ def _check_build_is_pending(state: State, command: c.BeginBuild | c.FinishBuild)
         raise CommandRejectedError(
             f"cannot record the image build: deploy {command.deploy} is not running"
         )
-    if command.image not in pending_builds(state, deploy):
+    if command.image not in images_still_to_build(state, deploy):
         raise CommandRejectedError(
             f"cannot record the image build: deploy {command.deploy} is not waiting for a build of "
             f"{command.image}"

@@ -5,17 +5,17 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_volumes import spec_of_container
-from reconciler.fsm.events import Note
-from reconciler.fsm.records import Node
-from reconciler.fsm.state import State
-from reconciler.fsm.transition import (
+from reconciler.fsm.apply_helpers import (
     CommandRejectedError,
     ResourceMissingError,
     copy_mapping_with_key,
     copy_mapping_without_keys,
     emit_event,
 )
+from reconciler.fsm.apply_volumes import spec_of_container
+from reconciler.fsm.events import ClusterEventData
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Node
 
 MAX_LABELS_PER_NODE = 64
 MAX_FOLDERS = 256
@@ -42,7 +42,7 @@ def label_node(state: State, command: c.LabelNode) -> State:
     return emit_event(
         replace(state, nodes=copy_mapping_with_key(state.nodes, node.name, labeled)),
         "",
-        Note(
+        ClusterEventData(
             kind="node_labeled",
             subject=node.name,
             node=node.name,
@@ -79,7 +79,9 @@ def register_host_folder(state: State, command: c.RegisterHostFolder) -> State:
     return emit_event(
         replace(state, folders=copy_mapping_with_key(state.folders, folder.name, folder)),
         "",
-        Note(kind="folder_set", subject=folder.name, message=folder.path, by=command.by),
+        ClusterEventData(
+            kind="folder_set", subject=folder.name, message=folder.path, by=command.by
+        ),
     )
 
 
@@ -98,7 +100,7 @@ def unregister_host_folder(state: State, command: c.UnregisterHostFolder) -> Sta
     return emit_event(
         replace(state, folders=copy_mapping_without_keys(state.folders, command.name)),
         "",
-        Note(kind="folder_removed", subject=command.name, by=command.by),
+        ClusterEventData(kind="folder_removed", subject=command.name, by=command.by),
     )
 
 

@@ -9,24 +9,27 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.commit_images import record_images_of_applied_commit
-from reconciler.fsm.events import Note
-from reconciler.fsm.records import (
-    CommitApproval,
-    DeployTrigger,
-    GateProgress,
-    GateVerdict,
-    ReleaseGates,
-    Source,
-)
-from reconciler.fsm.state import State
-from reconciler.fsm.transition import (
+from reconciler.fsm.apply_helpers import (
     CommandRejectedError,
     ResourceMissingError,
     copy_mapping_with_key,
     emit_event,
 )
-from reconciler.fsm.verified_commits import find_verified_commits, has_workloads
+from reconciler.fsm.events import ClusterEventData
+from reconciler.fsm.images_by_commit import record_images_of_applied_commit
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
+    CommitApproval,
+    DeployTrigger,
+    GateApprovalsAndVerdict,
+    GateVerdict,
+    ReleaseGates,
+    Source,
+)
+from reconciler.fsm.successfully_deployed_commits import (
+    find_successfully_deployed_commits,
+    has_workloads,
+)
 
 MAX_APPROVALS = 20
 """The number of approvals that a source keeps. Only the newest commits can still be deployed."""
@@ -48,13 +51,17 @@ def set_release_gates(state: State, command: c.SetReleaseGates) -> State:
     if gates is not None and gates.after:
         _check_no_cycle(state, source.name, gates.after)
     approvals = source.gate_progress.approvals if gates and gates.approval else ()
-    source = replace(source, gates=gates, gate_progress=GateProgress(approvals=approvals))
+    source = replace(
+        source, gates=gates, gate_progress=GateApprovalsAndVerdict(approvals=approvals)
+    )
     if command.was is None and not has_workloads(state, source.name):
         # The applied commit is exempt from gates. This one runs nothing, as with a wrong path.
         source = replace(source, applied="")
     if source.status == "gated":
         source = replace(source, status="waiting", reason="", since_ms=state.time_ms)
-    note = Note(kind="gates_set", subject=source.name, message=describe_gates(gates), by=command.by)
+    note = ClusterEventData(
+        kind="gates_set", subject=source.name, message=describe_gates(gates), by=command.by
+    )
     state = record_images_of_applied_commit(
         _put_source(state, source), gates.after if gates else ""
     )
@@ -87,7 +94,9 @@ def approve_commit(state: State, command: c.ApproveCommit) -> State:
         return state
     approval = CommitApproval(command.commit, command.by, state.time_ms)
     approvals = (*source.gate_progress.approvals, approval)[-MAX_APPROVALS:]
-    note = Note(kind="commit_approved", subject=source.name, message=command.commit, by=command.by)
+    note = ClusterEventData(
+        kind="commit_approved", subject=source.name, message=command.commit, by=command.by
+    )
     return emit_event(
         _put_progress(state, source, replace(source.gate_progress, approvals=approvals)), "", note
     )
@@ -99,7 +108,9 @@ def bypass_release_gates(state: State, command: c.BypassReleaseGates) -> State:
     if source.gates is None:
         return state
     bypass = CommitApproval(command.commit, command.by, state.time_ms)
-    note = Note(kind="gates_bypassed", subject=source.name, message=command.commit, by=command.by)
+    note = ClusterEventData(
+        kind="gates_bypassed", subject=source.name, message=command.commit, by=command.by
+    )
     return emit_event(
         _put_progress(state, source, replace(source.gate_progress, bypass=bypass)), "", note
     )
@@ -133,7 +144,7 @@ def admit_deploy_through_gates(state: State, origin: DeployTrigger) -> tuple[Sta
         source = state.sources[source.name]
     if approval := find_approval(source, origin.commit):
         origin = replace(origin, approved_by=approval.by)
-    if bypass := find_bypass(source, origin.commit, state.time_ms):
+    if bypass := find_gate_bypass(source, origin.commit, state.time_ms):
         state = _put_progress(state, source, replace(source.gate_progress, bypass=None))
         return state, replace(origin, gates_bypassed_by=bypass.by)
     if origin.commit != source.applied and not _are_gates_open(state, source, origin.commit):
@@ -155,7 +166,8 @@ def _are_gates_open(state: State, source: Source, commit: str) -> bool:
         and (not gates.approval or find_approval(source, commit) is not None)
         and (
             not gates.after
-            or commit in find_verified_commits(state, gates.after, state.time_ms).commits
+            or commit
+            in find_successfully_deployed_commits(state, gates.after, state.time_ms).commits
         )
     )
 
@@ -165,7 +177,7 @@ def find_approval(source: Source, commit: str) -> CommitApproval | None:
     return next((item for item in source.gate_progress.approvals if item.commit == commit), None)
 
 
-def find_bypass(source: Source, commit: str, now_ms: int) -> CommitApproval | None:
+def find_gate_bypass(source: Source, commit: str, now_ms: int) -> CommitApproval | None:
     """Return the unused bypass of a source's gates if it is for `commit` and has not expired."""
     bypass = source.gate_progress.bypass
     if bypass is None or bypass.commit != commit or now_ms >= bypass.at_ms + BYPASS_LIFETIME_MS:
@@ -173,7 +185,7 @@ def find_bypass(source: Source, commit: str, now_ms: int) -> CommitApproval | No
     return bypass
 
 
-def find_waiting_verdict(source: Source) -> GateVerdict | None:
+def find_gate_verdict_of_waiting_commit(source: Source) -> GateVerdict | None:
     """Return the verdict on the commit that waits at a source's gates, or None if none waits."""
     verdict = source.gate_progress.verdict
     if verdict is None or verdict.is_open or source.status in ("synced", "deploying", "failing"):
@@ -205,5 +217,5 @@ def _put_source(state: State, source: Source) -> State:
     return replace(state, sources=copy_mapping_with_key(state.sources, source.name, source))
 
 
-def _put_progress(state: State, source: Source, progress: GateProgress) -> State:
+def _put_progress(state: State, source: Source, progress: GateApprovalsAndVerdict) -> State:
     return _put_source(state, replace(source, gate_progress=progress))

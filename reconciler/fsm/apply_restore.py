@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from reconciler.compat import UndecodableDataError
 from reconciler.errors import Unprocessable
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_helpers import CommandRejectedError, copy_mapping_without_keys, emit_event
 from reconciler.fsm.apply_images import _without_tag
 from reconciler.fsm.codec import backup_digest, decode_backup_contents
-from reconciler.fsm.commit_images import record_images_of_applied_commit
-from reconciler.fsm.events import Note
+from reconciler.fsm.deploy_receipts import merge_restored_receipts
+from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.images import PushedImage
-from reconciler.fsm.receipts import merge_restored_receipts
-from reconciler.fsm.sealing import is_age_key_secret_name
+from reconciler.fsm.images_by_commit import record_images_of_applied_commit
+from reconciler.fsm.secret_encryption import is_age_key_secret_name
 from reconciler.fsm.state import State
-from reconciler.fsm.transition import CommandRejectedError, copy_mapping_without_keys, emit_event
+from reconciler.versioned_structs import UndecodableDataError
 
 MAX_BACKUP_CHUNKS = 4096
 """The maximum number of chunks, each one log entry. It limits what an unfinished restore adds to
@@ -115,7 +115,7 @@ def restore_state(state: State, command: c.RestoreState) -> State:
     return emit_event(
         state,
         "",
-        Note(
+        ClusterEventData(
             kind="cluster_restored",
             subject=backup.cluster,
             message=f"as it was at index {backup.index}",

@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_helpers import CommandRejectedError, copy_mapping_with_key, emit_event
 from reconciler.fsm.apply_sources import require_source, update_repository_tracking
-from reconciler.fsm.events import Note
-from reconciler.fsm.records import GateProgress, Source
-from reconciler.fsm.sealing import deploy_key_secret_name, generated_secret_names
+from reconciler.fsm.events import ClusterEventData
+from reconciler.fsm.secret_encryption import deploy_key_secret_name, generated_secret_names
 from reconciler.fsm.state import State
-from reconciler.fsm.transition import CommandRejectedError, copy_mapping_with_key, emit_event
+from reconciler.fsm.state_records import GateApprovalsAndVerdict, Source
 
 CONNECTION_SETTINGS = frozenset(
     {
@@ -72,7 +72,9 @@ def update_source(state: State, command: c.UpdateSource) -> State:
     if updated.url != source.url:
         state = update_repository_tracking(state, updated.url)
     return emit_event(
-        state, "", Note(kind="source_changed", subject=source.name, message=command.summary)
+        state,
+        "",
+        ClusterEventData(kind="source_changed", subject=source.name, message=command.summary),
     )
 
 
@@ -89,7 +91,7 @@ def _with_settings(state: State, source: Source, values: Mapping[str, object]) -
     )
     if changed & (MANIFEST_SETTINGS | HISTORY_SETTINGS):
         # Approvals and the bypass were given for a plan that no longer applies.
-        source = replace(source, gate_progress=GateProgress())
+        source = replace(source, gate_progress=GateApprovalsAndVerdict())
     if changed & MANIFEST_SETTINGS:
         # Admission still rejects the very versions that were rolled back.
         source = replace(source, quarantined=())
@@ -111,7 +113,7 @@ def record_workload_moves(state: State, command: c.RecordWorkloadMoves) -> State
         if move not in source.moves
     )
     if message:  # a log entry has at most one event
-        note = Note(kind="source_released", subject=source.name, message=message)
+        note = ClusterEventData(kind="source_released", subject=source.name, message=message)
         state = emit_event(state, "", note)
     source = replace(
         source,

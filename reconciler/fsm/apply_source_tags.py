@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_helpers import ResourceMissingError, copy_mapping_with_key
 from reconciler.fsm.state import State
-from reconciler.fsm.transition import ResourceMissingError, copy_mapping_with_key
 
 MAX_SEEN_TAGS = 100
 """How many tags a source remembers, in addition to that of its deployed commit."""

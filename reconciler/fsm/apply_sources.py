@@ -9,41 +9,44 @@ from msgspec.structs import replace
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_cluster import workloads_and_sources_using_secret
 from reconciler.fsm.apply_deploys import find_reverted_deploy
+from reconciler.fsm.apply_helpers import (
+    CommandRejectedError,
+    ResourceMissingError,
+    copy_mapping_with_key,
+    copy_mapping_without_keys,
+    emit_event,
+)
 from reconciler.fsm.apply_volumes import (
     containers_using_volumes,
-    demote_volume_directory_to_copy,
     deploy_using_volumes,
+    keep_volume_directory_as_old_copy,
     services_using_volumes,
 )
 from reconciler.fsm.declared_secrets import is_generated_for_preview
-from reconciler.fsm.events import Note
-from reconciler.fsm.records import (
+from reconciler.fsm.events import ClusterEventData
+from reconciler.fsm.secret_encryption import (
+    deploy_key_secret_name,
+    generated_secret_names,
+    webhook_secret_name,
+)
+from reconciler.fsm.source_deploy_holds import (
+    lift_source_deploy_hold,
+    source_status_including_deploy_hold,
+)
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
     BRANCH_REF_PREFIX,
     MAX_REFS,
     MAX_REPOSITORIES,
     GitRef,
     HostedRepository,
-    PreviewDecision,
+    PreviewApprovalDecision,
     RefUpdate,
     Service,
     Source,
     Task,
     hosted_repository_name,
     is_repository_tracked,
-)
-from reconciler.fsm.sealing import (
-    deploy_key_secret_name,
-    generated_secret_names,
-    webhook_secret_name,
-)
-from reconciler.fsm.source_holds import lift_source_hold, source_status_with_hold
-from reconciler.fsm.state import State
-from reconciler.fsm.transition import (
-    CommandRejectedError,
-    ResourceMissingError,
-    copy_mapping_with_key,
-    copy_mapping_without_keys,
-    emit_event,
 )
 
 SHORT_COMMIT_CHARS = 7
@@ -68,14 +71,16 @@ def put_source(state: State, command: c.PutSource) -> State:
         replace(state, sources=copy_mapping_with_key(state.sources, source.name, source)),
         source.url,
     )
-    return emit_event(state, "", Note(kind="source_added", subject=source.name, message=source.url))
+    return emit_event(
+        state, "", ClusterEventData(kind="source_added", subject=source.name, message=source.url)
+    )
 
 
 def record_source_poll(state: State, command: c.RecordSourcePoll) -> State:
     """Record the result of polling a source. `since_ms` changes only when the status does."""
     source = require_source(state, command.name)
     if source.hold is not None:  # the observation may be older than the hold
-        status, reason = source_status_with_hold(source, command.status, command.reason)
+        status, reason = source_status_including_deploy_hold(source, command.status, command.reason)
         command = replace(command, status=status, reason=reason, applied="")
     reverted = find_reverted_deploy(state, source.name, command.applied)
     if reverted is not None:
@@ -106,7 +111,7 @@ def record_source_poll(state: State, command: c.RecordSourcePoll) -> State:
         return emit_event(
             state,
             "",
-            Note(
+            ClusterEventData(
                 kind="source_rewritten",
                 subject=updated.name,
                 message=f"{updated.branch} does not come from "
@@ -117,7 +122,7 @@ def record_source_poll(state: State, command: c.RecordSourcePoll) -> State:
     return emit_event(
         state,
         "",
-        Note(
+        ClusterEventData(
             kind=f"source_{command.status}",
             subject=updated.name,
             message=command.reason or updated.head,
@@ -134,7 +139,9 @@ def release_source_hold(state: State, command: c.ReleaseSourceHold) -> State:
         return state
     source = replace(source, resumed=source.hold.services)
     return emit_event(
-        lift_source_hold(state, source), "", Note(kind="source_resumed", subject=source.name)
+        lift_source_deploy_hold(state, source),
+        "",
+        ClusterEventData(kind="source_resumed", subject=source.name),
     )
 
 
@@ -181,7 +188,7 @@ def remove_source(state: State, command: c.RemoveSource) -> State:
             replace(state, secrets=copy_mapping_without_keys(state.secrets, *generated)),
             c.ReleaseOrphanedWorkloads(),
         )
-    return emit_event(state, "", Note(kind="source_removed", subject=command.name))
+    return emit_event(state, "", ClusterEventData(kind="source_removed", subject=command.name))
 
 
 def secrets_generated_for_source(state: State, source: str) -> list[str]:
@@ -332,7 +339,7 @@ def record_git_ref_updates(state: State, command: c.RecordGitRefUpdates) -> Stat
     return emit_event(
         state,
         "",
-        Note(
+        ClusterEventData(
             kind="pushed",
             subject=repository.name,
             message=_describe_push(command.moves, command.by),
@@ -500,14 +507,14 @@ def set_previews(state: State, command: c.SetPreviews) -> State:
         return emit_event(
             replace(state, previews=copy_mapping_without_keys(state.previews, name)),
             "",
-            Note(kind="previews_off", subject=name),
+            ClusterEventData(kind="previews_off", subject=name),
         )
     before = state.previews.get(name)
     previews = replace(command.previews, words=before.words if before else ())
     return emit_event(
         replace(state, previews=copy_mapping_with_key(state.previews, name, previews)),
         "",
-        Note(kind="previews_on", subject=name, message=previews.host),
+        ClusterEventData(kind="previews_on", subject=name, message=previews.host),
     )
 
 
@@ -522,7 +529,7 @@ def record_preview_decision(state: State, command: c.RecordPreviewDecision) -> S
             f"previews are not enabled for source {command.source}",
             f"enable them with: mill git previews {command.source} --host HOST",
         )
-    decision = PreviewDecision(command.ref, command.commit, command.allows, state.time_ms)
+    decision = PreviewApprovalDecision(command.ref, command.commit, command.allows, state.time_ms)
     decisions = (*(other for other in previews.words if other.ref != command.ref), decision)[
         -MAX_PREVIEW_DECISIONS:
     ]
@@ -536,9 +543,9 @@ def record_preview_decision(state: State, command: c.RecordPreviewDecision) -> S
     return emit_event(
         state,
         "",
-        Note(kind="preview_allowed", subject=command.source, message=message)
+        ClusterEventData(kind="preview_allowed", subject=command.source, message=message)
         if command.allows
-        else Note(kind="preview_closed", subject=command.source, message=message),
+        else ClusterEventData(kind="preview_closed", subject=command.source, message=message),
     )
 
 
@@ -603,7 +610,7 @@ def end_preview(state: State, command: c.EndPreview) -> State:
     for record in preview_volumes:
         copies = tuple(
             replace(record, why="deleted")
-            for record in demote_volume_directory_to_copy(record, "deleted", state.time_ms).copies
+            for record in keep_volume_directory_as_old_copy(record, "deleted", state.time_ms).copies
         )
         if copies:
             volumes[record.name] = replace(record, node="", folder="", filled=False, copies=copies)
@@ -629,4 +636,4 @@ def end_preview(state: State, command: c.EndPreview) -> State:
         previewed=copy_mapping_without_keys(state.previewed, name),
         secrets=copy_mapping_without_keys(state.secrets, *own_secrets),
     )
-    return emit_event(state, "", Note(kind="preview_ended", subject=name))
+    return emit_event(state, "", ClusterEventData(kind="preview_ended", subject=name))

@@ -7,17 +7,17 @@ import re
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.events import Note
-from reconciler.fsm.hosts import live_service_specs
-from reconciler.fsm.records import Token
-from reconciler.fsm.state import State
-from reconciler.fsm.transition import (
+from reconciler.fsm.apply_helpers import (
     CommandRejectedError,
     ResourceMissingError,
     copy_mapping_with_key,
     copy_mapping_without_keys,
     emit_event,
 )
+from reconciler.fsm.certificate_hosts import live_service_specs
+from reconciler.fsm.events import ClusterEventData
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Token
 
 _SHA256_PATTERN = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
@@ -43,7 +43,9 @@ def create_token(state: State, command: c.CreateToken) -> State:
             tokens=copy_mapping_without_keys(state.tokens, *_stale_sign_in_token_ids(state, token)),
         )
     return emit_event(
-        state, "", Note(kind="token_created", subject=token.id, message=_describe_scope(token))
+        state,
+        "",
+        ClusterEventData(kind="token_created", subject=token.id, message=_describe_scope(token)),
     )
 
 
@@ -85,7 +87,7 @@ def configure_web_ui(state: State, command: c.ConfigureWebUi) -> State:
     return emit_event(
         replace(state, pages=settings),
         "",
-        Note(
+        ClusterEventData(
             kind="pages_set", subject=settings.host or "addresses of nodes", message=sign_in_method
         ),
     )
@@ -149,7 +151,9 @@ def revoke_token(state: State, command: c.RevokeToken) -> State:
             "create another first with: mill token create --role admin",
         )
     state = replace(state, tokens=copy_mapping_without_keys(state.tokens, token.id))
-    return emit_event(state, "", Note(kind="token_revoked", subject=token.id, message=token.role))
+    return emit_event(
+        state, "", ClusterEventData(kind="token_revoked", subject=token.id, message=token.role)
+    )
 
 
 def record_token_use(state: State, command: c.RecordTokenUse) -> State:

@@ -1,7 +1,7 @@
 """Encode and decode log entries, snapshots and backups, as a version byte followed by msgpack.
 
-`reconciler.compat` describes how formats may grow. The version byte would change only if msgpack
-were replaced.
+`reconciler.versioned_structs` describes how formats may grow. The version byte would change only if
+msgpack were replaced.
 """
 
 from __future__ import annotations
@@ -12,31 +12,21 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from reconciler.compat import (
-    BASE_REQUIREMENT,
-    DECODE_ERRORS,
-    FORMAT,
-    UPGRADE_HINT,
-    DataFormatRequirement,
-    Stored,
-    UndecodableDataError,
-    added_in,
-    min_data_format_version_for,
-)
 from reconciler.errors import Conflict, Unprocessable
-from reconciler.fsm.apply_backups import volume_lineage
+from reconciler.fsm.apply_backups import volume_data_lineage_id
 from reconciler.fsm.commands import AnyCommand, RestoreState, StoreSpec
 from reconciler.fsm.declared_secrets import is_generated_for_preview
 from reconciler.fsm.images import PushedImage
-from reconciler.fsm.records import (
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,
     IMAGES_BACKUP_KEY,
     BackupStore,
     CertificateRecord,
     HostedRepository,
+    ImmutableRecord,
     Node,
     PreviewSettings,
-    Record,
     Revision,
     Secret,
     Service,
@@ -44,17 +34,27 @@ from reconciler.fsm.records import (
     Task,
     VolumeBackups,
 )
-from reconciler.fsm.state import State
 from reconciler.language.spec import ServiceSpec, TaskSpec, decode_service_spec, decode_task_spec
 from reconciler.version import FIRST
 from reconciler.version import VERSION as RELEASE
+from reconciler.versioned_structs import (
+    BASE_REQUIREMENT,
+    DECODE_ERRORS,
+    FORMAT,
+    UPGRADE_HINT,
+    DataFormatRequirement,
+    UndecodableDataError,
+    VersionedStruct,
+    added_in_format,
+    min_data_format_version_for,
+)
 
 VERSION = 1
 MAX_COMMAND_BYTES = 512 * 1024
 """The maximum size of a log entry, well below the Raft transport's frame limit of 4 MiB."""
 
 
-class LogEntry(Record, frozen=True, array_like=True):
+class LogEntry(ImmutableRecord, frozen=True, array_like=True):
     """One log entry: a command, and the leader's wall-clock time in milliseconds when it was
     proposed.
     """
@@ -130,14 +130,14 @@ def decode_state_snapshot(data: bytes) -> State:
 # unavailable. A request for a new feature therefore fails, and names the node to upgrade first.
 
 
-class NodeVersion(NamedTuple):
+class NodeSoftwareVersion(NamedTuple):
     """The data format and mill release that a machine runs."""
 
     format: int = 1
     version: str = ""
 
 
-LOCAL_VERSION = NodeVersion(FORMAT, RELEASE)
+LOCAL_VERSION = NodeSoftwareVersion(FORMAT, RELEASE)
 
 
 class OutdatedNodeError(Conflict):
@@ -184,7 +184,7 @@ def check_all_nodes_support_format(
         )
 
 
-def check_version_can_join(node_version: NodeVersion, state: State) -> None:
+def check_version_can_join(node_version: NodeSoftwareVersion, state: State) -> None:
     """Raise NodeTooOldError if a joining machine's mill version is too old for the cluster.
 
     It is too old if it could not read the Raft log, or is older than every node and would thus
@@ -259,7 +259,7 @@ entry.
 _NEWER_BACKUP_HINT = "restore it with the version that wrote it, or a newer one"
 
 
-class BackupContents(Stored, frozen=True, kw_only=True):
+class BackupContents(VersionedStruct, frozen=True, kw_only=True):
     """The part of the state at `index` that a cluster backup holds: services with their retained
     revisions and specs, secrets, sources and related records.
 
@@ -277,15 +277,15 @@ class BackupContents(Stored, frozen=True, kw_only=True):
     secrets: dict[str, Secret]
     sources: dict[str, Source]
     next_vip: int
-    tasks: dict[str, Task] = added_in(3, {})
-    task_specs: dict[str, TaskSpec] = added_in(3, {})
-    store: BackupStore | None = added_in(3, None)
-    backups: dict[str, VolumeBackups] = added_in(3, {})
-    certificates: dict[str, CertificateRecord] = added_in(3, {})
-    previews: dict[str, PreviewSettings] = added_in(4, {})
-    repositories: dict[str, HostedRepository] = added_in(4, {})
-    receipts: tuple[tuple[bytes, ...], ...] = added_in(5, ())
-    images: dict[str, PushedImage] = added_in(5, {})
+    tasks: dict[str, Task] = added_in_format(3, {})
+    task_specs: dict[str, TaskSpec] = added_in_format(3, {})
+    store: BackupStore | None = added_in_format(3, None)
+    backups: dict[str, VolumeBackups] = added_in_format(3, {})
+    certificates: dict[str, CertificateRecord] = added_in_format(3, {})
+    previews: dict[str, PreviewSettings] = added_in_format(4, {})
+    repositories: dict[str, HostedRepository] = added_in_format(4, {})
+    receipts: tuple[tuple[bytes, ...], ...] = added_in_format(5, ())
+    images: dict[str, PushedImage] = added_in_format(5, {})
 
 
 def extract_backup_contents(state: State) -> BackupContents:
@@ -330,7 +330,7 @@ def extract_backup_contents(state: State) -> BackupContents:
         store=state.store,
         receipts=state.receipts,
         backups={
-            name: replace(backups, job=None, last=None, line=volume_lineage(state, name))
+            name: replace(backups, job=None, last=None, line=volume_data_lineage_id(state, name))
             for name, backups in sorted(state.backups.items())
             if name not in (CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY)
             and not _is_preview_volume(state, name)
@@ -398,7 +398,7 @@ def decode_backup_contents(data: bytes) -> BackupContents:
             f"cannot read the backup: {error}", hint=_NEWER_BACKUP_HINT
         ) from error
     for name, service in backup.services.items():
-        if service.revision(service.live) is None:
+        if service.find_revision(service.live) is None:
             raise Unprocessable(
                 f"cannot restore the cluster: the backup is missing the live revision of {name}"
             )

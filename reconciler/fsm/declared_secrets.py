@@ -12,10 +12,10 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from reconciler.fsm.records import Deploy, Secret, SecretChange, SecretVersion
+from reconciler.fsm.apply_helpers import CommandRejectedError, copy_mapping_with_key
 from reconciler.fsm.secret_versions import with_new_current_version
 from reconciler.fsm.state import State
-from reconciler.fsm.transition import CommandRejectedError, copy_mapping_with_key
+from reconciler.fsm.state_records import Deploy, Secret, SecretChange, SecretVersion
 
 DECLARED_SECRETS_FORMAT = 7
 
@@ -92,7 +92,7 @@ def state_seen_by_deploy(state: State, deploy_id: str) -> State:
     return state_with_secret_changes(state, deploy.secrets, deploy.started_ms)
 
 
-def versions_of_failed_deploys(state: State, name: str) -> Iterator[SecretVersion]:
+def secret_versions_of_failed_deploys(state: State, name: str) -> Iterator[SecretVersion]:
     """Yield the versions of a secret whose deploys failed or were reverted, while those deploys are
     recorded.
     """

@@ -5,7 +5,7 @@ They differ if the source is an environment: `web` runs as `web-staging`.
 
 from __future__ import annotations
 
-from reconciler.fsm.records import Source
+from reconciler.fsm.state_records import Source
 from reconciler.language.suffixed_names import (
     environment_secret_name,
     matches_any_pattern,

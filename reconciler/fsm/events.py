@@ -10,12 +10,14 @@ from typing import Literal
 
 import msgspec
 
-from reconciler.compat import added_in
-from reconciler.fsm.records import Record
-from reconciler.fsm.stored_message_wording import reword_event_message
+from reconciler.fsm.display_messages import reword_event_message
+from reconciler.fsm.state_records import ImmutableRecord
+from reconciler.versioned_structs import added_in_format
 
 
-class DeployStartedEvent(Record, frozen=True, tag_field="phase", tag="started", omit_defaults=True):
+class DeployStartedEvent(
+    ImmutableRecord, frozen=True, tag_field="phase", tag="started", omit_defaults=True
+):
     """The event that a deploy was accepted and has started. `services` is the number of services
     that it changes.
     """
@@ -24,7 +26,7 @@ class DeployStartedEvent(Record, frozen=True, tag_field="phase", tag="started", 
     services: int = -1
 
 
-class AllocScheduledEvent(Record, frozen=True, tag_field="phase", tag="scheduled"):
+class AllocScheduledEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="scheduled"):
     """An allocation was placed on a node."""
 
     service: str
@@ -32,7 +34,7 @@ class AllocScheduledEvent(Record, frozen=True, tag_field="phase", tag="scheduled
     node: str
 
 
-class BuildStartedEvent(Record, frozen=True, tag_field="phase", tag="building", since=4):
+class BuildStartedEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="building", since=4):
     """The event that a node has started to build the image of a service or task.
 
     The build also serves all workloads that share the image.
@@ -42,7 +44,9 @@ class BuildStartedEvent(Record, frozen=True, tag_field="phase", tag="building", 
     node: str
 
 
-class BuildOutputEvent(Record, frozen=True, tag_field="phase", tag="build_output", since=4):
+class BuildOutputEvent(
+    ImmutableRecord, frozen=True, tag_field="phase", tag="build_output", since=4
+):
     """An event that carries one line of an image build's output. It is streamed to clients but
     never stored.
     """
@@ -51,14 +55,16 @@ class BuildOutputEvent(Record, frozen=True, tag_field="phase", tag="build_output
     message: str
 
 
-class BuildFinishedEvent(Record, frozen=True, tag_field="phase", tag="built", since=4):
+class BuildFinishedEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="built", since=4):
     """The image was built. Times are in seconds."""
 
     service: str
     elapsed: float
 
 
-class PullingEvent(Record, frozen=True, tag_field="phase", tag="pulling", omit_defaults=True):
+class ImagePullProgressEvent(
+    ImmutableRecord, frozen=True, tag_field="phase", tag="pulling", omit_defaults=True
+):
     """The event that a deploy has started to pull images, or a progress update for one pull.
 
     The start event has no fields set. Progress is in bytes, and is never stored.
@@ -70,7 +76,9 @@ class PullingEvent(Record, frozen=True, tag_field="phase", tag="pulling", omit_d
     total: int = -1
 
 
-class PulledEvent(Record, frozen=True, tag_field="phase", tag="pulled", omit_defaults=True):
+class ImagePulledEvent(
+    ImmutableRecord, frozen=True, tag_field="phase", tag="pulled", omit_defaults=True
+):
     """The event that an image was pulled on a node or, if no field is set, that all of a deploy's
     images were pulled.
     """
@@ -80,7 +88,7 @@ class PulledEvent(Record, frozen=True, tag_field="phase", tag="pulled", omit_def
     cached: bool | None = None
 
 
-class AllocStartingEvent(Record, frozen=True, tag_field="phase", tag="starting"):
+class AllocStartingEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="starting"):
     """An allocation's container is being started."""
 
     service: str
@@ -88,7 +96,9 @@ class AllocStartingEvent(Record, frozen=True, tag_field="phase", tag="starting")
     node: str
 
 
-class HealthyEvent(Record, frozen=True, tag_field="phase", tag="healthy", omit_defaults=True):
+class BecameHealthyEvent(
+    ImmutableRecord, frozen=True, tag_field="phase", tag="healthy", omit_defaults=True
+):
     """The event that an allocation became healthy or, if `alloc` is unset, that the whole service
     did. Times are in seconds.
     """
@@ -99,13 +109,13 @@ class HealthyEvent(Record, frozen=True, tag_field="phase", tag="healthy", omit_d
     node: str = ""
 
 
-class RoutedEvent(Record, frozen=True, tag_field="phase", tag="routed"):
+class TrafficSwitchedEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="routed"):
     """The event that a deploy is committed, and every live edge proxy sends traffic to its new
     allocations.
     """
 
 
-class AllocStoppedEvent(Record, frozen=True, tag_field="phase", tag="stopped"):
+class AllocStoppedEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="stopped"):
     """An allocation of the previous revision has stopped."""
 
     service: str
@@ -113,7 +123,9 @@ class AllocStoppedEvent(Record, frozen=True, tag_field="phase", tag="stopped"):
     node: str
 
 
-class TaskRunEvent(Record, frozen=True, tag_field="phase", tag="task", omit_defaults=True, since=3):
+class TaskRunEvent(
+    ImmutableRecord, frozen=True, tag_field="phase", tag="task", omit_defaults=True, since=3
+):
     """A task of the deploy has started, or has succeeded if `elapsed` is set."""
 
     task: str
@@ -122,19 +134,19 @@ class TaskRunEvent(Record, frozen=True, tag_field="phase", tag="task", omit_defa
     elapsed: float = -1.0
 
 
-class RollingBackEvent(Record, frozen=True, tag_field="phase", tag="rolling_back"):
+class RollingBackEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="rolling_back"):
     """The deploy failed, and its new allocations are being stopped."""
 
     reason: str
 
 
-class DeployWarningEvent(Record, frozen=True, tag_field="phase", tag="warning"):
+class DeployWarningEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="warning"):
     """A warning in a deploy's event stream, which does not stop the deploy."""
 
     message: str
 
 
-class DeploySucceededEvent(Record, frozen=True, tag_field="phase", tag="done"):
+class DeploySucceededEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="done"):
     """The terminal event of a successful deploy. Times are in seconds."""
 
     elapsed: float
@@ -143,7 +155,7 @@ class DeploySucceededEvent(Record, frozen=True, tag_field="phase", tag="done"):
     outcome: str = "deployed"
 
 
-class DeployFailedEvent(Record, frozen=True, tag_field="phase", tag="failed"):
+class DeployFailedEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="failed"):
     """The terminal event of a failed deploy, with its outcome. Times are in seconds."""
 
     elapsed: float
@@ -244,7 +256,9 @@ kind as a string, so that an older node can read the kinds of a newer one.
 """
 
 
-class Note(Record, frozen=True, tag_field="phase", tag="note", omit_defaults=True):
+class ClusterEventData(
+    ImmutableRecord, frozen=True, tag_field="phase", tag="note", omit_defaults=True
+):
     """A cluster event that does not belong to any deploy, such as a change to a node or a secret.
 
     `kind` is one of NOTES.
@@ -254,24 +268,24 @@ class Note(Record, frozen=True, tag_field="phase", tag="note", omit_defaults=Tru
     subject: str
     message: str = ""
     node: str = ""
-    by: str = added_in(6, "")
+    by: str = added_in_format(6, "")
     """The user who made the change, if it is known."""
 
 
 Data = (
     DeployStartedEvent
     | AllocScheduledEvent
-    | PullingEvent
-    | PulledEvent
+    | ImagePullProgressEvent
+    | ImagePulledEvent
     | AllocStartingEvent
-    | HealthyEvent
-    | RoutedEvent
+    | BecameHealthyEvent
+    | TrafficSwitchedEvent
     | AllocStoppedEvent
     | RollingBackEvent
     | DeployWarningEvent
     | DeploySucceededEvent
     | DeployFailedEvent
-    | Note
+    | ClusterEventData
     | TaskRunEvent
     | BuildStartedEvent
     | BuildOutputEvent
@@ -279,7 +293,7 @@ Data = (
 )
 
 
-class Event(Record, frozen=True):
+class Event(ImmutableRecord, frozen=True):
     """An event with the index and time of the log entry that caused it, and its deploy ("" for
     none).
     """
@@ -301,6 +315,6 @@ class Event(Record, frozen=True):
         fields: dict[str, object] = msgspec.to_builtins(self.data)
         if isinstance(self.data, DeploySucceededEvent | DeployFailedEvent):
             del fields["phase"]
-        elif isinstance(self.data, Note) and self.data.message:
+        elif isinstance(self.data, ClusterEventData) and self.data.message:
             fields["message"] = reword_event_message(self.data.kind, self.data.message)
         return fields

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from reconciler.fsm.records import Secret, SecretPin, SecretVersion
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import PinnedSecretVersion, Secret, SecretVersion
 
 RETAINED_SECRET_VERSIONS = 20
 """How many versions of a secret are kept for rollbacks. Versions that a retained revision pins are
@@ -43,7 +43,9 @@ def with_new_current_version(state: State, secret: Secret, current: SecretVersio
     )
 
 
-def task_secret_pins(state: State) -> Iterator[tuple[str, tuple[SecretPin, ...]]]:
+def pinned_secret_versions_of_task(
+    state: State,
+) -> Iterator[tuple[str, tuple[PinnedSecretVersion, ...]]]:
     """Yield the name and the secret versions in use for each task, active run and task change of a
     running deploy.
     """
@@ -74,13 +76,13 @@ def _retained_versions(
 def _pinned_versions(state: State, name: str) -> set[int]:
     pinned = {
         pin.version
-        for service in state.current_and_revert_target_services()
+        for service in state.current_and_previous_service_records()
         for revision in service.revisions
         for pin in revision.secrets
         if pin.name == name
     }
     for change in (change for deploy in state.running_deploys() for change in deploy.changes):
         pinned.update(pin.version for pin in change.secrets if pin.name == name)
-    for _, pins in task_secret_pins(state):
+    for _, pins in pinned_secret_versions_of_task(state):
         pinned.update(pin.version for pin in pins if pin.name == name)
     return pinned

@@ -23,12 +23,12 @@ class ProtocolV0ObjectFilter:
         self._filter = b""
         self._offered = False
 
-    def request(self, depth: int, filter_spec: bytes) -> None:
+    def set_filter_for_next_fetch(self, depth: int, filter_spec: bytes) -> None:
         """Set the filter for the next fetch, which has this depth."""
         self._deepen = pkt_line(b"deepen %d\n" % depth)
         self._filter = pkt_line(b"filter %s\n" % filter_spec)
 
-    def negotiate(self, server_capabilities: set[bytes]) -> set[bytes]:
+    def required_capabilities(self, server_capabilities: set[bytes]) -> set[bytes]:
         """Return the git capabilities that a fetch request must add to use an object filter.
 
         Over v2, the server lists the filter as a feature of `fetch` instead, so nothing is added.
@@ -36,7 +36,7 @@ class ProtocolV0ObjectFilter:
         self._offered = bool(self._filter) and CAPABILITY_FILTER in server_capabilities
         return {CAPABILITY_FILTER} if self._offered else set()
 
-    def apply(self, data: bytes) -> bytes:
+    def add_filter_to_fetch_request(self, data: bytes) -> bytes:
         """Return the complete packets of an outgoing git fetch request, with the object filter
         inserted if the server supports it.
         """
@@ -50,7 +50,7 @@ class _FilteringClient(GitClient):
 
     def _negotiate_upload_pack_capabilities(self, server_capabilities: set[bytes]) -> Any:
         capabilities, *rest = super()._negotiate_upload_pack_capabilities(server_capabilities)
-        return (capabilities | self.filter_v0.negotiate(server_capabilities), *rest)
+        return (capabilities | self.filter_v0.required_capabilities(server_capabilities), *rest)
 
 
 class HttpClient(_FilteringClient, Urllib3HttpGitClient):
@@ -58,7 +58,9 @@ class HttpClient(_FilteringClient, Urllib3HttpGitClient):
 
     def _smart_request(self, service: str, url: str, data: Any) -> Any:
         return super()._smart_request(
-            service, url, self.filter_v0.apply(data) if isinstance(data, bytes) else data
+            service,
+            url,
+            self.filter_v0.add_filter_to_fetch_request(data) if isinstance(data, bytes) else data,
         )
 
 
@@ -68,5 +70,5 @@ class SshClient(_FilteringClient, SSHGitClient):
     def _connect(self, *args: Any, **kwargs: Any) -> Any:
         protocol, *rest = super()._connect(*args, **kwargs)
         write = protocol.write
-        protocol.write = lambda data: write(self.filter_v0.apply(data))
+        protocol.write = lambda data: write(self.filter_v0.add_filter_to_fetch_request(data))
         return (protocol, *rest)

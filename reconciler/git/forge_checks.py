@@ -15,21 +15,21 @@ from urllib.parse import quote
 
 import msgspec
 
-from reconciler.compat import DECODE_ERRORS
-from reconciler.fsm.records import Source
-from reconciler.git.forge import (
+from reconciler.fsm.state_records import Source
+from reconciler.git.commit_status_reporter import (
     OWN_STATUS_PREFIX,
     forge_auth_headers,
     forge_repository_url,
     format_forge_error,
 )
-from reconciler.net.outbound import (
+from reconciler.net.external_http import (
     HttpRequestError,
     InvalidProxyError,
     InvalidUrlError,
     get_with_size_limit,
     rate_limit_delay_s,
 )
+from reconciler.versioned_structs import DECODE_ERRORS
 
 T = TypeVar("T")
 CheckOutcome = Literal["passed", "failed", "skipped", "pending", "missing"]

@@ -16,10 +16,13 @@ import structlog
 from reconciler.errors import Conflict, MillError, Unavailable
 from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS, is_commit_ref, is_pull_request_ref
 from reconciler.fsm.commands import BeginPreview
-from reconciler.fsm.records import Source
 from reconciler.fsm.state import State
-from reconciler.git.decide import (
-    RefTip,
+from reconciler.fsm.state_records import Source
+from reconciler.git.reader_messages import CommitManifests, RepositoryUnreachable
+from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
+from reconciler.git.source_controller import ReadSecret, SourceController, load_source_credentials
+from reconciler.git.sync_decisions import (
+    RefWithHeadCommit,
     StartCommitDeploy,
     SyncOptions,
     filter_preview_refs,
@@ -29,13 +32,10 @@ from reconciler.git.decide import (
     plan_previews,
     preview_ref_prefixes,
 )
-from reconciler.git.location import GitCredentials, GitLocation, parse_location
-from reconciler.git.messages import CommitManifests, RepositoryUnreachable
-from reconciler.git.source_controller import ReadSecret, SourceController, load_source_credentials
-from reconciler.ledger.ledger import Ledger
+from reconciler.ledger.replicated_state import Ledger
 
 if TYPE_CHECKING:
-    from reconciler.git.poll import RepositoryPoller
+    from reconciler.git.repository_poller import RepositoryPoller
 
 log = structlog.get_logger()
 
@@ -147,7 +147,7 @@ class PreviewController:
             )
         self._commit_previews.add(name)
         try:
-            await self._ledger.propose(command)
+            await self._ledger.propose_command(command)
             return name, await self._start_deploy(command.source, commit, SyncOptions())
         except BaseException:
             self.mark_commit_preview_for_removal(name)
@@ -251,7 +251,9 @@ class PreviewController:
         await self._fetch_commit_times(poll_state, refs, location, credentials)
         state, now_ms = self._ledger.state, self._ledger.clock.wall_ms()
         tips = [
-            RefTip(ref, commit, min(poll_state.commit_times_ms.get(commit, now_ms), now_ms))
+            RefWithHeadCommit(
+                ref, commit, min(poll_state.commit_times_ms.get(commit, now_ms), now_ms)
+            )
             for ref, commit in refs.items()
         ]
         changes = plan_previews(source, previews, tips, state, now_ms)
@@ -263,7 +265,7 @@ class PreviewController:
         for name in changes.to_remove:
             self._start_removal(group, name)
         for preview_source, preview in changes.to_create:
-            await self._ledger.propose(BeginPreview(preview_source, preview))
+            await self._ledger.propose_command(BeginPreview(preview_source, preview))
         for name in list_outdated_previews(state, source.name, refs):
             self._sources.request_poll(name)
         return 0.0

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from reconciler.fsm.apply_sources import RELEASE_ORPHANS_FORMAT, has_resources_of_removed_sources
 from reconciler.fsm.commands import ReleaseOrphanedWorkloads
-from reconciler.ledger.ledger import Ledger
+from reconciler.ledger.replicated_state import Ledger
 
 
 async def release_orphans_loop(ledger: Ledger) -> None:
@@ -24,4 +24,4 @@ async def release_orphans_loop(ledger: Ledger) -> None:
                 and has_resources_of_removed_sources(state)
             )
         )
-        await ledger.propose(ReleaseOrphanedWorkloads())
+        await ledger.propose_command(ReleaseOrphanedWorkloads())

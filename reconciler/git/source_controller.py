@@ -18,39 +18,21 @@ import structlog
 
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable, Unprocessable
 from reconciler.fsm.commands import RecordSourcePoll, ReleaseSourceHold
-from reconciler.fsm.records import Deploy, GateProgress, Source, hosted_repository_name
-from reconciler.fsm.sealing import deploy_key_secret_name
+from reconciler.fsm.secret_encryption import deploy_key_secret_name
 from reconciler.fsm.state import State
-from reconciler.git.decide import (
-    CommitBlocked,
-    CommitInvalid,
-    DeployCommitDecision,
-    NoDeployDecision,
-    RetryableFailure,
-    SyncOptions,
-    SyncResult,
-    applied_or_quarantined_head,
-    decide_sync_action,
-    find_running_deploy,
-    find_work_left_by_previous_leader,
-    format_error_with_hint,
-    make_source_status_command,
-    make_sync_result_command,
-    needs_redeploy_for_lost_image,
-    next_poll_delay_s,
-    reject_unapproved_commit,
-    sync_result_from_error,
+from reconciler.fsm.state_records import (
+    Deploy,
+    GateApprovalsAndVerdict,
+    Source,
+    hosted_repository_name,
 )
-from reconciler.git.gate_decisions import describe_closed_gates
-from reconciler.git.gatekeeper import Gatekeeper, GateReaders, seconds_until_gates_may_open
-from reconciler.git.location import (
-    TAG_REF_PREFIX,
-    GitCredentials,
-    GitLocation,
-    parse_credentials,
-    parse_location,
+from reconciler.git.cancel_outdated_builds import (
+    delay_before_superseding_build_s,
+    find_deploy_still_building_images,
+    make_supersede_deploy_command,
 )
-from reconciler.git.messages import (
+from reconciler.git.moves_between_sources import ParseManifests, WorkloadMoveCoordinator
+from reconciler.git.reader_messages import (
     NO_VARIABLES,
     BranchOrPathMissing,
     BranchUnchanged,
@@ -59,16 +41,43 @@ from reconciler.git.messages import (
     PollResult,
     RepositoryUnreachable,
 )
-from reconciler.git.move_coordinator import MoveCoordinator, ParseManifests
+from reconciler.git.release_gate_decisions import describe_closed_gates
+from reconciler.git.release_gate_evaluator import (
+    ReleaseGateDependencies,
+    ReleaseGateEvaluator,
+    seconds_until_gates_may_open,
+)
+from reconciler.git.repository_url import (
+    TAG_REF_PREFIX,
+    GitCredentials,
+    GitLocation,
+    parse_credentials,
+    parse_location,
+)
 from reconciler.git.ssh_keys import normalize_private_key
-from reconciler.git.superseded_builds import (
-    build_grace_period_s,
-    find_building_deploy,
-    make_supersede_deploy_command,
+from reconciler.git.sync_decisions import (
+    CommitCannotDeployYet,
+    CommitInvalid,
+    DeployCommitDecision,
+    NoDeployDecision,
+    RetryableFailure,
+    SyncOptions,
+    SyncResult,
+    decide_sync_action,
+    find_running_deploy,
+    find_unrecorded_deploy_of_previous_leader,
+    format_error_with_hint,
+    last_deployed_or_failed_commit,
+    make_source_status_command,
+    make_sync_result_command,
+    needs_redeploy_to_rebuild_lost_image,
+    next_poll_delay_s,
+    reject_unapproved_commit,
+    sync_result_from_error,
 )
 from reconciler.git.tag_poller import TagPoller
 from reconciler.git.tag_selection import resolve_followed_ref
-from reconciler.ledger.ledger import Ledger
+from reconciler.ledger.replicated_state import Ledger
 
 log = structlog.get_logger()
 
@@ -84,7 +93,7 @@ REPAIR_RETRY_DELAY_S = 60.0
 """The time between attempts to rebuild a lost image while a newer commit is gated."""
 
 
-class ReadCommit(Protocol):
+class ReadCommitCallback(Protocol):
     """A callback that reads one commit, such as `RepositoryPoller.read_commit`."""
 
     async def __call__(
@@ -105,7 +114,7 @@ class ReadCommit(Protocol):
         ...
 
 
-class PollBranch(Protocol):
+class PollBranchCallback(Protocol):
     """A callback that polls a branch, such as `RepositoryPoller.poll`."""
 
     async def __call__(
@@ -139,7 +148,7 @@ the next leader finds it in the log. Without `SyncOptions.allow_empty`, it retur
 class _SourcePollState:
     """The leader's in-memory state for one source. Losing it costs only one more read."""
 
-    def __init__(self, gatekeeper: Gatekeeper) -> None:
+    def __init__(self, gatekeeper: ReleaseGateEvaluator) -> None:
         self.gatekeeper = gatekeeper
         self.next_repair_at = 0.0  # when a lost image may next be rebuilt behind closed gates
         self.repair_problem = ""  # why the running commit could not be deployed again
@@ -169,12 +178,12 @@ class SourceController:
     def __init__(
         self,
         ledger: Ledger,
-        poll_branch: PollBranch,
+        poll_branch: PollBranchCallback,
         deploy_commit: DeployCommit,
         read_secret: ReadSecret,
         *,
         chance: Callable[[], float] = random.random,
-        gate_readers: GateReaders | None = None,
+        gate_readers: ReleaseGateDependencies | None = None,
         tag_poller: TagPoller | None = None,
         parse_manifests: ParseManifests | None = None,
     ) -> None:
@@ -186,15 +195,16 @@ class SourceController:
         self._gate_readers = gate_readers
         self._tag_poller = tag_poller
         self._moves = (
-            MoveCoordinator(ledger, self._poll, parse_manifests, self.request_poll)
+            WorkloadMoveCoordinator(ledger, self._poll, parse_manifests, self.request_poll)
             if parse_manifests
             else None
         )
         self._poll_states: dict[str, _SourcePollState] = {}
         self.image_update_status: dict[str, str] = {}
-        """The latest result of automatic image updates, by source (`image_updates.py`)."""
+        """The latest result of automatic image updates, by source (`image_tag_updates.py`)."""
         self.forge_problems: dict[str, str] = {}
-        """The error that prevents a commit status from reaching the forge, by source (`forge.py`).
+        """The error that prevents a commit status from reaching the forge, by source
+        (`commit_status_reporter.py`).
         """
 
     async def run(self) -> None:
@@ -226,7 +236,7 @@ class SourceController:
 
     def _create_poll_state(self) -> _SourcePollState:
         return _SourcePollState(
-            Gatekeeper(self._ledger, self._gate_readers, self._locate, self._read_secret)
+            ReleaseGateEvaluator(self._ledger, self._gate_readers, self._locate, self._read_secret)
         )
 
     def _locate(self, source: Source) -> tuple[GitLocation, GitCredentials | None]:
@@ -253,8 +263,8 @@ class SourceController:
             return  # the source was just added, and will be polled at once anyway
         poll_state.sync_options |= options
         poll_state.retry_at = poll_state.next_repair_at = 0.0
-        poll_state.gatekeeper.expire_checks()
-        if needs_redeploy_for_lost_image(self._ledger.state, self._get_source(name)):
+        poll_state.gatekeeper.expire_cached_ci_checks()
+        if needs_redeploy_to_rebuild_lost_image(self._ledger.state, self._get_source(name)):
             poll_state.settled_head = ""
         poll_state.wake.set()
 
@@ -291,7 +301,7 @@ class SourceController:
         poll_state.suspended = True
         try:
             if source.status != "suspended":
-                await self._ledger.propose(RecordSourcePoll(name=name, status="suspended"))
+                await self._ledger.propose_command(RecordSourcePoll(name=name, status="suspended"))
         finally:
             poll_state.suspended = False
 
@@ -304,9 +314,9 @@ class SourceController:
         """
         source, poll_state = self._get_source(name), self._poll_states.get(name)
         if source.status == "suspended":
-            await self._ledger.propose(RecordSourcePoll(name=name, status="waiting"))
+            await self._ledger.propose_command(RecordSourcePoll(name=name, status="waiting"))
         elif source.hold is not None:
-            await self._ledger.propose(ReleaseSourceHold(name))
+            await self._ledger.propose_command(ReleaseSourceHold(name))
             if poll_state is not None:
                 poll_state.sync_options |= SyncOptions(discards=source.hold.services)
         if poll_state is not None:
@@ -331,7 +341,7 @@ class SourceController:
         return poll_state.next_poll_ms or None if poll_state else None
 
     async def read_commit(
-        self, name: str, branch: str, commit: str, reader: ReadCommit
+        self, name: str, branch: str, commit: str, reader: ReadCommitCallback
     ) -> CommitManifests:
         """Read a commit, or the head of any branch, from a source's repository. Raises NotFound,
         Unprocessable or Unavailable on failure.
@@ -487,7 +497,7 @@ class SourceController:
         if self._moves and await self._moves.review_pending_moves(source):
             source, poll_state.settled_head = self._get_source(source.name), ""
         poll_result = await self._poll_or_retry(source, poll_state, options)
-        emptying_commit = self._moves and await self._moves.find_emptying_commit(
+        emptying_commit = self._moves and await self._moves.find_commit_that_removes_all_manifests(
             source, poll_result
         )
         poll_result = emptying_commit or poll_result
@@ -496,7 +506,7 @@ class SourceController:
         if self._is_suspended(source):
             return
         await self._record_rewrite(source, poll_result)
-        options |= poll_state.gatekeeper.take_confirmations(poll_result)
+        options |= poll_state.gatekeeper.pop_user_confirmations(poll_result)
         if poll_state.no_cache_pending:
             options |= SyncOptions(no_cache=True)
         poll_state.no_cache_pending = options.no_cache
@@ -546,7 +556,7 @@ class SourceController:
         poll_state.settled_head, poll_state.retry_commit = commit.sha, commit
         poll_state.failed_polls = poll_state.failed_attempts = 0
         poll_state.retry_at = poll_state.retry_after_s = 0.0
-        poll_state.gatekeeper.keep_confirmations(commit.sha, options)
+        poll_state.gatekeeper.store_user_confirmations(commit.sha, options)
         if poll_state.repair_problem:
             reason += f"\ncannot deploy the running commit again: {poll_state.repair_problem}"
         await self._record(make_source_status_command(source, "gated", reason, head=commit.sha))
@@ -566,7 +576,9 @@ class SourceController:
         is_outdated = (
             now >= poll_state.next_repair_at
             and source.applied not in source.quarantined
-            and (has_new_settings or needs_redeploy_for_lost_image(self._ledger.state, source))
+            and (
+                has_new_settings or needs_redeploy_to_rebuild_lost_image(self._ledger.state, source)
+            )
         )
         if source.hold or not source.applied:
             return
@@ -596,7 +608,7 @@ class SourceController:
             source.rewritten,
         ):
             try:
-                await self._ledger.propose(
+                await self._ledger.propose_command(
                     RecordSourcePoll(
                         name=source.name,
                         status=source.status,
@@ -612,11 +624,11 @@ class SourceController:
     ) -> Source:
         """Wait for a deploy that a previous leader started, and record its result."""
         state = self._ledger.state
-        leftover = find_work_left_by_previous_leader(state, source)
+        leftover = find_unrecorded_deploy_of_previous_leader(state, source)
         if isinstance(leftover, Deploy):
             async with self._polling_during_build(source.name, poll_state, None):
                 while isinstance(
-                    leftover := find_work_left_by_previous_leader(state, source), Deploy
+                    leftover := find_unrecorded_deploy_of_previous_leader(state, source), Deploy
                 ):
                     await self._record(
                         make_source_status_command(
@@ -636,9 +648,9 @@ class SourceController:
         last = (
             poll_state.settled_head
             if poll_state.settled_head == source.head
-            else applied_or_quarantined_head(source)
+            else last_deployed_or_failed_commit(source)
         )
-        image_lost = needs_redeploy_for_lost_image(self._ledger.state, source)
+        image_lost = needs_redeploy_to_rebuild_lost_image(self._ledger.state, source)
         if (
             options.requires_redeploy
             or (options.forced and last in source.quarantined)
@@ -706,15 +718,20 @@ class SourceController:
         self, name: str, poll_state: _SourcePollState, files: Mapping[str, bytes] | None
     ) -> None:
         """Cancel the source's deploy if a newer commit arrives before its builds have finished."""
-        await self._ledger.wait_until(lambda now: find_building_deploy(now, name) is not None)
+        await self._ledger.wait_until(
+            lambda now: find_deploy_still_building_images(now, name) is not None
+        )
         last = ""
-        await asyncio.sleep(build_grace_period_s(poll_state.replaced_builds))
+        await asyncio.sleep(delay_before_superseding_build_s(poll_state.replaced_builds))
         try:
             while True:
                 await self._wait_for_next_poll(name, poll_state)
                 poll_state.wake.clear()
                 state = self._ledger.state
-                source, deploy = state.sources.get(name), find_building_deploy(state, name)
+                source, deploy = (
+                    state.sources.get(name),
+                    find_deploy_still_building_images(state, name),
+                )
                 if source is None or deploy is None:
                     return
                 # The newer commit of a gated source may never pass, so it replaces no build.
@@ -726,10 +743,12 @@ class SourceController:
                 if not isinstance(head, CommitManifests):
                     continue
                 last, command = head.sha, make_supersede_deploy_command(deploy, files, head)
-                if command is not None and find_building_deploy(self._ledger.state, name):
+                if command is not None and find_deploy_still_building_images(
+                    self._ledger.state, name
+                ):
                     log.info("source_build_replaced", source=name, deploy=deploy.id, commit=last)
                     poll_state.replaced_builds += 1
-                    await self._ledger.propose(command)
+                    await self._ledger.propose_command(command)
                     return
         except Exception:
             log.exception("source_look_broke", source=name)
@@ -763,10 +782,12 @@ class SourceController:
         )
         poll_state.settled_head, poll_state.failed_polls = commit.sha, 0
         poll_state.no_cache_pending = options.no_cache and isinstance(
-            result, CommitInvalid | CommitBlocked | RetryableFailure
+            result, CommitInvalid | CommitCannotDeployYet | RetryableFailure
         )
         poll_state.retry_commit = (
-            commit if isinstance(result, CommitInvalid | CommitBlocked | RetryableFailure) else None
+            commit
+            if isinstance(result, CommitInvalid | CommitCannotDeployYet | RetryableFailure)
+            else None
         )
         poll_state.failed_attempts = (
             poll_state.failed_attempts + 1
@@ -810,7 +831,7 @@ class SourceController:
             )
             if command is None:
                 return
-        await self._ledger.propose(command)
+        await self._ledger.propose_command(command)
         log.info(
             "source_observed",
             source=command.name,
@@ -841,7 +862,7 @@ def _source_identity(source: Source) -> tuple[str, ...]:
         history_changed=False,
         moves=(),
         gates=None,
-        gate_progress=GateProgress(),
+        gate_progress=GateApprovalsAndVerdict(),
         seen_tags=(),
     )
     return tuple(map(str, msgspec.structs.astuple(settings)))

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from reconciler.errors import Unprocessable
-from reconciler.git.location import GitLocation, InvalidGitCredentialsError
+from reconciler.git.repository_url import GitLocation, InvalidGitCredentialsError
 
 PUBLISHED_HOST_KEYS = {
     "github.com": "AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl",

@@ -5,20 +5,20 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from reconciler.fsm.commands import RecordSourceTag
-from reconciler.fsm.records import GitTag, Source
-from reconciler.git.location import TAG_REF_PREFIX, GitCredentials, GitLocation
-from reconciler.git.messages import (
+from reconciler.fsm.state_records import GitTag, Source
+from reconciler.git.reader_messages import (
     BranchOrPathMissing,
     BranchUnchanged,
     CommitRejected,
     PollResult,
     RepositoryUnreachable,
 )
+from reconciler.git.repository_url import TAG_REF_PREFIX, GitCredentials, GitLocation
 from reconciler.git.tag_selection import choose_tag, describe_moved_tag, find_followed_tag
-from reconciler.ledger.ledger import Ledger
+from reconciler.ledger.replicated_state import Ledger
 
 if TYPE_CHECKING:
-    from reconciler.git.poll import RepositoryPoller
+    from reconciler.git.repository_poller import RepositoryPoller
 
 
 class TagPoller:
@@ -46,7 +46,7 @@ class TagPoller:
             return CommitRejected(reason, tag.commit)
         if tag != find_followed_tag(source):
             # `last` may be this commit, rejected under a moved tag, so read it again.
-            await self._ledger.propose(RecordSourceTag(source.name, tag))
+            await self._ledger.propose_command(RecordSourceTag(source.name, tag))
         elif tag.commit == last:
             return BranchUnchanged(last)
         if tag != highest and tag.commit != last and last:

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 
 from reconciler.errors import NotFound, Unprocessable
 from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS
-from reconciler.fsm.records import GitTag, Source
-from reconciler.git.location import TAG_REF_PREFIX
+from reconciler.fsm.state_records import GitTag, Source
+from reconciler.git.repository_url import TAG_REF_PREFIX
 from reconciler.language.image_tags import FOLLOW_PATTERN, match_tag_numbers, newest_matching_tag
 
 
@@ -58,7 +58,7 @@ def is_matching_tag_ref(source: Source, ref: str) -> bool:
     )
 
 
-def is_winning_tag_ref(source: Source, ref: str, all_refs: Iterable[str]) -> bool:
+def is_highest_matching_tag_ref(source: Source, ref: str, all_refs: Iterable[str]) -> bool:
     """Return True if `ref` is the tag that the source chooses in a repository with `all_refs`."""
     if not is_matching_tag_ref(source, ref):
         return False

@@ -17,9 +17,14 @@ from dulwich.client import SubprocessSSHVendor, SubprocessWrapper
 from urllib3.connection import port_by_scheme
 from urllib3.util import make_headers, parse_url
 
-from reconciler.git.location import GitCredentials
+from reconciler.git.repository_url import GitCredentials
 from reconciler.git.ssh_keys import PUBLISHED_HOST_KEYS
-from reconciler.net.outbound import USER_AGENT, proxy_for, retry_after_s, system_ssl_context
+from reconciler.net.external_http import (
+    USER_AGENT,
+    parse_retry_after_s,
+    proxy_url_for,
+    system_ssl_context,
+)
 
 MAX_REDIRECTS = 5
 
@@ -70,7 +75,7 @@ class GitHttpPool(urllib3.PoolManager):
             response.close()
             _ORIGINS_REQUIRING_AUTH.add(self._origin)
             response = self._send_request(method, url, headers, credentials, settings)
-        wait_s = retry_after_s(response.status, response.headers)
+        wait_s = parse_retry_after_s(response.status, response.headers)
         if wait_s:
             raise GitRateLimitedError(response.status, wait_s)
         return response
@@ -82,7 +87,7 @@ class GitHttpPool(urllib3.PoolManager):
 
         urllib3 calls this for each redirect too.
         """
-        proxy = proxy_for(url)
+        proxy = proxy_url_for(url)
         if not proxy:
             return super().urlopen(method, url, redirect, **settings)
         if proxy not in self._proxies:
@@ -132,7 +137,7 @@ class _ProxyPool(urllib3.ProxyManager):
     def urlopen(  # type: ignore[override]  # as above
         self, method: str, url: str, redirect: bool = True, **settings: Any
     ) -> urllib3.BaseHTTPResponse:
-        if proxy_for(url) != self._proxy_url:
+        if proxy_url_for(url) != self._proxy_url:
             return self._parent_pool.urlopen(method, url, redirect, **settings)
         return super().urlopen(method, url, redirect, **settings)
 

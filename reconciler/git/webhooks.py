@@ -12,7 +12,7 @@ from collections.abc import Mapping
 import msgspec
 
 from reconciler.fsm.apply_sources import BRANCH_PREFIX
-from reconciler.fsm.records import Source
+from reconciler.fsm.state_records import Source
 from reconciler.git.tag_selection import is_matching_tag_ref
 
 # A webhook only triggers a poll; its content is never trusted. Forges sign as follows:

@@ -9,24 +9,28 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from reconciler.errors import Malformed
-from reconciler.importers import coolify, coverage, ports
-from reconciler.importers.container import VariableInterpolator, interpolate_variables, parse_dotenv
-from reconciler.importers.convert import assemble_manifest, convert_services
+from reconciler.importers import coolify, ports, unconverted_keys
+from reconciler.importers.compose_container_settings import (
+    VariableInterpolator,
+    interpolate_variables,
+    parse_dotenv,
+)
+from reconciler.importers.compose_to_manifest import assemble_manifest, convert_services
 from reconciler.importers.known_images import (
     DATASTORE_PORTS,
-    docker_tool_alternative,
     lookup_image_defaults,
+    mill_alternative_to_docker_tool,
 )
-from reconciler.importers.writer import (
+from reconciler.importers.manifest_writer import (
     PLACEHOLDER_RE,
     PLACEHOLDER_START,
     HostnameMap,
     ImportedService,
     ImportOptions,
-    ImportProject,
     ImportResult,
-    OutputBlock,
-    to_mill_name,
+    ManifestOutputBlock,
+    ProjectImportContext,
+    to_valid_mill_name,
 )
 from reconciler.importers.yaml_loader import (
     ProjectFiles,
@@ -51,7 +55,7 @@ def import_compose(
     """Convert Compose files, given as (name, text), to a manifest. Later files override earlier
     ones.
     """
-    project = ImportProject(
+    project = ProjectImportContext(
         files[-1][0],
         project_files,
         options,
@@ -90,7 +94,7 @@ def import_compose(
     convert_services(selected)
     notes = [
         *loader.missing_file_comments(),
-        *coverage.unconverted_file_key_comments(config, project, selected),
+        *unconverted_keys.unconverted_file_key_comments(config, project, selected),
     ]
     return assemble_manifest(project, selected, notes, skipped)
 
@@ -114,7 +118,7 @@ def _no_services_error(config: YamlMapping, name: str) -> Malformed:
 
 
 def _select_services(
-    project: ImportProject, services: YamlMapping
+    project: ProjectImportContext, services: YamlMapping
 ) -> tuple[list[ImportedService], dict[str, str]]:
     """Return the services to convert, and the reason for skipping each of the others."""
     selected: list[ImportedService] = []
@@ -123,10 +127,12 @@ def _select_services(
         entry.strip() for entry in project.given.get("COMPOSE_PROFILES", "").split(",")
     }
     for name, node in services.entries.items():
-        label = to_mill_name(
+        label = to_valid_mill_name(
             project.wishes.prefix + name, (entry.block.label for entry in selected)
         )
-        service = ImportedService(name, as_mapping(node), project, OutputBlock("service", label))
+        service = ImportedService(
+            name, as_mapping(node), project, ManifestOutputBlock("service", label)
+        )
         profiles = set(service.get_setting_strings("profiles"))
         image = service.get_setting_text("image")
         service.base = (
@@ -139,7 +145,9 @@ def _select_services(
                 f"with mill import --profile {min(profiles)}"
             )
         elif (
-            image and (alternative := docker_tool_alternative(image)) and _uses_docker_api(service)
+            image
+            and (alternative := mill_alternative_to_docker_tool(image))
+            and _uses_docker_api(service)
         ):
             skipped[name] = f"it requires the Docker API; {alternative}"
         else:
@@ -389,7 +397,7 @@ def _normalize_device(item: YamlNode) -> YamlNode:
 class _ComposeLoader:
     """Loads the files that a Compose file refers to through `include` and `extends`."""
 
-    def __init__(self, project: ImportProject) -> None:
+    def __init__(self, project: ProjectImportContext) -> None:
         self.prefix = project.wishes.prefix
         self.files = project.beside
         self.env = project.given
@@ -463,7 +471,7 @@ class _ComposeLoader:
     def _interpolate(self, document: YamlMapping) -> YamlMapping:
         """Return the document with its variables interpolated."""
         services = {
-            name: self.interpolator.interpolate(node, to_mill_name(self.prefix + name))
+            name: self.interpolator.interpolate(node, to_valid_mill_name(self.prefix + name))
             if isinstance(node, YamlMapping)
             else node
             for name, node in as_mapping(document.entries.get("services")).entries.items()

@@ -5,7 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from reconciler.importers.writer import ImportedService, ImportProject, PublicUrl, to_mill_name
+from reconciler.importers.manifest_writer import (
+    ImportedService,
+    ProjectImportContext,
+    PublicUrl,
+    to_valid_mill_name,
+)
 from reconciler.importers.yaml_loader import YamlMapping, YamlNode, as_mapping, scalar_text
 
 _RANDOM_VARIABLE_RE = re.compile(
@@ -25,7 +30,7 @@ _PORT_HEADER_RE = re.compile(r"(?m)^# port: *(\d{1,5})\s*$")
 
 
 def assign_template_variables(
-    project: ImportProject, text: str, documents: Iterable[YamlMapping]
+    project: ProjectImportContext, text: str, documents: Iterable[YamlMapping]
 ) -> dict[str, list[PublicUrl]]:
     """Give values to the URL and user variables of a Coolify template, unless `.env` does, and
     return the public URLs of each service. `documents` are not yet interpolated.
@@ -44,7 +49,7 @@ def assign_template_variables(
                 match, path = _URL_VARIABLE_RE.fullmatch(key), scalar_text(value)
                 if not match or (path and not path.startswith(("/", "${SERVICE_", "$SERVICE_"))):
                     continue
-                label = to_mill_name(project.wishes.prefix + match[2])
+                label = to_valid_mill_name(project.wishes.prefix + match[2])
                 host = hosts.setdefault(match[2], f"{label}.{project.wishes.domain}")
                 # The header gives the port of the template's main service, which comes first.
                 port = int(match[3] or (header[1] if header and not urls else 0))

@@ -4,7 +4,7 @@ in `devices`.
 
 from __future__ import annotations
 
-from reconciler.importers.writer import ImportedService
+from reconciler.importers.manifest_writer import ImportedService
 from reconciler.importers.yaml_loader import YamlNode, as_mapping, as_string_list, scalar_text
 from reconciler.language.spec import is_cdi_name
 

@@ -14,27 +14,31 @@ from reconciler.importers.compose import (
     name_value_list_to_mapping,
     normalize_service_setting,
 )
-from reconciler.importers.container import VariableInterpolator, add_build_args, parse_dotenv
-from reconciler.importers.convert import assemble_manifest, convert_services
-from reconciler.importers.coverage import (
+from reconciler.importers.compose_container_settings import (
+    VariableInterpolator,
+    add_build_args,
+    parse_dotenv,
+)
+from reconciler.importers.compose_to_manifest import assemble_manifest, convert_services
+from reconciler.importers.known_images import DATASTORE_PORTS, lookup_image_defaults
+from reconciler.importers.manifest_writer import (
+    ImportedService,
+    ImportOptions,
+    ImportResult,
+    ManifestOutputBlock,
+    OutputValue,
+    ProjectImportContext,
+    render_manifest,
+    replace_placeholders_with_readable_text,
+    scalar_entries,
+    to_valid_mill_name,
+)
+from reconciler.importers.unconverted_keys import (
     CoverageRule,
     compile_key_prefix_pattern,
     find_unconverted_key_paths,
     format_unconverted_key_comments,
-    rules_for_converted_keys,
-)
-from reconciler.importers.known_images import DATASTORE_PORTS, lookup_image_defaults
-from reconciler.importers.writer import (
-    ImportedService,
-    ImportOptions,
-    ImportProject,
-    ImportResult,
-    OutputBlock,
-    OutputValue,
-    display_placeholders,
-    render_manifest,
-    scalar_entries,
-    to_mill_name,
+    patterns_of_converted_keys,
 )
 from reconciler.importers.yaml_loader import (
     ProjectFiles,
@@ -145,14 +149,16 @@ def import_kamal(
     for name, text in files:
         for document in load_yaml_documents(erb_to_interpolation(text), name):
             config = as_mapping(_merge_kamal_config(config, document))
-    project = ImportProject(
+    project = ProjectImportContext(
         files[-1][0],
         project_files,
         options,
         given=parse_dotenv(project_files.read_text(".env") or ""),
     )
     app = scalar_text(config.entries["service"])
-    config = VariableInterpolator(project).interpolate(config, to_mill_name(options.prefix + app))
+    config = VariableInterpolator(project).interpolate(
+        config, to_valid_mill_name(options.prefix + app)
+    )
     converter = _KamalConverter(project, config, app)
     roles, accessories = converter.convert_roles(), converter.convert_accessories()
     # `kamal setup` starts accessories first, and a database's address may be hidden in a secret.
@@ -197,17 +203,19 @@ def _kamal_rules(*, proxied: bool) -> CoverageRule:
 
     def env(node: YamlNode) -> CoverageRule:
         is_split = bool({"clear", "secret"} & as_mapping(node).entries.keys())
-        return rules_for_converted_keys("clear secret") if is_split else {"*": True, "tags": False}
+        return (
+            patterns_of_converted_keys("clear secret") if is_split else {"*": True, "tags": False}
+        )
 
-    proxy: CoverageRule = rules_for_converted_keys("""
+    proxy: CoverageRule = patterns_of_converted_keys("""
         host hosts path_prefix path_prefixes strip_path_prefix app_port ssl_redirect
         response_timeout
     """) | {
-        "ssl": rules_for_converted_keys("certificate_pem private_key_pem"),
-        "buffering": rules_for_converted_keys("max_request_body"),
-        "healthcheck": rules_for_converted_keys("path interval timeout"),
+        "ssl": patterns_of_converted_keys("certificate_pem private_key_pem"),
+        "buffering": patterns_of_converted_keys("max_request_body"),
+        "healthcheck": patterns_of_converted_keys("path interval timeout"),
     }
-    registry = rules_for_converted_keys("server username password")
+    registry = patterns_of_converted_keys("server username password")
     # Unknown options reach the service's table, and are named in its block.
     options: CoverageRule = {"*": True, **dict.fromkeys(_IGNORED_DOCKER_OPTIONS, False)}
     container: dict[str, CoverageRule] = {
@@ -219,10 +227,10 @@ def _kamal_rules(*, proxied: bool) -> CoverageRule:
     }
 
     def servers(node: YamlNode) -> CoverageRule:
-        role = container | rules_for_converted_keys("stop_timeout")
+        role = container | patterns_of_converted_keys("stop_timeout")
         return {"*": role} if isinstance(node, YamlMapping) else {}
 
-    return rules_for_converted_keys("""
+    return patterns_of_converted_keys("""
         service image primary_role volumes stop_timeout drain_timeout asset_path error_pages_path
     """) | {
         "servers": servers,
@@ -230,14 +238,14 @@ def _kamal_rules(*, proxied: bool) -> CoverageRule:
         "registry": registry,
         "proxy": proxied and proxy,
         "deploy_timeout": proxied,
-        "builder": rules_for_converted_keys("context dockerfile target secrets args"),
+        "builder": patterns_of_converted_keys("context dockerfile target secrets args"),
         "accessories": {
             "*": container
-            | rules_for_converted_keys("service image port volumes")
+            | patterns_of_converted_keys("service image port volumes")
             | {
                 "registry": registry,
-                "files": rules_for_converted_keys("local remote options mode owner"),
-                "directories": rules_for_converted_keys("local remote options"),
+                "files": patterns_of_converted_keys("local remote options mode owner"),
+                "directories": patterns_of_converted_keys("local remote options"),
             }
         },
     }
@@ -260,7 +268,7 @@ def _merge_kamal_config(base: YamlNode | None, override: YamlNode) -> YamlNode:
 
 
 class _KamalConverter:
-    def __init__(self, project: ImportProject, config: YamlMapping, app: str) -> None:
+    def __init__(self, project: ProjectImportContext, config: YamlMapping, app: str) -> None:
         self.project = project
         self.config = config.entries
         self.app = app
@@ -409,14 +417,14 @@ class _KamalConverter:
         self, name: str, entries: dict[str, YamlNode], node: YamlNode
     ) -> ImportedService:
         existing = self.project.hosts.by_name.values()
-        label = to_mill_name(self.project.wishes.prefix + name, existing)
+        label = to_valid_mill_name(self.project.wishes.prefix + name, existing)
         self.project.hosts.add(name, label)
         image = scalar_text(entries["image"])
         return ImportedService(
             name,
             YamlMapping(entries, node.line),
             self.project,
-            OutputBlock("service", label),
+            ManifestOutputBlock("service", label),
             lookup_image_defaults(image),
             image,
         )
@@ -431,7 +439,7 @@ class _KamalConverter:
                 {key: item for key, item in settings.entries.items() if key != "tags"}
             )
         entries = dict(as_mapping(settings.entries.get("clear")).entries)
-        owner = to_mill_name(self.project.wishes.prefix + self.app)
+        owner = to_valid_mill_name(self.project.wishes.prefix + self.app)
         for item in as_sequence(settings.entries.get("secret")):
             name, _, source = scalar_text(item).partition(":")
             placeholder = self.project.secrets.placeholder_for_variable(owner, source or name, None)
@@ -544,7 +552,7 @@ class _KamalConverter:
         }
         if (deadline := scalar_text(self.config.get("deploy_timeout"))).isdecimal():
             health["deadline"] = f"{deadline}s"
-        block.blocks.append(OutputBlock("health", attributes=health))
+        block.blocks.append(ManifestOutputBlock("health", attributes=health))
 
     def _declare_registry_secret(self, service: ImportedService, registry: YamlNode | None) -> None:
         settings = as_mapping(registry).entries
@@ -552,14 +560,15 @@ class _KamalConverter:
             return
         is_global_registry = registry is self.config.get("registry")
         owner = (
-            to_mill_name(self.project.wishes.prefix + self.app)
+            to_valid_mill_name(self.project.wishes.prefix + self.app)
             if is_global_registry
             else service.block.label
         )
         user = scalar_text(next(iter(as_sequence(settings.get("username"))), None))
         self.registry_secrets[service.block.label] = f"{owner}.registry"
         self.project.secrets.declare_secret(
-            f"{owner}.registry", f"{display_placeholders(user) or 'USER'}:PASSWORD for the registry"
+            f"{owner}.registry",
+            f"{replace_placeholders_with_readable_text(user) or 'USER'}:PASSWORD for the registry",
         )
 
     def header_comments(self) -> list[str]:
@@ -603,10 +612,10 @@ class _KamalConverter:
             )
         return notes
 
-    def _convert_builder(self) -> OutputBlock:
+    def _convert_builder(self) -> ManifestOutputBlock:
         """Convert `builder` to a `build` block."""
         settings = as_mapping(self.config.get("builder")).entries
-        block = OutputBlock("build")
+        block = ManifestOutputBlock("build")
         context = posixpath.normpath(scalar_text(settings.get("context")) or ".")
         # Kamal's Dockerfile path is relative to its working directory, mill's to the build context.
         dockerfile = posixpath.relpath(

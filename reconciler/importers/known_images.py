@@ -277,7 +277,7 @@ def image_data_dir(image: str) -> str:
     return _DATA_DIR_BY_IMAGE.get(name, "")
 
 
-def docker_tool_alternative(image: str) -> str:
+def mill_alternative_to_docker_tool(image: str) -> str:
     """Return advice on replacing an image that needs the Docker API, or "" for any other image."""
     return _DOCKER_TOOL_ALTERNATIVES.get(image_base_name(image), "")
 

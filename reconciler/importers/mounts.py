@@ -12,16 +12,19 @@ from reconciler.importers.known_images import (
     POSTGRES_PRE_18_DATA_DIR,
     image_data_dir,
 )
-from reconciler.importers.placement import add_host_folder_block, should_keep_host_directory
-from reconciler.importers.writer import (
+from reconciler.importers.manifest_writer import (
     PLACEHOLDER_RE,
     ImportedService,
-    OutputBlock,
+    ManifestOutputBlock,
     OutputValue,
-    display_placeholders,
     looks_like_secret_variable,
+    replace_placeholders_with_readable_text,
     scalar_entries,
-    to_mill_name,
+    to_valid_mill_name,
+)
+from reconciler.importers.placement_constraints import (
+    add_host_folder_block,
+    should_keep_host_directory,
 )
 from reconciler.importers.yaml_loader import YamlMapping, YamlNode, YamlScalar
 
@@ -76,7 +79,7 @@ def assign_volume_names(services: list[ImportedService]) -> None:
             if mount.kind == "volume" and mount.source and _volume_key(mount) not in names:
                 has_prefix = re.match(rf"{label}([^a-z0-9]|$)", mount.source.replace("_", "-"))
                 name = _volume_key(mount) if has_prefix else f"{label}-{_volume_key(mount)}"
-                names[_volume_key(mount)] = to_mill_name(name, names.values())
+                names[_volume_key(mount)] = to_valid_mill_name(name, names.values())
 
 
 def _volume_key(mount: ComposeMount) -> str:
@@ -120,7 +123,7 @@ def mark_shared_volumes(services: list[ImportedService]) -> None:
                 )
 
 
-def _persistent_volumes(service: ImportedService) -> list[OutputBlock]:
+def _persistent_volumes(service: ImportedService) -> list[ManifestOutputBlock]:
     """Return the service's persistent `volume` blocks."""
     return [
         block
@@ -142,7 +145,8 @@ def convert_mounts(service: ImportedService) -> None:
         if not target.startswith("/") and not PLACEHOLDER_RE.match(target):
             service.block.add_todo(
                 "the mount "
-                f"{display_placeholders(mount.source)}:{display_placeholders(mount.target)} has no "
+                f"{replace_placeholders_with_readable_text(mount.source)}:"
+                f"{replace_placeholders_with_readable_text(mount.target)} has no "
                 "absolute "
                 "container path. Add a `volume` or a `file` for it."
             )
@@ -163,15 +167,18 @@ def convert_mounts(service: ImportedService) -> None:
             _convert_volume_mount(service, mount, target)
         elif mount.kind == "image":
             service.block.add_todo(
-                f"the image {display_placeholders(mount.source)} was mounted at {target}. Copy its "
+                f"the image {replace_placeholders_with_readable_text(mount.source)} was mounted at "
+                f"{target}. Copy its "
                 "files into this service's image with this Dockerfile line:\n  "
-                f"COPY --from={display_placeholders(mount.source)} /{mount.subpath} {target}"
+                f"COPY --from={replace_placeholders_with_readable_text(mount.source)} "
+                f"/{mount.subpath} {target}"
             )
         elif mount.kind in ("bind", "file"):
             _convert_bind_mount(service, mount, target, mounted_paths)
         else:
             service.block.add_todo(
-                f"the mount of type {display_placeholders(mount.kind)} at {target} is not "
+                f"the mount of type {replace_placeholders_with_readable_text(mount.kind)} at "
+                f"{target} is not "
                 "supported. "
                 "Replace it with a `volume` or a `file`."
             )
@@ -217,7 +224,7 @@ def _add_implicit_data_volume(service: ImportedService, mounted_paths: set[str])
     ):
         return
     names = service.project.volumes
-    name = names[f"{service.name}:{directory}"] = to_mill_name(
+    name = names[f"{service.name}:{directory}"] = to_valid_mill_name(
         f"{service.block.label}-data", names.values()
     )
     _add_persistent_volume(service, name, directory, read_only=False)
@@ -227,10 +234,11 @@ def _as_string_list(value: object) -> list[str]:
     return [str(item) for item in value] if isinstance(value, list | tuple) else []
 
 
-def add_tmpfs_options_todo(block: OutputBlock, path: str, options: str) -> None:
+def add_tmpfs_options_todo(block: ManifestOutputBlock, path: str, options: str) -> None:
     """Add a TODO comment that lists a tmpfs mount's options, because a manifest cannot set them."""
     block.add_todo(
-        f"the tmpfs {display_placeholders(path)} had {display_placeholders(options)}, which is not "
+        f"the tmpfs {replace_placeholders_with_readable_text(path)} had "
+        f"{replace_placeholders_with_readable_text(options)}, which is not "
         "converted: here its "
         "size is 64 MiB. If it needs more, use a `volume` with ephemeral = true."
     )
@@ -292,12 +300,12 @@ def _convert_volume_mount(service: ImportedService, mount: ComposeMount, target:
         _add_implicit_data_volume(service, set())
         return
     if not mount.source:
-        name = to_mill_name(
+        name = to_valid_mill_name(
             f"{service.block.label}-{posixpath.basename(target)}",
             (block.label for block in service.block.blocks if block.kind == "volume"),
         )
         service.block.blocks.append(
-            OutputBlock("volume", name, {"path": target, "ephemeral": True})
+            ManifestOutputBlock("volume", name, {"path": target, "ephemeral": True})
         )
         return
     name = project.volumes[_volume_key(mount)]
@@ -329,8 +337,8 @@ def _convert_volume_mount(service: ImportedService, mount: ComposeMount, target:
 
 def _add_persistent_volume(
     service: ImportedService, name: str, target: str, read_only: bool
-) -> OutputBlock:
-    block = OutputBlock("volume", name, {"path": target, "size": DEFAULT_VOLUME_SIZE})
+) -> ManifestOutputBlock:
+    block = ManifestOutputBlock("volume", name, {"path": target, "size": DEFAULT_VOLUME_SIZE})
     directory = image_data_dir(service.base)
     if (
         directory
@@ -372,7 +380,8 @@ def _convert_bind_mount(
         )
     elif _HOST_SYSTEM_PATH_RE.fullmatch(source):
         block.add_todo(
-            f"the host path {display_placeholders(source)} was mounted at {target}, but host "
+            f"the host path {replace_placeholders_with_readable_text(source)} was mounted at "
+            f"{target}, but host "
             "mounts are "
             "not supported."
         )
@@ -380,7 +389,8 @@ def _convert_bind_mount(
         _add_file_block(service, path, target, mount)
     elif service.get_yaml_node("build") is not None and _is_source_code_mount(service, path):
         block.add_comment(
-            f"{display_placeholders(source)} was mounted at {target} for live code editing. Here "
+            f"{replace_placeholders_with_readable_text(source)} was mounted at {target} for live "
+            "code editing. Here "
             "the code "
             "is part of the image."
         )
@@ -391,10 +401,11 @@ def _convert_bind_mount(
         and "." in posixpath.basename(source)
     ):
         block.add_todo(
-            f"could not read {display_placeholders(source)}, which was mounted at {target}. Put it "
+            f"could not read {replace_placeholders_with_readable_text(source)}, which was mounted "
+            f"at {target}. Put it "
             "next to "
             f'this file and add:\n  file "{target}" {{ from = '
-            f'"{posixpath.basename(display_placeholders(source))}" }}'
+            f'"{posixpath.basename(replace_placeholders_with_readable_text(source))}" }}'
         )
     elif _should_stay_on_host(service, mount, target):
         add_host_folder_block(service, source, target, read_only=mount.read_only)
@@ -440,8 +451,8 @@ def _is_source_code_mount(service: ImportedService, path: str) -> bool:
 
 def _add_file_block(service: ImportedService, path: str, target: str, mount: ComposeMount) -> None:
     text = service.project.beside.read_text(path) or ""
-    block = OutputBlock("file", target, _file_content_attributes(service, path))
-    for old, new in service.hosts.find_renamed_hosts(text):
+    block = ManifestOutputBlock("file", target, _file_content_attributes(service, path))
+    for old, new in service.hostname_map.find_renamed_hosts(text):
         block.add_todo(f"this file refers to {old}, which is now {new}. Update {path}.")
     if text.startswith("#!"):
         block.attributes["mode"] = "0555"
@@ -470,8 +481,8 @@ def _add_inline_file_block(service: ImportedService, mount: ComposeMount, target
     content = service.project.secrets.extract_passwords(
         service.block.label, mount.content, mount.location
     )
-    block = OutputBlock("file", target, {"content": content})
-    for old, new in service.hosts.find_renamed_hosts(content):
+    block = ManifestOutputBlock("file", target, {"content": content})
+    for old, new in service.hostname_map.find_renamed_hosts(content):
         block.add_todo(f"this file refers to {old}, which is now {new}. Update its content.")
     if re.fullmatch(r"0?[0-7]{3}", mount.mode):
         block.attributes["mode"] = f"0{mount.mode[-3:]}"
@@ -519,10 +530,11 @@ def _convert_data_directory(service: ImportedService, mount: ComposeMount, targe
     volume_key = f"bind:{mount.source}"
     if volume_key not in project.volumes:
         name = f"{service.block.label}-{posixpath.basename(target) or 'data'}"
-        project.volumes[volume_key] = to_mill_name(name, project.volumes.values())
+        project.volumes[volume_key] = to_valid_mill_name(name, project.volumes.values())
     block = _add_persistent_volume(service, project.volumes[volume_key], target, mount.read_only)
     prefix = (
-        f"this was the host directory {display_placeholders(mount.source)}. If it contains data, "
+        "this was the host directory "
+        f"{replace_placeholders_with_readable_text(mount.source)}. If it contains data, "
     )
     if service.known.port in DATASTORE_PORTS:
         block.add_todo(
@@ -532,7 +544,8 @@ def _convert_data_directory(service: ImportedService, mount: ComposeMount, targe
     else:
         block.add_todo(
             f"{prefix}copy it once the service is running:\n  mill cp "
-            f"{display_placeholders(mount.source).rstrip('/')}/. {service.block.label}:{target}"
+            f"{replace_placeholders_with_readable_text(mount.source).rstrip('/')}/. "
+            f"{service.block.label}:{target}"
         )
 
 
@@ -555,7 +568,7 @@ def _convert_config_or_secret(
     declared = service.project.top.get(kind, YamlMapping()).entries.get(name)
     origin = scalar_entries(declared) if isinstance(declared, YamlMapping) else {}
     path = origin.get("file", "").removeprefix("./")
-    block = OutputBlock("file", target)
+    block = ManifestOutputBlock("file", target)
     if kind == "secrets":
         placeholders, secrets, label = (
             service.project.declared,

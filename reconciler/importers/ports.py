@@ -9,17 +9,22 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from reconciler.importers import coolify
-from reconciler.importers.container import parse_dotenv
+from reconciler.importers.compose_container_settings import parse_dotenv
 from reconciler.importers.known_images import (
     DATASTORE_PORTS,
     DEBUGGER_PORTS,
     NON_HTTP_PORTS,
     lookup_image_defaults,
 )
+from reconciler.importers.manifest_writer import (
+    PLACEHOLDER_RE,
+    ImportedService,
+    ManifestOutputBlock,
+    scalar_entries,
+)
 from reconciler.importers.mounts import MAX_FILES_PER_DIRECTORY, read_mounts, runs_database_client
-from reconciler.importers.writer import PLACEHOLDER_RE, ImportedService, OutputBlock, scalar_entries
 from reconciler.importers.yaml_loader import YamlMapping, YamlScalar, as_mapping, scalar_text
-from reconciler.language.limits import parse_duration_ms
+from reconciler.language.name_and_size_limits import parse_duration_ms
 
 _TRAEFIK_HOST_RULE_RE = re.compile(r"Host\(([^)]*)\)")
 _TRAEFIK_PATH_RULE_RE = re.compile(r"PathPrefix\([`'\"]([^`'\"]+)[`'\"]\)")
@@ -109,7 +114,7 @@ def find_upstream_services(service: ImportedService) -> list[tuple[str, int]]:
 
     Host names are searched for in its environment, command and mounted files.
     """
-    hosts = service.hosts
+    hosts = service.hostname_map
     references = [
         reference
         for key, value in service.variables.items()
@@ -330,7 +335,7 @@ def _add_listen_block(service: ImportedService, published_port: PublishedPort) -
             f"public port for {published_port.protocol} {published_port.container_port}."
         )
         return
-    block = OutputBlock("listen", published_port.protocol, {"port": host_port})
+    block = ManifestOutputBlock("listen", published_port.protocol, {"port": host_port})
     if service.ports and published_port.container_port != service.ports[0]:
         block.attributes["to"] = published_port.container_port
     service.block.blocks.append(block)
@@ -397,7 +402,7 @@ def _add_routes(
         )
     if host_paths and main_port:
         for (host, path), port in host_paths.items():
-            route = OutputBlock("route", host, {"path": path} if path != "/" else {})
+            route = ManifestOutputBlock("route", host, {"path": path} if path != "/" else {})
             if port not in (0, main_port):
                 route.attributes["port"] = port
             route.attributes["websocket"] = True
@@ -482,7 +487,7 @@ _CONVERTED_MIDDLEWARE_OPTIONS = {
 
 
 def apply_traefik_middlewares(
-    service: ImportedService, route: OutputBlock, labels: Mapping[str, str]
+    service: ImportedService, route: ManifestOutputBlock, labels: Mapping[str, str]
 ) -> None:
     """Convert a service's Traefik middleware labels to the attributes of a `route` block.
 
@@ -531,7 +536,7 @@ def _referenced_middlewares(
 
 
 def _apply_middleware(
-    service: ImportedService, route: OutputBlock, name: str, options: Mapping[str, str]
+    service: ImportedService, route: ManifestOutputBlock, name: str, options: Mapping[str, str]
 ) -> None:
     fields: dict[str, dict[str, str]] = {"headers": {}, "request_headers": {}}
     for key, value in options.items():
@@ -567,7 +572,9 @@ def _apply_middleware(
         if kind not in _CONVERTED_MIDDLEWARE_OPTIONS or rest in _CONVERTED_MIDDLEWARE_OPTIONS[kind]:
             service.used_labels.add(f"traefik.http.middlewares.{name}.{key}")
     route.blocks += [
-        OutputBlock(kind, attributes=dict(headers)) for kind, headers in fields.items() if headers
+        ManifestOutputBlock(kind, attributes=dict(headers))
+        for kind, headers in fields.items()
+        if headers
     ]
 
 

@@ -6,7 +6,7 @@ import re
 from typing import NamedTuple
 
 from reconciler.errors import redact_url
-from reconciler.language.source import quote_for_message
+from reconciler.language.source_text_and_errors import quote_for_message
 
 # How to restore the dumps made by the standard tools of common databases.
 

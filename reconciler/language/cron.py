@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from functools import cache
 
-from reconciler.language import suggestions
-from reconciler.language.source import quote_for_message
-from reconciler.language.symbols import ReadCursor
-from reconciler.language.syntax import SyntaxValue
-from reconciler.language.values import InvalidValueError, read_string
+from reconciler.language import error_suggestions
+from reconciler.language.source_text_and_errors import quote_for_message
+from reconciler.language.symbol_table import ManifestReadCursor
+from reconciler.language.syntax_tree import SyntaxValue
+from reconciler.language.value_parsers import InvalidValueError, read_string
 
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _WEEKDAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
@@ -36,7 +36,7 @@ _TIMEZONE_RE = re.compile(r"[A-Za-z][A-Za-z0-9_+-]{0,31}(/[A-Za-z0-9_+-]{1,31}){
 _CRON_HINT = 'write MINUTE HOUR DAY MONTH WEEKDAY, such as "0 3 * * *" for every day at 03:00'
 
 
-def read_schedule(cursor: ReadCursor, value: SyntaxValue) -> str:
+def read_schedule(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
     """Read a cron expression and normalize it: lower case, single spaces, macros such as `@daily`
     expanded.
     """
@@ -114,7 +114,7 @@ def _parse_month(token: str, names: tuple[str, ...]) -> int:
     return names.index(token) + 1 if token in names else int(token)
 
 
-def read_timezone(cursor: ReadCursor, value: SyntaxValue) -> str:
+def read_timezone(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
     """Read an IANA time zone name. If the host has no time zone database, accept any well-formed
     name.
     """
@@ -123,7 +123,7 @@ def read_timezone(cursor: ReadCursor, value: SyntaxValue) -> str:
     return raw
 
 
-def check_timezone(raw: str, offset: int = 0, cursor: ReadCursor | None = None) -> None:
+def check_timezone(raw: str, offset: int = 0, cursor: ManifestReadCursor | None = None) -> None:
     """Raise InvalidValueError, located at `offset`, unless `raw` names a time zone."""
     zones = _available_timezones()
     if raw in zones or (not zones and _TIMEZONE_RE.fullmatch(raw)):
@@ -131,7 +131,7 @@ def check_timezone(raw: str, offset: int = 0, cursor: ReadCursor | None = None) 
     raise InvalidValueError(
         offset,
         f'must be a time zone such as "UTC" or "Europe/Berlin", not {quote_for_message(raw)}',
-        suggestions.suggest_timezone(raw, zones)
+        error_suggestions.suggest_timezone(raw, zones)
         or (cursor.symbols.suggest_similar_name(raw, zones) if cursor else ""),
     )
 

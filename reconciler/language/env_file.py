@@ -13,21 +13,21 @@ from collections.abc import Iterable
 from difflib import get_close_matches
 from typing import NamedTuple
 
-from reconciler.language.limits import RESERVED_ENV_VARS
+from reconciler.language.name_and_size_limits import RESERVED_ENV_VARS
 from reconciler.language.scanner import REFERENCE_PATTERN
-from reconciler.language.source import (
+from reconciler.language.source_text_and_errors import (
     DiagnosticError,
     SourceText,
     UnreadableFileError,
     decode_source,
     quote_for_message,
 )
-from reconciler.language.spec import EnvVar, Template, TemplatePart, Text
-from reconciler.language.symbols import ReadCursor
-from reconciler.language.syntax import Items, SyntaxValue, try_parse_reference
-from reconciler.language.values import (
+from reconciler.language.spec import EnvVar, LiteralTextPart, Template, TemplatePart
+from reconciler.language.symbol_table import ManifestReadCursor
+from reconciler.language.syntax_tree import ListLiteral, SyntaxValue, try_parse_reference
+from reconciler.language.value_parsers import (
     InvalidValueError,
-    normalize_template,
+    normalize_string_template,
     read_string,
     resolve_reference,
 )
@@ -49,13 +49,13 @@ _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "\\": "\\", "$": "$"}
 _LITERAL_VALUE_HINT = "use single quotes for a literal value: NAME='text'"
 
 
-def read_env_files(cursor: ReadCursor, value: SyntaxValue) -> tuple[EnvVar, ...]:
+def read_env_files(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[EnvVar, ...]:
     """Read variables from one or more env files, sorted by name.
 
     Later files override earlier ones.
     """
     variables: dict[str, EnvVar] = {}
-    items = value.items if isinstance(value, Items) else (value,)
+    items = value.items if isinstance(value, ListLiteral) else (value,)
     for item in items[:MAX_ENV_FILES]:
         path, data = read_referenced_file(cursor, item)
         try:
@@ -70,7 +70,7 @@ def read_env_files(cursor: ReadCursor, value: SyntaxValue) -> tuple[EnvVar, ...]
 class _EnvFileParser:
     """A parser for one env file. It reports each invalid line and continues."""
 
-    def __init__(self, cursor: ReadCursor) -> None:
+    def __init__(self, cursor: ManifestReadCursor) -> None:
         self._cursor = cursor._replace(prefix="")
         self._text = cursor.source.text
         self._variables: dict[str, EnvVar] = {}
@@ -125,11 +125,11 @@ class _EnvFileParser:
         self._cursor.record_field_position(f"env.{key}", assignment.start(1))
         child_cursor = self._cursor.enter_block(f"env.{key}")
         parts = (
-            (Text(raw.replace("\\'", "'")),)
+            (LiteralTextPart(raw.replace("\\'", "'")),)
             if quote == "'"
             else self._expand_value(child_cursor, raw, start + (quote == '"'), escapes=quote == '"')
         )
-        self._variables[key] = EnvVar(key, normalize_template(parts))
+        self._variables[key] = EnvVar(key, normalize_string_template(parts))
         return end + 1
 
     def _diagnose_malformed_line(self, offset: int) -> DiagnosticError:
@@ -158,29 +158,31 @@ class _EnvFileParser:
         newline = self._text.find("\n", offset)
         return len(self._text) if newline < 0 else newline
 
-    def _expand_value(self, cursor: ReadCursor, raw: str, start: int, *, escapes: bool) -> Template:
+    def _expand_value(
+        self, cursor: ManifestReadCursor, raw: str, start: int, *, escapes: bool
+    ) -> Template:
         parts: list[TemplatePart] = []
         last = 0
         for token in _SUBSTITUTION_RE.finditer(raw):
             if token.lastgroup == "escape" and not escapes:
                 continue
-            parts.append(Text(raw[last : token.start()]))
+            parts.append(LiteralTextPart(raw[last : token.start()]))
             last = token.end()
             if token.lastgroup == "escape":
-                parts.append(Text(_ESCAPES.get(token[0][1], token[0])))
+                parts.append(LiteralTextPart(_ESCAPES.get(token[0][1], token[0])))
             else:
                 parts += self._resolve_reference(cursor, token[0], start + token.start())
-        return (*parts, Text(raw[last:]))
+        return (*parts, LiteralTextPart(raw[last:]))
 
-    def _resolve_reference(self, cursor: ReadCursor, token: str, offset: int) -> Template:
+    def _resolve_reference(self, cursor: ManifestReadCursor, token: str, offset: int) -> Template:
         reference = try_parse_reference(token, offset)
         if reference is not None:
             return resolve_reference(cursor, reference)
         name = token.strip("${}")
         if name in self._variables and token in (f"${name}", f"${{{name}}}"):
             value = self._variables[name].value
-            cursor.count_expanded_size(
-                sum(len(part.text) for part in value if isinstance(part, Text)), offset
+            cursor.enforce_expanded_size_limit(
+                sum(len(part.text) for part in value if isinstance(part, LiteralTextPart)), offset
             )
             return value
         if token == "$$":  # noqa: S105
@@ -216,7 +218,7 @@ class MissingFileReason(NamedTuple):
     hint: str = ""
 
 
-def resolve_referenced_path(cursor: ReadCursor, value: SyntaxValue) -> str:
+def resolve_referenced_path(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
     """Resolve a file reference to a path. Raises InvalidValueError if it is outside the manifest's
     directory.
     """
@@ -250,7 +252,7 @@ def resolve_referenced_path(cursor: ReadCursor, value: SyntaxValue) -> str:
     return posixpath.join(posixpath.dirname(cursor.source.file), normalized)
 
 
-def read_referenced_file(cursor: ReadCursor, value: SyntaxValue) -> tuple[str, bytes]:
+def read_referenced_file(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[str, bytes]:
     """Return the path and content of a referenced file. Raises DiagnosticError if it is missing."""
     path = resolve_referenced_path(cursor, value)
     symbols = cursor.symbols
@@ -258,7 +260,7 @@ def read_referenced_file(cursor: ReadCursor, value: SyntaxValue) -> tuple[str, b
     if data is None:
         missing = symbols.missing_files.get(path) or describe_missing_file(path, ())
         raise DiagnosticError(value.start, *missing)
-    cursor.count_expanded_size(len(data), value.start)
+    cursor.enforce_expanded_size_limit(len(data), value.start)
     return path, data
 
 
@@ -278,7 +280,9 @@ def describe_missing_file(path: str, available: Iterable[str]) -> MissingFileRea
     )
 
 
-def cursor_for_referenced_file(cursor: ReadCursor, path: str, source: SourceText) -> ReadCursor:
+def cursor_for_referenced_file(
+    cursor: ManifestReadCursor, path: str, source: SourceText
+) -> ManifestReadCursor:
     """Return a reading context for a file that the manifest refers to, such as an env file.
 
     Errors are then reported at positions in that file.

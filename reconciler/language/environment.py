@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.routes import normalize_host
-from reconciler.language.source import Problem
+from reconciler.language.source_text_and_errors import Problem
 from reconciler.language.spec import EnvironmentAlias, HeaderField, Manifest, Route, Workload
 from reconciler.language.spec_rewriter import SpecRewriter, WorkloadT, redirects_to_other_host
 from reconciler.language.suffixed_names import environment_secret_name, matches_any_pattern

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import re
 
-from reconciler.language.limits import NAME_RE
-from reconciler.language.source import quote_for_message
-from reconciler.language.spec import AddressRef, ForwardAuthTarget, Text
-from reconciler.language.symbols import ReadCursor
-from reconciler.language.syntax import SyntaxValue
-from reconciler.language.values import InvalidValueError, read_string_list, read_template
+from reconciler.language.name_and_size_limits import NAME_RE
+from reconciler.language.source_text_and_errors import quote_for_message
+from reconciler.language.spec import ForwardAuthTarget, LiteralTextPart, ServiceAddressRef
+from reconciler.language.symbol_table import ManifestReadCursor
+from reconciler.language.syntax_tree import SyntaxValue
+from reconciler.language.value_parsers import (
+    InvalidValueError,
+    read_string_list,
+    read_string_template,
+)
 
 MAX_PREFIX_CHARS = 1_024
 MAX_AUTH_HEADERS = 32
@@ -26,14 +30,14 @@ _RESERVED_HEADER_RE = re.compile(
 """Headers that the request or its check needs, so they cannot be removed before the check."""
 
 
-def read_forward_auth(cursor: ReadCursor, value: SyntaxValue) -> str:
+def read_forward_auth(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
     """Read the URL of an authentication service, and normalize it to `http://NAME.mill/PREFIX`."""
-    template = read_template(cursor, value)
+    template = read_string_template(cursor, value)
     url = ""
     for part in template:
-        if isinstance(part, Text):
+        if isinstance(part, LiteralTextPart):
             url += part.text
-        elif isinstance(part, AddressRef) and url == "http://":
+        elif isinstance(part, ServiceAddressRef) and url == "http://":
             url += f"{part.service}.mill"
         else:
             raise InvalidValueError(
@@ -53,12 +57,12 @@ def read_forward_auth(cursor: ReadCursor, value: SyntaxValue) -> str:
             f"has an invalid path: {quote_for_message(prefix)}",
             f"use at most {MAX_PREFIX_CHARS} characters, and percent-encode special ones as %XX",
         )
-    if not any(isinstance(part, AddressRef) for part in template):
-        cursor.symbols.addresses.append(cursor.create_name_usage(match["service"], value.start))
+    if not any(isinstance(part, ServiceAddressRef) for part in template):
+        cursor.symbols.addresses.append(cursor.create_name_reference(match["service"], value.start))
     return ForwardAuthTarget(match["service"], prefix).url
 
 
-def read_auth_headers(cursor: ReadCursor, value: SyntaxValue) -> tuple[str, ...]:
+def read_auth_headers(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[str, ...]:
     """Read a route's `auth_headers`: the request headers that only its authentication service may
     set.
 

@@ -10,14 +10,18 @@ from typing import Literal
 
 import msgspec
 
-from reconciler.compat import DataFormatRequirement
-from reconciler.compat import min_data_format_version_for as needed
-from reconciler.language.blocks import read_alarm, validate_block_name
 from reconciler.language.env_file import MissingFileReason
+from reconciler.language.nested_blocks import read_alarm_block, validate_block_name
 from reconciler.language.schema import read_block_label
 from reconciler.language.secret_blocks import SecretDeclaration, read_secret_blocks
+from reconciler.language.service_and_task_blocks import (
+    manifest_field_name,
+    read_port,
+    read_service_block,
+    read_task_block,
+)
 from reconciler.language.sops_file import SopsFile
-from reconciler.language.source import (
+from reconciler.language.source_text_and_errors import (
     DiagnosticError,
     InvalidManifestError,
     Problem,
@@ -25,16 +29,16 @@ from reconciler.language.source import (
     quote_for_message,
 )
 from reconciler.language.spec import AlarmSpec, Manifest, ServiceSpec, TaskSpec, Workload
-from reconciler.language.symbols import (
+from reconciler.language.symbol_table import (
     BlockDeclaration,
+    ExclusiveResourceUse,
     FileOffset,
-    NameUsage,
-    ReadCursor,
-    ResourceClaim,
+    ManifestReadCursor,
+    NameReference,
     SymbolTable,
 )
-from reconciler.language.syntax import Attribute, Block
-from reconciler.language.toplevel import (
+from reconciler.language.syntax_tree import Attribute, Block
+from reconciler.language.top_level_blocks import (
     MANIFEST_SUFFIX,
     MAX_VARIABLES,
     SyntaxTreeCache,
@@ -44,12 +48,8 @@ from reconciler.language.toplevel import (
     find_referenced_files,
     parse_manifest_files,
 )
-from reconciler.language.workloads import (
-    manifest_field_name,
-    read_port,
-    read_service_block,
-    read_task_block,
-)
+from reconciler.versioned_structs import DataFormatRequirement
+from reconciler.versioned_structs import min_data_format_version_for as needed
 
 MAX_SERVICES = 1_000
 MAX_TASKS = 1_000
@@ -197,7 +197,7 @@ def _declare_blocks(symbols: SymbolTable, blocks: list[TopLevelBlock]) -> None:
             cursor.report_error(diagnostic)
 
 
-def _declare_block(cursor: ReadCursor, block: Block) -> None:
+def _declare_block(cursor: ManifestReadCursor, block: Block) -> None:
     label = block.labels[0]
     name = read_block_label(cursor, label)
     validate_block_name(name, label, f"a{'n' * (block.kind == 'alarm')} {block.kind}")
@@ -218,7 +218,7 @@ def _declare_block(cursor: ReadCursor, block: Block) -> None:
     cursor.symbols.field_offsets.setdefault(name, {})[""] = location
 
 
-def _peek_port(cursor: ReadCursor, block: Block) -> int | None:
+def _peek_port(cursor: ManifestReadCursor, block: Block) -> int | None:
     """Read a block's port early, for address references. Return -1 if invalid; the error is
     reported later.
     """
@@ -249,7 +249,7 @@ def _read_blocks(symbols: SymbolTable, blocks: list[TopLevelBlock]) -> Manifest:
             if task is not None and name:
                 tasks.append(task)
         elif block.kind == "alarm":
-            alarm = read_alarm(block_cursor, block)
+            alarm = read_alarm_block(block_cursor, block)
             if alarm is not None and name:
                 alarms.append(alarm)
     return Manifest(
@@ -264,7 +264,7 @@ def _build_result(symbols: SymbolTable, manifest: Manifest) -> ManifestReadResul
         source = symbols.sources[location.file]
         return SourcePosition(source.file, *source.line_and_column(location.offset))
 
-    def reference(kind: Literal["secret", "service"], usage: NameUsage) -> ManifestReference:
+    def reference(kind: Literal["secret", "service"], usage: NameReference) -> ManifestReference:
         return ManifestReference(
             kind, usage.owner, usage.name, usage.field, position(usage.location)
         )
@@ -283,7 +283,7 @@ def _build_result(symbols: SymbolTable, manifest: Manifest) -> ManifestReadResul
     )
 
 
-def warm() -> None:
+def warm_parser_cache() -> None:
     """Parse a small manifest so that the grammar's tables are cached on disk for all processes.
 
     python-hcl2 writes the cache next to its own code, during the first parse by a user with write
@@ -342,7 +342,7 @@ def _available_services_hint(others: list[str]) -> str:
 
 def _check_cycles(symbols: SymbolTable) -> None:
     """Report each dependency cycle once, as `a → b → a`, at the dependency that closes it."""
-    edges: dict[str, list[NameUsage]] = {}
+    edges: dict[str, list[NameReference]] = {}
     for usage in symbols.dependencies:
         edges.setdefault(usage.owner, []).append(usage)
     visited: set[str] = set()
@@ -351,7 +351,7 @@ def _check_cycles(symbols: SymbolTable) -> None:
 
 
 def _report_cycles_from(
-    symbols: SymbolTable, edges: Mapping[str, list[NameUsage]], start: str, visited: set[str]
+    symbols: SymbolTable, edges: Mapping[str, list[NameReference]], start: str, visited: set[str]
 ) -> None:
     """Search depth-first for cycles. The search is iterative, because a chain may have 1,000
     services.
@@ -408,9 +408,9 @@ def _check_addresses(symbols: SymbolTable) -> None:
 
 
 def _check_duplicate_claims(
-    symbols: SymbolTable, claims: Iterable[ResourceClaim], subject_format: str
+    symbols: SymbolTable, claims: Iterable[ExclusiveResourceUse], subject_format: str
 ) -> None:
-    first_claims: dict[tuple[str, ...], ResourceClaim] = {}
+    first_claims: dict[tuple[str, ...], ExclusiveResourceUse] = {}
     for claim in sorted(claims, key=lambda claim: claim.location):
         existing = first_claims.setdefault(claim.resource, claim)
         if existing is not claim:
@@ -424,7 +424,7 @@ def _check_duplicate_claims(
 
 def _check_certificates(symbols: SymbolTable) -> None:
     """Check that all routes of a host that set a certificate use the same one."""
-    first_claims: dict[str, ResourceClaim] = {}
+    first_claims: dict[str, ExclusiveResourceUse] = {}
     for claim in sorted(symbols.certificates, key=lambda claim: claim.location):
         host, name = claim.resource
         existing = first_claims.setdefault(host, claim)
@@ -441,7 +441,7 @@ def _check_volumes(symbols: SymbolTable) -> None:
     """Check that a volume used by several workloads is marked `shared` and has the same size in
     each.
     """
-    first_claims: dict[str, ResourceClaim] = {}
+    first_claims: dict[str, ExclusiveResourceUse] = {}
     for claim in sorted(symbols.volumes, key=lambda claim: claim.location):
         name, size, shared = claim.resource
         existing = first_claims.setdefault(name, claim)

@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from reconciler.language import render, suggestions
+from reconciler.language import error_suggestions, value_formatting
 from reconciler.language.env_file import read_referenced_file
 from reconciler.language.forward_auth import read_auth_headers, read_forward_auth
-from reconciler.language.limits import NAME_RE, parse_request_rate
+from reconciler.language.name_and_size_limits import NAME_RE, parse_request_rate
 from reconciler.language.schema import (
     AttributeSchema,
     BlockContents,
@@ -25,21 +25,21 @@ from reconciler.language.schema import (
     read_block_label,
     read_nested_block,
 )
-from reconciler.language.source import DiagnosticError, quote_for_message
-from reconciler.language.spec import HeaderField, Listen, Route, TrafficShare
-from reconciler.language.symbols import ReadCursor, ResourceClaim
-from reconciler.language.syntax import Attribute, Block, SyntaxValue
-from reconciler.language.values import (
+from reconciler.language.source_text_and_errors import DiagnosticError, quote_for_message
+from reconciler.language.spec import HeaderField, ListenPortSpec, Route, TrafficSplitShare
+from reconciler.language.symbol_table import ExclusiveResourceUse, ManifestReadCursor
+from reconciler.language.syntax_tree import Attribute, Block, SyntaxValue
+from reconciler.language.value_parsers import (
     InvalidValueError,
-    choice_reader,
-    integer_reader,
+    make_choice_parser,
+    make_integer_parser,
+    make_size_parser,
     read_bool,
     read_duration_ms,
     read_printable_line,
     read_secret_name,
     read_string,
     read_string_list,
-    size_reader,
     whitespace_hint,
 )
 
@@ -54,7 +54,7 @@ def normalize_host(raw: str) -> tuple[str, str]:
     """
     hostname = raw.lower()
     if hostname != hostname.strip():
-        return "", f"write {suggestions.suggest_trimmed(raw)}"
+        return "", f"write {error_suggestions.suggest_without_whitespace(raw)}"
     if hostname == "*":
         return hostname, ""
     if "://" in hostname or "/" in hostname:
@@ -87,7 +87,7 @@ def _to_punycode(raw: str) -> str:
         return ""
 
 
-def read_route_path(cursor: ReadCursor, value: SyntaxValue) -> str:
+def read_route_path(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
     """Read a path prefix that matches whole segments. `/api/` is normalized to `/api`."""
     path = read_string(cursor, value)
     if path_error := url_path_error(path):
@@ -117,7 +117,7 @@ def url_path_error(path: str) -> tuple[str, str] | None:
     return None
 
 
-def read_health_path(cursor: ReadCursor, value: SyntaxValue) -> str:
+def read_health_path(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
     """Read the path that a health probe requests, which may include a query."""
     path = read_string(cursor, value)
     if not path.startswith("/"):
@@ -135,17 +135,17 @@ def read_health_path(cursor: ReadCursor, value: SyntaxValue) -> str:
 
 
 _SPLIT_EXAMPLE = "for example: split { web-next = 10 }"
-_read_percent = integer_reader(1, 100)
+_read_percent = make_integer_parser(1, 100)
 
 
-def read_split_block(cursor: ReadCursor, block: Block) -> tuple[TrafficShare, ...]:
+def read_split_block(cursor: ManifestReadCursor, block: Block) -> tuple[TrafficSplitShare, ...]:
     """Read a route's `split` block: the percentage of traffic to send to each other service.
 
     The shares are sorted by service name. The route's own service gets the remainder.
     """
-    shares: dict[str, TrafficShare] = {}
+    shares: dict[str, TrafficSplitShare] = {}
     for item in iter_attributes(cursor, block, _SPLIT_EXAMPLE):
-        with cursor.collecting_errors():
+        with cursor.catch_and_record_errors():
             name = item.name.strip('"')
             if not NAME_RE.fullmatch(name):
                 raise DiagnosticError(
@@ -163,8 +163,8 @@ def read_split_block(cursor: ReadCursor, block: Block) -> tuple[TrafficShare, ..
                 )
             cursor.record_field_position(f"split.{name}", item.start)
             child_cursor = cursor.enter_block(f"split.{name}")
-            cursor.symbols.addresses.append(child_cursor.create_name_usage(name, item.start))
-            shares[name] = TrafficShare(
+            cursor.symbols.addresses.append(child_cursor.create_name_reference(name, item.start))
+            shares[name] = TrafficSplitShare(
                 name, read_attribute_value(child_cursor, item, _read_percent, "10")
             )
     if sum(share.percent for share in shares.values()) > 100:
@@ -176,7 +176,7 @@ def read_split_block(cursor: ReadCursor, block: Block) -> tuple[TrafficShare, ..
     return tuple(shares[name] for name in sorted(shares))
 
 
-def render_traffic_split(shares: tuple[TrafficShare, ...]) -> dict[str, str]:
+def render_traffic_split(shares: tuple[TrafficSplitShare, ...]) -> dict[str, str]:
     rendered = ", ".join(f"{share.service} {share.percent}%" for share in shares)
     return {"split": f"split ({rendered})"} if rendered else {}
 
@@ -212,7 +212,7 @@ def parse_redirect_target(raw: str) -> RedirectTarget | None:
     return RedirectTarget(*(match[part] or "" for part in ("scheme", "host", "port", "path")))
 
 
-def read_redirect(cursor: ReadCursor, value: SyntaxValue) -> str:
+def read_redirect(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
     """Read a redirect target (a host, URL or path) and normalize it."""
     raw = read_string(cursor, value)
     target = parse_redirect_target(raw)
@@ -262,7 +262,7 @@ REDIRECT_ROUTE_ATTRIBUTES = frozenset(
 """The attributes allowed on a redirecting route, whose requests never reach the service."""
 
 
-def read_allowed_networks(cursor: ReadCursor, value: SyntaxValue) -> tuple[str, ...]:
+def read_allowed_networks(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[str, ...]:
     """Read a list of IP addresses and CIDR ranges, normalized and sorted."""
     networks: set[str] = set()
     for raw, item in read_string_list(cursor, value):
@@ -291,7 +291,7 @@ def _suggest_network(raw: str) -> str:
         return ""
 
 
-def read_rate_limit(cursor: ReadCursor, value: SyntaxValue) -> str:
+def read_rate_limit(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
     """Read a request rate and normalize it to its shortest form: `10/s`, `100/10s`, `300/m`."""
     raw = read_string(cursor, value)
     rate = parse_request_rate(raw)
@@ -302,18 +302,18 @@ def read_rate_limit(cursor: ReadCursor, value: SyntaxValue) -> str:
             f'must be a request rate such as "10/s" or "100/10s", not {quote_for_message(raw)}',
             f'write "{loose_match[1]}/{loose_match[2]}"' if loose_match else "",
         )
-    period = render.format_duration(rate.per_ms)
+    period = value_formatting.format_duration(rate.per_ms)
     return f"{rate.requests}/{period.removeprefix('1') if len(period) == 2 else period}"
 
 
-def read_headers_block(cursor: ReadCursor, block: Block) -> tuple[HeaderField, ...]:
+def read_headers_block(cursor: ManifestReadCursor, block: Block) -> tuple[HeaderField, ...]:
     """Read a route's block of HTTP headers to set, with the names lower-cased and sorted.
 
     An empty value means that the header is removed.
     """
     headers: dict[str, HeaderField] = {}
     for item in iter_attributes(cursor, block, _HEADER_EXAMPLE):
-        with cursor.collecting_errors():
+        with cursor.catch_and_record_errors():
             name = item.name.strip('"').lower()
             _check_header_name(item, name, headers)
             cursor.record_field_position(f"{block.kind}.{name}", item.start)
@@ -348,7 +348,7 @@ def _check_header_name(item: Attribute, name: str, headers: dict[str, HeaderFiel
         raise DiagnosticError(item.start, f"duplicate header `{name}`", "remove one of them")
 
 
-def _read_header_value(cursor: ReadCursor, value: SyntaxValue) -> str:
+def _read_header_value(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
     return read_printable_line(cursor, value).strip()
 
 
@@ -364,10 +364,10 @@ def render_headers(kind: str, headers: tuple[HeaderField, ...]) -> dict[str, str
 
 
 def check_route_attribute_conflicts(
-    cursor: ReadCursor, hostname: str, contents: BlockContents
+    cursor: ManifestReadCursor, hostname: str, contents: BlockContents
 ) -> None:
     """Report route attributes that contradict each other or have no effect together."""
-    if contents.has("redirect"):
+    if contents.has_attribute_or_block("redirect"):
         if _is_redirect_loop(hostname, contents):
             cursor.report_error(
                 DiagnosticError(
@@ -393,7 +393,9 @@ def check_route_attribute_conflicts(
                 'add redirect = "app.example.com", or remove `permanent`',
             )
         )
-    if contents.has("auth_headers") and not contents.has("forward_auth"):
+    if contents.has_attribute_or_block("auth_headers") and not contents.has_attribute_or_block(
+        "forward_auth"
+    ):
         cursor.report_error(
             DiagnosticError(
                 contents.offsets["auth_headers"],
@@ -401,7 +403,7 @@ def check_route_attribute_conflicts(
                 'add forward_auth = "http://${service.NAME.address}/PATH", or remove it',
             )
         )
-    if contents.has("max_body") and contents.values.get("protocol") == "grpc":
+    if contents.has_attribute_or_block("max_body") and contents.values.get("protocol") == "grpc":
         cursor.report_error(
             DiagnosticError(
                 contents.offsets["max_body"],
@@ -435,7 +437,7 @@ _MAX_PAGE_EXCERPT_CHARS = 60
 _PAGE_FILE_RE = re.compile(r"[\w./-]+\.(?:html?|txt)")
 
 
-def read_page_content(cursor: ReadCursor, value: SyntaxValue) -> str:
+def read_maintenance_page_content(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
     """Read the content of a route's maintenance or error page.
 
     The value is inline text, or the name of a file if it ends in .html or .txt.
@@ -462,7 +464,7 @@ def read_page_content(cursor: ReadCursor, value: SyntaxValue) -> str:
     return content
 
 
-def is_page_file_reference(cursor: ReadCursor, value: SyntaxValue) -> bool:
+def is_maintenance_page_file_reference(cursor: ManifestReadCursor, value: SyntaxValue) -> bool:
     """Return True if a route's `maintenance` or `error_page` value is a file name rather than
     inline text.
     """
@@ -472,7 +474,7 @@ def is_page_file_reference(cursor: ReadCursor, value: SyntaxValue) -> bool:
         return False
 
 
-def render_page_summary(content: str) -> str:
+def summarize_maintenance_page(content: str) -> str:
     """Format a route's maintenance or error page for display in a deploy plan.
 
     A long page is shown as an excerpt with its size and hash.
@@ -487,7 +489,7 @@ def render_page_summary(content: str) -> str:
     )
 
 
-def _read_tls_secret(cursor: ReadCursor, value: SyntaxValue) -> str:
+def _read_tls_secret(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
     """Read the common name of a certificate and key pair: `app` for the secrets `app.crt` and
     `app.key`.
     """
@@ -506,37 +508,57 @@ ROUTE_SCHEMA = BlockSchema(
     "`route`",
     {
         "path": AttributeSchema("path", read_route_path, '"/api"'),
-        "port": AttributeSchema("port", integer_reader(1, 65535, suggestions.suggest_port), "9001"),
-        "websocket": AttributeSchema("websocket", read_bool, "true", render.format_bool),
-        "strip_prefix": AttributeSchema("strip_prefix", read_bool, "true", render.format_bool),
-        "tls": AttributeSchema("tls", read_bool, "true", render.format_bool),
+        "port": AttributeSchema(
+            "port", make_integer_parser(1, 65535, error_suggestions.suggest_port), "9001"
+        ),
+        "websocket": AttributeSchema("websocket", read_bool, "true", value_formatting.format_bool),
+        "strip_prefix": AttributeSchema(
+            "strip_prefix", read_bool, "true", value_formatting.format_bool
+        ),
+        "tls": AttributeSchema("tls", read_bool, "true", value_formatting.format_bool),
         "tls_secret": AttributeSchema("tls_secret", _read_tls_secret, '"app"'),
-        "protocol": AttributeSchema("protocol", choice_reader("http", "h2c", "grpc"), '"grpc"'),
+        "protocol": AttributeSchema(
+            "protocol", make_choice_parser("http", "h2c", "grpc"), '"grpc"'
+        ),
         "redirect": AttributeSchema("redirect", read_redirect, '"app.example.com"'),
-        "permanent": AttributeSchema("permanent", read_bool, "true", render.format_bool),
+        "permanent": AttributeSchema("permanent", read_bool, "true", value_formatting.format_bool),
         "auth": AttributeSchema("auth", read_secret_name, '"admins"'),
         "forward_auth": AttributeSchema(
             "forward_auth", read_forward_auth, '"http://sso.mill/check"'
         ),
         "auth_headers": AttributeSchema(
-            "auth_headers", read_auth_headers, '["remote-user"]', render.format_nonempty_list
+            "auth_headers",
+            read_auth_headers,
+            '["remote-user"]',
+            value_formatting.format_nonempty_list,
         ),
         "allow": AttributeSchema(
-            "allow", read_allowed_networks, '["10.0.0.0/8"]', render.format_nonempty_list
+            "allow", read_allowed_networks, '["10.0.0.0/8"]', value_formatting.format_nonempty_list
         ),
         "rate": AttributeSchema("rate", read_rate_limit, '"10/s"'),
         "rate_total": AttributeSchema("rate_total", read_rate_limit, '"500/s"'),
         "max_body": AttributeSchema(
-            "max_body_bytes", size_reader(1_000, 1_000**4, "1K to 1T"), '"10M"', render.format_size
+            "max_body_bytes",
+            make_size_parser(1_000, 1_000**4, "1K to 1T"),
+            '"10M"',
+            value_formatting.format_size,
         ),
-        "timeout": AttributeSchema("timeout_ms", read_duration_ms, '"30s"', render.format_duration),
-        "sticky": AttributeSchema("sticky", read_bool, "true", render.format_bool),
-        "compress": AttributeSchema("compress", read_bool, "true", render.format_bool),
+        "timeout": AttributeSchema(
+            "timeout_ms", read_duration_ms, '"30s"', value_formatting.format_duration
+        ),
+        "sticky": AttributeSchema("sticky", read_bool, "true", value_formatting.format_bool),
+        "compress": AttributeSchema("compress", read_bool, "true", value_formatting.format_bool),
         "maintenance": AttributeSchema(
-            "maintenance", read_page_content, '"We are back at noon"', render_page_summary
+            "maintenance",
+            read_maintenance_page_content,
+            '"We are back at noon"',
+            summarize_maintenance_page,
         ),
         "error_page": AttributeSchema(
-            "error_page", read_page_content, '"Please try again"', render_page_summary
+            "error_page",
+            read_maintenance_page_content,
+            '"Please try again"',
+            summarize_maintenance_page,
         ),
     },
     {
@@ -547,7 +569,7 @@ ROUTE_SCHEMA = BlockSchema(
 )
 
 
-def read_route_block(cursor: ReadCursor, block: Block) -> Route:
+def read_route_block(cursor: ManifestReadCursor, block: Block) -> Route:
     """Read a `route` block, and record its host and path prefix so that duplicates can
     be detected.
     """
@@ -559,16 +581,16 @@ def read_route_block(cursor: ReadCursor, block: Block) -> Route:
     contents = read_nested_block(cursor, block, f"route.{hostname}", ROUTE_SCHEMA)
     check_route_attribute_conflicts(cursor, hostname, contents)
     route = msgspec.convert({"host": hostname, **contents.values}, Route)
-    if "path" in contents.values or not contents.has("path"):
+    if "path" in contents.values or not contents.has_attribute_or_block("path"):
         cursor.record_field_position(f"route.{route.host}{route.path}", block.start)
         cursor.symbols.routes.append(
-            ResourceClaim(
+            ExclusiveResourceUse(
                 cursor.owner, (route.host, route.path), cursor.to_file_offset(block.start)
             )
         )
     if route.tls_secret:
         cursor.symbols.certificates.append(
-            ResourceClaim(
+            ExclusiveResourceUse(
                 cursor.owner,
                 (route.host, route.tls_secret),
                 cursor.to_file_offset(contents.offsets["tls_secret"]),
@@ -597,9 +619,9 @@ def render_routes(routes: tuple[Route, ...]) -> dict[str, str]:
 LISTEN_SCHEMA = BlockSchema(
     "`listen`",
     {
-        "port": AttributeSchema("port", integer_reader(1, 65535), "5432", required=True),
-        "to": AttributeSchema("to", integer_reader(1, 65535), "22"),
-        "proxy_protocol": AttributeSchema("proxy_protocol", choice_reader("v1", "v2"), '"v1"'),
+        "port": AttributeSchema("port", make_integer_parser(1, 65535), "5432", required=True),
+        "to": AttributeSchema("to", make_integer_parser(1, 65535), "22"),
+        "proxy_protocol": AttributeSchema("proxy_protocol", make_choice_parser("v1", "v2"), '"v1"'),
     },
 )
 RESERVED_PORTS = {
@@ -613,7 +635,7 @@ RESERVED_PORTS = {
 """Ports that mill itself uses on every node (contracts: Ports and files)."""
 
 
-def read_listen_block(cursor: ReadCursor, block: Block) -> Listen | None:
+def read_listen_block(cursor: ManifestReadCursor, block: Block) -> ListenPortSpec | None:
     """Read a `listen` block, which exposes a raw TCP or UDP port, or return None if it has no valid
     `port`.
 
@@ -628,7 +650,7 @@ def read_listen_block(cursor: ReadCursor, block: Block) -> Listen | None:
             'for example: listen "tcp" { port = 5432 }',
         )
     contents = read_nested_block(cursor, block, f"listen.{protocol}", LISTEN_SCHEMA)
-    if protocol == "udp" and contents.has("proxy_protocol"):
+    if protocol == "udp" and contents.has_attribute_or_block("proxy_protocol"):
         cursor.report_error(
             DiagnosticError(
                 contents.offsets["proxy_protocol"],
@@ -638,7 +660,7 @@ def read_listen_block(cursor: ReadCursor, block: Block) -> Listen | None:
         )
     if "port" not in contents.values:
         return None
-    listen = msgspec.convert({"protocol": protocol, **contents.values}, Listen)
+    listen = msgspec.convert({"protocol": protocol, **contents.values}, ListenPortSpec)
     reserved_for = RESERVED_PORTS.get((protocol, listen.port))
     if reserved_for:
         raise DiagnosticError(
@@ -648,14 +670,14 @@ def read_listen_block(cursor: ReadCursor, block: Block) -> Listen | None:
         )
     cursor.record_field_position(f"listen.{protocol}:{listen.port}", block.start)
     cursor.symbols.listens.append(
-        ResourceClaim(
+        ExclusiveResourceUse(
             cursor.owner, (protocol, str(listen.port)), cursor.to_file_offset(block.start)
         )
     )
     return listen
 
 
-def render_listen_blocks(listens: tuple[Listen, ...]) -> dict[str, str]:
+def render_listen_blocks(listens: tuple[ListenPortSpec, ...]) -> dict[str, str]:
     return {
         f"listen.{listen.protocol}.{listen.port}": ", ".join(
             ["open", *LISTEN_SCHEMA.render_non_default_attributes(listen, {"port"})]

@@ -7,7 +7,7 @@ from typing import NoReturn
 
 import msgspec
 
-from reconciler.language.source import (
+from reconciler.language.source_text_and_errors import (
     CURLY_QUOTES,
     DiagnosticError,
     SourceText,
@@ -192,7 +192,7 @@ def _mask_string(length: int) -> str:
     return " _" if length == 2 else " " + "_" * (length - 2) + " "
 
 
-def string_mask_length(start: int, end: int) -> int:
+def masked_string_literal_length(start: int, end: int) -> int:
     """Return how many underscores stand in for a string literal in the text given to the HCL
     parser.
 

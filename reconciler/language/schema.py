@@ -12,11 +12,22 @@ from typing import Any, NamedTuple, TypeVar, assert_never
 
 import msgspec
 
-from reconciler.language import render
-from reconciler.language.source import DiagnosticError, confusable_char_hint, quote_for_message
-from reconciler.language.symbols import ReadCursor
-from reconciler.language.syntax import Attribute, Block, BlockLabel, Statement, Str, SyntaxValue
-from reconciler.language.values import InvalidValueError, ValueReader, read_string
+from reconciler.language import value_formatting
+from reconciler.language.source_text_and_errors import (
+    DiagnosticError,
+    confusable_char_hint,
+    quote_for_message,
+)
+from reconciler.language.symbol_table import ManifestReadCursor
+from reconciler.language.syntax_tree import (
+    Attribute,
+    Block,
+    BlockLabel,
+    Statement,
+    StringLiteral,
+    SyntaxValue,
+)
+from reconciler.language.value_parsers import InvalidValueError, ValueReader, read_string
 
 _T = TypeVar("_T")
 
@@ -33,7 +44,7 @@ class AttributeSchema(NamedTuple):
     read: ValueReader
     example: str
     """A valid non-default value in manifest syntax, for hints and tests."""
-    formatter: Callable[[Any], str] = render.format_scalar
+    formatter: Callable[[Any], str] = value_formatting.format_scalar
     """Formats the spec's value for a plan."""
     required: bool = False
 
@@ -45,7 +56,7 @@ class NestedBlockSchema(NamedTuple):
 
     spec_field: str
     """The name of the spec field that the block sets."""
-    read: Callable[[ReadCursor, Block], object]
+    read: Callable[[ManifestReadCursor, Block], object]
     formatter: Callable[[Any], dict[str, str]]
     """Formats the spec's value for a plan, as strings keyed by `BLOCK.NAME`."""
     labels: int = 0
@@ -98,20 +109,20 @@ class BlockContents(NamedTuple):
     values: dict[str, object]
     offsets: dict[str, int]
 
-    def has(self, name: str) -> bool:
+    def has_attribute_or_block(self, name: str) -> bool:
         """Return True if the attribute or nested block is present, even if it is invalid."""
         return name in self.offsets
 
 
 def read_nested_block(
-    cursor: ReadCursor, block: Block, path: str, schema: BlockSchema
+    cursor: ManifestReadCursor, block: Block, path: str, schema: BlockSchema
 ) -> BlockContents:
     """Record a nested block's position under `path`, and read the block against its schema."""
     cursor.record_field_position(path, block.start)
     return read_block(cursor.enter_block(path), block, schema)
 
 
-def read_block(cursor: ReadCursor, block: Block, schema: BlockSchema) -> BlockContents:
+def read_block(cursor: ManifestReadCursor, block: Block, schema: BlockSchema) -> BlockContents:
     """Read every statement of a block against its schema, and report missing
     required attributes.
     """
@@ -122,7 +133,7 @@ def read_block(cursor: ReadCursor, block: Block, schema: BlockSchema) -> BlockCo
         except DiagnosticError as diagnostic:
             cursor.report_error(diagnostic)
     for name, field in schema.attributes.items():
-        if field.required and not contents.has(name):
+        if field.required and not contents.has_attribute_or_block(name):
             cursor.report_error(
                 DiagnosticError(
                     block.start,
@@ -133,7 +144,7 @@ def read_block(cursor: ReadCursor, block: Block, schema: BlockSchema) -> BlockCo
     return contents
 
 
-def iter_attributes(cursor: ReadCursor, block: Block, hint: str) -> Iterator[Attribute]:
+def iter_attributes(cursor: ManifestReadCursor, block: Block, hint: str) -> Iterator[Attribute]:
     """Yield the attributes of a free-form block such as `env`, and report any nested block as an
     error.
     """
@@ -147,7 +158,7 @@ def iter_attributes(cursor: ReadCursor, block: Block, hint: str) -> Iterator[Att
 
 
 def _read_statement(
-    cursor: ReadCursor, statement: Statement, schema: BlockSchema, contents: BlockContents
+    cursor: ManifestReadCursor, statement: Statement, schema: BlockSchema, contents: BlockContents
 ) -> None:
     match statement:
         case Attribute():
@@ -159,7 +170,7 @@ def _read_statement(
 
 
 def _read_attribute(
-    cursor: ReadCursor, attribute: Attribute, schema: BlockSchema, contents: BlockContents
+    cursor: ManifestReadCursor, attribute: Attribute, schema: BlockSchema, contents: BlockContents
 ) -> None:
     name, start = attribute.name, attribute.start
     field = schema.attributes.get(name)
@@ -183,9 +194,9 @@ def _read_attribute(
 
 
 def read_attribute_value(
-    cursor: ReadCursor,
+    cursor: ManifestReadCursor,
     attribute: Attribute,
-    read: Callable[[ReadCursor, SyntaxValue], _T],
+    read: Callable[[ManifestReadCursor, SyntaxValue], _T],
     example: str,
 ) -> _T:
     """Read an attribute's typed value, adding the attribute's name and a hint to any error."""
@@ -201,7 +212,7 @@ def read_attribute_value(
 
 
 def _read_child_block(
-    cursor: ReadCursor, block: Block, schema: BlockSchema, contents: BlockContents
+    cursor: ManifestReadCursor, block: Block, schema: BlockSchema, contents: BlockContents
 ) -> None:
     name, start = block.kind, block.start
     child_schema = schema.blocks.get(name)
@@ -238,9 +249,9 @@ def _read_child_block(
 
 
 def _check_not_duplicate(
-    cursor: ReadCursor, name: str, start: int, contents: BlockContents
+    cursor: ManifestReadCursor, name: str, start: int, contents: BlockContents
 ) -> None:
-    if contents.has(name):
+    if contents.has_attribute_or_block(name):
         line = cursor.source.line_and_column(contents.offsets[name])[0]
         raise DiagnosticError(
             start, f"`{name}` is already set at line {line}", "remove one of them"
@@ -249,13 +260,13 @@ def _check_not_duplicate(
 
 
 def _suggest_label(
-    cursor: ReadCursor, attribute: Attribute, child_schema: NestedBlockSchema
+    cursor: ManifestReadCursor, attribute: Attribute, child_schema: NestedBlockSchema
 ) -> str:
     """Suggest the label for a block that was written as an attribute, such as `route =
     "app.example.com"`.
     """
     raw = cursor.source.text[attribute.value.start : attribute.value.end]
-    is_usable_label = isinstance(attribute.value, Str) and len(raw) < 60
+    is_usable_label = isinstance(attribute.value, StringLiteral) and len(raw) < 60
     return "" if not child_schema.labels else f" {raw}" if is_usable_label else ' "NAME"'
 
 
@@ -269,21 +280,23 @@ def _suggest_attribute_value(block: Block, field: AttributeSchema) -> str:
     ]
     items = ", ".join(f'"{name}"' for name in names)
     return (
-        f"[{items}]" if names and field.formatter is render.format_nonempty_list else field.example
+        f"[{items}]"
+        if names and field.formatter is value_formatting.format_nonempty_list
+        else field.example
     )
 
 
-def _unknown_name_hint(cursor: ReadCursor, name: str, schema: BlockSchema) -> str:
+def _unknown_name_hint(cursor: ManifestReadCursor, name: str, schema: BlockSchema) -> str:
     valid_names = [*schema.attributes, *schema.blocks]
     if name in SERVICE_MIGRATION_HINTS and schema.description in {"a service", "a task"}:
-        return SERVICE_MIGRATION_HINTS[name].hint
+        return SERVICE_MIGRATION_HINTS[name].format_hint
     if name in ROUTE_MIGRATION_HINTS and schema.description == "`route`":
-        return ROUTE_MIGRATION_HINTS[name].hint
+        return ROUTE_MIGRATION_HINTS[name].format_hint
     suggestion = cursor.symbols.suggest_similar_name(name, valid_names)
     return suggestion or f"{schema.description} supports: " + ", ".join(sorted(valid_names))
 
 
-def read_block_label(cursor: ReadCursor, label: BlockLabel) -> str:
+def read_block_label(cursor: ManifestReadCursor, label: BlockLabel) -> str:
     """Return the text of a block's label. Raises DiagnosticError if it is not quoted."""
     if not label.quoted:
         word = cursor.source.text[label.start : label.end]
@@ -292,7 +305,7 @@ def read_block_label(cursor: ReadCursor, label: BlockLabel) -> str:
             f"the name {quote_for_message(word)} must be quoted",
             f'write "{word[:40]}"',
         )
-    return read_string(cursor, Str(label.start, label.end))
+    return read_string(cursor, StringLiteral(label.start, label.end))
 
 
 # Keywords of Compose, Kamal and Nomad, and their equivalents in a manifest.
@@ -309,7 +322,7 @@ class MigrationHint(NamedTuple):
     explanation: str = ""
 
     @property
-    def hint(self) -> str:
+    def format_hint(self) -> str:
         """The error hint that tells the user to write the replacement, or to remove the unsupported
         setting.
         """

@@ -10,14 +10,14 @@ from collections.abc import Iterable
 import msgspec
 
 from reconciler.language.env_file import read_referenced_file, resolve_referenced_path
-from reconciler.language.limits import SECRET_NAME_RE
+from reconciler.language.name_and_size_limits import SECRET_NAME_RE
 from reconciler.language.schema import AttributeSchema, BlockSchema, read_block, read_block_label
 from reconciler.language.sops_file import SopsFile, SopsFileError, SopsValue, parse_sops_file
-from reconciler.language.source import DiagnosticError, Problem, quote_for_message
-from reconciler.language.symbols import FileOffset, ReadCursor
-from reconciler.language.syntax import Attribute, Block
-from reconciler.language.toplevel import TopLevelBlock
-from reconciler.language.values import integer_reader
+from reconciler.language.source_text_and_errors import DiagnosticError, Problem, quote_for_message
+from reconciler.language.symbol_table import FileOffset, ManifestReadCursor
+from reconciler.language.syntax_tree import Attribute, Block
+from reconciler.language.top_level_blocks import TopLevelBlock
+from reconciler.language.value_parsers import make_integer_parser
 
 MAX_DECLARED_SECRETS = 1_000
 MIN_GENERATED_CHARS, MAX_GENERATED_CHARS = 8, 1_024
@@ -26,7 +26,7 @@ SECRET_SCHEMA = BlockSchema(
     "a secret",
     {
         "generate": AttributeSchema(
-            "generated_chars", integer_reader(MIN_GENERATED_CHARS, MAX_GENERATED_CHARS), "32"
+            "generated_chars", make_integer_parser(MIN_GENERATED_CHARS, MAX_GENERATED_CHARS), "32"
         ),
         "from": AttributeSchema("sops_file", resolve_referenced_path, '"secrets.yaml"'),
     },
@@ -64,7 +64,7 @@ def read_secret_blocks(
                 )
             )
             break
-        with cursor.collecting_errors():
+        with cursor.catch_and_record_errors():
             reader.read(cursor, block)
     return tuple(reader.declarations), reader.sops_files
 
@@ -78,7 +78,7 @@ class _SecretBlockReader:
         self._locations: dict[str, FileOffset] = {}
         self._values_by_file: dict[str, dict[str, list[SopsValue]]] = {}
 
-    def read(self, cursor: ReadCursor, block: Block) -> None:
+    def read(self, cursor: ManifestReadCursor, block: Block) -> None:
         errors_before = len(cursor.symbols.diagnostics)
         contents = read_block(cursor, block, SECRET_SCHEMA)
         name = self._declare_name(cursor, block)
@@ -105,7 +105,7 @@ class _SecretBlockReader:
             _check_entry(cursor, block, declaration, self._values_by_file[path])
         self.declarations.append(declaration)
 
-    def _declare_name(self, cursor: ReadCursor, block: Block) -> str:
+    def _declare_name(self, cursor: ManifestReadCursor, block: Block) -> str:
         label = block.labels[0]
         name = read_block_label(cursor, label)
         if not SECRET_NAME_RE.fullmatch(name):
@@ -124,7 +124,7 @@ class _SecretBlockReader:
             )
         return name
 
-    def _load_file(self, cursor: ReadCursor, block: Block, path: str) -> None:
+    def _load_file(self, cursor: ManifestReadCursor, block: Block, path: str) -> None:
         values = self._values_by_file[path] = {}
         attribute = next(item for item in block.body if isinstance(item, Attribute))
         try:
@@ -140,7 +140,7 @@ class _SecretBlockReader:
 
 
 def _check_entry(
-    cursor: ReadCursor,
+    cursor: ManifestReadCursor,
     block: Block,
     declaration: SecretDeclaration,
     values_by_name: dict[str, list[SopsValue]],

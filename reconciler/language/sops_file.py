@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from reconciler.errors import Unprocessable
-from reconciler.language.source import transcode_to_utf8
+from reconciler.language.source_text_and_errors import transcode_to_utf8
 
 MAX_SOPS_VALUES = 10_000
 """The leader decrypts every value of a file to check its MAC."""

@@ -15,10 +15,16 @@ from typing import Literal
 
 import msgspec
 
-from reconciler.compat import DECODE_ERRORS, UPGRADE_HINT, Stored, UndecodableDataError, added_in
+from reconciler.versioned_structs import (
+    DECODE_ERRORS,
+    UPGRADE_HINT,
+    UndecodableDataError,
+    VersionedStruct,
+    added_in_format,
+)
 
 
-class Text(Stored, frozen=True, tag="text", forbid_unknown_fields=True):
+class LiteralTextPart(VersionedStruct, frozen=True, tag="text", forbid_unknown_fields=True):
     """The literal part of a template, which is a string that may also refer to secrets and
     services.
     """
@@ -26,13 +32,13 @@ class Text(Stored, frozen=True, tag="text", forbid_unknown_fields=True):
     text: str
 
 
-class SecretRef(Stored, frozen=True, tag="secret", forbid_unknown_fields=True):
+class SecretRef(VersionedStruct, frozen=True, tag="secret", forbid_unknown_fields=True):
     """A `${secret(NAME)}` reference in a template."""
 
     name: str
 
 
-class AddressRef(Stored, frozen=True, tag="address", forbid_unknown_fields=True):
+class ServiceAddressRef(VersionedStruct, frozen=True, tag="address", forbid_unknown_fields=True):
     """A `${service.NAME.address}` reference, resolved to `NAME.mill:PORT` when the container
     starts.
     """
@@ -40,11 +46,11 @@ class AddressRef(Stored, frozen=True, tag="address", forbid_unknown_fields=True)
     service: str
 
 
-TemplatePart = Text | SecretRef | AddressRef
+TemplatePart = LiteralTextPart | SecretRef | ServiceAddressRef
 Template = tuple[TemplatePart, ...]
 
 
-class EnvVar(Stored, frozen=True, forbid_unknown_fields=True):
+class EnvVar(VersionedStruct, frozen=True, forbid_unknown_fields=True):
     """An environment variable of a container, whose value may refer to secrets and service
     addresses.
     """
@@ -53,7 +59,7 @@ class EnvVar(Stored, frozen=True, forbid_unknown_fields=True):
     value: Template
 
 
-class FileBlock(Stored, frozen=True, forbid_unknown_fields=True):
+class FileBlock(VersionedStruct, frozen=True, forbid_unknown_fields=True):
     """A file to mount in the container. `mode` is in octal digits, such as `0440`.
 
     `owner` has the same format as `user`; "" means the container's user. `data` holds binary
@@ -63,14 +69,14 @@ class FileBlock(Stored, frozen=True, forbid_unknown_fields=True):
     path: str
     content: Template
     mode: str = "0444"
-    owner: str = added_in(3, "")
-    data: bytes = added_in(3, b"")
+    owner: str = added_in_format(3, "")
+    data: bytes = added_in_format(3, b"")
 
 
 HealthKind = Literal["http", "tcp", "command", "running"]
 
 
-class Health(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class HealthCheckSpec(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """A service's health check. `path` applies to the kind `http`, and `command` to the kind
     `command`.
     """
@@ -88,14 +94,16 @@ class Health(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True):
 Protocol = Literal["http", "h2c", "grpc"]
 
 
-class HeaderField(Stored, frozen=True, forbid_unknown_fields=True, order=True, since=3):
+class HeaderField(VersionedStruct, frozen=True, forbid_unknown_fields=True, order=True, since=3):
     """An HTTP header to set, with a lower-case name. An empty value removes the header."""
 
     name: str
     value: str = ""
 
 
-class TrafficShare(Stored, frozen=True, forbid_unknown_fields=True, order=True, since=3):
+class TrafficSplitShare(
+    VersionedStruct, frozen=True, forbid_unknown_fields=True, order=True, since=3
+):
     """The percentage of a route's clients that is sent to another service."""
 
     service: str
@@ -120,7 +128,7 @@ class ForwardAuthTarget(msgspec.Struct, frozen=True):
         return f"http://{self.service}.mill{self.prefix}"
 
 
-class Route(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True, order=True):
+class Route(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True, order=True):
     """An HTTP route: a lower-case host (`app.example.com`, `*.example.com` or `*`) and a path
     prefix.
 
@@ -146,26 +154,26 @@ class Route(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True, order
     websocket: bool = False
     strip_prefix: bool = False
     tls: bool = False
-    protocol: Protocol = added_in(2, "http")
-    tls_secret: str = added_in(3, "")
-    redirect: str = added_in(3, "")
-    permanent: bool = added_in(3, False)
-    auth: str = added_in(3, "")
-    allow: tuple[str, ...] = added_in(3, ())
-    rate: str = added_in(3, "")
-    rate_total: str = added_in(3, "")
-    max_body_bytes: int = added_in(3, 0)
-    timeout_ms: int = added_in(3, 0)
-    sticky: bool = added_in(3, False)
-    headers: tuple[HeaderField, ...] = added_in(3, ())
-    request_headers: tuple[HeaderField, ...] = added_in(3, ())
-    maintenance: str = added_in(3, "")
-    error_page: str = added_in(3, "")
-    split: tuple[TrafficShare, ...] = added_in(3, ())
-    compress: bool = added_in(3, False)
-    forward_auth: str = added_in(6, "")
-    auth_headers: tuple[str, ...] = added_in(6, ())
-    port: int = added_in(6, 0)
+    protocol: Protocol = added_in_format(2, "http")
+    tls_secret: str = added_in_format(3, "")
+    redirect: str = added_in_format(3, "")
+    permanent: bool = added_in_format(3, False)
+    auth: str = added_in_format(3, "")
+    allow: tuple[str, ...] = added_in_format(3, ())
+    rate: str = added_in_format(3, "")
+    rate_total: str = added_in_format(3, "")
+    max_body_bytes: int = added_in_format(3, 0)
+    timeout_ms: int = added_in_format(3, 0)
+    sticky: bool = added_in_format(3, False)
+    headers: tuple[HeaderField, ...] = added_in_format(3, ())
+    request_headers: tuple[HeaderField, ...] = added_in_format(3, ())
+    maintenance: str = added_in_format(3, "")
+    error_page: str = added_in_format(3, "")
+    split: tuple[TrafficSplitShare, ...] = added_in_format(3, ())
+    compress: bool = added_in_format(3, False)
+    forward_auth: str = added_in_format(6, "")
+    auth_headers: tuple[str, ...] = added_in_format(6, ())
+    port: int = added_in_format(6, 0)
 
     @property
     def forward_auth_target(self) -> ForwardAuthTarget | None:
@@ -180,7 +188,9 @@ ListenProtocol = Literal["tcp", "udp"]
 ProxyProtocol = Literal["", "v1", "v2"]
 
 
-class Listen(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True, order=True, since=3):
+class ListenPortSpec(
+    VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True, order=True, since=3
+):
     """A `listen` block: a raw TCP or UDP port that the edge proxy forwards to a service.
 
     `to`: the container port; 0 means the service's `port`. `proxy_protocol`: the PROXY protocol
@@ -189,11 +199,13 @@ class Listen(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True, orde
 
     protocol: ListenProtocol
     port: int
-    to: int = added_in(3, 0)
-    proxy_protocol: ProxyProtocol = added_in(3, "")
+    to: int = added_in_format(3, 0)
+    proxy_protocol: ProxyProtocol = added_in_format(3, "")
 
 
-class Backup(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True, order=True, since=3):
+class VolumeBackupSpec(
+    VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True, order=True, since=3
+):
     """A volume's backup settings. `schedule` is a cron expression in `timezone`; "" means manual
     only.
 
@@ -215,7 +227,9 @@ class Backup(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True, orde
     secret: str = ""
 
 
-class Volume(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True, order=True, since=3):
+class Volume(
+    VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True, order=True, since=3
+):
     """A named volume. `size_bytes` is 0 if it is ephemeral. `shared` lets several containers on its
     node mount it at once, if all of them set it.
 
@@ -226,12 +240,14 @@ class Volume(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True, orde
     path: str
     ephemeral: bool = False
     size_bytes: int = 0
-    shared: bool = added_in(3, False)
-    read_only: bool = added_in(3, False)
-    backup: Backup | None = added_in(3, None)
+    shared: bool = added_in_format(3, False)
+    read_only: bool = added_in_format(3, False)
+    backup: VolumeBackupSpec | None = added_in_format(3, None)
 
 
-class FolderMount(Stored, frozen=True, forbid_unknown_fields=True, order=True, since=6):
+class HostFolderMount(
+    VersionedStruct, frozen=True, forbid_unknown_fields=True, order=True, since=6
+):
     """A host directory that an admin registered as `name`, mounted at `path`."""
 
     name: str
@@ -239,7 +255,7 @@ class FolderMount(Stored, frozen=True, forbid_unknown_fields=True, order=True, s
     read_only: bool = False
 
 
-class Ulimit(Stored, frozen=True, forbid_unknown_fields=True, order=True):
+class Ulimit(VersionedStruct, frozen=True, forbid_unknown_fields=True, order=True):
     """A per-process resource limit such as `nofile` or `memlock` (setrlimit(2)). -1 means
     unlimited.
     """
@@ -249,7 +265,7 @@ class Ulimit(Stored, frozen=True, forbid_unknown_fields=True, order=True):
     hard: int
 
 
-class Device(Stored, frozen=True, forbid_unknown_fields=True, order=True):
+class Device(VersionedStruct, frozen=True, forbid_unknown_fields=True, order=True):
     """A host device, or a directory of devices, exposed at `target` in the container. `access`
     combines `r`, `w` and `m` (mknod). With `cdi`, `path` and `target` are both a CDI name instead.
     """
@@ -257,7 +273,7 @@ class Device(Stored, frozen=True, forbid_unknown_fields=True, order=True):
     path: str
     target: str
     access: str = "rwm"
-    cdi: bool = added_in(6, False)
+    cdi: bool = added_in_format(6, False)
 
 
 def is_cdi_name(text: str) -> bool:
@@ -270,28 +286,30 @@ def cdi_device_names(devices: Iterable[Device]) -> tuple[str, ...]:
     return tuple(device.path for device in devices if device.cdi)
 
 
-class HostName(Stored, frozen=True, forbid_unknown_fields=True, order=True):
+class ExtraHostsEntry(VersionedStruct, frozen=True, forbid_unknown_fields=True, order=True):
     """An extra entry in the container's /etc/hosts."""
 
     name: str
     address: str
 
 
-class Sysctl(Stored, frozen=True, forbid_unknown_fields=True, order=True, since=6):
+class Sysctl(VersionedStruct, frozen=True, forbid_unknown_fields=True, order=True, since=6):
     """A kernel parameter of the container's own network or IPC namespace."""
 
     name: str
     value: str
 
 
-class BuildArg(Stored, frozen=True, forbid_unknown_fields=True, order=True, since=4):
+class BuildArg(VersionedStruct, frozen=True, forbid_unknown_fields=True, order=True, since=4):
     """A value for an `ARG` of a Dockerfile."""
 
     name: str
     value: str
 
 
-class Build(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True, since=4):
+class ImageBuildSpec(
+    VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True, since=4
+):
     """The settings for building an image from a directory.
 
     `context`: the directory, relative to the manifest. `content`: an identifier of its content, or
@@ -315,7 +333,7 @@ Strategy = Literal["auto", "surge", "rolling", "recreate"]
 Seccomp = Literal["", "default", "unconfined"]
 
 
-class PreviewAlias(Stored, frozen=True, forbid_unknown_fields=True, since=4):
+class PreviewOriginalName(VersionedStruct, frozen=True, forbid_unknown_fields=True, since=4):
     """The original name of a workload that was renamed to run in a branch preview.
 
     `called` is that name, which still resolves inside the preview named by `preview`.
@@ -325,7 +343,7 @@ class PreviewAlias(Stored, frozen=True, forbid_unknown_fields=True, since=4):
     called: str
 
 
-class EnvironmentAlias(Stored, frozen=True, forbid_unknown_fields=True, since=7):
+class EnvironmentAlias(VersionedStruct, frozen=True, forbid_unknown_fields=True, since=7):
     """The environment that a workload was renamed to run in, and its name in the manifest.
 
     `original_name` still resolves inside the environment `name`.
@@ -335,7 +353,7 @@ class EnvironmentAlias(Stored, frozen=True, forbid_unknown_fields=True, since=7)
     original_name: str
 
 
-class Workload(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class Workload(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The container settings shared by services and tasks.
 
     `cpu_milli` is guaranteed, and idle CPU may be used up to `cpu_max_milli` (0: unlimited).
@@ -360,27 +378,27 @@ class Workload(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True):
     env: tuple[EnvVar, ...] = ()
     files: tuple[FileBlock, ...] = ()
     volumes: tuple[Volume, ...] = ()
-    shm_bytes: int = added_in(2, DEFAULT_SHM_BYTES)
-    no_new_privileges: bool = added_in(2, False)
-    network: str = added_in(3, "")
-    follow: str = added_in(3, "")
-    ulimits: tuple[Ulimit, ...] = added_in(3, ())
-    capabilities: tuple[str, ...] = added_in(3, ())
-    drop_capabilities: tuple[str, ...] = added_in(3, ())
-    devices: tuple[Device, ...] = added_in(3, ())
-    hosts: tuple[HostName, ...] = added_in(3, ())
-    init: bool = added_in(3, False)
-    privileged: bool = added_in(3, False)
-    cpu_max_milli: int = added_in(5, 0)
-    guise: PreviewAlias | None = added_in(4, None)
-    build: Build | None = added_in(4, None)
-    hostname: str = added_in(5, "")
-    seccomp: Seccomp = added_in(5, "")
-    nodes: tuple[str, ...] = added_in(6, ())
-    folders: tuple[FolderMount, ...] = added_in(6, ())
-    memory_max_bytes: int = added_in(6, 0)
-    sysctls: tuple[Sysctl, ...] = added_in(6, ())
-    environment: EnvironmentAlias | None = added_in(7, None)
+    shm_bytes: int = added_in_format(2, DEFAULT_SHM_BYTES)
+    no_new_privileges: bool = added_in_format(2, False)
+    network: str = added_in_format(3, "")
+    follow: str = added_in_format(3, "")
+    ulimits: tuple[Ulimit, ...] = added_in_format(3, ())
+    capabilities: tuple[str, ...] = added_in_format(3, ())
+    drop_capabilities: tuple[str, ...] = added_in_format(3, ())
+    devices: tuple[Device, ...] = added_in_format(3, ())
+    hosts: tuple[ExtraHostsEntry, ...] = added_in_format(3, ())
+    init: bool = added_in_format(3, False)
+    privileged: bool = added_in_format(3, False)
+    cpu_max_milli: int = added_in_format(5, 0)
+    guise: PreviewOriginalName | None = added_in_format(4, None)
+    build: ImageBuildSpec | None = added_in_format(4, None)
+    hostname: str = added_in_format(5, "")
+    seccomp: Seccomp = added_in_format(5, "")
+    nodes: tuple[str, ...] = added_in_format(6, ())
+    folders: tuple[HostFolderMount, ...] = added_in_format(6, ())
+    memory_max_bytes: int = added_in_format(6, 0)
+    sysctls: tuple[Sysctl, ...] = added_in_format(6, ())
+    environment: EnvironmentAlias | None = added_in_format(7, None)
     """Set for the workloads of an environment such as staging, never by a manifest."""
 
     @property
@@ -404,7 +422,7 @@ class Workload(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True):
 class ServiceSpec(Workload, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The spec of a `service` block, with all defaults filled in."""
 
-    health: Health
+    health: HealthCheckSpec
     port: int | None = None
     replicas: int = 1
     per_node: bool = False
@@ -415,12 +433,12 @@ class ServiceSpec(Workload, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     bake_ms: int = 1_000
     stop_timeout_ms: int = 10_000
     routes: tuple[Route, ...] = ()
-    listens: tuple[Listen, ...] = ()
-    watch_ms: int = added_in(3, 0)
-    watch_errors: int = added_in(6, 0)
+    listens: tuple[ListenPortSpec, ...] = ()
+    watch_ms: int = added_in_format(3, 0)
+    watch_errors: int = added_in_format(6, 0)
 
     @property
-    def auth_secrets(self) -> frozenset[str]:
+    def basic_auth_secret_names(self) -> frozenset[str]:
         """The names of the secrets that hold the login credentials for the service's routes."""
         return frozenset(route.auth for route in self.routes if route.auth)
 
@@ -468,11 +486,11 @@ class TaskSpec(Workload, frozen=True, forbid_unknown_fields=True, kw_only=True):
     timezone: str = "UTC"
     overlap: Literal["skip", "queue", "allow"] = "skip"
     run: Literal["", "before", "after"] = ""
-    start_within_ms: int = added_in(3, DEFAULT_START_WITHIN_MS)
-    depends_on: tuple[str, ...] = added_in(3, ())
+    start_within_ms: int = added_in_format(3, DEFAULT_START_WITHIN_MS)
+    depends_on: tuple[str, ...] = added_in_format(3, ())
 
 
-class AlarmSpec(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class AlarmSpec(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The spec of an `alarm` block. Each channel field names the secret that holds its address, or
     is "".
 
@@ -491,10 +509,10 @@ class AlarmSpec(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True):
     mail: tuple[str, ...] = ()
     only: tuple[str, ...] = ()
     heartbeat: str = ""
-    sender: str = added_in(6, "")
+    sender: str = added_in_format(6, "")
 
     @property
-    def secrets(self) -> dict[str, str]:
+    def secret_names_by_attribute(self) -> dict[str, str]:
         """The names of the secrets that this alarm uses, keyed by attribute."""
         by_attribute = {
             name: getattr(self, name)
@@ -503,12 +521,12 @@ class AlarmSpec(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return {name: secret for name, secret in by_attribute.items() if secret}
 
 
-class Manifest(Stored, frozen=True, forbid_unknown_fields=True):
+class Manifest(VersionedStruct, frozen=True, forbid_unknown_fields=True):
     """All services, tasks and alarms of one manifest, each sorted by name."""
 
     services: tuple[ServiceSpec, ...] = ()
     tasks: tuple[TaskSpec, ...] = ()
-    alarms: tuple[AlarmSpec, ...] = added_in(5, ())
+    alarms: tuple[AlarmSpec, ...] = added_in_format(5, ())
 
 
 # The field order of the first release. A spec's hash is computed from its encoding, so this order
@@ -601,7 +619,7 @@ def spec_hash(spec: Workload) -> str:
     return hashlib.sha256(encode_canonical_spec(spec)).hexdigest()
 
 
-def can_share_containers(spec: ServiceSpec, other: ServiceSpec) -> bool:
+def can_update_without_replacing_containers(spec: ServiceSpec, other: ServiceSpec) -> bool:
     """Return True if two specs start identical containers.
 
     Two such revisions with the same image digest can share containers, so changing only replicas,
@@ -717,7 +735,7 @@ def _ingress_resources(spec: ServiceSpec) -> dict[ResourceRef, str]:
     return resources
 
 
-def spec_templates(spec: Workload) -> list[Template]:
+def iter_string_templates_in_spec(spec: Workload) -> list[Template]:
     """Return every template in a spec, that is, every string that may refer to a secret or a
     service.
     """
@@ -726,11 +744,11 @@ def spec_templates(spec: Workload) -> list[Template]:
 
 def container_secret_names(spec: Workload) -> list[str]:
     """Return the sorted, unique names of the secrets that a spec's containers are started with."""
-    parts = (part for value in spec_templates(spec) for part in value)
+    parts = (part for value in iter_string_templates_in_spec(spec) for part in value)
     return sorted({part.name for part in parts if isinstance(part, SecretRef)})
 
 
 def referenced_service_names(spec: Workload) -> list[str]:
     """Return the sorted, unique names of the services whose addresses a spec refers to."""
-    parts = (part for value in spec_templates(spec) for part in value)
-    return sorted({part.service for part in parts if isinstance(part, AddressRef)})
+    parts = (part for value in iter_string_templates_in_spec(spec) for part in value)
+    return sorted({part.service for part in parts if isinstance(part, ServiceAddressRef)})

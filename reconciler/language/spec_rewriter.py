@@ -1,7 +1,8 @@
 """Rename everything in a manifest, so that a second copy of it can run next to production. Pure.
 
-Previews (`preview.py`) and environments (`environment.py`) share this code, and differ in what they
-keep. A new attribute that names a service, secret, volume or host has to be rewritten here.
+Previews (`preview_rewriting.py`) and environments (`environment.py`) share this code, and differ in
+what they keep. A new attribute that names a service, secret, volume or host has to be rewritten
+here.
 """
 
 from __future__ import annotations
@@ -13,22 +14,22 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from reconciler.language.build import built_image_name
+from reconciler.language.build_block import built_image_name
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.routes import parse_redirect_target
-from reconciler.language.source import Problem
+from reconciler.language.source_text_and_errors import Problem
 from reconciler.language.spec import (
-    AddressRef,
-    Build,
     EnvVar,
+    ImageBuildSpec,
+    LiteralTextPart,
     Manifest,
     Route,
     SecretRef,
+    ServiceAddressRef,
     ServiceSpec,
     TaskSpec,
     Template,
     TemplatePart,
-    Text,
     Volume,
 )
 from reconciler.language.suffixed_names import suffixed_name
@@ -152,9 +153,9 @@ class SpecRewriter(ABC):
         return self._host_re.sub(lambda match: self._hosts.get(match[0].lower(), match[0]), text)
 
     def _rewrite_workload(self, spec: WorkloadT) -> WorkloadT:
-        env = {key: EnvVar(key, (Text(text),)) for key, text in self._default_env.items()} | {
-            item.key: replace(item, value=self._rewrite_template(item.value)) for item in spec.env
-        }
+        env = {
+            key: EnvVar(key, (LiteralTextPart(text),)) for key, text in self._default_env.items()
+        } | {item.key: replace(item, value=self._rewrite_template(item.value)) for item in spec.env}
         build = self._rewrite_build(spec.build) if spec.build else None
         renamed = replace(
             spec,
@@ -175,7 +176,7 @@ class SpecRewriter(ABC):
         )
         return self.isolate_workload(renamed, spec.name)
 
-    def _rewrite_build(self, build: Build) -> Build:
+    def _rewrite_build(self, build: ImageBuildSpec) -> ImageBuildSpec:
         """Replace production hosts in build arguments, because browsers may end up requesting them.
         Otherwise the build is unchanged, so its image is shared.
         """
@@ -200,12 +201,12 @@ class SpecRewriter(ABC):
 
     def _rewrite_template_part(self, part: TemplatePart) -> TemplatePart:
         match part:
-            case AddressRef():
-                return AddressRef(self.rename(part.service))
+            case ServiceAddressRef():
+                return ServiceAddressRef(self.rename(part.service))
             case SecretRef():
                 return SecretRef(self.rename_secret(part.name))
-            case Text():
-                return Text(self.replace_hosts(part.text))
+            case LiteralTextPart():
+                return LiteralTextPart(self.replace_hosts(part.text))
 
     def _rename_optional_secret(self, name: str) -> str:
         return self.rename_secret(name) if name else ""

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 
 from reconciler.language.schema import iter_attributes, read_attribute_value
-from reconciler.language.source import DiagnosticError, quote_for_message
+from reconciler.language.source_text_and_errors import DiagnosticError, quote_for_message
 from reconciler.language.spec import Sysctl
-from reconciler.language.symbols import ReadCursor
-from reconciler.language.syntax import Block, Num, SyntaxValue
-from reconciler.language.values import InvalidValueError, literal_text, read_string
+from reconciler.language.symbol_table import ManifestReadCursor
+from reconciler.language.syntax_tree import Block, NumberLiteral, SyntaxValue
+from reconciler.language.value_parsers import InvalidValueError, literal_source_text, read_string
 
 _EXAMPLE = 'for example: "net.core.somaxconn" = 1024'
 _NAME_RE = re.compile(r"(?=.{1,253}$)[a-z0-9_]+(\.[a-z0-9_-]+)+")
@@ -36,11 +36,11 @@ def is_namespaced_sysctl(name: str) -> bool:
     )
 
 
-def read_sysctls_block(cursor: ReadCursor, block: Block) -> tuple[Sysctl, ...]:
+def read_sysctls_block(cursor: ManifestReadCursor, block: Block) -> tuple[Sysctl, ...]:
     """Read a `sysctls` block into kernel parameters, sorted by name."""
     sysctls: dict[str, Sysctl] = {}
     for item in iter_attributes(cursor, block, _EXAMPLE):
-        with cursor.collecting_errors():
+        with cursor.catch_and_record_errors():
             name = item.name.strip('"')
             if not _NAME_RE.fullmatch(name):
                 raise DiagnosticError(
@@ -64,8 +64,12 @@ def read_sysctls_block(cursor: ReadCursor, block: Block) -> tuple[Sysctl, ...]:
     return tuple(sorted(sysctls.values()))
 
 
-def _read_setting(cursor: ReadCursor, value: SyntaxValue) -> str:
-    text = literal_text(value) if isinstance(value, Num) else read_string(cursor, value)
+def _read_setting(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
+    text = (
+        literal_source_text(value)
+        if isinstance(value, NumberLiteral)
+        else read_string(cursor, value)
+    )
     if not _VALUE_RE.fullmatch(text):
         raise InvalidValueError(
             value.start,

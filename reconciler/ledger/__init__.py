@@ -1,4 +1,4 @@
 """The interface to the replicated state: read it, propose commands, wait for changes.
 
-Runs on every node. Start with `ledger.py`.
+Runs on every node. Start with `replicated_state.py`.
 """

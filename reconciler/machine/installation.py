@@ -28,9 +28,14 @@ from reconciler.errors import Conflict, Malformed, MillError, NotFound
 from reconciler.executor.containerd.daemon import daemon_paths
 from reconciler.fsm.commands import TrafficEncryption
 from reconciler.net import wireguard
-from reconciler.net.addresses import AddressPlan, suggest_free_prefix
-from reconciler.net.uplink import list_non_cluster_routes
-from reconciler.node.config import NodeConfig, PeerConfig, data_dir_tag, load_node_config
+from reconciler.net.addresses import ClusterAddressPlan, suggest_free_prefix
+from reconciler.net.machine_network import list_non_cluster_routes
+from reconciler.node.config import (
+    NodeConfig,
+    PeerConfig,
+    load_node_config,
+    resource_name_tag_for_data_dir,
+)
 from reconciler.pki.certificates import create_ca, issue_tls_identity, write_ca, write_identity
 from reconciler.util.files import owner_only_file_opener, write_private_file
 
@@ -66,13 +71,17 @@ class NodeInstallation(msgspec.Struct, frozen=True):
         return self.data.resolve()
 
     @property
-    def tag(self) -> str:
+    def resource_name_tag(self) -> str:
         """The short string in the names of the node's host resources, such as network namespaces
         and interfaces.
 
         It is `mill` for the default data directory, and otherwise a hash of the directory.
         """
-        return "mill" if self.data_dir == DEFAULT_DATA_DIR else data_dir_tag(self.data)
+        return (
+            "mill"
+            if self.data_dir == DEFAULT_DATA_DIR
+            else resource_name_tag_for_data_dir(self.data)
+        )
 
     @property
     def run_dir(self) -> Path:
@@ -81,7 +90,7 @@ class NodeInstallation(msgspec.Struct, frozen=True):
 
         A reboot clears it.
         """
-        return Path("/run") / f"mill-{self.tag}"
+        return Path("/run") / f"mill-{self.resource_name_tag}"
 
     @property
     def config_path(self) -> Path:
@@ -192,7 +201,7 @@ def check_prerequisites(subject: str = "a node", *, optional_program: str = "") 
 
 
 async def check_no_network_overlap(
-    addresses: AddressPlan, tag: str, *, bootstrapping: bool
+    addresses: ClusterAddressPlan, tag: str, *, bootstrapping: bool
 ) -> None:
     """Raise Conflict if this machine's networks overlap the cluster's. A new cluster can choose
     another prefix, but a joining machine cannot.
@@ -239,7 +248,9 @@ async def collect_init_errors(installation: NodeInstallation) -> list[MillError]
     missing = await asyncio.to_thread(find_unmounted_disk_error, installation)
     errors: list[MillError] = [missing] if missing else []
     for check in (
-        check_no_network_overlap(AddressPlan(), installation.tag, bootstrapping=True),
+        check_no_network_overlap(
+            ClusterAddressPlan(), installation.resource_name_tag, bootstrapping=True
+        ),
         check_encryption_support(DISABLE_ENCRYPTION_HINT),
     ):
         try:
@@ -298,14 +309,14 @@ def write_node_config(
     paths = daemon_paths(installation.containerd_dir)
     config = NodeConfig(
         name=node.name,
-        tag=installation.tag,
+        tag=installation.resource_name_tag,
         data=str(installation.data_dir),
         run=str(installation.run_dir),
         peers=(node,),
         cluster=cluster,
         containerd=str(paths.socket),
         runc_root=str(paths.runc_root),
-        namespace=f"mill-{installation.tag}",
+        namespace=f"mill-{installation.resource_name_tag}",
         host_netns=str(installation.run_dir / "host.netns"),
         # the ingress listens on all addresses
         http_port=HTTP_PORT,
@@ -346,7 +357,9 @@ def bootstrap_cluster(
     )
     write_private_file(directory / "cluster.key", secrets.token_bytes(32))
     node = create_local_peer_config(name, 1, host)
-    bootstrapped = BootstrappedCluster(cluster, name, f"https://{node.api}", token, ca.cert_pem)
+    bootstrapped = BootstrappedCluster(
+        cluster, name, f"https://{node.api_address}", token, ca.cert_pem
+    )
     save_context(bootstrapped)
     write_node_config(
         installation,
@@ -367,7 +380,7 @@ def node_certificate_ips(host: str) -> tuple[str, ...]:
 
 
 @contextlib.contextmanager
-def hold_agent_lock(installation: NodeInstallation) -> Iterator[None]:
+def acquire_agent_lock_file(installation: NodeInstallation) -> Iterator[None]:
     """Lock the data directory for one agent and write its pid to the lock file. Raises Conflict if
     another agent is running.
     """
@@ -455,7 +468,7 @@ def render_systemd_unit(command: str, data: Path = DEFAULT_DATA_DIR) -> str:
     return text.replace(_TEMPLATE_AGENT_COMMAND, command).replace(str(DEFAULT_DATA_DIR), str(data))
 
 
-def agent_command() -> str:
+def build_agent_command_line() -> str:
     """Return the command that starts this installation's agent, by absolute path so that PATH does
     not matter.
     """
@@ -488,7 +501,9 @@ def has_systemd() -> bool:
 def enable_systemd_unit() -> None:
     """Start the agent now and at each boot, installing the unit file if there is none."""
     if find_installed_systemd_unit() is None:
-        (UNIT_DIRECTORIES[0] / UNIT_NAME).write_text(render_systemd_unit(agent_command()))
+        (UNIT_DIRECTORIES[0] / UNIT_NAME).write_text(
+            render_systemd_unit(build_agent_command_line())
+        )
         (UNIT_DIRECTORIES[0] / UNIT_NAME).chmod(0o644)
         _systemctl("daemon-reload")
     _systemctl("enable", "--now", "mill")

@@ -18,17 +18,17 @@ from pathlib import Path
 
 import msgspec
 
-from reconciler.api.client.connection import NoAnswer, Refused
+from reconciler.api.client.connection import NoResponseError, RequestRejectedError
 from reconciler.api.client.join import fetch_cluster_ca, request_join
-from reconciler.api.sse import Step
+from reconciler.api.sse import ProgressEventData
 from reconciler.api.token_formats import JoinToken, derive_root_token, parse_join_token
 from reconciler.errors import Conflict, MillError, Unavailable
-from reconciler.executor.agent.runtime import remove_runtime_dirs
+from reconciler.executor.agent.container_runtime import remove_runtime_dirs
 from reconciler.executor.containerd.cgroups import remove_cgroup
 from reconciler.executor.containerd.daemon import purge_daemon
 from reconciler.executor.leader.nodes.ca import fetch_cluster_key
 from reconciler.executor.requests import JoinRequest, JoinResponse
-from reconciler.executor.rpc.channels import PeerCredentials
+from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.machine.installation import (
     API_PORT,
     NodeInstallation,
@@ -41,19 +41,19 @@ from reconciler.machine.installation import (
 )
 from reconciler.machine.teardown import stop_companion_processes, wipe_data_dir
 from reconciler.net import node_network
-from reconciler.net.addresses import AddressPlan
+from reconciler.net.addresses import ClusterAddressPlan
 from reconciler.node.config import NodeConfig, RaftMemberConfig
-from reconciler.node.members import (
+from reconciler.node.membership_tracking import (
     create_cluster_client,
     fetch_nodes_from_peers,
     is_node_marked_removed,
 )
 from reconciler.pki.certificates import TlsIdentity, create_csr, create_key_and_csr, write_identity
-from reconciler.raft import rejoin
+from reconciler.raft import disk_and_quorum_recovery
 from reconciler.util.files import write_private_file
 
 PrintMessage = Callable[[str], None]
-ShowDrainStep = Callable[[Step], None]
+ShowDrainStep = Callable[[ProgressEventData], None]
 ConfirmAction = Callable[[str], None]
 
 QUORUM_CHECK_TIMEOUT_S = 15.0
@@ -93,7 +93,7 @@ async def join_cluster(
     """
     parsed = parse_join_token(token)
     await check_no_network_overlap(
-        AddressPlan(parsed.prefix), installation.tag, bootstrapping=False
+        ClusterAddressPlan(parsed.prefix), installation.resource_name_tag, bootstrapping=False
     )
     if not parsed.clear:
         await check_encryption_support()
@@ -113,14 +113,14 @@ async def join_cluster(
     write_identity(installation.data_dir / "identity", identity)
     write_private_file(installation.data_dir / "cluster.key", cluster_key)
     # Network resources left by an earlier node on this machine would have another node number.
-    await node_network.remove_all_namespaces(installation.tag)
+    await node_network.remove_all_namespaces(installation.resource_name_tag)
     node = create_local_peer_config(name, response.number, host)
     others = tuple(f"https://{n.api}" for n in response.nodes if n.name != name)
     joined = JoinedCluster(
         response.cluster,
         name,
         response.number,
-        (f"https://{node.api}", *others),
+        (f"https://{node.api_address}", *others),
         derive_root_token(cluster_key),
         identity.ca_pem,
     )
@@ -154,9 +154,9 @@ def _build_join_request(token: JoinToken, name: str, host: str, key_pem: bytes) 
         id=token.id,
         name=name,
         csr=create_csr(key_pem, name, node_certificate_ips(host)).decode(),
-        api=node.api,
-        agent=node.agent,
-        log=node.log,
+        api=node.api_address,
+        agent=node.agent_address,
+        log=node.raft_address,
         cpu_milli=node.cpu_milli,
         memory_bytes=node.memory_bytes,
     )
@@ -237,7 +237,7 @@ async def purge_node(installation: NodeInstallation, config: NodeConfig) -> list
     await stop_companion_processes(config)
     purge_daemon(installation.containerd_dir)
     remove_cgroup(f"/mill-{config.tag}")
-    await node_network.remove_node_network(config.layout)
+    await node_network.remove_node_network(config.network_layout)
     await node_network.remove_all_namespaces(config.tag)
     remove_runtime_dirs(config.tag)
     return wipe_data_dir(installation.data_dir, installation.config_path.name)
@@ -274,7 +274,7 @@ async def _drain_and_remove(
                             "another node",
                         )
             await api.remove_node(config.name)
-        except (NoAnswer, Refused):
+        except (NoResponseError, RequestRejectedError):
             # The request may have gone to this node, which exits once it is removed, or an earlier
             # attempt may have removed it meanwhile.
             if config.name in await _list_node_names(config):
@@ -320,7 +320,7 @@ def describe_last_raft_entry(config: NodeConfig) -> str:
     """Return a message with the index and term of this node's last Raft entry. Raises MillError if
     the log is unreadable.
     """
-    last_entry = rejoin.read_last_log_position(Path(config.data) / "log")
+    last_entry = disk_and_quorum_recovery.read_last_log_position(Path(config.data) / "log")
     return (
         f"the Raft log of {config.name} ends at index {last_entry.index} of term {last_entry.term}"
     )

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import structlog
 
-from reconciler.edge.dns.process import DnsProcess
+from reconciler.edge.dns.process_control import DnsProcess
 from reconciler.edge.envoy.process import stop_all_envoys
 from reconciler.errors import MillError
 from reconciler.executor.agent.logs import LogStore
@@ -29,7 +29,7 @@ from reconciler.executor.containerd.rootfs import PARTIAL_SUFFIX
 from reconciler.executor.rpc.messages import load_start_requests
 from reconciler.machine.installation import NodeInstallation, find_agent_pid
 from reconciler.net import node_network, wireguard
-from reconciler.net.uplink import stop_slirp
+from reconciler.net.machine_network import stop_slirp
 from reconciler.node.config import NodeConfig
 
 log = structlog.get_logger()
@@ -62,9 +62,9 @@ async def tear_down_node(
 
 async def stop_companion_processes(config: NodeConfig) -> None:
     """Stop a node's Envoy, DNS and log processes, and remove its uplink and tunnels."""
-    await stop_slirp(config.layout)
+    await stop_slirp(config.network_layout)
     if config.overlay == "vxlan":
-        await wireguard.remove_all_interfaces(config.layout)
+        await wireguard.remove_all_interfaces(config.network_layout)
     await stop_all_envoys(Path(config.run) / "envoy")
     await DnsProcess(Path(config.run) / "dns", ()).stop()
     await LogStore(Path(config.data) / "logs").stop()
@@ -80,8 +80,8 @@ async def remove_containers(config: NodeConfig) -> None:
         await client.ensure_namespace()
         states = await containers.list_containers(client)
         await asyncio.gather(*(containers.remove_container(client, state.id) for state in states))
-    for alloc in await node_network.list_container_networks(config.layout):
-        await node_network.remove_container_network(config.layout, alloc)
+    for alloc in await node_network.list_container_networks(config.network_layout):
+        await node_network.remove_container_network(config.network_layout, alloc)
 
 
 def wipe_data_dir(data_dir: Path, last_file: str) -> list[Path]:
@@ -152,7 +152,7 @@ async def _stop_in_waves(
 async def _tear_down_installation(installation: NodeInstallation) -> None:
     config = installation.load_config()
     await tear_down_node(config)
-    await node_network.remove_node_network(config.layout)
+    await node_network.remove_node_network(config.network_layout)
     await node_network.remove_all_namespaces(config.tag)
 
 

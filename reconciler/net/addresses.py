@@ -40,7 +40,7 @@ _CANDIDATE_PREFIXES = (
 
 
 @dataclass(frozen=True)
-class AddressPlan:
+class ClusterAddressPlan:
     """The networks and addresses of a cluster. `prefix` is a custom /16, such as `10.42.0.0/16`, or
     "" for the defaults.
     """
@@ -137,7 +137,7 @@ class AddressPlan:
         return conflicts
 
 
-def parse_cluster_prefix(text: str) -> AddressPlan:
+def parse_cluster_prefix(text: str) -> ClusterAddressPlan:
     """Return the address plan for a user's `--prefix`. Raises `Malformed` unless it is a private
     /16.
     """
@@ -154,7 +154,7 @@ def parse_cluster_prefix(text: str) -> AddressPlan:
             f"invalid --prefix {text[:60]}: expected a private /16 network",
             hint="choose a range that nothing else in your network uses, such as 10.42.0.0/16",
         )
-    return AddressPlan(str(network))
+    return ClusterAddressPlan(str(network))
 
 
 def suggest_free_prefix(routes: Iterable[str]) -> str:
@@ -167,7 +167,7 @@ def suggest_free_prefix(routes: Iterable[str]) -> str:
         (
             prefix
             for prefix in _CANDIDATE_PREFIXES
-            if not AddressPlan(prefix).find_overlapping_routes(existing_routes)
+            if not ClusterAddressPlan(prefix).find_overlapping_routes(existing_routes)
         ),
         "",
     )

@@ -87,7 +87,7 @@ class BlockingFirewall(NamedTuple):
     fix_command: str
 
 
-async def find_forwarding_block(uplink: str, device: str) -> BlockingFirewall | None:
+async def find_firewall_blocking_forwarding(uplink: str, device: str) -> BlockingFirewall | None:
     """Check whether this machine's firewall drops traffic between containers and an external
     network.
 
@@ -95,10 +95,10 @@ async def find_forwarding_block(uplink: str, device: str) -> BlockingFirewall | 
     firewall that definitely drops it, or None. Raises `NetworkSetupError` if the rules cannot be
     read.
     """
-    return evaluate_forwarding(*await dump_rules(), uplink, device)
+    return evaluate_rules_for_forwarded_traffic(*await dump_rules(), uplink, device)
 
 
-async def find_inbound_port_block(
+async def find_firewall_blocking_inbound_ports(
     device: str, source: str, destination: str, ports: Iterable[tuple[str, range]]
 ) -> BlockingFirewall | None:
     """Return the firewall that drops packets from `source`, arriving on `device`, to any of `ports`
@@ -107,7 +107,7 @@ async def find_inbound_port_block(
     The fix command opens all the closed ports. Raises `NetworkSetupError` if the rules cannot be
     read.
     """
-    return evaluate_inbound_ports(*await dump_rules(), device, ports, source, destination)
+    return evaluate_rules_for_inbound_ports(*await dump_rules(), device, ports, source, destination)
 
 
 async def dump_rules() -> tuple[str, str]:
@@ -129,7 +129,7 @@ def _has_legacy_tables() -> bool:
     )
 
 
-def evaluate_forwarding(
+def evaluate_rules_for_forwarded_traffic(
     ruleset: str, iptables_dump: str, uplink: str, device: str
 ) -> BlockingFirewall | None:
     """Return the firewall that would drop containers' outbound traffic under the given rules, or
@@ -148,7 +148,7 @@ def evaluate_forwarding(
     return None
 
 
-def evaluate_inbound_ports(
+def evaluate_rules_for_inbound_ports(
     ruleset: str,
     iptables_dump: str,
     device: str,

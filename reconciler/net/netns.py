@@ -26,7 +26,7 @@ from typing import TypeVar
 import msgspec
 
 from reconciler.errors import MillError
-from reconciler.net.addresses import AddressPlan
+from reconciler.net.addresses import ClusterAddressPlan
 
 NETNS_DIR = Path("/run/netns")
 
@@ -229,7 +229,7 @@ class DeviceMissingError(NetworkSetupError):
     problem_type = "device-missing"
 
 
-async def run_ip(name: str | None, *lines: str) -> None:
+async def run_ip_commands(name: str | None, *lines: str) -> None:
     """Run `ip` commands as one batch, in the namespace `name` or, for None, the current one.
 
     Adding a link that already exists is not an error. Raises `DeviceMissingError` or
@@ -289,7 +289,7 @@ async def list_link_mtus(name: str | None, *filters: str) -> dict[str, int]:
 async def delete_link(name: str | None, link: str) -> None:
     """Delete a link if it exists."""
     try:
-        await run_ip(name, f"link del {link}")
+        await run_ip_commands(name, f"link del {link}")
     except DeviceMissingError:
         return
 
@@ -360,7 +360,7 @@ _TAG_RE = re.compile(r"[0-9a-z]{1,8}")
 _ALLOC_ID_RE = re.compile(r"[A-Za-z0-9]+(?:[._-][A-Za-z0-9]+)*")
 
 
-class HubOverlay(msgspec.Struct, frozen=True):
+class DevClusterHubOverlay(msgspec.Struct, frozen=True):
     """The overlay for `mill dev`: all nodes are on one machine, connected by a bridge in a hub
     namespace.
     """
@@ -390,8 +390,8 @@ class NodeNetworkLayout(msgspec.Struct, frozen=True):
     node: str
     number: int
     peers: tuple[int, ...] = msgspec.field(default=())
-    overlay: HubOverlay | TunnelOverlay = msgspec.field(default=HubOverlay())
-    addresses: AddressPlan = msgspec.field(default=AddressPlan())
+    overlay: DevClusterHubOverlay | TunnelOverlay = msgspec.field(default=DevClusterHubOverlay())
+    addresses: ClusterAddressPlan = msgspec.field(default=ClusterAddressPlan())
 
     def __post_init__(self) -> None:
         if not _TAG_RE.fullmatch(self.tag):
@@ -418,7 +418,7 @@ class NodeNetworkLayout(msgspec.Struct, frozen=True):
         return str(namespace_path(self.node_netns))
 
     @property
-    def bridge(self) -> str:
+    def bridge_name(self) -> str:
         """Return the name of the Linux bridge interface to which the node's containers are
         attached.
 
@@ -434,14 +434,14 @@ class NodeNetworkLayout(msgspec.Struct, frozen=True):
         return f"m{self.tag}n{self.number}"
 
     @property
-    def uplink(self) -> str:
+    def uplink_interface_name(self) -> str:
         """Return the name of the machine's end of its veth pair to the node's namespace. The other
         end is called `uplink`.
         """
         return f"m{self.tag}up"
 
     @property
-    def table(self) -> str:
+    def nftables_table_name(self) -> str:
         """Return the name of mill's nftables table (family ip) in the machine's own namespace."""
         return f"mill-{self.tag}"
 

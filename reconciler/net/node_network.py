@@ -21,30 +21,30 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import assert_never
 
-from reconciler.net import container_link, wireguard
+from reconciler.net import container_veth, wireguard
+from reconciler.net import machine_network as machine
 from reconciler.net import netns as namespace
-from reconciler.net import uplink as machine
 from reconciler.net.netns import (
+    DevClusterHubOverlay,
     DeviceMissingError,
-    HubOverlay,
     NodeNetworkLayout,
     TunnelOverlay,
     check_node_number,
     delete_link,
     list_link_mtus,
     mac_from_ipv4,
-    run_ip,
+    run_ip_commands,
 )
 
 
 async def ensure_dev_hub_bridge(layout: NodeNetworkLayout) -> None:
     """Create the namespace and bridge that connect the nodes on this machine."""
     await asyncio.to_thread(namespace.create_namespace, layout.hub_netns)
-    await run_ip(
+    await run_ip_commands(
         layout.hub_netns,
         "link set lo up",
-        f"link add {layout.bridge} address 02:4d:ac:1f:4d:fe type bridge",
-        f"link set {layout.bridge} addrgenmode none up",
+        f"link add {layout.bridge_name} address 02:4d:ac:1f:4d:fe type bridge",
+        f"link set {layout.bridge_name} addrgenmode none up",
     )
 
 
@@ -52,30 +52,30 @@ async def ensure_node_network(layout: NodeNetworkLayout) -> None:
     """Create the node's namespace, its bridge and its link to the other nodes, and bring them up.
 
     In a hub, this also adds routes to `layout.peers`. On a real machine, it creates the uplink and
-    enables IPv4 forwarding in the caller's namespace, and leaves the tunnels to `ensure_peers`.
-    Raises `NetworkSetupError`.
+    enables IPv4 forwarding in the caller's namespace, and leaves the tunnels to
+    `ensure_routes_to_peer_nodes`. Raises `NetworkSetupError`.
     """
     await asyncio.to_thread(_create_node_namespace, layout)
-    await run_ip(
+    await run_ip_commands(
         layout.node_netns,
         "link set lo up",
-        f"link add {layout.bridge} address {mac_from_ipv4(layout.gateway)} type bridge",
-        f"link set {layout.bridge} addrgenmode none up",
-        f"addr replace {layout.gateway}/24 dev {layout.bridge}",
+        f"link add {layout.bridge_name} address {mac_from_ipv4(layout.gateway)} type bridge",
+        f"link set {layout.bridge_name} addrgenmode none up",
+        f"addr replace {layout.gateway}/24 dev {layout.bridge_name}",
         f"route replace local {layout.addresses.service_network} dev lo",
     )
     match layout.overlay:
-        case HubOverlay():
+        case DevClusterHubOverlay():
             await ensure_dev_hub_bridge(layout)
             await _ensure_hub_link(layout)
-            await ensure_peers(layout, dict.fromkeys(layout.peers, ""))
+            await ensure_routes_to_peer_nodes(layout, dict.fromkeys(layout.peers, ""))
         case TunnelOverlay():
             await machine.ensure_machine_network(layout, layout.overlay)
         case _:
             assert_never(layout.overlay)
 
 
-async def ensure_peers(
+async def ensure_routes_to_peer_nodes(
     layout: NodeNetworkLayout, peers: Mapping[int, str], key_generation: int = 0
 ) -> None:
     """Update the node's routes and tunnels so that it reaches exactly the given peer nodes.
@@ -90,7 +90,7 @@ async def ensure_peers(
     for number in others:
         check_node_number(number)
     match layout.overlay:
-        case HubOverlay():
+        case DevClusterHubOverlay():
             addresses = layout.addresses
             await machine.ensure_peer_routes(
                 layout,
@@ -129,7 +129,7 @@ async def ensure_container_network(layout: NodeNetworkLayout, alloc: str, addres
 
     def create_and_connect() -> None:
         namespace.create_namespace(layout.container_netns(alloc))
-        container_link.connect_container(layout, alloc, address)
+        container_veth.connect_container(layout, alloc, address)
 
     await asyncio.to_thread(create_and_connect)
     return layout.container_netns_path(alloc)
@@ -141,7 +141,7 @@ async def ensure_isolated_network(layout: NodeNetworkLayout, alloc: str) -> str:
     """
     name = layout.container_netns(alloc)
     await asyncio.to_thread(namespace.create_namespace, name)
-    await asyncio.to_thread(container_link.enable_loopback, layout.container_netns_path(alloc))
+    await asyncio.to_thread(container_veth.enable_loopback, layout.container_netns_path(alloc))
     return layout.container_netns_path(alloc)
 
 
@@ -149,7 +149,7 @@ async def remove_container_network(layout: NodeNetworkLayout, alloc: str) -> Non
     """Remove an allocation's link and network namespace, if they exist. Stop its task first."""
     path = Path(layout.container_netns_path(alloc))
     if namespace.is_namespace(Path(layout.node_netns_path)):
-        await asyncio.to_thread(container_link.disconnect_container, layout, alloc)
+        await asyncio.to_thread(container_veth.disconnect_container, layout, alloc)
     await asyncio.to_thread(namespace.remove_namespace, path)
 
 
@@ -163,7 +163,7 @@ async def remove_node_network(layout: NodeNetworkLayout) -> None:
     for alloc in await list_container_networks(layout):
         await remove_container_network(layout, alloc)
     match layout.overlay:
-        case HubOverlay():
+        case DevClusterHubOverlay():
             if namespace.is_namespace(namespace.namespace_path(layout.hub_netns)):
                 await delete_link(layout.hub_netns, layout.hub_veth_name)
         case TunnelOverlay():
@@ -179,11 +179,11 @@ async def list_container_networks(layout: NodeNetworkLayout) -> list[str]:
     return [name.removeprefix(prefix) for name in _list_namespace_names(prefix)]
 
 
-async def disconnect_from_hub(layout: NodeNetworkLayout) -> None:
+async def disconnect_from_dev_hub_bridge(layout: NodeNetworkLayout) -> None:
     """Cut a node off from its peers, like pulling its cable. Its containers keep running, and
     `ensure_node_network` reconnects it.
     """
-    await run_ip(layout.hub_netns, f"link set {layout.hub_veth_name} down")
+    await run_ip_commands(layout.hub_netns, f"link set {layout.hub_veth_name} down")
 
 
 async def remove_all_namespaces(tag: str) -> tuple[str, ...]:
@@ -245,10 +245,10 @@ async def _ensure_veth(
     The peer link outlives a removed namespace while a process or socket keeps that namespace alive.
     """
     try:
-        await run_ip(name, add_command, *lines)
+        await run_ip_commands(name, add_command, *lines)
     except DeviceMissingError:
         await delete_link(peer_netns, peer_link)
-        await run_ip(name, add_command, *lines)
+        await run_ip_commands(name, add_command, *lines)
 
 
 async def _ensure_hub_link(layout: NodeNetworkLayout) -> None:
@@ -260,9 +260,9 @@ async def _ensure_hub_link(layout: NodeNetworkLayout) -> None:
         layout.hub_veth_name,
         ("link set eth0 addrgenmode none up", f"addr replace {layout.overlay_address}/24 dev eth0"),
     )
-    await run_ip(
+    await run_ip_commands(
         layout.hub_netns,
-        f"link set {layout.hub_veth_name} addrgenmode none master {layout.bridge} up",
+        f"link set {layout.hub_veth_name} addrgenmode none master {layout.bridge_name} up",
     )
 
 

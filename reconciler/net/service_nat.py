@@ -19,7 +19,7 @@ import msgspec
 
 from reconciler.net.conntrack import delete_udp_flows
 from reconciler.net.netns import NodeNetworkLayout, run_network_command
-from reconciler.net.nft_elements import SetElements, update_set_elements
+from reconciler.net.nftables_set_updates import SetElements, update_set_elements
 
 _TABLE_NAME = "services"
 NAT_TABLE = f"ip {_TABLE_NAME}"

@@ -28,7 +28,7 @@ from reconciler.net.netns import (
     list_link_mtus,
     mac_from_ipv4,
     query_iproute2_json,
-    run_ip,
+    run_ip_commands,
     run_iproute2_batch,
     run_network_command,
 )
@@ -127,7 +127,7 @@ async def ensure_encrypted_tunnels(
     changes = [*_peer_update_args(current.peers, desired)]
     if changes:
         await _run_wg(layout, "set", name, *changes)
-    await run_ip(layout.node_netns, f"link set {name} up")
+    await run_ip_commands(layout.node_netns, f"link set {name} up")
     _truncate_large_log(_log_path(layout, name))
     return {
         number: current.peers[key].last_handshake_s if key in current.peers else 0
@@ -279,12 +279,12 @@ async def _create_interface(layout: NodeNetworkLayout, name: str) -> None:
     await terminate_processes(_find_pids(name))
     await delete_link(None, name)  # a crash may have happened before it was moved
     try:
-        await run_ip(None, f"link add {name} type wireguard")
+        await run_ip_commands(None, f"link add {name} type wireguard")
     except NetworkSetupError as error:
         if not any(reason in error.what for reason in _NO_KERNEL_SUPPORT_ERRORS):
             raise
         await _start_wireguard_go(layout, name)
-    await run_ip(None, f"link set {name} netns {layout.node_netns}")
+    await run_ip_commands(None, f"link set {name} netns {layout.node_netns}")
 
 
 async def _remove_interface(layout: NodeNetworkLayout, name: str) -> None:
@@ -295,7 +295,7 @@ async def _remove_interface(layout: NodeNetworkLayout, name: str) -> None:
 async def _has_kernel_wireguard() -> bool:
     name = f"millwg{os.getpid() % 1_000_000}"
     try:
-        await run_ip(None, f"link add {name} type wireguard")
+        await run_ip_commands(None, f"link add {name} type wireguard")
     except NetworkSetupError:
         return False
     await delete_link(None, name)
@@ -451,7 +451,7 @@ async def _ensure_vxlan_device(layout: NodeNetworkLayout, address: str) -> None:
         existing = None
     if existing is None:
         await _create_vxlan_device(layout, temporary_name, address)
-    await run_ip(
+    await run_ip_commands(
         layout.node_netns,
         f"link set {VXLAN_INTERFACE} addrgenmode none up",
         f"addr replace {layout.overlay_address}/24 dev {VXLAN_INTERFACE}",
@@ -467,7 +467,7 @@ async def _create_vxlan_device(
     in the current one, and many machines have their own eth0.
     """
     try:
-        await run_ip(
+        await run_ip_commands(
             None,
             f"link add {temporary_name} netns {layout.node_netns} "
             f"address {mac_from_ipv4(layout.overlay_address)} type vxlan id {VXLAN_ID} local "
@@ -483,7 +483,7 @@ async def _create_vxlan_device(
             hint="remove a previous node's network with `mill leave`, or find the interface with "
             "`ip -d link`",
         ) from error
-    await run_ip(layout.node_netns, f"link set {temporary_name} name {VXLAN_INTERFACE}")
+    await run_ip_commands(layout.node_netns, f"link set {temporary_name} name {VXLAN_INTERFACE}")
 
 
 async def _ensure_vxlan_peers(layout: NodeNetworkLayout, peers: Mapping[int, str]) -> None:
@@ -522,7 +522,7 @@ async def _ensure_vxlan_peers(layout: NodeNetworkLayout, peers: Mapping[int, str
             if current.get(address) != host
         ),
     )
-    await run_ip(
+    await run_ip_commands(
         layout.node_netns,
         *(
             f"neigh del {stale} dev {VXLAN_INTERFACE}"

@@ -1,4 +1,4 @@
 """Assemble and run one node: Raft, agent, edge, API and, on the leader, its loops.
 
-Start with `node.py`.
+Start with `node_server.py`.
 """

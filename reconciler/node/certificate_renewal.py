@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 import structlog
 
 from reconciler.errors import MillError, Unavailable
-from reconciler.ledger.ledger import Ledger
+from reconciler.ledger.replicated_state import Ledger
 from reconciler.pki.certificates import NodeIdentity
 
 if TYPE_CHECKING:
-    from reconciler.executor.rpc.channels import PeerCredentials
+    from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.leader.nodes.ca import renew_node_certificate
 
 log = structlog.get_logger()

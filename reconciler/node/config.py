@@ -9,12 +9,12 @@ from typing import Literal
 
 import msgspec
 
-from reconciler.compat import DECODE_ERRORS
 from reconciler.errors import MillError
 from reconciler.fsm.commands import TrafficEncryption
-from reconciler.fsm.records import Node
-from reconciler.net.addresses import AddressPlan
-from reconciler.net.netns import HubOverlay, NodeNetworkLayout, TunnelOverlay
+from reconciler.fsm.state_records import Node
+from reconciler.net.addresses import ClusterAddressPlan
+from reconciler.net.netns import DevClusterHubOverlay, NodeNetworkLayout, TunnelOverlay
+from reconciler.versioned_structs import DECODE_ERRORS
 
 
 class PeerConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -30,24 +30,25 @@ class PeerConfig(msgspec.Struct, frozen=True, kw_only=True):
     memory_bytes: int
 
     @property
-    def api(self) -> str:
+    def api_address(self) -> str:
         """The node's API address, as host:port."""
         return f"{self.host}:{self.api_port}"
 
     @property
-    def agent(self) -> str:
+    def agent_address(self) -> str:
         """The address of the node's agent, as host:port."""
         return f"{self.host}:{self.agent_port}"
 
     @property
-    def log(self) -> str:
+    def raft_address(self) -> str:
         """The node's Raft address, as host:port."""
         return f"{self.host}:{self.log_port}"
 
     def matches_node_record(self, node: Node | None) -> bool:
         """Return True if the node's record in the state has these addresses and this capacity."""
         return node is not None and (
-            (node.api, node.agent, node.log) == (self.api, self.agent, self.log)
+            (node.api, node.agent, node.log)
+            == (self.api_address, self.agent_address, self.raft_address)
             and (node.cpu_milli, node.memory_bytes) == (self.cpu_milli, self.memory_bytes)
         )
 
@@ -116,12 +117,19 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         return Path(self.runc_root).parent
 
     @property
-    def layout(self) -> NodeNetworkLayout:
+    def network_layout(self) -> NodeNetworkLayout:
         """The names and addresses of this node's network."""
         others = tuple(peer.number for peer in self.peers if peer.name != self.name)
-        overlay = HubOverlay() if self.overlay == "hub" else TunnelOverlay(self.local_peer.host)
+        overlay = (
+            DevClusterHubOverlay() if self.overlay == "hub" else TunnelOverlay(self.local_peer.host)
+        )
         return NodeNetworkLayout(
-            self.tag, self.name, self.local_peer.number, others, overlay, AddressPlan(self.prefix)
+            self.tag,
+            self.name,
+            self.local_peer.number,
+            others,
+            overlay,
+            ClusterAddressPlan(self.prefix),
         )
 
 
@@ -137,7 +145,7 @@ def load_node_config(path: Path) -> NodeConfig:
         ) from error
 
 
-def data_dir_tag(data: Path) -> str:
+def resource_name_tag_for_data_dir(data: Path) -> str:
     """Return a short hash of a data directory's path, used to name its node's namespaces and
     interfaces.
 

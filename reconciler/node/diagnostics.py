@@ -15,8 +15,8 @@ from pathlib import Path
 
 import structlog
 
-from reconciler.edge.dns.messages import RESOLV_CONF, Address, parse_resolv_conf
-from reconciler.edge.envoy.raw_ports import (
+from reconciler.edge.dns.control_messages import RESOLV_CONF, Address, parse_resolv_conf
+from reconciler.edge.envoy.tcp_udp_ports import (
     PortKey,
     SocketDump,
     dump_listening_sockets,
@@ -28,13 +28,17 @@ from reconciler.edge.envoy.raw_ports import (
 )
 from reconciler.errors import MillError
 from reconciler.executor.containerd.cgroups import diagnose_memory_controller
-from reconciler.executor.rpc.messages import DriftCorrection, MachineFault, OccupiedPort
-from reconciler.net.firewall import dump_rules, evaluate_forwarding, evaluate_inbound_ports
+from reconciler.executor.rpc.messages import DriftCorrectionReport, MachineFault, OccupiedPort
+from reconciler.net.firewall import (
+    dump_rules,
+    evaluate_rules_for_forwarded_traffic,
+    evaluate_rules_for_inbound_ports,
+)
+from reconciler.net.machine_network import list_non_cluster_routes
 from reconciler.net.netns import NodeNetworkLayout
-from reconciler.net.uplink import list_non_cluster_routes
 from reconciler.net.wireguard import TUNNEL_PORTS
+from reconciler.util.aligned_timers import sleep_until_next_tick
 from reconciler.util.clock import Clock
-from reconciler.util.ticks import sleep_until_next_tick
 
 log = structlog.get_logger()
 
@@ -78,14 +82,15 @@ async def check_firewall(uplink: str) -> list[MachineFault]:
     device = await asyncio.to_thread(_default_route_device)
     try:
         rules = await dump_rules()
-        outbound = evaluate_forwarding(*rules, uplink, device) if device else None
+        outbound = evaluate_rules_for_forwarded_traffic(*rules, uplink, device) if device else None
         device = device or next(iter((await list_non_cluster_routes(uplink)).values()), "")
         # The last range of each list has a fallback: HTTP/1, and replies to a tunnel's own packets.
         ingress, peers = (
-            evaluate_inbound_ports(*rules, device, ports)
+            evaluate_rules_for_inbound_ports(*rules, device, ports)
             if device
             and all(
-                evaluate_inbound_ports(*rules, device, [port_range]) for port_range in ports[:-1]
+                evaluate_rules_for_inbound_ports(*rules, device, [port_range])
+                for port_range in ports[:-1]
             )
             else None
             for ports in (INGRESS_PORT_RANGES, PEER_PORT_RANGES)
@@ -216,7 +221,7 @@ class HostMonitor:
         self._clock = clock
         self._on_change = on_change
         self.faults: tuple[MachineFault, ...] = ()
-        self.corrections: tuple[DriftCorrection, ...] = ()
+        self.corrections: tuple[DriftCorrectionReport, ...] = ()
         self._last_dns_fault: MachineFault | None = (
             None  # reported only if it lasts: an outage may be brief
         )
@@ -234,7 +239,7 @@ class HostMonitor:
             log.warning("forwarding_switched_on", setting="net.ipv4.ip_forward")
             self.corrections = (
                 *self.corrections,
-                DriftCorrection(
+                DriftCorrectionReport(
                     at_ms=self._clock.wall_ms(),
                     container="net.ipv4.ip_forward",
                     what="it was disabled, which blocks outbound container traffic, and has been "
@@ -325,7 +330,7 @@ class NetworkOverlapMonitor:
     async def run(self) -> None:
         while True:
             try:
-                routes = await list_non_cluster_routes(self._layout.uplink)
+                routes = await list_non_cluster_routes(self._layout.uplink_interface_name)
             except (MillError, OSError):
                 routes = {}
             warnings = tuple(

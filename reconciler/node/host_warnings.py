@@ -53,7 +53,7 @@ def find_missing_optional_features(apparmor: AppArmor = HOST_APPARMOR) -> tuple[
             )
         )
     unconfined = "containers start without their AppArmor profile"
-    if apparmor.lacks_parser():
+    if apparmor.is_apparmor_parser_missing():
         advisories.append(
             MachineFault(
                 "apparmor", f"{unconfined}: apparmor_parser is missing", "apt-get install apparmor"

@@ -17,26 +17,26 @@ from pathlib import Path
 import structlog
 
 from reconciler.edge.controller import EdgeController
-from reconciler.edge.envoy.raw_ports import (
+from reconciler.edge.envoy.tcp_udp_ports import (
     PING_INTERVAL_S,
     MonitoredPeer,
     PeerReachabilityMonitor,
     TcpConnectionCounter,
 )
-from reconciler.edge.table import PrivateNetworks, private_network_members
+from reconciler.edge.routing_table import PrivateNetworks, private_network_members
 from reconciler.errors import MillError
 from reconciler.executor.agent.logs import LogStore
-from reconciler.executor.rpc.messages import INGRESS_LOG, MachineFault, TunnelReport
+from reconciler.executor.rpc.messages import INGRESS_LOG, MachineFault, TunnelStatusReport
 from reconciler.fsm.apply_nodes import hash_node_public_keys, node_public_key
 from reconciler.fsm.state import State
-from reconciler.ledger.ledger import Ledger
+from reconciler.ledger.replicated_state import Ledger
 from reconciler.net import node_network, wireguard
-from reconciler.net.firewall import BlockingFirewall, find_inbound_port_block
+from reconciler.net.firewall import BlockingFirewall, find_firewall_blocking_inbound_ports
+from reconciler.net.machine_network import ensure_network_policy, find_route_device
 from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
-from reconciler.net.uplink import ensure_network_policy, find_route_device
 from reconciler.net.wireguard import TUNNEL_PORTS, VXLAN_PORT, WireGuardKeys, remove_vxlan
 from reconciler.pki.tunnel_keys import TunnelKeyStore
-from reconciler.util.aio import wait_for_first_completed
+from reconciler.util.asyncio_helpers import wait_for_first_completed
 from reconciler.util.processes import wait_for_exit
 
 log = structlog.get_logger()
@@ -130,7 +130,7 @@ async def sync_peer_routes(ledger: Ledger, layout: NodeNetworkLayout) -> None:
         if nodes:
             peers = {n.number: n.agent.rpartition(":")[0] for n in nodes.values()}
             try:
-                await node_network.ensure_peers(layout, peers)
+                await node_network.ensure_routes_to_peer_nodes(layout, peers)
             except (MillError, ValueError) as error:
                 log.warning("peers_not_reached", reason=str(error))
                 should_retry = True
@@ -181,10 +181,10 @@ async def watch_peer_reachability(
                 await PeerReachabilityMonitor(
                     path,
                     create_socket,
-                    edge.avoid_endpoints_in_networks,
+                    edge.exclude_unreachable_networks,
                     missed_pings,
                     lambda: counter.count_established() > 0,
-                ).watch(peers)
+                ).ping_peers_until_cancelled(peers)
         except (MillError, OSError) as error:
             log.warning("peers_not_watched", reason=str(error))
         await asyncio.sleep(RETRY_DELAY_S)
@@ -216,7 +216,7 @@ class TunnelController:
         self._missed_pings = missed_pings
         self._stalled_peers: dict[tuple[int, int], tuple[int, float]] = {}
         self._cleanup_due: tuple[int, float] | None = None
-        self.report = TunnelReport()
+        self.report = TunnelStatusReport()
         self.warnings: tuple[str, ...] = ()
         self.faults: tuple[MachineFault, ...] = ()
 
@@ -246,7 +246,9 @@ class TunnelController:
         """
         while self._ledger.state.keys < self._keys.active_generation:
             try:
-                return await self._ledger.read()  # authoritative, even if the log was truncated
+                return (
+                    await self._ledger.read_linearizable()
+                )  # authoritative, even if the log was truncated
             except MillError:
                 await asyncio.sleep(TUNNEL_RETRY_DELAY_S)
         return self._ledger.state
@@ -277,7 +279,7 @@ class TunnelController:
                 ] = None
         try:
             if not state.keys or state.keys in handshakes:  # never fall back to plaintext
-                await node_network.ensure_peers(self._layout, hosts, state.keys)
+                await node_network.ensure_routes_to_peer_nodes(self._layout, hosts, state.keys)
                 self._keys.set_active_generation(state.keys)
         except (MillError, ValueError, OSError) as error:
             log.warning("peers_not_reached", reason=str(error))
@@ -290,7 +292,7 @@ class TunnelController:
             and state.next_keys in handshakes
             and len(handshakes[state.next_keys]) == len(state.nodes) - 1
         )
-        report = TunnelReport(
+        report = TunnelStatusReport(
             tuple(public), hash_node_public_keys(state, state.next_keys) if all_connected else ""
         )
         unreachable = (
@@ -398,7 +400,10 @@ class TunnelController:
         return tuple(faults)
 
     def _update_report(
-        self, report: TunnelReport, warnings: tuple[str, ...], faults: tuple[MachineFault, ...]
+        self,
+        report: TunnelStatusReport,
+        warnings: tuple[str, ...],
+        faults: tuple[MachineFault, ...],
     ) -> None:
         if (report, warnings, faults) != (self.report, self.warnings, self.faults):
             self.report, self.warnings, self.faults = report, warnings, faults
@@ -460,7 +465,7 @@ async def _find_blocking_firewall(
     """Return the local firewall that drops a peer's tunnel packets, or None."""
     ports = range(VXLAN_PORT, VXLAN_PORT + 1) if port == VXLAN_PORT else TUNNEL_PORTS
     try:
-        return await find_inbound_port_block(
+        return await find_firewall_blocking_inbound_ports(
             await find_route_device(source), source, destination, [("udp", ports)]
         )
     except (MillError, OSError) as error:
@@ -494,7 +499,7 @@ async def open_access_log_pipes(logs: LogStore) -> tuple[Path, ...]:
     log.
     """
     try:
-        return tuple(map(Path, await logs.attach(INGRESS_LOG)))
+        return tuple(map(Path, await logs.start_capturing_output(INGRESS_LOG)))
     except (MillError, OSError) as error:
         log.warning("no_access_log", reason=str(error))
         return ()

@@ -222,7 +222,7 @@ causes no rebuild.
 """
 
 
-class ContextEntry(NamedTuple):
+class BuildContextEntry(NamedTuple):
     """A file or symlink in a build context: its relative path, its git file mode and its git blob
     id.
     """
@@ -272,7 +272,7 @@ def new_git_blob_hasher(size: int, object_format: str = GIT_OBJECT_FORMATS[0]) -
     return hashlib.new(object_format, b"blob %d\0" % size, usedforsecurity=False)
 
 
-def compute_context_hash(entries: Iterable[ContextEntry]) -> str:
+def compute_context_hash(entries: Iterable[BuildContextEntry]) -> str:
     """Return the hash, as 64 hex digits, that identifies a build context with these entries."""
     digest = hashlib.sha256()
     for path, mode, blob in sorted(entries):
@@ -321,7 +321,7 @@ class ContextFileContent(NamedTuple):
     is_lfs: bool = False
 
 
-EntryOpener = Callable[[ContextEntry], ContextFileContent]
+EntryOpener = Callable[[BuildContextEntry], ContextFileContent]
 
 
 class BuildContextChangedError(MillError):
@@ -332,7 +332,9 @@ class BuildContextChangedError(MillError):
     problem_type = "changed"
 
 
-def pack_build_context(entries: Iterable[ContextEntry], open_entry: EntryOpener) -> Iterator[bytes]:
+def pack_build_context(
+    entries: Iterable[BuildContextEntry], open_entry: EntryOpener
+) -> Iterator[bytes]:
     """Yield the bytes of a reproducible gzipped tar of a build context's files, with the
     `.dockerignore` files first.
     """
@@ -353,7 +355,7 @@ def verify_and_repack_build_context(
     Raises `BuildContextChangedError` if the content does not match `expected_hash`, because the
     sender is not trusted.
     """
-    entries_by_format: dict[str, list[ContextEntry]] = {
+    entries_by_format: dict[str, list[BuildContextEntry]] = {
         object_format: [] for object_format in GIT_OBJECT_FORMATS
     }
     # Use the current time, as a checkout does: web servers tell versions apart by mtime.
@@ -388,11 +390,11 @@ def verify_and_repack_build_context(
         else:
             content = ContextFileContent(received.size, chunks)
         if prefix and path == dockerfile:
-            yield from writer.add(ContextEntry(OUTSIDE_DOCKERFILE, mode, ""), content)
+            yield from writer.add(BuildContextEntry(OUTSIDE_DOCKERFILE, mode, ""), content)
         elif is_outside_context(path) or ignored(path):
             deque(chunks, 0)
         else:
-            yield from writer.add(ContextEntry(prefix + path, mode, ""), content)
+            yield from writer.add(BuildContextEntry(prefix + path, mode, ""), content)
         if received.is_lfs:
             text = LfsPointer(content_sha256.hexdigest(), received.size).text
             hashers = {
@@ -401,7 +403,9 @@ def verify_and_repack_build_context(
             }
             deque(_hash_chunks(iter((text,)), hashers.values()), 0)
         for object_format, digest in hashers.items():
-            entries_by_format[object_format].append(ContextEntry(path, mode, digest.hexdigest()))
+            entries_by_format[object_format].append(
+                BuildContextEntry(path, mode, digest.hexdigest())
+            )
     if expected_hash not in map(compute_context_hash, entries_by_format.values()):
         raise BuildContextChangedError(
             "received build context does not match its digest", hint="deploy it again"
@@ -416,7 +420,7 @@ class _TarGzWriter:
         self._compressor = zlib.compressobj(level, wbits=31)
         self._mtime = mtime
 
-    def add(self, entry: ContextEntry, opened: ContextFileContent) -> Iterator[bytes]:
+    def add(self, entry: BuildContextEntry, opened: ContextFileContent) -> Iterator[bytes]:
         """Yield the compressed bytes for one file or symlink."""
         info, size, content = tarfile.TarInfo(entry.path), opened.size, opened.content
         info.mode, info.mtime = 0o755 if entry.mode == EXECUTABLE_MODE else 0o644, self._mtime
@@ -495,18 +499,18 @@ def _hash_chunks(content: Iterator[bytes], hashes: Collection[hashlib._Hash]) ->
 
 def read_context_entry(
     path: str, name: str, object_format: str = GIT_OBJECT_FORMATS[0]
-) -> ContextEntry:
+) -> BuildContextEntry:
     """Hash the file or symlink at `path`, and return its context entry under `name`."""
     status = os.lstat(path)
     if stat.S_ISLNK(status.st_mode):
         target = os.fsencode(os.readlink(path))
         digest = new_git_blob_hasher(len(target), object_format)
         digest.update(target)
-        return ContextEntry(name, SYMLINK_MODE, digest.hexdigest())
+        return BuildContextEntry(name, SYMLINK_MODE, digest.hexdigest())
     digest = new_git_blob_hasher(status.st_size, object_format)
     for chunk in read_file_chunks(path):
         digest.update(chunk)
-    return ContextEntry(
+    return BuildContextEntry(
         name, EXECUTABLE_MODE if status.st_mode & 0o100 else FILE_MODE, digest.hexdigest()
     )
 

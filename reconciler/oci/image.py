@@ -14,11 +14,11 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from reconciler.compat import DECODE_ERRORS
 from reconciler.errors import Malformed
 from reconciler.net.addresses import is_valid_registry_address
-from reconciler.net.outbound import is_loopback
+from reconciler.net.external_http import is_loopback
 from reconciler.oci.image_name_limits import MAX_REPOSITORY_CHARS
+from reconciler.versioned_structs import DECODE_ERRORS
 
 # digests
 #
@@ -39,7 +39,7 @@ def compute_digest(body: bytes, example_digest: str = SHA256_PREFIX) -> str:
     return f"{algorithm}:{hashlib.new(algorithm, body).hexdigest()}"
 
 
-class DualDigestHasher:
+class Sha256AndSha512Hasher:
     """A hasher that digests a stream with both the algorithm of the `expected` digest and
     containerd's SHA-256.
     """
@@ -230,10 +230,10 @@ def detect_host_platform() -> HostPlatform:
         return HostPlatform("arm", _parse_variant(name[3:], 7)[0])
     architecture = _ARCHITECTURE_ALIASES.get(name, name)
     cpuinfo = Path("/proc/cpuinfo").read_text(errors="replace")
-    return HostPlatform(architecture, detect_cpu_level(architecture, cpuinfo))
+    return HostPlatform(architecture, detect_cpu_architecture_level(architecture, cpuinfo))
 
 
-def detect_cpu_level(architecture: str, cpuinfo: str) -> int:
+def detect_cpu_architecture_level(architecture: str, cpuinfo: str) -> int:
     """Return the highest architecture variant that the first processor's flags support."""
     match = re.search(r"^(?:flags|Features)\s*:(.*)$", cpuinfo, re.MULTILINE)
     flags = set(match[1].split()) if match else set()

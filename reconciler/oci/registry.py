@@ -76,9 +76,9 @@ class ImageSource(Protocol):
     """
 
     @property
-    def ref(self) -> ImageRef: ...
+    def image_reference(self) -> ImageRef: ...
 
-    def pull_error(
+    def make_pull_error(
         self, reason: str, *, final: bool = False, wait_s: float = 0.0
     ) -> ImagePullError: ...
 
@@ -129,9 +129,9 @@ class RegistryClient:
         retry_budget_s: float = PULL_RETRY_BUDGET_S,
         notify: PullNoticeCallback | None = None,
     ) -> None:
-        self.ref = ImageRef.parse(image)
-        self._session = RegistrySession(image, self.ref, auth, retry_budget_s, notify)
-        self.pull_error = self._session.pull_error
+        self.image_reference = ImageRef.parse(image)
+        self._session = RegistrySession(image, self.image_reference, auth, retry_budget_s, notify)
+        self.make_pull_error = self._session.make_pull_error
 
     async def __aenter__(self) -> RegistryClient:
         return self
@@ -146,7 +146,9 @@ class RegistryClient:
         digest, headers = "", {"Accept": ", ".join(INDEX_MEDIA_TYPES + MANIFEST_MEDIA_TYPES)}
         # A HEAD error has no body, and some registries reject every HEAD, so fall back to GET.
         try:
-            async with self._session.open("HEAD", f"manifests/{reference}", headers) as response:
+            async with self._session.open_authenticated_request(
+                "HEAD", f"manifests/{reference}", headers
+            ) as response:
                 digest = response.headers.get("Docker-Content-Digest", "")
         except ImagePullError as error:
             if error.wait_s:
@@ -158,12 +160,14 @@ class RegistryClient:
     async def fetch_manifest(self, reference: str) -> RawManifest:
         """Fetch a manifest or index by tag or digest. A digest is verified against the content."""
         headers = {"Accept": ", ".join(INDEX_MEDIA_TYPES + MANIFEST_MEDIA_TYPES)}
-        async with self._session.open("GET", f"manifests/{reference}", headers) as response:
+        async with self._session.open_authenticated_request(
+            "GET", f"manifests/{reference}", headers
+        ) as response:
             body = await self._session.read_body(response, MAX_MANIFEST_BYTES)
             content_type = response.headers.get("Content-Type", "").partition(";")[0].strip()
         if content_type == "text/html":
-            raise self.pull_error(
-                f"{self.ref.registry} returned a web page instead of an image manifest",
+            raise self.make_pull_error(
+                f"{self.image_reference.registry} returned a web page instead of an image manifest",
                 final=True,
                 hint="use the host and port of the registry API",
             )
@@ -175,33 +179,39 @@ class RegistryClient:
                 body=body,
             )
         except UnusableImageError as error:
-            raise self.pull_error(str(error), final=True) from error
+            raise self.make_pull_error(str(error), final=True) from error
 
     async def list_tags(self) -> list[str]:
         """Return all tags of the repository, following the registry's pagination."""
         tags: dict[str, None] = {}
         query = f"n={TAGS_PER_PAGE}"
         while query:
-            async with self._session.open("GET", f"tags/list?{query}", {}) as response:
+            async with self._session.open_authenticated_request(
+                "GET", f"tags/list?{query}", {}
+            ) as response:
                 body = await self._session.read_body(response, MAX_MANIFEST_BYTES)
                 next_query = urlsplit(response.links.get("next", {}).get("url", "")).query
             try:
                 page = msgspec.json.decode(body, type=_TagListResponse).tags or ()
             except msgspec.MsgspecError as error:
-                raise self.pull_error(
+                raise self.make_pull_error(
                     "the registry returned an invalid tag list", final=True
                 ) from error
             if not set(page) - tags.keys():
                 break  # some registries return the same page forever
             tags |= dict.fromkeys(page)
             if len(tags) > MAX_TAGS:
-                raise self.pull_error(f"the repository has more than {MAX_TAGS:,} tags", final=True)
+                raise self.make_pull_error(
+                    f"the repository has more than {MAX_TAGS:,} tags", final=True
+                )
             query = next_query
         return list(tags)
 
     async def fetch_small_blob(self, digest: str) -> bytes:
         """Fetch a whole config blob, and verify its digest."""
-        async with self._session.open("GET", f"blobs/{digest}", {}) as response:
+        async with self._session.open_authenticated_request(
+            "GET", f"blobs/{digest}", {}
+        ) as response:
             body = await self._session.read_body(response, MAX_MANIFEST_BYTES)
         self._verify_digest(digest, body)
         return body
@@ -209,7 +219,7 @@ class RegistryClient:
     def _verify_digest(self, reference: str, body: bytes) -> None:
         actual = compute_digest(body, reference) if is_digest(reference) else reference
         if reference != actual:
-            raise self.pull_error(
+            raise self.make_pull_error(
                 f"digest mismatch: requested {reference}, but the registry returned {actual}"
             )
 
@@ -221,7 +231,9 @@ class RegistryClient:
         headers = {"Range": f"bytes={offset}-"} if offset else {}
         # Transfer compression would invalidate the offsets.
         headers["Accept-Encoding"] = "identity"
-        async with self._session.open("GET", f"blobs/{digest}", headers) as response:
+        async with self._session.open_authenticated_request(
+            "GET", f"blobs/{digest}", headers
+        ) as response:
             skip = offset if response.status_code == httpx.codes.OK else 0
             yield BlobStream(chunks=self._iter_chunks(response, skip))
 
@@ -233,7 +245,7 @@ class RegistryClient:
                 if skipped < len(chunk):
                     yield chunk[skipped:]
         except httpx.HTTPError as error:
-            raise self.pull_error(
+            raise self.make_pull_error(
                 f"the download was interrupted: {describe_http_error(error)}"
             ) from error
 
@@ -297,7 +309,7 @@ class PlatformManifestSelector:
             message = (
                 f"no image for platform linux/{self._machine.architecture} (available: {available})"
             )
-            raise self._registry.pull_error(message[:300], final=True)
+            raise self._registry.make_pull_error(message[:300], final=True)
         return await self._registry.fetch_manifest(best[1].digest)
 
     async def _walk_index(self, index: RawManifest, depth: int) -> AsyncIterator[_IndexEntry]:
@@ -333,7 +345,7 @@ class PlatformManifestSelector:
     async def _fetch_nested(self, descriptor: OciDescriptor) -> RawManifest:
         self._remaining_fetches -= 1
         if self._remaining_fetches < 0:
-            raise self._registry.pull_error(
+            raise self._registry.make_pull_error(
                 f"the image index exceeds the limit of {_MAX_NESTED_MANIFESTS} nested manifests",
                 final=True,
             )

@@ -17,10 +17,15 @@ from functools import partial
 import httpx
 import msgspec
 
-from reconciler.compat import DECODE_ERRORS
 from reconciler.errors import MillError
-from reconciler.net.outbound import is_loopback, outbound_client, proxy_for, retry_after_s
+from reconciler.net.external_http import (
+    create_external_http_client,
+    is_loopback,
+    parse_retry_after_s,
+    proxy_url_for,
+)
 from reconciler.oci.image import DOCKER_HUB, ImageRef
+from reconciler.versioned_structs import DECODE_ERRORS
 
 CHUNK_BYTES = 1 << 20
 _MAX_ERROR_BODY_BYTES = 16 << 10
@@ -111,7 +116,7 @@ class RegistrySession:
         self._image = image
         self._ref = ref
         self._login = parse_registry_login(auth, ref)
-        self._http = outbound_client(ref.base_url)
+        self._http = create_external_http_client(ref.base_url)
         self._retry_budget_s = retry_budget_s
         self._notify = notify
         self._authorization = ""
@@ -124,7 +129,7 @@ class RegistrySession:
         """Close all connections."""
         await self._http.aclose()
 
-    def pull_error(
+    def make_pull_error(
         self,
         reason: str,
         *,
@@ -143,7 +148,7 @@ class RegistrySession:
         )
 
     @contextlib.asynccontextmanager
-    async def open(
+    async def open_authenticated_request(
         self, method: str, path: str, headers: dict[str, str]
     ) -> AsyncIterator[httpx.Response]:
         """Request a path in the repository, authenticating if necessary, and yield the response.
@@ -181,9 +186,9 @@ class RegistrySession:
                 body += chunk
                 if len(body) > limit_bytes:
                     message = f"the registry's response exceeds the limit of {limit_bytes} bytes"
-                    raise self.pull_error(message, final=True)
+                    raise self.make_pull_error(message, final=True)
         except httpx.HTTPError as error:
-            raise self.pull_error(
+            raise self.make_pull_error(
                 f"the image registry's response was interrupted: {describe_http_error(error)}"
             ) from error
         return bytes(body)
@@ -195,7 +200,7 @@ class RegistrySession:
                 response = await self._http.send(request, auth=auth, stream=True)
             except (httpx.HTTPError, httpx.InvalidURL, UnicodeError) as error:
                 raise self._connection_error(request.url, error) from error
-            wait_s = retry_after_s(response.status_code, response.headers)
+            wait_s = parse_retry_after_s(response.status_code, response.headers)
             if not wait_s:
                 return response
             await response.aclose()
@@ -205,7 +210,7 @@ class RegistrySession:
                     f"{_describe_status(response.status_code)} at {request.url.host}, retry after "
                     f"{math.ceil(wait_s)} s"
                 )
-                raise self.pull_error(message, wait_s=wait_s, status=response.status_code)
+                raise self.make_pull_error(message, wait_s=wait_s, status=response.status_code)
             self._retry_budget_s -= wait_s
             if self._notify:
                 self._notify(
@@ -220,18 +225,18 @@ class RegistrySession:
         """
         dns_error = _GETADDRINFO_ERROR_RE.search(str(error))
         public = bool(_PUBLIC_REGISTRY_RE.fullmatch(url.host))
-        if dns_error is None or proxy_for(str(url)):
+        if dns_error is None or proxy_url_for(str(url)):
             connect_failed = isinstance(error, httpx.ConnectError | httpx.ConnectTimeout)
-            return self.pull_error(
+            return self.make_pull_error(
                 f"{url.netloc.decode()} is not responding: {describe_http_error(error)}",
                 hint=_NO_INTERNET_HINT if public and connect_failed else "",
             )
         if dns_error[1] == _EAI_AGAIN:
-            return self.pull_error(
+            return self.make_pull_error(
                 f"cannot resolve {url.host}: no response from DNS",
                 hint=f"diagnose the node with: mill doctor; {_NO_INTERNET_HINT}",
             )
-        return self.pull_error(
+        return self.make_pull_error(
             f"cannot resolve {url.host}: no such host",
             hint=_NO_INTERNET_HINT
             if public
@@ -307,13 +312,13 @@ class RegistrySession:
         try:
             realm = self._http.base_url.join(parameters.get("realm", ""))
         except httpx.InvalidURL as error:
-            raise self.pull_error(
+            raise self.make_pull_error(
                 f"cannot log in to the image registry: invalid authentication realm: {error}",
                 final=True,
             ) from error
         if realm.scheme != "https" and not is_loopback(realm.host):
             message = f"refusing to send credentials to {str(realm)!r} without TLS"
-            raise self.pull_error(message, final=True)
+            raise self.make_pull_error(message, final=True)
         scope = parameters.get("scope") or f"repository:{self._ref.repository}:pull"
         query = {"service": parameters.get("service", ""), "scope": scope}
         request = self._http.build_request("GET", realm.copy_merge_params(query))
@@ -328,7 +333,7 @@ class RegistrySession:
             await response.aclose()
         token = body.get("token") or body.get("access_token")
         if not isinstance(token, str) or not token.isprintable():
-            raise self.pull_error(
+            raise self.make_pull_error(
                 f"cannot log in to the image registry: {realm.host} did not "
                 "return an authentication token"
             )
@@ -355,14 +360,14 @@ class RegistrySession:
             f" ({text})" if text else ""
         )
         if response.status_code == httpx.codes.NOT_FOUND and "/blobs/" in response.url.path:
-            return self.pull_error(
+            return self.make_pull_error(
                 f"a blob of the image is missing from {host}",
                 hint="push the image again",
                 final=not self._is_from_other_host(response),
             )
         # A registry's redirects to its blob storage expire, so a retry may succeed.
         redirected = bool(response.history) and self._is_from_other_host(response)
-        return self.pull_error(
+        return self.make_pull_error(
             message,
             final=response.status_code in final_statuses and not redirected,
             hint=self._hint_for_status(response.status_code),

@@ -13,15 +13,15 @@ from reconciler.fsm.images import (
     is_image_awaiting_restore,
     strip_cluster_registry_prefix,
 )
-from reconciler.fsm.records import (
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,
     IMAGES_BACKUP_KEY,
     VolumeBackups,
     persistent_volumes,
 )
-from reconciler.fsm.state import State
 from reconciler.language.backups import RestoreMethod, infer_restore_method
-from reconciler.language.spec import Backup, ServiceSpec, Volume
+from reconciler.language.spec import ServiceSpec, Volume, VolumeBackupSpec
 from reconciler.plan.tasks import latest_due_time_ms
 
 BACKUP_GRACE_PERIOD_MS = 2 * 3600 * 1000
@@ -37,7 +37,7 @@ class VolumeBackupPolicy(NamedTuple):
 
     service: str
     volume: Volume
-    backup: Backup
+    backup: VolumeBackupSpec
 
     @property
     def restore_method(self) -> RestoreMethod:
@@ -52,7 +52,7 @@ def find_backup_policy(state: State, name: str) -> VolumeBackupPolicy | None:
     first service that uses the volume. Return None if no service uses it.
     """
     policies = [
-        VolumeBackupPolicy(service, volume, volume.backup or Backup())
+        VolumeBackupPolicy(service, volume, volume.backup or VolumeBackupSpec())
         for service in sorted(state.services)
         for volume in persistent_volumes(state.live_spec(service))
         if volume.name == name
@@ -157,7 +157,7 @@ def find_backup_problems(state: State, now_ms: int) -> Iterator[BackupProblem]:
             f"since {_format_time(images.failed_ms)}: {images.failure}",
             images.failed_ms,
             failed=True,
-            impact=_describe_image_loss(workloads_without_image_backup(state)),
+            impact=_describe_image_loss(workloads_whose_image_has_no_backup(state)),
         )
     for name, policy in scheduled_backup_policies(state).items():
         backups = state.backups.get(name, VolumeBackups())
@@ -215,7 +215,7 @@ def _missed_due_ms(
     )
 
 
-def workloads_without_image_backup(state: State) -> list[str]:
+def workloads_whose_image_has_no_backup(state: State) -> list[str]:
     """Return the services and tasks whose image exists only in this cluster and has no backup."""
     required = set(images_to_back_up(state))
     backed_up = (
@@ -229,7 +229,7 @@ def workloads_without_image_backup(state: State) -> list[str]:
     live = [
         (name, revision.digest)
         for name, service in state.services.items()
-        if (revision := service.revision(service.live))
+        if (revision := service.find_revision(service.live))
     ]
     return sorted(
         name
@@ -251,7 +251,7 @@ def services_awaiting_image_restore(state: State) -> dict[str, str]:
     return {
         name: error
         for name, service in sorted(state.services.items())
-        if (revision := service.revision(service.live))
+        if (revision := service.find_revision(service.live))
         and is_image_awaiting_restore(state, revision.digest)
     }
 

@@ -10,21 +10,25 @@ from msgspec.structs import replace
 
 from reconciler.errors import Conflict, Unprocessable
 from reconciler.fsm.apply_volumes import spec_of_container
-from reconciler.fsm.records import Allocation, persistent_volumes
 from reconciler.fsm.state import AllocOrRun, State
-from reconciler.language.preview import PreviewNamespace
-from reconciler.language.render import format_cores, format_size
+from reconciler.fsm.state_records import Allocation, persistent_volumes
+from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.language.spec import Manifest, ServiceSpec, TaskSpec, Workload
-from reconciler.plan.constraints import common_eligible_nodes, constraint_blocked_reason
+from reconciler.language.value_formatting import format_cores, format_size
+from reconciler.plan.deploy_plan import DeployPlan, InsufficientCapacityError
 from reconciler.plan.placement import (
     CapacityShortage,
     PlacementRequest,
     combined_placement_request,
-    keepable_replicas,
     place_replicas,
+    replicas_eligible_to_keep,
 )
-from reconciler.plan.plan import DeployPlan, InsufficientCapacityError
-from reconciler.plan.reservations import is_for_preview, nodes_by_image_digest, reservations_by_node
+from reconciler.plan.placement_constraints import common_eligible_nodes, constraint_blocked_reason
+from reconciler.plan.resource_reservations import (
+    is_preview_workload,
+    nodes_by_image_digest,
+    reservations_by_node,
+)
 from reconciler.plan.volumes import allowed_nodes_for_workload, start_blocked_reason
 
 
@@ -88,7 +92,7 @@ def find_node_for_replica(
     """
     spec = spec or state.live_spec(service)
     nodes = {n.name: n for n in state.nodes.values() if n.name in allowed}
-    existing = keepable_replicas(state.active_allocs_of_service(service), nodes)
+    existing = replicas_eligible_to_keep(state.active_allocs_of_service(service), nodes)
     demand = PlacementRequest(
         service=service,
         cpu_milli=cpu_milli,
@@ -101,7 +105,7 @@ def find_node_for_replica(
     reservations = reservations_by_node(
         state,
         count_standbys=count_standbys,
-        count_previews=is_for_preview(spec),
+        count_previews=is_preview_workload(spec),
         healing_service=service,
     )
     placement = place_replicas([demand], nodes.values(), reservations, nodes_by_image_digest(state))
@@ -132,7 +136,7 @@ def find_node_for_task_run(
     placement = place_replicas(
         [demand],
         nodes,
-        reservations_by_node(state, count_previews=is_for_preview(spec)),
+        reservations_by_node(state, count_previews=is_preview_workload(spec)),
         nodes_by_image_digest(state),
     )
     if not placement.shortages:

@@ -8,12 +8,12 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from reconciler.fsm.records import Revision, SecretChange, SecretPin
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import PinnedSecretVersion, Revision, SecretChange
 from reconciler.language.spec import ServiceSpec, Workload, container_secret_names
+from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import DesiredService, latest_secret_versions
-from reconciler.plan.plan import DeployPlan
-from reconciler.plan.view import SecretPlan
+from reconciler.plan.plan_json import SecretPlan
 
 
 class DeclaredSecretsPlan(msgspec.Struct, frozen=True):
@@ -23,7 +23,7 @@ class DeclaredSecretsPlan(msgspec.Struct, frozen=True):
     """
 
     changes: tuple[SecretChange, ...] = ()
-    versions: tuple[SecretPin, ...] = ()
+    versions: tuple[PinnedSecretVersion, ...] = ()
     warnings: tuple[str, ...] = ()
 
     @property
@@ -58,7 +58,9 @@ def with_declared_secret_versions(
     ]
 
 
-def forced_rebuilds(specs: Iterable[Workload], secrets: DeclaredSecretsPlan) -> dict[str, str]:
+def images_to_rebuild_for_changed_secrets(
+    specs: Iterable[Workload], secrets: DeclaredSecretsPlan
+) -> dict[str, str]:
     """Map each workload whose build reads a changed secret to the digest "", which rebuilds it."""
     rotated = secrets.rotated_names
     return {spec.name: "" for spec in specs if spec.build and rotated & {*spec.build.secrets}}
@@ -98,7 +100,7 @@ def _outside_user_warnings(
 
 
 def plan_secret_rollback(
-    state: State, source: str, versions: tuple[SecretPin, ...]
+    state: State, source: str, versions: tuple[PinnedSecretVersion, ...]
 ) -> DeclaredSecretsPlan:
     """Plan making the secret versions of a source's earlier commit current again."""
     changes, restored, warnings = [], [], []
@@ -128,7 +130,7 @@ def plan_secret_rollback(
 
 def secret_versions_for_service_rollback(
     spec: ServiceSpec, target: Revision, state: State
-) -> tuple[SecretPin, ...]:
+) -> tuple[PinnedSecretVersion, ...]:
     """Return the secret versions for a rollback of one service to `target`.
 
     A secret from a file was committed together with that revision, so it goes back with it. Any

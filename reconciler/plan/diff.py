@@ -11,29 +11,32 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict
-from reconciler.fsm.records import (
+from reconciler.fsm.moves_between_sources import (
+    is_workload_handed_over_to_source,
+    list_moving_workloads,
+)
+from reconciler.fsm.source_deploy_holds import origin_of_last_service_change
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
     AlarmChange,
     AlarmReceiver,
     ChangeAction,
     FieldChange,
+    PinnedSecretVersion,
     Revision,
-    SecretPin,
     Service,
 )
-from reconciler.fsm.source_holds import origin_of_last_service_change
-from reconciler.fsm.state import State
-from reconciler.fsm.workload_moves import is_released_to, list_moving_workloads
+from reconciler.language.service_and_task_blocks import render_spec_fields
 from reconciler.language.spec import (
     AlarmSpec,
     ServiceSpec,
     TaskSpec,
     Workload,
-    can_share_containers,
+    can_update_without_replacing_containers,
     container_secret_names,
     spec_hash,
 )
-from reconciler.language.workloads import render_spec_fields
-from reconciler.plan.view import format_pinned_image
+from reconciler.plan.plan_json import format_pinned_image
 
 MANUAL_OWNER = "manual"
 """The owner of manually deployed workloads. Every other owner is the name of a source."""
@@ -75,7 +78,7 @@ class DesiredService(msgspec.Struct, frozen=True):
 
     spec: ServiceSpec
     digest: str
-    secrets: tuple[SecretPin, ...] | None = None
+    secrets: tuple[PinnedSecretVersion, ...] | None = None
     restart: bool = False
     restores_to: str = ""
 
@@ -98,7 +101,7 @@ class ServiceDiff(msgspec.Struct, frozen=True, kw_only=True):
     from_revision: int = 0
     to_revision: int = 0
     generation: int = 0
-    secrets: tuple[SecretPin, ...] = ()
+    secrets: tuple[PinnedSecretVersion, ...] = ()
     owner: str = MANUAL_OWNER
     diverged: bool = False
     keeps_containers: bool = False
@@ -157,12 +160,12 @@ def services_to_prune(names: Set[str], state: State, owner: str) -> tuple[str, .
     )
 
 
-def latest_secret_versions(spec: Workload, state: State) -> tuple[SecretPin, ...]:
+def latest_secret_versions(spec: Workload, state: State) -> tuple[PinnedSecretVersion, ...]:
     """Return the latest version of each secret that a spec uses, as a new container would
     get it.
     """
     return tuple(
-        SecretPin(name, state.secrets[name].versions[-1].version)
+        PinnedSecretVersion(name, state.secrets[name].versions[-1].version)
         for name in container_secret_names(spec)
     )
 
@@ -242,7 +245,7 @@ def _check_owners(desired_services: Sequence[DesiredService], state: State, owne
             and service.live
             and owner != MANUAL_OWNER
             and service.owner not in (MANUAL_OWNER, owner)
-            and not is_released_to(state, service.name, owner)
+            and not is_workload_handed_over_to_source(state, service.name, owner)
         ):
             raise OwnershipConflictError(
                 f"{service.name} belongs to source {service.owner}",
@@ -290,7 +293,9 @@ def _diff_service(
         return diff if service.owner == owner else replace(diff, owner=owner, is_recorded=True)
     old = state.specs[live.spec_hash]
     same_spec = desired.spec == old  # compare specs, not hashes: older versions encode differently
-    same_run = desired.digest == live.digest and can_share_containers(desired.spec, old)
+    same_run = desired.digest == live.digest and can_update_without_replacing_containers(
+        desired.spec, old
+    )
     pins = _choose_secret_pins(desired, live, state, same_run)
     keeps_containers = same_run and pins == live.secrets and not desired.restart
     if same_spec and keeps_containers:
@@ -357,7 +362,7 @@ def _is_diverged_after_update(service: Service, owner: str, same: bool) -> bool:
 
 def _choose_secret_pins(
     desired: DesiredService, live: Revision, state: State, same_run: bool
-) -> tuple[SecretPin, ...]:
+) -> tuple[PinnedSecretVersion, ...]:
     if desired.secrets is not None:
         return desired.secrets
     if same_run and not desired.restart:
@@ -432,7 +437,7 @@ def _should_keep_hotfix(
 
 
 def _field_changes(
-    old: ServiceSpec, live: Revision, desired: DesiredService, pins: tuple[SecretPin, ...]
+    old: ServiceSpec, live: Revision, desired: DesiredService, pins: tuple[PinnedSecretVersion, ...]
 ) -> tuple[FieldChange, ...]:
     changes = []
     before, after = (
@@ -501,7 +506,7 @@ def outdated_secret_warnings(state: State) -> Iterator[tuple[str, str]]:
     secret version.
     """
     for name, service in sorted(state.services.items()):
-        spec, live = state.live_spec(name), service.revision(service.live)
+        spec, live = state.live_spec(name), service.find_revision(service.live)
         if (
             spec is not None
             and live is not None
@@ -512,7 +517,7 @@ def outdated_secret_warnings(state: State) -> Iterator[tuple[str, str]]:
 
 
 def _stale_secret_warnings(
-    spec: ServiceSpec, pins: tuple[SecretPin, ...], state: State
+    spec: ServiceSpec, pins: tuple[PinnedSecretVersion, ...], state: State
 ) -> tuple[str, ...]:
     """Return a warning if any pinned secret version is not the current one."""
     current = {pin.name: pin.version for pin in pins}
@@ -544,14 +549,18 @@ def changed_fields(old: WorkloadSpec, new: WorkloadSpec) -> list[FieldChange]:
     names = [name for name in before | after if name != "image"]
     return [
         FieldChange(
-            name, truncate_with_hash(before.get(name, "")), truncate_with_hash(after.get(name, ""))
+            name,
+            truncate_and_append_hash(before.get(name, "")),
+            truncate_and_append_hash(after.get(name, "")),
         )
         for name in names
         if before.get(name, "") != after.get(name, "")
     ]
 
 
-def changed_secrets(old: tuple[SecretPin, ...], new: tuple[SecretPin, ...]) -> list[FieldChange]:
+def changed_secrets(
+    old: tuple[PinnedSecretVersion, ...], new: tuple[PinnedSecretVersion, ...]
+) -> list[FieldChange]:
     """Return a field change for each secret whose version differs between the old and the new
     revision.
     """
@@ -563,7 +572,7 @@ def changed_secrets(old: tuple[SecretPin, ...], new: tuple[SecretPin, ...]) -> l
     ]
 
 
-def truncate_with_hash(text: str) -> str:
+def truncate_and_append_hash(text: str) -> str:
     """Shorten a long text to its start and a hash, so that different texts still look different."""
     if len(text) <= MAX_VALUE_CHARS:
         return text
@@ -614,7 +623,7 @@ def without_build_inputs(spec: _Spec) -> _Spec:
     return replace(spec, image="", build=None) if spec.build else spec
 
 
-def seccomp_warning(spec: Workload, state: State) -> str:
+def new_seccomp_profile_warning(spec: Workload, state: State) -> str:
     """Return a warning if a workload gets the default seccomp profile for the first time and is
     known to need blocked system calls; otherwise "".
     """
@@ -661,7 +670,7 @@ def _deployed_spec_and_digest(spec: Workload, state: State) -> tuple[Workload | 
 
 def _needs_no_restart(spec: Workload, old: Workload) -> bool:
     if isinstance(spec, ServiceSpec) and isinstance(old, ServiceSpec):
-        return can_share_containers(spec, old)
+        return can_update_without_replacing_containers(spec, old)
     return without_build_inputs(spec) == without_build_inputs(old)
 
 

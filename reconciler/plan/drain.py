@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 import msgspec
 
-from reconciler.fsm.records import ENDED_STATUSES, Allocation
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
 from reconciler.plan.capacity import find_node_for_replica
 from reconciler.plan.placement import CapacityShortage
 

@@ -12,10 +12,10 @@ from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
 
-from reconciler.fsm.records import ENDED_STATUSES, Allocation, Node, Slot
-from reconciler.language.render import format_approximate_size, format_cores
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Node, ReplicaSlot
 from reconciler.language.spec import ServiceSpec
-from reconciler.plan.reservations import (
+from reconciler.language.value_formatting import format_approximate_size, format_cores
+from reconciler.plan.resource_reservations import (
     ADDRESSES_PER_NODE,
     NO_USAGE,
     NodeReservation,
@@ -23,7 +23,7 @@ from reconciler.plan.reservations import (
     add_resource_usage,
     max_resource_usage,
 )
-from reconciler.plan.strategy import RolloutStrategy
+from reconciler.plan.rollout_strategy import RolloutStrategy
 
 MAX_SHORTAGES = 50
 """The maximum number of shortages to report; each one costs a scan of all nodes."""
@@ -41,7 +41,7 @@ class ExistingReplica(msgspec.Struct, frozen=True):
     is_healthy: bool = True
 
 
-class OutgoingReplica(msgspec.Struct, frozen=True):
+class ReplicaBeingReplaced(msgspec.Struct, frozen=True):
     """A running replica of the old version, with its node and resources, which a rollout replaces
     with a new replica of the same slot number.
     """
@@ -69,7 +69,7 @@ class PlacementRequest(msgspec.Struct, frozen=True):
     digest: str = ""
     existing: tuple[ExistingReplica, ...] = ()
     allowed_nodes: frozenset[str] | None = None
-    old: tuple[OutgoingReplica, ...] = ()
+    old: tuple[ReplicaBeingReplaced, ...] = ()
     strategies: tuple[RolloutStrategy, ...] = ("surge",)
     batch: int = 1
     per_node: bool = False
@@ -107,7 +107,7 @@ class PlacementResult(msgspec.Struct, frozen=True):
     rollout strategy, or a capacity shortage if it does not fit.
     """
 
-    slots: dict[str, tuple[Slot, ...]]
+    slots: dict[str, tuple[ReplicaSlot, ...]]
     strategies: dict[str, RolloutStrategy] = msgspec.field(default_factory=dict)
     shortages: tuple[CapacityShortage, ...] = ()
 
@@ -126,7 +126,7 @@ def place_replicas(
     nothing.
     """
     pool = NodePool(nodes, usage)
-    slots: dict[str, tuple[Slot, ...]] = {}
+    slots: dict[str, tuple[ReplicaSlot, ...]] = {}
     strategies: dict[str, RolloutStrategy] = {}
     shortages: list[CapacityShortage] = []
     for request in sorted(requests, key=pool.largest_request_first_sort_key):
@@ -148,7 +148,7 @@ def place_replicas(
     return PlacementResult(slots, strategies, tuple(sorted(shortages, key=lambda s: s.service)))
 
 
-def keepable_replicas(
+def replicas_eligible_to_keep(
     allocs: Iterable[Allocation], nodes: Mapping[str, Node]
 ) -> tuple[ExistingReplica, ...]:
     """Return the live allocations that a service may keep. This excludes those on down nodes, and
@@ -211,19 +211,19 @@ def _reserve_nodes(
 
 def _assign_slots(
     replicas: int, retained: Iterable[ExistingReplica], node_names: Iterable[str]
-) -> tuple[Slot, ...]:
+) -> tuple[ReplicaSlot, ...]:
     """Number the slots: kept allocations retain their number if possible, and new replicas fill the
     gaps.
     """
-    slots: dict[int, Slot] = {}
-    moved: list[Slot] = []
+    slots: dict[int, ReplicaSlot] = {}
+    moved: list[ReplicaSlot] = []
     for replica in sorted(retained, key=lambda s: (s.slot, s.alloc)):
-        slot = Slot(replica.node, replica.alloc)
+        slot = ReplicaSlot(replica.node, replica.alloc)
         if replica.slot < replicas and replica.slot not in slots:
             slots[replica.slot] = slot
         else:
             moved.append(slot)
-    rest = iter([*moved, *(Slot(node) for node in node_names)])
+    rest = iter([*moved, *(ReplicaSlot(node) for node in node_names)])
     return tuple(slots[number] if number in slots else next(rest) for number in range(replicas))
 
 
@@ -524,7 +524,7 @@ class _RolloutUsage:
         self._initial = dict(self._current)
         self._peak = dict(self._current)
 
-    def stop(self, replicas: Iterable[OutgoingReplica]) -> None:
+    def stop(self, replicas: Iterable[ReplicaBeingReplaced]) -> None:
         """Free the capacity of the given old replicas."""
         for old in replicas:
             usage = (-old.cpu_milli, -old.memory_bytes, -1)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from reconciler.fsm.apply_backups import find_volume_copy
 from reconciler.fsm.apply_volumes import services_using_volumes
-from reconciler.fsm.records import VolumeBackups
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import VolumeBackups
 from reconciler.util.clock import format_rfc3339
 
 
-def restore_warnings(state: State, volume: str, snapshot: str = "") -> tuple[str, ...]:
+def warn_about_secrets_newer_than_backup(
+    state: State, volume: str, snapshot: str = ""
+) -> tuple[str, ...]:
     """Return a warning for each secret of the volume's services that is newer than the backup.
 
     `snapshot` is a prefix of a backup's id, the directory of an older copy, or "" for the newest

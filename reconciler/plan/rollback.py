@@ -13,16 +13,16 @@ from msgspec.structs import replace
 
 from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.fsm.images import strip_cluster_registry_prefix
-from reconciler.fsm.records import (
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
     Deploy,
     DeployTrigger,
+    PinnedSecretVersion,
     Revision,
-    SecretPin,
     Service,
     ServiceChange,
     Source,
 )
-from reconciler.fsm.state import State
 from reconciler.language.spec import container_secret_names
 from reconciler.plan.diff import DesiredService
 
@@ -40,7 +40,7 @@ class CommitRollback(msgspec.Struct, frozen=True):
     revisions: dict[str, Revision]
     remove: tuple[str, ...]
     warnings: tuple[str, ...]
-    secret_versions: tuple[SecretPin, ...] = ()
+    secret_versions: tuple[PinnedSecretVersion, ...] = ()
 
 
 def plan_commit_rollback(state: State, source: Source, commit: str) -> CommitRollback:
@@ -112,7 +112,7 @@ def _restored(
             continue
         revision = _find_retained_revision(service, _changes_to_service(until, name))
         if revision is None and after[0].action == "remove" and not service.diverged:
-            revision = service.revision(service.live)  # its deploy is no longer recorded
+            revision = service.find_revision(service.live)  # its deploy is no longer recorded
         if revision is not None and _can_start(state, revision):
             yield DesiredService(
                 state.spec_of_revision(revision), revision.digest, restores_to=source.name
@@ -190,7 +190,7 @@ def _changes_to_service(deploys: Sequence[Deploy], service: str) -> list[Service
     return [
         change
         for deploy in deploys
-        if (change := deploy.service_change(service)) is not None and not change.diverged
+        if (change := deploy.find_service_change(service)) is not None and not change.diverged
     ]
 
 

@@ -13,9 +13,18 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from reconciler.errors import Conflict
-from reconciler.fsm.records import ChangeAction, FieldChange, SecretPin, Task, TaskChange
+from reconciler.fsm.moves_between_sources import (
+    is_workload_handed_over_to_source,
+    list_moving_workloads,
+)
 from reconciler.fsm.state import State
-from reconciler.fsm.workload_moves import is_released_to, list_moving_workloads
+from reconciler.fsm.state_records import (
+    ChangeAction,
+    FieldChange,
+    PinnedSecretVersion,
+    Task,
+    TaskChange,
+)
 from reconciler.language.cron import has_possible_date
 from reconciler.language.spec import TaskSpec, spec_hash
 from reconciler.plan.diff import (
@@ -28,9 +37,9 @@ from reconciler.plan.diff import (
     without_build_inputs,
 )
 from reconciler.plan.placement import PlacementRequest
-from reconciler.plan.view import TaskPlan, format_pinned_image
+from reconciler.plan.plan_json import TaskPlan, format_pinned_image
 from reconciler.plan.volumes import allowed_nodes_for_workload
-from reconciler.util.imports import stub_module
+from reconciler.util.optional_imports import stub_module
 
 # APScheduler imports a megabyte of modules only to look up its own version.
 with stub_module("importlib.metadata", version=str):
@@ -64,7 +73,7 @@ class TaskDiff(msgspec.Struct, frozen=True, kw_only=True):
     digest: str = ""
     from_revision: int = 0
     to_revision: int = 0
-    secrets: tuple[SecretPin, ...] = ()
+    secrets: tuple[PinnedSecretVersion, ...] = ()
     changes: tuple[FieldChange, ...] = ()
     owner: str = MANUAL_OWNER
     diverged: bool = False
@@ -211,7 +220,7 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
     if (
         owner != MANUAL_OWNER
         and task.owner not in (MANUAL_OWNER, owner)
-        and not is_released_to(state, task.name, owner)
+        and not is_workload_handed_over_to_source(state, task.name, owner)
     ):
         raise OwnershipConflictError(
             f"{task.name} belongs to source {task.owner}",

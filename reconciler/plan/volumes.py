@@ -11,19 +11,28 @@ import msgspec
 
 from reconciler.errors import Conflict
 from reconciler.fsm.apply_volumes import node_bound_to_volume, services_using_volumes
-from reconciler.fsm.records import ENDED_STATUSES, VolumeCopy, VolumeRecord, persistent_volumes
 from reconciler.fsm.state import State
-from reconciler.language.limits import NAME_RE, unmounted_image_volumes
-from reconciler.language.render import format_approximate_size
+from reconciler.fsm.state_records import (
+    ENDED_STATUSES,
+    InactiveVolumeCopy,
+    VolumeRecord,
+    persistent_volumes,
+)
+from reconciler.language.name_and_size_limits import NAME_RE, unmounted_image_volumes
 from reconciler.language.spec import ServiceSpec, Volume, Workload
-from reconciler.plan.constraints import (
+from reconciler.language.value_formatting import format_approximate_size
+from reconciler.plan.placement import CapacityShortage, combined_placement_request, place_replicas
+from reconciler.plan.placement_constraints import (
     NoEligibleNodeError,
     common_eligible_nodes,
     constraint_blocked_reason,
     describe_constraints,
 )
-from reconciler.plan.placement import CapacityShortage, combined_placement_request, place_replicas
-from reconciler.plan.reservations import is_for_preview, nodes_by_image_digest, reservations_by_node
+from reconciler.plan.resource_reservations import (
+    is_preview_workload,
+    nodes_by_image_digest,
+    reservations_by_node,
+)
 
 OLD_COPY_RETENTION_MS = 3_600_000
 """How long a moved volume's services must be healthy on the new node before the old copy is
@@ -156,7 +165,7 @@ def check_volume_conflicts(
 # Volumes that pass from one service to another, as when a service is renamed.
 
 
-class VolumeHandover(msgspec.Struct, frozen=True):
+class VolumeTransferBetweenServices(msgspec.Struct, frozen=True):
     """The transfer of a volume from the service `giver` to `taker`; the giver must stop first."""
 
     volume: str
@@ -164,16 +173,16 @@ class VolumeHandover(msgspec.Struct, frozen=True):
     taker: str
 
 
-def find_volume_handovers(
+def find_volume_transfers_between_services(
     after: Mapping[str, ServiceSpec | None], tasks: Iterable[Workload], state: State
-) -> tuple[VolumeHandover, ...]:
+) -> tuple[VolumeTransferBetweenServices, ...]:
     """Return the volumes that pass to another workload in a deploy.
 
     `after` maps each changed service to its new spec, or to None if it is removed. `tasks` are
     those that run before the new containers start.
     """
     takers = [*(spec for _, spec in sorted(after.items()) if spec is not None), *tasks]
-    handovers: list[VolumeHandover] = []
+    handovers: list[VolumeTransferBetweenServices] = []
     for giver in sorted(after):
         retained = {volume.name for volume in persistent_volumes(after[giver])}
         released = {
@@ -186,7 +195,7 @@ def find_volume_handovers(
                 volume.name for volume in persistent_volumes(state.live_spec(taker.name))
             }
             handovers += [
-                VolumeHandover(volume.name, giver, taker.name)
+                VolumeTransferBetweenServices(volume.name, giver, taker.name)
                 for volume in persistent_volumes(taker)
                 if volume.name in released
                 and volume.name not in already_used
@@ -276,7 +285,7 @@ def _suggest_volume_name(service: str, directory: str, used_names: Container[str
     return next(name for name in candidates if name not in used_names and NAME_RE.fullmatch(name))
 
 
-def has_volume_writer_rolling_back(state: State, spec: ServiceSpec) -> bool:
+def is_volume_used_by_rolling_back_deploy(state: State, spec: ServiceSpec) -> bool:
     """Return True if an allocation of a deploy that is rolling back may still write to a volume of
     `spec`.
     """
@@ -390,7 +399,7 @@ def find_volume_move_target(
             return CapacityShortage(min(names), 1, 1, text)
     request = combined_placement_request(min(names), specs, candidates & eligible)
     others = [node for name, node in sorted(state.nodes.items()) if name not in current_nodes]
-    reservations = reservations_by_node(state, count_previews=is_for_preview(*specs))
+    reservations = reservations_by_node(state, count_previews=is_preview_workload(*specs))
     placement = place_replicas([request], others, reservations, nodes_by_image_digest(state))
     if not placement.shortages:
         return placement.slots[request.service][0].node
@@ -402,7 +411,7 @@ def find_volume_move_target(
 
 
 def can_remove_volume_copy(
-    state: State, record: VolumeRecord, copy: VolumeCopy, now_ms: int
+    state: State, record: VolumeRecord, copy: InactiveVolumeCopy, now_ms: int
 ) -> bool:
     """Return True if a leftover copy of a volume's data can be removed automatically.
 
@@ -453,7 +462,7 @@ def _choose_node_for_group(group: list[ServiceSpec], state: State) -> frozenset[
     return all that they may run on.
     """
     request = combined_placement_request(group[0].name, group, common_eligible_nodes(state, group))
-    reservations = reservations_by_node(state, count_previews=is_for_preview(*group))
+    reservations = reservations_by_node(state, count_previews=is_preview_workload(*group))
     slots = place_replicas(
         [request], state.nodes.values(), reservations, nodes_by_image_digest(state)
     ).slots.get(request.service, ())

@@ -18,8 +18,8 @@ from pysyncobj.syncobj import _RAFT_STATE
 
 from reconciler.errors import MillError
 from reconciler.raft import messages, snapshot
-from reconciler.raft.config import Member, RaftSettings, RaftStateMachine, RaftTimings
 from reconciler.raft.disk import Disk
+from reconciler.raft.disk_and_quorum_recovery import RejoinProtocol, is_rejoining
 from reconciler.raft.errors import (
     LogFailedError,
     MembershipChangeInProgressError,
@@ -37,10 +37,15 @@ from reconciler.raft.pysyncobj_adapter import (
     RaftPeer,
     SyncObjAdapter,
     SyncObjJournal,
-    monotonic,
+    pysyncobj_monotonic_time,
 )
-from reconciler.raft.rejoin import RejoinProtocol, is_rejoining
 from reconciler.raft.replication import LogReplication, RaftProtocolError, ReadIndexTracker
+from reconciler.raft.settings_and_members import (
+    RaftMember,
+    RaftSettings,
+    RaftStateMachine,
+    RaftTimings,
+)
 from reconciler.raft.snapshot import LogArchive, RaftSnapshot, SnapshotStore
 
 MAX_APPLIED_PER_TICK = 2048  # so that a long replay does not delay heartbeats
@@ -50,7 +55,7 @@ OUTCOME_TIMEOUT_S = 5.0  # the next leader commits something by then, even on a 
 ProposalCallback = Callable[[int, object, "MillError | None"], None]
 
 
-class RaftComponents(msgspec.Struct, frozen=True):
+class RaftNodeDependencies(msgspec.Struct, frozen=True):
     """The components that a Raft node is built from."""
 
     journal: Journal
@@ -74,8 +79,8 @@ class RaftNode(SyncObjAdapter):
     def __init__(
         self,
         me: str,
-        bootstrap_members: tuple[Member, ...],
-        components: RaftComponents,
+        bootstrap_members: tuple[RaftMember, ...],
+        components: RaftNodeDependencies,
         timing: RaftTimings,
         snapshot_bytes: int,
         snapshot_entries: int = RaftSettings.snapshot_entries,
@@ -85,7 +90,7 @@ class RaftNode(SyncObjAdapter):
         self._archive = components.archive
         self.transport, self._io_poller = components.transport, components.poller
         self.timing = timing
-        self.elections, self.reads = PreVoteGate(self), ReadIndexTracker(self)
+        self.elections, self.reads = PreVoteElectionGuard(self), ReadIndexTracker(self)
         self.replication = LogReplication(self)
         self.members = MembershipManager(self, me, bootstrap_members, components.disk)
         self.rejoin: RejoinProtocol | None = None
@@ -147,12 +152,12 @@ class RaftNode(SyncObjAdapter):
     def send_heartbeat(self) -> None:
         self._SyncObj__sendAppendEntries()
 
-    def peers_in_use(self) -> Collection[RaftPeer]:
+    def peers_with_active_traffic(self) -> Collection[RaftPeer]:
         """Return the peers with which this node exchanges Raft messages now.
 
         While there is a leader, followers send each other nothing.
         """
-        leader = self.elections.leader
+        leader = self.elections.responsive_leader
         if leader is None or leader == self.members.me:
             return self.connected_peers
         return {RaftPeer(leader)}
@@ -192,7 +197,7 @@ class RaftNode(SyncObjAdapter):
         self.reads.complete_confirmed_reads()
         if self.rejoin is not None and self.rejoin.tick():
             self.rejoin = None
-        if self._orphaned and monotonic() > self._orphaned_deadline_s:
+        if self._orphaned and pysyncobj_monotonic_time() > self._orphaned_deadline_s:
             self._fail_orphaned(
                 OutcomeUnknownError("this node lost its leadership before the commit")
             )
@@ -200,11 +205,11 @@ class RaftNode(SyncObjAdapter):
         if self.transfer is not None and self.transfer.tick():
             self.transfer = None
         self.members.tick()
-        self.listener.flush()
+        self.listener.publish_updates_to_event_loop()
 
     def _time_to_next_deadline_s(self) -> float:
         """Return how long the Raft thread may sleep unless a message or request arrives."""
-        now = monotonic()
+        now = pysyncobj_monotonic_time()
         if self.is_raft_leader:
             deadline = min(self.next_heartbeat_time(), self.replication.next_deadline())
         else:
@@ -226,7 +231,7 @@ class RaftNode(SyncObjAdapter):
     def append_as_leader(self, entry: RaftEntry, done: ProposalCallback) -> None:
         """Append an entry as the leader, and call `done` once it is committed and applied."""
         self.journal.append(entry)
-        self.members.append([entry])
+        self.members.record_membership_entries([entry])
         self._pending[entry.index] = (self.term, done)
 
     def fail_pending_requests(self) -> None:
@@ -242,17 +247,17 @@ class RaftNode(SyncObjAdapter):
 
     def receive(self, peer: RaftPeer, message: messages.RaftMessage) -> None:
         """Handle one message from a peer."""
-        if self.rejoin is not None and not self.rejoin.filter_message(peer, message):
+        if self.rejoin is not None and not self.rejoin.may_process_message(peer, message):
             return
-        if self.members.is_leaving(peer) and not isinstance(message, messages.AppendResponse):
+        if self.members.is_removed_peer(peer) and not isinstance(message, messages.AppendResponse):
             return  # the peer was removed but does not know it yet
         match message:
             case messages.AppendEntries():
-                self.replication.on_append(peer, message)
+                self.replication.on_append_entries(peer, message)
             case messages.AppendResponse():
-                self.replication.on_ack(peer, message)
+                self.replication.on_follower_ack(peer, message)
             case messages.SnapshotChunk():
-                self.replication.on_chunk(peer, message)
+                self.replication.on_snapshot_chunk(peer, message)
             case messages.PreVote():
                 self.elections.on_pre_vote(peer, message)
             case messages.PreVoteReply():
@@ -271,7 +276,7 @@ class RaftNode(SyncObjAdapter):
                 if self.members.is_voter:
                     self._onMessage(peer, {"type": "timeout_now", "term": term})
             case messages.TermRequest(_, number):
-                response = messages.TermResponse(self.term, number, self.members.latest)
+                response = messages.TermResponse(self.term, number, self.members.current_membership)
                 self.transport.transmit(peer, response)
             case messages.TermResponse(_, _, membership):
                 self.members.learn_membership_from_peer(membership)
@@ -282,7 +287,7 @@ class RaftNode(SyncObjAdapter):
         """Replace the state and the journal with a verified snapshot from the leader."""
         self._archive_current_files()
         self.snapshots.store(data)
-        self.machine.load(received.state)
+        self.machine.load_snapshot(received.state)
         self.journal.reset(RaftEntry(NO_OP, received.index, received.term))
         self.members.reset(received.members, [])
         self.members.apply_latest_membership()
@@ -312,11 +317,11 @@ class RaftNode(SyncObjAdapter):
         stored, first = self.snapshots.load(), self.journal[0]
         if stored is None:
             check_no_gap_after_snapshot(self.journal, 1, self.snapshots.path)
-            self.members.append(self.journal.copy_entries())
+            self.members.record_membership_entries(self.journal.copy_entries())
             self._compaction.on_snapshot(0)
             return
         check_no_gap_after_snapshot(self.journal, stored.index, self.snapshots.path)
-        self.machine.load(stored.state)
+        self.machine.load_snapshot(stored.state)
         if not self.journal.has_entry(stored.index, stored.term):
             # Killed between storing a leader's snapshot and resetting the journal.
             assert first.index <= stored.index
@@ -357,7 +362,7 @@ class RaftNode(SyncObjAdapter):
     def _orphan_pending(self) -> None:
         waiting, self._pending = self._pending, {}
         self._orphaned |= {(index, term): done for index, (term, done) in waiting.items()}
-        self._orphaned_deadline_s = monotonic() + OUTCOME_TIMEOUT_S
+        self._orphaned_deadline_s = pysyncobj_monotonic_time() + OUTCOME_TIMEOUT_S
 
     def _resolve_orphaned(self, entry: RaftEntry, result: object) -> None:
         """Resolve the proposals that were still pending when this node lost leadership, if applying
@@ -405,11 +410,15 @@ class RaftNode(SyncObjAdapter):
         for peer in self.members.followers:  # pysyncobj only knows the voters
             self.replication.add_follower(peer)
         super()._SyncObj__onBecomeLeader()
-        self.last_response_times.update({peer: monotonic() for peer in self.members.followers})
+        self.last_response_times.update(
+            {peer: pysyncobj_monotonic_time() for peer in self.members.followers}
+        )
         self.journal.sync()
 
     def _SyncObj__sendAppendEntries(self) -> None:
-        self._SyncObj__newAppendEntriesTime = monotonic() + self.conf.appendEntriesPeriod
+        self._SyncObj__newAppendEntriesTime = (
+            pysyncobj_monotonic_time() + self.conf.appendEntriesPeriod
+        )
         self.replication.send_entries_to_voters()
 
     def _SyncObj__applyLogEntries(self) -> bool:
@@ -423,8 +432,8 @@ class RaftNode(SyncObjAdapter):
         for entry in self.journal.entries_between(start, end):
             self._apply(entry)
         if self.applied_index < self.commit_index:
-            self.transport.skip_next_wait()
-        if self.is_ready_leader and not self._leadership_announced:
+            self.transport.skip_next_poll_wait()
+        if self.is_leader_with_applied_log and not self._leadership_announced:
             self._leadership_announced = True
             self.listener.on_leadership_change(True, self.term)
         self.replication.on_commit_advanced()
@@ -457,7 +466,7 @@ class RaftNode(SyncObjAdapter):
 
         Results of applied entries are delivered first, before any sending.
         """
-        self.listener.flush()
+        self.listener.publish_updates_to_event_loop()
         self.members.start_queued_changes()
         if not self.is_raft_leader:
             self._reject_proposals()
@@ -474,7 +483,7 @@ class RaftNode(SyncObjAdapter):
             self._pending[index] = (self.term, done)
             appended_bytes += len(command)
         if self._queued_proposals or (appended_bytes and not self.voters):
-            self.transport.skip_next_wait()
+            self.transport.skip_next_poll_wait()
         if appended_bytes:
             self._SyncObj__sendAppendEntries()
             self.journal.sync()
@@ -485,10 +494,10 @@ class RaftNode(SyncObjAdapter):
         journal = self.journal
         if not self._compaction.is_snapshot_due(self.applied_index):
             return
-        entry = journal.entry(self.applied_index)
+        entry = journal.get_entry(self.applied_index)
         assert entry is not None, "the entry applied last is held"
         members = self.members.membership_at(entry.index)
-        state = RaftSnapshot(entry.index, entry.term, self.machine.dump(), members)
+        state = RaftSnapshot(entry.index, entry.term, self.machine.serialize_snapshot(), members)
         self._archive_current_files()
         self.snapshots.store(snapshot.encode_snapshot(state))
         self.replication.cancel_snapshot_transfers()
@@ -540,7 +549,7 @@ FAST_ELECTION_FRACTION = 0.25
 LEADER_LOST_FACTOR = 2.0
 
 
-class PreVoteGate:
+class PreVoteElectionGuard:
     """Runs a pre-vote before pysyncobj's own election, which starts when the election timer
     expires.
     """
@@ -572,17 +581,17 @@ class PreVoteGate:
 
     def on_leader_message(self) -> None:
         """Record that a message from the current leader arrived."""
-        self._leader_alive_at = self._leader_message_at = monotonic()
+        self._leader_alive_at = self._leader_message_at = pysyncobj_monotonic_time()
 
     def on_disconnect(self, peer: RaftPeer) -> None:
         """Bring the election forward if the lost connection was to the leader."""
         raft = self._raft
         if peer.id == raft.leader and not raft.is_raft_leader:
             self._leader_alive_at = float("-inf")
-            raft.hasten_election(FAST_ELECTION_FRACTION)
+            raft.shorten_election_timeout(FAST_ELECTION_FRACTION)
 
     @property
-    def leader(self) -> str | None:
+    def responsive_leader(self) -> str | None:
         """The current leader, or None if it has been unresponsive for too long.
 
         Without a quorum no successor is elected, so the old leader would otherwise be reported
@@ -591,7 +600,7 @@ class PreVoteGate:
         raft = self._raft
         if (
             raft.is_raft_leader
-            or monotonic() - self._leader_message_at
+            or pysyncobj_monotonic_time() - self._leader_message_at
             <= LEADER_LOST_FACTOR * raft.conf.raftMaxTimeout
         ):
             return raft.leader
@@ -602,13 +611,17 @@ class PreVoteGate:
         """True if this node leads, or the leader sent a message within the election timeout."""
         raft = self._raft
         return raft.is_raft_leader or (
-            monotonic() - self._leader_alive_at <= raft.conf.raftMinTimeout
+            pysyncobj_monotonic_time() - self._leader_alive_at <= raft.conf.raftMinTimeout
         )
 
     def check_election_timer(self) -> None:
         """Start a pre-vote if the election timer has expired. Called before each tick."""
         raft = self._raft
-        if raft.is_raft_leader or self.can_start_election or monotonic() <= raft.election_deadline:
+        if (
+            raft.is_raft_leader
+            or self.can_start_election
+            or pysyncobj_monotonic_time() <= raft.election_deadline
+        ):
             return
         raft.reset_election_timer()
         self._granted_term, self._granted_by = 0, set()
@@ -625,7 +638,7 @@ class PreVoteGate:
             raft.reset_election_timer(FAST_ELECTION_FRACTION)
             return
         last = raft.journal.last_entry
-        self._last_request = (raft.term + 1, monotonic())
+        self._last_request = (raft.term + 1, pysyncobj_monotonic_time())
         for peer in raft.voters:
             raft.transport.transmit(peer, PreVote(raft.term + 1, last.index, last.term))
 
@@ -676,7 +689,7 @@ class PreVoteGate:
         raft, (term, at_s) = self._raft, self._last_request
         if (
             term != request.term
-            or monotonic() - at_s > FAST_ELECTION_FRACTION * raft.conf.raftMinTimeout
+            or pysyncobj_monotonic_time() - at_s > FAST_ELECTION_FRACTION * raft.conf.raftMinTimeout
         ):
             return False
         last = raft.journal.last_entry
@@ -714,7 +727,9 @@ class CompactionPolicy:
         """
         journal = self._journal
         self.index = index
-        self._due_at_bytes = journal.size_bytes - journal.bytes_after(index) + self._max_bytes
+        self._due_at_bytes = (
+            journal.size_bytes - journal.size_of_entries_after(index) + self._max_bytes
+        )
         # Do not take repeated snapshots of intermediate states while these entries are replayed.
         self._min_index = journal.last_entry.index
 

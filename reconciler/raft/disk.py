@@ -1,7 +1,8 @@
 """The Raft log's file system interface, which tests and simulations can replace.
 
 Nothing is retried. After a failed write or sync the disk's contents are unknown (the kernel may
-have dropped the dirty pages), so the caller must close its files. `rejoin.py` reopens them.
+have dropped the dirty pages), so the caller must close its files. `disk_and_quorum_recovery.py`
+reopens them.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class DiskFile(Protocol):
         """Write all of `data` to the file at `offset`. It is durable only after `sync`."""
         ...
 
-    def reserve(self, offset: int, length: int) -> None:
+    def preallocate(self, offset: int, length: int) -> None:
         """Preallocate a zero-filled range, so that later syncs do not update metadata."""
         ...
 
@@ -69,7 +70,7 @@ class Disk(Protocol):
         """Block until the directory entries are durable."""
         ...
 
-    def path_of(self, name: str) -> str:
+    def full_path_of(self, name: str) -> str:
         """Return the file's full path, for use in messages."""
         ...
 
@@ -115,7 +116,7 @@ class OsFile:
             view = view[written:]
             offset += written
 
-    def reserve(self, offset: int, length: int) -> None:
+    def preallocate(self, offset: int, length: int) -> None:
         """Preallocate `length` bytes of the file at `offset`, and make the new file length durable
         immediately.
         """
@@ -192,7 +193,7 @@ class OsDisk:
         finally:
             os.close(fd)
 
-    def path_of(self, name: str) -> str:
+    def full_path_of(self, name: str) -> str:
         """Return the file's full path, for use in messages."""
         return str(self._directory / name)
 

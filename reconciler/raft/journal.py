@@ -2,7 +2,7 @@
 
 Appends are buffered; `sync` writes everything since the last sync and syncs once (group commit).
 After a failed write or sync the journal is closed permanently. A new one can be opened from the
-disk's contents (see `rejoin.py`).
+disk's contents (see `disk_and_quorum_recovery.py`).
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ class Journal:
 
     On opening, the file is verified from its first byte and copied to a new file. The previous
     process's last writes, and the file's name, may exist only in the page cache: unsynced, or never
-    to be written because their sync failed (see `rejoin.py`).
+    to be written because their sync failed (see `disk_and_quorum_recovery.py`).
     """
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self._path = disk.path_of(JOURNAL_FILE)
+        self._path = disk.full_path_of(JOURNAL_FILE)
         self._pending: list[bytes] = []
         self._file: DiskFile | None = None
         self._failure: DiskFailedError | None = None
@@ -66,7 +66,7 @@ class Journal:
         return self._state.term
 
     @property
-    def vote(self) -> str | None:
+    def voted_for(self) -> str | None:
         """The node that this node voted for in the current term."""
         return self._state.vote
 
@@ -89,7 +89,7 @@ class Journal:
         """
         return self._state.entries[at]
 
-    def slice_by_position(self, position: slice) -> list[RaftEntry]:
+    def slice_entries_by_position(self, position: slice) -> list[RaftEntry]:
         """Return a slice of the entries by list position, not by log index."""
         return self._state.entries[position]
 
@@ -101,7 +101,7 @@ class Journal:
         """
         return self._state.entries[:]
 
-    def entry(self, index: int) -> RaftEntry | None:
+    def get_entry(self, index: int) -> RaftEntry | None:
         """Return the entry at `index`, or None if it is not in the journal."""
         entries = self._state.entries
         position = index - entries[0].index
@@ -119,7 +119,7 @@ class Journal:
             selected.append(entries[position])
         return selected
 
-    def bytes_after(self, index: int) -> int:
+    def size_of_entries_after(self, index: int) -> int:
         """Return the total size of the entries after `index`."""
         entries = self._state.entries
         following = entries[max(0, index + 1 - entries[0].index) :]
@@ -150,7 +150,7 @@ class Journal:
 
     def has_entry(self, index: int, term: int) -> bool:
         """Return True if the journal has an entry with this index and term."""
-        entry = self.entry(index)
+        entry = self.get_entry(index)
         return entry is not None and entry.term == term
 
     def append(self, entry: RaftEntry) -> None:
@@ -185,7 +185,7 @@ class Journal:
         try:
             if self._state.end + len(data) > self._reserved_bytes:
                 length = max(RESERVE_BYTES, len(data))
-                self._file.reserve(self._reserved_bytes, length)
+                self._file.preallocate(self._reserved_bytes, length)
                 self._reserved_bytes += length
             self._file.write_at(self._state.end, data)
             self._file.sync()

@@ -19,18 +19,7 @@ from typing import TYPE_CHECKING, assert_never
 import msgspec
 
 from reconciler.errors import MillError
-from reconciler.raft import config, rejoin
-from reconciler.raft.config import (
-    AddLearner,
-    DemoteVoter,
-    FollowerProgress,
-    Member,
-    Membership,
-    MembershipChange,
-    MembershipHistory,
-    PromoteLearner,
-    RemoveMember,
-)
+from reconciler.raft import disk_and_quorum_recovery, settings_and_members
 from reconciler.raft.disk import Disk
 from reconciler.raft.errors import (
     LeadershipTransferError,
@@ -39,7 +28,18 @@ from reconciler.raft.errors import (
     NotLeaderError,
 )
 from reconciler.raft.messages import TimeoutNow
-from reconciler.raft.pysyncobj_adapter import RaftPeer, monotonic
+from reconciler.raft.pysyncobj_adapter import RaftPeer, pysyncobj_monotonic_time
+from reconciler.raft.settings_and_members import (
+    AddLearner,
+    DemoteVoter,
+    FollowerProgress,
+    Membership,
+    MembershipChange,
+    MembershipHistory,
+    PromoteLearner,
+    RaftMember,
+    RemoveMember,
+)
 
 if TYPE_CHECKING:
     from reconciler.raft.consensus import RaftNode
@@ -53,7 +53,7 @@ ChangeCallback = Callable[[int, object, "MillError | None"], None]
 
 
 class _LeavingMember(msgspec.Struct, frozen=True):
-    member: Member
+    member: RaftMember
     index: int  # of the entry that removes the member
     deadline_s: float
 
@@ -64,10 +64,12 @@ class MembershipManager:
     """
 
     def __init__(
-        self, raft: RaftNode, me: str, bootstrap_members: tuple[Member, ...], disk: Disk
+        self, raft: RaftNode, me: str, bootstrap_members: tuple[RaftMember, ...], disk: Disk
     ) -> None:
         self._raft, self.me, self._bootstrap_members, self._disk = raft, me, bootstrap_members, disk
-        self.last_committed = rejoin.load_membership(disk) or Membership(bootstrap_members)
+        self.last_committed = disk_and_quorum_recovery.load_membership(disk) or Membership(
+            bootstrap_members
+        )
         self._history = MembershipHistory(Membership(bootstrap_members))
         self._queued_changes: deque[tuple[MembershipChange, ChangeCallback]] = deque()
         self._leaving: dict[str, _LeavingMember] = {}
@@ -79,14 +81,14 @@ class MembershipManager:
         self.non_voters: list[RaftPeer] = []  # learners, and members that are leaving
 
     @property
-    def latest(self) -> Membership:
+    def current_membership(self) -> Membership:
         """The membership in effect on this node, committed or not."""
-        return self._history.latest
+        return self._history.current_membership
 
     @property
     def is_voter(self) -> bool:
         """True if this node may stand for election."""
-        return self.latest.is_voter(self.me)
+        return self.current_membership.is_voter(self.me)
 
     def membership_at(self, index: int) -> Membership:
         """Return the membership to store in a snapshot at `index`."""
@@ -97,11 +99,11 @@ class MembershipManager:
     def reset(self, base: Membership | None, entries: list[RaftEntry]) -> None:
         """Rebuild the membership history from a snapshot and the entries after it."""
         self._history.reset(base)
-        self._history.append(entries)
+        self._history.record_membership_entries(entries)
 
-    def append(self, entries: list[RaftEntry]) -> None:
+    def record_membership_entries(self, entries: list[RaftEntry]) -> None:
         """Record any membership changes among newly appended Raft log entries."""
-        self._history.append(entries)
+        self._history.record_membership_entries(entries)
 
     def truncate_from(self, index: int) -> None:
         """Drop the configurations at `index` and later, after the log was truncated."""
@@ -115,14 +117,14 @@ class MembershipManager:
         """Put the newest Raft membership into effect, by updating the voters, followers and peer
         connections.
         """
-        latest, previous = self.latest, self._applied
+        latest, previous = self.current_membership, self._applied
         if latest is previous:
             return
         self._applied = latest
         raft = self._raft
         names = {member.name for member in latest.all_members}
         if previous is not None and raft.is_raft_leader:
-            deadline_s = monotonic() + REMOVAL_GRACE_S
+            deadline_s = pysyncobj_monotonic_time() + REMOVAL_GRACE_S
             for member in previous.all_members:
                 if member.name not in names and member.name != self.me:
                     self._leaving[member.name] = _LeavingMember(member, latest.index, deadline_s)
@@ -156,11 +158,11 @@ class MembershipManager:
             except MillError as error:
                 done(0, None, error)
 
-    def progress(self) -> dict[str, FollowerProgress]:
+    def follower_progress(self) -> dict[str, FollowerProgress]:
         """Return each follower's progress, or an empty dict if this node is not the leader.
         Thread-safe.
         """
-        raft, now = self._raft, monotonic()
+        raft, now = self._raft, pysyncobj_monotonic_time()
         if not raft.is_raft_leader:
             return {}
         return {
@@ -182,7 +184,7 @@ class MembershipManager:
         raft = self._raft
         if not raft.is_raft_leader:
             return False
-        since = monotonic() - raft.conf.leaderFallbackTimeout
+        since = pysyncobj_monotonic_time() - raft.conf.leaderFallbackTimeout
         responsive = sum(raft.last_response_times.get(peer, since) > since for peer in self.voters)
         return raft.is_majority(1 + responsive)
 
@@ -190,7 +192,9 @@ class MembershipManager:
         """Accept connections from the members of a newer configuration reported by a peer, before
         it is in the log.
         """
-        newest = max(self.latest.index, self._advertised.index if self._advertised else 0)
+        newest = max(
+            self.current_membership.index, self._advertised.index if self._advertised else 0
+        )
         if membership.index > newest:
             self._advertised = membership
             self._update_peers()
@@ -206,42 +210,42 @@ class MembershipManager:
             name
             for name, leaving in self._leaving.items()
             if not raft.is_raft_leader
-            or monotonic() > leaving.deadline_s
+            or pysyncobj_monotonic_time() > leaving.deadline_s
             or raft.match_index.get(RaftPeer(name), 0) >= leaving.index <= raft.commit_index
         ]
         for name in expired:
             del self._leaving[name]
         # Never store an older one: a rejoining node starts from the bootstrap configuration and may
         # crash before it learns more.
-        if self.last_committed.index < self.latest.index <= raft.commit_index:
-            rejoin.store_membership(self._disk, self.latest)
-            self.last_committed = self.latest
-        if expired or (self._is_uncommitted and self.latest.index <= raft.commit_index):
+        if self.last_committed.index < self.current_membership.index <= raft.commit_index:
+            disk_and_quorum_recovery.store_membership(self._disk, self.current_membership)
+            self.last_committed = self.current_membership
+        if expired or (self._is_uncommitted and self.current_membership.index <= raft.commit_index):
             self._update_peers()
 
-    def last_sendable_index(self, peer: RaftPeer) -> int:
+    def last_index_to_send_to_peer(self, peer: RaftPeer) -> int:
         """Return the highest index that may be sent to `peer`.
 
         A node that loses its vote does not receive that entry until it is committed. Otherwise, if
         the leader then failed permanently, the node with the longest log could not stand and the
         others could not win.
         """
-        raft, latest = self._raft, self.latest
+        raft, latest = self._raft, self.current_membership
         last = raft.journal.last_entry.index
         if latest.index <= raft.commit_index or latest.is_voter(str(peer.id)):
             return last
         loses_vote = self._history.membership_at(latest.index - 1).is_voter(str(peer.id))
         return latest.index - 1 if loses_vote else last
 
-    def is_leaving(self, peer: RaftPeer) -> bool:
+    def is_removed_peer(self, peer: RaftPeer) -> bool:
         """Return True if `peer` was removed and only receives entries to learn of its removal."""
         return peer.id in self._leaving
 
     def _start_change(self, change: MembershipChange, done: ChangeCallback) -> None:
-        raft, current = self._raft, self.latest
+        raft, current = self._raft, self.current_membership
         if not raft.is_raft_leader or raft.transfer is not None:
             raise NotLeaderError(raft.leader_to_redirect_to)
-        if not raft.is_ready_leader:
+        if not raft.is_leader_with_applied_log:
             raise MembershipChangeInProgressError(
                 "the Raft leader was only just elected and cannot add or remove nodes yet"
             )
@@ -250,7 +254,7 @@ class MembershipManager:
                 f"the previous change to the cluster's members (Raft log entry {current.index}) is "
                 "not committed yet"
             )
-        proposed = config.apply_membership_change(current, change)
+        proposed = settings_and_members.apply_membership_change(current, change)
         if proposed is current:
             done(current.index, None, None)
             return
@@ -260,7 +264,9 @@ class MembershipManager:
                 "leadership before it is removed or demoted"
             )
         self._check_change(change, proposed)
-        entry = config.make_config_entry(proposed, raft.journal.last_entry.index + 1, raft.term)
+        entry = settings_and_members.make_membership_log_entry(
+            proposed, raft.journal.last_entry.index + 1, raft.term
+        )
         raft.append_as_leader(entry, done)
         self.apply_latest_membership()
         # Other entries may be sent before they are synced here, but not this one. If it were lost
@@ -300,12 +306,12 @@ class MembershipManager:
 
     def _is_responsive(self, name: str) -> bool:
         raft, peer = self._raft, RaftPeer(name)
-        since = monotonic() - raft.conf.leaderFallbackTimeout
+        since = pysyncobj_monotonic_time() - raft.conf.leaderFallbackTimeout
         return peer in raft.connected_peers and raft.last_response_times.get(peer, since) > since
 
     def _update_peers(self) -> None:
         """Update pysyncobj's voter set and the transport's peer list."""
-        raft, latest = self._raft, self.latest
+        raft, latest = self._raft, self.current_membership
         self.voters = _sorted_peers(
             member.name for member in latest.voters if member.name != self.me
         )
@@ -319,15 +325,15 @@ class MembershipManager:
         self._is_uncommitted = latest.index > raft.commit_index
         raft.transport.set_members(self._members_to_connect())
 
-    def _members_to_connect(self) -> dict[str, Member]:
-        latest = self.latest
+    def _members_to_connect(self) -> dict[str, RaftMember]:
+        latest = self.current_membership
         members = {name: leaving.member for name, leaving in self._leaving.items()}
         if latest.index == 0 or latest.get(self.me) is None:
             # A joining node talks to the members it discovered until the log includes it.
             members |= {member.name: member for member in self._bootstrap_members}
             members |= {member.name: member for member in self.last_committed.all_members}
         # A node removed by an uncommitted change may lead a later term and revert that change.
-        for entry in self._history.since(self._raft.commit_index):
+        for entry in self._history.memberships_since_index(self._raft.commit_index):
             members |= {member.name: member for member in entry.all_members}
         if self._advertised is not None:
             members |= {member.name: member for member in self._advertised.all_members}
@@ -361,7 +367,7 @@ class LeadershipTransfer:
         if not raft.is_raft_leader:
             raise NotLeaderError(raft.leader_to_redirect_to)
         self._raft, self._target, self._done = raft, to, done
-        self._deadline_s = monotonic() + TRANSFER_TIMEOUT_S
+        self._deadline_s = pysyncobj_monotonic_time() + TRANSFER_TIMEOUT_S
         self._notified_at = float("-inf")
         if not self._candidates():
             raise LeadershipTransferError(
@@ -374,7 +380,7 @@ class LeadershipTransfer:
         if not raft.is_raft_leader:
             self._done(None)
             return True
-        now = monotonic()
+        now = pysyncobj_monotonic_time()
         if now > self._deadline_s:
             self._done(
                 LeadershipTransferError(f"no voter took over within {TRANSFER_TIMEOUT_S:g} s")

@@ -10,8 +10,8 @@ from typing import Annotated
 
 import msgspec
 
-from reconciler.raft.config import Membership
 from reconciler.raft.journal import RaftEntry
+from reconciler.raft.settings_and_members import Membership
 
 MAX_COMMAND_BYTES = 4 << 20  # twice the API's largest body
 MAX_BATCH_BYTES = 1 << 20  # entries per message; a larger entry is sent on its own

@@ -22,8 +22,8 @@ from pysyncobj.syncobj import _RAFT_STATE, SyncObj
 from pysyncobj.transport import Transport
 
 from reconciler.raft import messages
-from reconciler.raft.config import Member
 from reconciler.raft.journal import Journal, RaftEntry
+from reconciler.raft.settings_and_members import RaftMember
 
 if TYPE_CHECKING:
     from reconciler.raft.consensus import RaftNode
@@ -66,7 +66,7 @@ class RaftListener(Protocol):
         """Handle gaining leadership (once the term's first entry is applied) or losing it."""
         ...
 
-    def flush(self) -> None:
+    def publish_updates_to_event_loop(self) -> None:
         """Deliver the Raft results and leadership changes collected so far to their consumers."""
         ...
 
@@ -107,11 +107,11 @@ class PeerTransport(Transport):  # type: ignore[misc]  # pysyncobj has no types
         """Return True if bulk data may be queued for `peer` now."""
         raise NotImplementedError
 
-    def skip_next_wait(self) -> None:
+    def skip_next_poll_wait(self) -> None:
         """Make the next poll return without blocking."""
         raise NotImplementedError
 
-    def set_members(self, members: dict[str, Member]) -> None:
+    def set_members(self, members: dict[str, RaftMember]) -> None:
         """Connect to these members and reject all others. A member's address may have changed."""
         raise NotImplementedError
 
@@ -164,7 +164,7 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return bool(self._SyncObj__raftState == _RAFT_STATE.LEADER)
 
     @property
-    def is_ready_leader(self) -> bool:
+    def is_leader_with_applied_log(self) -> bool:
         """True if this node leads and has applied its term's first entry, and so all committed
         entries.
         """
@@ -238,9 +238,9 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def reset_election_timer(self, fraction: float = 1.0) -> None:
         """Set the election deadline to `fraction` of a new random timeout from now."""
         wait_s = fraction * self._SyncObj__generateRaftTimeout()
-        self._SyncObj__raftElectionDeadline = monotonic() + wait_s
+        self._SyncObj__raftElectionDeadline = pysyncobj_monotonic_time() + wait_s
 
-    def hasten_election(self, fraction: float) -> None:
+    def shorten_election_timeout(self, fraction: float) -> None:
         """Move the election deadline to at most `fraction` of a random timeout from now."""
         before = self.election_deadline
         self.reset_election_timer(fraction)
@@ -263,7 +263,7 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._SyncObj__raftLeader = None
         self._SyncObj__setState(_RAFT_STATE.FOLLOWER)
 
-    def adopt_term_and_abstain(self, term: int) -> None:
+    def adopt_term_without_voting(self, term: int) -> None:
         """Durably enter a Raft term with this node's vote marked as already cast, so that it cannot
         vote for a candidate in that term.
         """
@@ -313,7 +313,9 @@ class SyncObjJournal:
 
     def __getitem__(self, at: int | slice) -> _SyncObjEntry | list[_SyncObjEntry]:
         if isinstance(at, slice):
-            return [_to_syncobj_entry(entry) for entry in self._journal.slice_by_position(at)]
+            return [
+                _to_syncobj_entry(entry) for entry in self._journal.slice_entries_by_position(at)
+            ]
         return _to_syncobj_entry(self._journal[at])
 
     def add(self, command: bytes, index: int, term: int) -> None:
@@ -324,7 +326,7 @@ class SyncObjJournal:
         return self._journal.term
 
     def getVotedForNodeId(self) -> str | None:
-        return self._journal.vote
+        return self._journal.voted_for
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:
         """Store the term and vote durably, before they are sent to any peer."""
@@ -437,7 +439,7 @@ def set_time_source(clock: Callable[[], float], rng: random.Random) -> None:
     pysyncobj.syncobj.random = rng
 
 
-def monotonic() -> float:
+def pysyncobj_monotonic_time() -> float:
     """Return the time of pysyncobj's clock, in seconds."""
     return float(pysyncobj.syncobj.monotonicTime())
 

@@ -23,7 +23,7 @@ from reconciler.raft.messages import (
     HigherTermNotice,
     SnapshotChunk,
 )
-from reconciler.raft.pysyncobj_adapter import monotonic
+from reconciler.raft.pysyncobj_adapter import pysyncobj_monotonic_time
 
 if TYPE_CHECKING:
     from reconciler.errors import MillError
@@ -84,7 +84,7 @@ class LogReplication:
         raft = self._raft
         raft.next_index[peer] = raft.journal.last_entry.index + 1
         raft.match_index[peer] = 0
-        raft.last_response_times[peer] = monotonic()
+        raft.last_response_times[peer] = pysyncobj_monotonic_time()
         self._first_valid_number[peer.id] = self.next_number
         self._learners_due_at = float("-inf")
         self._probe_index.pop(peer.id, None)
@@ -97,7 +97,7 @@ class LogReplication:
 
     def update_learners_if_due(self) -> None:
         """Send every learner a heartbeat with the entries it lacks, after a commit or a pause."""
-        raft, now = self._raft, monotonic()
+        raft, now = self._raft, pysyncobj_monotonic_time()
         if now < self._learners_due_at:
             return
         self._learners_due_at = now + raft.timing.learner_heartbeat_s
@@ -120,7 +120,7 @@ class LogReplication:
         """
         if not self._raft.is_raft_leader:
             return
-        due_at = monotonic() + COMMIT_NOTICE_DELAY_S
+        due_at = pysyncobj_monotonic_time() + COMMIT_NOTICE_DELAY_S
         if self._raft.voters:
             self._announce_at = min(self._announce_at, due_at)
         batch_at = max(due_at, self._learners_notified_at + LEARNER_BATCH_INTERVAL_S)
@@ -135,7 +135,7 @@ class LogReplication:
         """Send the commit index to the voters if no entries have carried it. No response is
         requested.
         """
-        if monotonic() < self._announce_at:
+        if pysyncobj_monotonic_time() < self._announce_at:
             return
         self._announce_at = float("inf")
         raft, last = self._raft, self._raft.journal.last_entry
@@ -153,12 +153,12 @@ class LogReplication:
         """
         raft, journal = self._raft, self._raft.journal
         while raft.transport.has_buffer_space(peer):
-            last = raft.members.last_sendable_index(peer)
+            last = raft.members.last_index_to_send_to_peer(peer)
             next_index = min(raft.next_index[peer], last + 1)
             if next_index <= journal.first_index:
                 self._send_snapshot(peer)
                 return
-            previous = journal.entry(next_index - 1)
+            previous = journal.get_entry(next_index - 1)
             assert previous is not None, "the entry before the next one is held"
             entries = [
                 entry
@@ -177,14 +177,14 @@ class LogReplication:
             if not raft.transport.transmit(peer, message) or next_index + len(entries) > last:
                 return
 
-    def on_ack(self, peer: RaftPeer, ack: AppendResponse) -> None:
+    def on_follower_ack(self, peer: RaftPeer, ack: AppendResponse) -> None:
         """Handle a follower's response. Responses from other terms are ignored."""
         raft = self._raft
         if not raft.is_raft_leader or ack.term != raft.term or peer not in raft.next_index:
             return
         if ack.number < self._first_valid_number.get(peer.id, 0):
             return
-        raft.last_response_times[peer] = monotonic()
+        raft.last_response_times[peer] = pysyncobj_monotonic_time()
         raft.reads.on_ack(peer.id, ack.number)
         if ack.success:
             matched = ack.next_index - 1
@@ -209,7 +209,7 @@ class LogReplication:
             # After the same rejection twice, wait for the heartbeat; otherwise both nodes would
             # spin.
             return
-        due_index = raft.members.last_sendable_index(peer)
+        due_index = raft.members.last_index_to_send_to_peer(peer)
         if peer not in raft.voters:  # later entries wait for the next batch
             due_index = min(due_index, self._learners_commit_index)
         if raft.next_index[peer] <= due_index or peer.id in self._transfers:
@@ -260,7 +260,7 @@ class LogReplication:
 
     # Follower side.
 
-    def on_append(self, peer: RaftPeer, message: AppendEntries) -> None:
+    def on_append_entries(self, peer: RaftPeer, message: AppendEntries) -> None:
         """Append the leader's entries if the logs match, or reply with the index to retry from."""
         _check_entries(message)
         raft = self._raft
@@ -284,7 +284,7 @@ class LogReplication:
                 AppendResponse(raft.term, message.number, matched + 1, success=True, reset=False),
             )
 
-    def on_chunk(self, peer: RaftPeer, chunk: SnapshotChunk) -> None:
+    def on_snapshot_chunk(self, peer: RaftPeer, chunk: SnapshotChunk) -> None:
         """Add a chunk to the incoming snapshot. Once it is complete, verify and install it."""
         raft = self._raft
         if not self._accept_leader(peer, chunk.term):
@@ -356,7 +356,7 @@ class LogReplication:
                 raft.members.truncate_from(entry.index)
             journal.append(entry)
             appended.append(entry)
-        raft.members.append(appended)
+        raft.members.record_membership_entries(appended)
         raft.members.apply_latest_membership()
 
     def _next_index_hint(self, index: int) -> int:
@@ -364,7 +364,7 @@ class LogReplication:
         conflicting term.
         """
         raft, journal = self._raft, self._raft.journal
-        local_entry = journal.entry(index)
+        local_entry = journal.get_entry(index)
         if local_entry is None:
             return journal.last_entry.index + 1
         lowest = max(journal.first_index, raft.commit_index) + 1
@@ -432,7 +432,7 @@ class ReadIndexTracker:
         self._pending: list[_PendingRead] = []
         self._acked_number: dict[str, int] = {}  # peer -> newest heartbeat it acknowledged
 
-    def request(self, done: ReadCallback) -> None:
+    def queue_linearizable_read(self, done: ReadCallback) -> None:
         """Queue a linearizable read. `done(index, None)` is called once it is safe to read the
         state at that log index, or with an error.
         """
@@ -449,7 +449,7 @@ class ReadIndexTracker:
         if not self._queued:
             return
         raft, batch = self._raft, [self._queued.popleft() for _ in range(len(self._queued))]
-        if not raft.is_ready_leader:
+        if not raft.is_leader_with_applied_log:
             for done in batch:
                 done(0, NotLeaderError(raft.leader_to_redirect_to))
             return
@@ -463,7 +463,7 @@ class ReadIndexTracker:
         """Complete the reads that a majority has confirmed and whose index is applied."""
         raft, pending, self._pending = self._raft, self._pending, []
         for read in pending:
-            if not raft.is_ready_leader or read.term != raft.term:
+            if not raft.is_leader_with_applied_log or read.term != raft.term:
                 read.done(0, NotLeaderError(raft.leader_to_redirect_to))
             elif raft.applied_index >= read.index and self._is_confirmed(read.number):
                 read.done(read.index, None)

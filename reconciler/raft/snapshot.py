@@ -12,13 +12,13 @@ from pathlib import Path
 
 import msgspec
 
-from reconciler.compat import DECODE_ERRORS
 from reconciler.errors import NotFound
-from reconciler.raft import config, journal
-from reconciler.raft.config import Membership
+from reconciler.raft import journal, settings_and_members
 from reconciler.raft.disk import Disk, replace_file_atomically
 from reconciler.raft.errors import DiskFailedError, LogCorruptError
 from reconciler.raft.journal import RaftEntry
+from reconciler.raft.settings_and_members import Membership
+from reconciler.versioned_structs import DECODE_ERRORS
 
 SNAPSHOT_FILE = "snapshot"
 MAGIC = b"mill snapshot 2\n"
@@ -46,7 +46,11 @@ class RaftSnapshot(msgspec.Struct, frozen=True):
 
 def encode_snapshot(snapshot: RaftSnapshot) -> bytes:
     """Encode a snapshot for disk and network: magic, header, checksum, membership and state."""
-    members = b"" if snapshot.members is None else config.encode_membership(snapshot.members)
+    members = (
+        b""
+        if snapshot.members is None
+        else settings_and_members.encode_membership(snapshot.members)
+    )
     prefix = _MEMBERS_LENGTH.pack(len(members)) + members
     header = _HEADER.pack(snapshot.index, snapshot.term, len(prefix) + len(snapshot.state))
     crc = zlib.crc32(snapshot.state, zlib.crc32(prefix, zlib.crc32(header)))
@@ -81,7 +85,9 @@ def decode_snapshot(data: bytes, path: str) -> RaftSnapshot:
 def _split_body(body: bytes) -> tuple[bytes, Membership | None]:
     (size,) = _MEMBERS_LENGTH.unpack_from(body)
     end = _MEMBERS_LENGTH.size + size
-    members = config.decode_membership(body[_MEMBERS_LENGTH.size : end]) if size else None
+    members = (
+        settings_and_members.decode_membership(body[_MEMBERS_LENGTH.size : end]) if size else None
+    )
     return body[end:], members
 
 
@@ -100,7 +106,7 @@ class SnapshotStore:
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self.path = disk.path_of(SNAPSHOT_FILE)
+        self.path = disk.full_path_of(SNAPSHOT_FILE)
 
     def load(self) -> RaftSnapshot | None:
         """Return the verified snapshot, or None if there is none. Raises LogCorruptError or
@@ -169,7 +175,7 @@ class IndexNotRetainedError(NotFound):
         self.index, self.oldest = index, oldest
 
 
-class ReplayInput(msgspec.Struct, frozen=True):
+class SnapshotAndEntriesToReplay(msgspec.Struct, frozen=True):
     """The data needed to rebuild a past state.
 
     `base` is the snapshot state at `base_index`, or None for the empty state. `commands` are the
@@ -238,7 +244,7 @@ class LogArchive:
         except OSError as error:
             _log.warning("archive_failed path=%s reason=%s", self._directory, error)
 
-    def read_history(self, index: int, live: list[RaftEntry]) -> ReplayInput:
+    def read_history(self, index: int, live: list[RaftEntry]) -> SnapshotAndEntriesToReplay:
         """Return the snapshot and commands that produce the state at an applied `index`.
 
         `live` is a copy of the journal's entries taken before the call, so entries compacted
@@ -252,13 +258,15 @@ class LogArchive:
             if entries is None:
                 continue
             if base == 0:
-                return ReplayInput(0, None, _extract_commands(entries))
+                return SnapshotAndEntriesToReplay(0, None, _extract_commands(entries))
             # If the current snapshot was replaced after its index was read, it is now in the
             # archive.
             for path in (listing.snapshots[base], self._directory / f"snapshot-{base}"):
                 stored = self._read_snapshot(path)
                 if stored is not None and stored.index == base:
-                    return ReplayInput(base, stored.state, _extract_commands(entries))
+                    return SnapshotAndEntriesToReplay(
+                        base, stored.state, _extract_commands(entries)
+                    )
         later_indexes = [
             base
             for base, path in listing.snapshots.items()

@@ -15,13 +15,13 @@ import struct
 from collections import deque
 from collections.abc import Callable
 
-from reconciler.compat import DECODE_ERRORS
 from reconciler.raft import messages
-from reconciler.raft.config import Member, RaftSettings
 from reconciler.raft.errors import LogFailedError
-from reconciler.raft.poller import ERROR, READ, WRITE, EpollPoller
-from reconciler.raft.pysyncobj_adapter import PeerTransport, RaftPeer, monotonic
+from reconciler.raft.pysyncobj_adapter import PeerTransport, RaftPeer, pysyncobj_monotonic_time
 from reconciler.raft.replication import RaftProtocolError
+from reconciler.raft.settings_and_members import RaftMember, RaftSettings
+from reconciler.raft.socket_poller import ERROR, READ, WRITE, EpollPoller
+from reconciler.versioned_structs import DECODE_ERRORS
 
 MAX_BUFFERED_BYTES = 16 << 20  # a peer that stops reading is disconnected at this limit
 BULK_BUFFER_BYTES = 2 << 20  # bulk data is only queued below this level
@@ -52,7 +52,7 @@ class TlsTransport(PeerTransport):
         super().__init__()
         self._settings = settings
         self._me, self.timing = settings.me, settings.timing
-        self._members: dict[str, Member] = {}
+        self._members: dict[str, RaftMember] = {}
         self.poller = poller
         self.reload_tls_identity()
         self._listener: socket.socket | None = None
@@ -81,7 +81,7 @@ class TlsTransport(PeerTransport):
             ) from error
         self.server_tls, self.client_tls = server, client
 
-    def set_members(self, members: dict[str, Member]) -> None:
+    def set_members(self, members: dict[str, RaftMember]) -> None:
         """Connect to these members and reject all others. A member's address may have changed."""
         previous, self._members = self._members, members
         self._check_soon()
@@ -116,7 +116,7 @@ class TlsTransport(PeerTransport):
 
     def tick(self) -> None:
         """Dial missing peers, close unresponsive connections and resume interrupted reads."""
-        now = monotonic()
+        now = pysyncobj_monotonic_time()
         if now >= min(self._next_check_at, self._checked_at + MAX_CHECK_INTERVAL_S):
             self._checked_at, self._next_check_at = now, float("inf")
             deadline = max(self._check_connections(now), now + MIN_CHECK_INTERVAL_S)
@@ -142,14 +142,14 @@ class TlsTransport(PeerTransport):
         newest go next, because the oldest will be closed soon. epoll reports the rest again.
         """
         ready, self._ready_handshakes = self._ready_handshakes, {}
-        deadline = monotonic() + HANDSHAKE_BUDGET_S
+        deadline = pysyncobj_monotonic_time() + HANDSHAKE_BUDGET_S
         for conn in sorted(
             ready,
             key=lambda conn: (conn.is_handshake_answered, conn.last_received_at),
             reverse=True,
         ):
             conn.advance_io(ready[conn])
-            if monotonic() >= deadline:
+            if pysyncobj_monotonic_time() >= deadline:
                 return
 
     def _check_connections(self, now: float) -> float:
@@ -176,7 +176,7 @@ class TlsTransport(PeerTransport):
         """Ping and time out the peers as due, and return the time of the next check."""
         timing, members = self.timing, self.raft.members
         # Names are compared instead of peers, whose hash is computed in Python.
-        in_use = {peer.id for peer in self.raft.peers_in_use()}
+        in_use = {peer.id for peer in self.raft.peers_with_active_traffic()}
         voters = {peer.id for peer in members.voters} if members.is_voter else set()
         deadline = float("inf")
         for peer, connection in list(self._connected.items()):
@@ -199,7 +199,7 @@ class TlsTransport(PeerTransport):
         connection = self._connected.get(peer)
         return connection is not None and connection.buffered_bytes < BULK_BUFFER_BYTES
 
-    def skip_next_wait(self) -> None:
+    def skip_next_poll_wait(self) -> None:
         """Make the next poll return without blocking."""
         self.poller.skip_next_wait = True
 
@@ -257,7 +257,7 @@ class TlsTransport(PeerTransport):
         if peer is not None and self._connected.get(peer) is connection:
             del self._connected[peer]
             # Version 0.5.0 never pings, and closes every connection that is idle for `silence_s`.
-            idle_s = monotonic() - connection.last_received_at
+            idle_s = pysyncobj_monotonic_time() - connection.last_received_at
             if reason == _CLOSED_BY_PEER and 0.75 < idle_s / self.timing.silence_s < 1.5:
                 self._closed_when_idle.add(peer)
             _log.info("log_peer_lost peer=%s why=%s", peer.id, reason)
@@ -274,7 +274,7 @@ class TlsTransport(PeerTransport):
     def on_partial_read(self, connection: PeerConnection) -> None:
         """Schedule another read: the TLS layer may have buffered data that epoll cannot see."""
         self._partially_read.add(connection)
-        self.skip_next_wait()
+        self.skip_next_poll_wait()
 
     def _accept(self, _descriptor: int, _mask: int) -> None:
         assert self._listener is not None
@@ -286,13 +286,13 @@ class TlsTransport(PeerTransport):
                 if error.errno in (errno.EMFILE, errno.ENFILE):
                     # Otherwise epoll would report the pending connection in a busy loop.
                     self.poller.unsubscribe(self._listener.fileno())
-                    self._resume_accept_at = monotonic() + ACCEPT_BACKOFF_S
+                    self._resume_accept_at = pysyncobj_monotonic_time() + ACCEPT_BACKOFF_S
                 return
             if len(self._unauthenticated) >= MAX_PENDING_HANDSHAKES:
                 self._unauthenticated[0].close("too many handshakes at once")
             self._unauthenticated.append(PeerConnection(self, accepted, None))
 
-    def _dial(self, member: Member) -> None:
+    def _dial(self, member: RaftMember) -> None:
         sock = socket.socket(socket.AF_INET6 if ":" in member.host else socket.AF_INET)
         sock.setblocking(False)
         code = sock.connect_ex((member.host, member.port))
@@ -313,7 +313,7 @@ class PeerConnection:
     ) -> None:
         self._transport, self._raw, self.dialled_name = transport, raw, dialled_name
         self.peer: RaftPeer | None = None
-        self.last_received_at = monotonic()
+        self.last_received_at = pysyncobj_monotonic_time()
         self._pinged_at = float("-inf")
         self.needs_frequent_pings = False
         self._tls: ssl.SSLSocket | None = None
@@ -436,7 +436,7 @@ class PeerConnection:
         subject = (self._tls.getpeercert() or {}).get("subjectAltName", ())
         names = frozenset(str(item[1]) for item in subject if item[0] == "DNS")
         self._set_event_mask(READ)
-        self.last_received_at = monotonic()
+        self.last_received_at = pysyncobj_monotonic_time()
         self._transport.on_connection_established(self, names)
 
     def _receive(self) -> None:
@@ -449,7 +449,7 @@ class PeerConnection:
             if not data:
                 self.close(_CLOSED_BY_PEER)
                 return
-            self.last_received_at = monotonic()
+            self.last_received_at = pysyncobj_monotonic_time()
             self._incoming += data
             self._dispatch_frames()
             if self._closed:

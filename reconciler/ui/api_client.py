@@ -396,7 +396,7 @@ async def _fetch_status_at(api: InProcessApiClient, index: int) -> Json | None:
 _DETACH_QUERY = {"detach": "true"}
 
 
-class FormApiCall(msgspec.Struct, frozen=True, kw_only=True):
+class ApiRequestForForm(msgspec.Struct, frozen=True, kw_only=True):
     """The API call that a submitted form makes.
 
     `first_chunk_only`: the response streams an operation that continues after the client
@@ -412,7 +412,7 @@ class FormApiCall(msgspec.Struct, frozen=True, kw_only=True):
     redirect_depth: int = 1
 
 
-def api_call_for_form(path: str, form: dict[str, str]) -> FormApiCall | None:
+def api_call_for_form(path: str, form: dict[str, str]) -> ApiRequestForForm | None:
     """Return the API call for a form posted to `path`, or None if the path or the values are
     invalid.
     """
@@ -428,47 +428,49 @@ def api_call_for_form(path: str, form: dict[str, str]) -> FormApiCall | None:
                 f"/v1/services/{name}/scale", {"replicas": int(form["replicas"][:6])}
             )
         case ["deploys", ident, "cancel"]:
-            return FormApiCall(
+            return ApiRequestForForm(
                 path=f"/v1/deploys/{ident}/cancel", use_idempotency_key=False, redirect_depth=2
             )
         case ["nodes", name, "drain"]:
-            return FormApiCall(
+            return ApiRequestForForm(
                 path=f"/v1/nodes/{name}/drain", first_chunk_only=True, use_idempotency_key=False
             )
         case ["nodes", name, "undrain"]:
-            return FormApiCall(path=f"/v1/nodes/{name}/undrain", use_idempotency_key=False)
+            return ApiRequestForForm(path=f"/v1/nodes/{name}/undrain", use_idempotency_key=False)
         case ["volumes", name, ("backup" | "verify" | "restore") as operation] if (
             operation != "restore" or form.get("typed") == name
         ):
-            return FormApiCall(path=f"/v1/volumes/{name}/{operation}", first_chunk_only=True)
+            return ApiRequestForForm(path=f"/v1/volumes/{name}/{operation}", first_chunk_only=True)
         case ["volumes", name, "forget"] if form.get("typed") == name:
-            return FormApiCall(
+            return ApiRequestForForm(
                 method="DELETE",
                 path=f"/v1/volumes/{name}",
                 query={"lost": "true"},
                 use_idempotency_key=False,
             )
         case ["sources", name, ("sync" | "suspend" | "resume") as operation]:
-            return FormApiCall(path=f"/v1/sources/{name}/{operation}", use_idempotency_key=False)
+            return ApiRequestForForm(
+                path=f"/v1/sources/{name}/{operation}", use_idempotency_key=False
+            )
         case ["sources", name, "approve", commit]:
-            return FormApiCall(
+            return ApiRequestForForm(
                 path=f"/v1/sources/{name}/approve",
                 query={"commit": commit},
                 use_idempotency_key=False,
             )
         case ["sources", name, "retry"]:
-            return FormApiCall(
+            return ApiRequestForForm(
                 path=f"/v1/sources/{name}/sync", query={"retry": "true"}, use_idempotency_key=False
             )
         case ["settings", "tokens", ident, "revoke"] if form.get("typed") == ident:
-            return FormApiCall(
+            return ApiRequestForForm(
                 method="DELETE",
                 path=f"/v1/tokens/{ident}",
                 use_idempotency_key=False,
                 redirect_depth=2,
             )
         case ["settings", "notifications", alarm, ("silence" | "unsilence") as action]:
-            return FormApiCall(
+            return ApiRequestForForm(
                 method="PUT",
                 path=f"/v1/alarms/{alarm}/silence",
                 use_idempotency_key=False,
@@ -476,10 +478,10 @@ def api_call_for_form(path: str, form: dict[str, str]) -> FormApiCall | None:
                 body={"for": SILENCE_DURATION if action == "silence" else "0"},
             )
         case ["tasks", name, "spawn"]:
-            return FormApiCall(path="/v1/tasks/spawn", body={"task": name})
+            return ApiRequestForForm(path="/v1/tasks/spawn", body={"task": name})
         case _:
             return None
 
 
-def _detached_deploy_call(path: str, body: Json | None = None) -> FormApiCall:
-    return FormApiCall(path=path, query=_DETACH_QUERY, body=body, redirect_depth=2)
+def _detached_deploy_call(path: str, body: Json | None = None) -> ApiRequestForForm:
+    return ApiRequestForForm(path=path, query=_DETACH_QUERY, body=body, redirect_depth=2)

@@ -21,25 +21,25 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp
 
-from reconciler.api.server.audit import client_address
-from reconciler.api.server.backend import ApiBackend
-from reconciler.api.server.handlers.tokens import OIDC_REDIRECT_PATH
-from reconciler.api.server.responses import EVENT_STREAM_MEDIA_TYPE, ClosingStreamingResponse
-from reconciler.api.server.session import (
+from reconciler.api.server.audit import get_client_ip_address
+from reconciler.api.server.browser_session import (
     SESSION_TTL_MS,
     BrowserSession,
     PendingSignIn,
     SessionCookieCipher,
 )
-from reconciler.api.sse import with_keepalive
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.handlers.tokens import OIDC_REDIRECT_PATH
+from reconciler.api.server.responses import EVENT_STREAM_MEDIA_TYPE, ClosingStreamingResponse
+from reconciler.api.sse import add_keepalive_comments
 from reconciler.api.token_formats import derive_root_token
 from reconciler.errors import MillError
-from reconciler.fsm.records import SignInProvider
-from reconciler.fsm.sealing import decrypt_latest_secret_version
+from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import SignInProvider
 from reconciler.ui.api_client import (
+    ApiRequestForForm,
     ApiResponseError,
-    FormApiCall,
     InProcessApiClient,
     api_call_for_form,
     fetch_cluster_state,
@@ -48,7 +48,7 @@ from reconciler.ui.api_client import (
     stream_api_response,
 )
 from reconciler.ui.assets import ASSET_CONTENT_TYPES, asset_headers, load_asset
-from reconciler.ui.formatting import Json, format_sentence
+from reconciler.ui.formatting import Json, capitalize_and_add_period
 from reconciler.ui.waiting_commit_plans import WaitingCommitPlanCache
 from reconciler.util.clock import format_rfc3339
 
@@ -125,7 +125,11 @@ class WebUiApp:
     """
 
     def __init__(
-        self, app: ASGIApp, backend: ApiBackend, closing: asyncio.Event, heartbeat_s: float
+        self,
+        app: ASGIApp,
+        backend: ApiServerDependencies,
+        closing: asyncio.Event,
+        heartbeat_s: float,
     ) -> None:
         self._app = app
         self._backend = backend
@@ -227,7 +231,7 @@ class WebUiApp:
         return self._client_with_token(browser, session.token) if session else None
 
     def _client_with_token(self, browser: _BrowserRequest, token: str) -> InProcessApiClient:
-        return InProcessApiClient(self._app, token, (client_address(browser.request), 0))
+        return InProcessApiClient(self._app, token, (get_client_ip_address(browser.request), 0))
 
     def _login_page(
         self, browser: _BrowserRequest, error_message: str = "", status: int = 200
@@ -334,7 +338,7 @@ class WebUiApp:
 
     def _event_stream_response(self, frames: AsyncGenerator[bytes, None]) -> Response:
         return ClosingStreamingResponse(
-            with_keepalive(frames, self._closing, self._heartbeat_s),
+            add_keepalive_comments(frames, self._closing, self._heartbeat_s),
             200,
             {
                 **SECURITY_HEADERS,
@@ -576,7 +580,7 @@ class WebUiApp:
         api = self._session_client(browser)
         if api is None:
             return _redirect("/login")
-        api_call: FormApiCall | None = api_call_for_form(path, form)
+        api_call: ApiRequestForForm | None = api_call_for_form(path, form)
         if api_call is None:
             return _text_response(404, "Unknown action, or invalid form values.")
         return_path = "/" + "/".join(path.strip("/").split("/")[: api_call.redirect_depth])
@@ -675,7 +679,9 @@ def _render_error_page(cluster: str, error: MillError, theme: str) -> str:
 
 
 def _format_error(error: MillError) -> str:
-    return format_sentence(error.what) + (f" {format_sentence(error.hint)}" if error.hint else "")
+    return capitalize_and_add_period(error.what) + (
+        f" {capitalize_and_add_period(error.hint)}" if error.hint else ""
+    )
 
 
 def _split_url(url: str) -> SplitResult:

@@ -46,7 +46,7 @@ class Chart(msgspec.Struct, frozen=True):
     is_error: bool
 
 
-class ChartWindow(msgspec.Struct, frozen=True):
+class ChartTimeAxis(msgspec.Struct, frozen=True):
     """The time axis of a metrics chart, which ends at the current time."""
 
     end_s: float
@@ -75,7 +75,7 @@ def build_service_metric_charts(
     An unknown range name selects the default range.
     """
     range_name = range_name if range_name in TIME_RANGES else DEFAULT_RANGE
-    window = ChartWindow(parse_timestamp(now).timestamp(), TIME_RANGES[range_name])
+    window = ChartTimeAxis(parse_timestamp(now).timestamp(), TIME_RANGES[range_name])
     markers = [
         {
             "x": x,
@@ -98,7 +98,9 @@ def build_service_metric_charts(
     }
 
 
-def _build_charts(series: Json, service: str, hosts: Set[str], window: ChartWindow) -> list[Chart]:
+def _build_charts(
+    series: Json, service: str, hosts: Set[str], window: ChartTimeAxis
+) -> list[Chart]:
     start_s, step_s = parse_timestamp(series["from"]).timestamp(), series["step"]
     first = max(0, int((window.end_s - window.range.length_s - start_s) // step_s))
     start_s += first * step_s

@@ -8,8 +8,8 @@ from typing import Any
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from reconciler.ui import actions, assets, charts, formatting, release_gates, view_models
-from reconciler.ui.changes import changes_for_display
+from reconciler.ui import action_buttons, assets, charts, formatting, release_gates, view_models
+from reconciler.ui.change_list import changes_for_display
 from reconciler.ui.formatting import Json
 from reconciler.ui.view_models import AlarmCard
 
@@ -37,7 +37,7 @@ templates = Environment(
     trim_blocks=True,
     lstrip_blocks=True,
 )
-templates.tests["allowed"] = actions.is_action_allowed
+templates.tests["allowed"] = action_buttons.is_action_allowed
 templates.filters.update(
     tag=formatting.image_tag,
     size=formatting.format_size,
@@ -86,17 +86,21 @@ def render_page(state: Json, path: str, query: dict[str, str], **extra_context: 
             name, context = "sources", {"source_rows": rows}
         case ["nodes"]:
             rows = [
-                _node_row(state, item, problems) for item in actions.build_node_memory_bars(state)
+                _node_row(state, item, problems)
+                for item in action_buttons.build_node_memory_bars(state)
             ]
             name, context = (
                 "nodes",
-                {"machines": rows, "failover": actions.describe_fault_tolerance(state)},
+                {"machines": rows, "failover": action_buttons.describe_fault_tolerance(state)},
             )
         case ["volumes"]:
             rows = [_volume_row(state, item) for item in state["kept"]]
             name, context = (
                 "volumes",
-                {"time_range": view_models.HistoryAxis(state["now"], 168), "volume_rows": rows},
+                {
+                    "time_range": view_models.EventHistoryTimeAxis(state["now"], 168),
+                    "volume_rows": rows,
+                },
             )
         case ["tasks"]:
             rows = sorted(
@@ -105,7 +109,10 @@ def render_page(state: Json, path: str, query: dict[str, str], **extra_context: 
             )
             name, context = (
                 "tasks",
-                {"time_range": view_models.HistoryAxis(state["now"], 24), "task_rows": rows},
+                {
+                    "time_range": view_models.EventHistoryTimeAxis(state["now"], 24),
+                    "task_rows": rows,
+                },
             )
         case ["routes"]:
             name, context = "routes", {"hosts": view_models.build_host_rows(state)}
@@ -172,7 +179,7 @@ def _render_template(
         "path": path,
         "section": path.strip("/").split("/")[0],
         "pages": NAVIGATION_PAGES,
-        "nav_icons": view_models.navigation_alarm_icons(problems),
+        "nav_icons": view_models.alarm_icons_for_navigation_bar(problems),
         "top_alarm": worst,
         "other_alarms": problems[worst is not None :],
         "is_outage": worst is not None and worst.rank == view_models.RANK_OUTAGE,
@@ -224,8 +231,8 @@ def _overview_context(state: Json, problems: list[AlarmCard], *, previews: bool)
         "recent_changes": recent_changes,
         "new_changes": recent_changes[:unseen_count],
         "seen_at": unseen_count,
-        "machines": actions.build_node_memory_bars(state),
-        "failover": actions.describe_fault_tolerance(state),
+        "machines": action_buttons.build_node_memory_bars(state),
+        "failover": action_buttons.describe_fault_tolerance(state),
         "time_range": view_models.shortest_history_axis_for(state["now"], timestamps),
         "running": [
             {
@@ -266,8 +273,8 @@ def _service_context(state: Json, name: str, problems: list[AlarmCard], time_ran
     service = state["service"]
     hosts = {item["host"] for item in state["routes"] if item["service"] == name}
     return {
-        "buttons": actions.service_actions(state, service),
-        "can_exec": actions.can_exec_in_service(name, state["user"]),
+        "buttons": action_buttons.build_service_action_buttons(state, service),
+        "can_exec": action_buttons.can_exec_in_service(name, state["user"]),
         "log": state["log"],
         "deploy": view_models.index_deploys_by_revision(state).get((name, service["revision"])),
         "by_id": {
@@ -297,7 +304,7 @@ def _deploy_context(state: Json, ident: str, problems: list[AlarmCard]) -> Json:
     return {
         "deploy": deploy,
         "progress": view_models.build_deploy_timeline(state, deploy),
-        "buttons": actions.deploy_actions(deploy),
+        "buttons": action_buttons.build_deploy_action_buttons(deploy),
         "deploy_alarm": deploy_alarm,
         "plan": view_models.list_planned_changes(state.get("plan"), deploy),
     }
@@ -334,7 +341,7 @@ def _source_row(state: Json, source: Json) -> Json:
     return {
         **source,
         "commits": commits,
-        "buttons": actions.source_actions(source),
+        "buttons": action_buttons.build_source_action_buttons(source),
         "gate_phrases": release_gates.summarize_gates(source),
         "waiting": release_gates.build_waiting_commit(
             source, state.get("waiting_plans", {}).get(source["name"])
@@ -343,7 +350,7 @@ def _source_row(state: Json, source: Json) -> Json:
         if is_failure_listed
         or not source["reason"]
         or (source["status"] == "gated" and "gated" in source)  # listed gate by gate instead
-        else formatting.format_sentence(source["reason"]),
+        else formatting.capitalize_and_add_period(source["reason"]),
         "sync_status": _sync_status(source),
         "fixes": [item for item in state["hotfixes"] if item["source"] == source["name"]],
     }
@@ -352,8 +359,8 @@ def _source_row(state: Json, source: Json) -> Json:
 def _node_row(state: Json, node: Json, problems: list[AlarmCard]) -> Json:
     return {
         **node,
-        "lost": actions.describe_node_loss(state, node),
-        "buttons": actions.node_actions(state, node),
+        "lost": action_buttons.describe_node_loss(state, node),
+        "buttons": action_buttons.build_node_action_buttons(state, node),
         "related_alarms": [
             problem
             for problem in problems
@@ -379,7 +386,7 @@ def _volume_row(state: Json, volume: Json) -> Json:
         "full": 100 * (volume["used"] or 0) / volume["size"] if volume["size"] else 0,
         "restored": restores[0] if restores else None,
         "verified_at": max(verified_times, default=""),
-        "buttons": actions.volume_actions(volume, state["now"]),
+        "buttons": action_buttons.build_volume_action_buttons(volume, state["now"]),
     }
 
 
@@ -394,7 +401,7 @@ def _task_row(state: Json, task: Json) -> Json:
         **task,
         "words": view_models.describe_schedule(task),
         "marks": marks,
-        "buttons": actions.task_actions(task),
+        "buttons": action_buttons.build_task_action_buttons(task),
         "failed": bool(last_run and last_run["status"] == "failed"),
         "took": formatting.seconds_between(last_run["started_at"], last_run["ended_at"])
         if last_run and last_run["ended_at"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from reconciler.ui.actions import PageAction
+from reconciler.ui.action_buttons import ActionButton
 from reconciler.ui.formatting import Json, join_names
 
 MAX_PLAN_ROWS = 60
@@ -73,7 +73,7 @@ def _describe_image(item: Json) -> Json:
     return {"field": "image" if image else "", "old": "", "new": image}
 
 
-def _approval_actions(source: str, waiting: Json) -> list[PageAction]:
+def _approval_actions(source: str, waiting: Json) -> list[ActionButton]:
     """Return the Approve button if the commit needs an approval. It names the full commit id, so a
     commit that arrives after the page was rendered is not approved.
     """
@@ -83,7 +83,7 @@ def _approval_actions(source: str, waiting: Json) -> list[PageAction]:
     commit = waiting["commit"]
     others = [f"--{gate}" for gate in closed if gate != "approval"]
     return [
-        PageAction(
+        ActionButton(
             name=f"Approve {commit[:7]}",
             path=f"/sources/{source}/approve/{commit}",
             command=f"mill git approve {source} --commit {commit[:7]}",

@@ -5,9 +5,9 @@ from __future__ import annotations
 import shlex
 from urllib.parse import quote
 
-from reconciler.ui.actions import PageAction
+from reconciler.ui.action_buttons import ActionButton
 from reconciler.ui.api_client import SILENCE_DURATION, ApiResponseError, InProcessApiClient
-from reconciler.ui.changes import changes_for_display
+from reconciler.ui.change_list import changes_for_display
 from reconciler.ui.formatting import Json, seconds_between
 
 
@@ -43,9 +43,9 @@ async def load_tokens(api: InProcessApiClient, cluster: Json) -> Json:
     }
 
 
-def _revoke_action(token: Json) -> PageAction:
+def _revoke_action(token: Json) -> ActionButton:
     ident = token["id"]
-    return PageAction(
+    return ActionButton(
         name="Revoke",
         submit_label=f"Revoke {token.get('name', ident)}",
         role="admin",
@@ -74,11 +74,11 @@ async def load_notifications(api: InProcessApiClient) -> Json:
     }
 
 
-def _silence_action(alarm: Json) -> PageAction:
+def _silence_action(alarm: Json) -> ActionButton:
     path = f"/settings/notifications/{quote(alarm['id'], safe=':')}"
     command = f"mill alarms silence {shlex.quote(alarm['id'])}"
     if "silenced_until" in alarm:
-        return PageAction(
+        return ActionButton(
             name="End silence",
             submit_label="End silence",
             path=f"{path}/unsilence",
@@ -88,7 +88,7 @@ def _silence_action(alarm: Json) -> PageAction:
                 "is silenced too.",
             ),
         )
-    return PageAction(
+    return ActionButton(
         name="Silence",
         submit_label=f"Silence for {SILENCE_DURATION}",
         path=f"{path}/silence",

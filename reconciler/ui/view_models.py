@@ -7,14 +7,14 @@ from datetime import timedelta
 
 import msgspec
 
-from reconciler.ui.changes import (
-    attribute_deploy_to_running_commit,
+from reconciler.ui.change_list import (
+    add_running_commit_to_deploy_row,
     changes_for_display,
     describe_change_before_alarm,
 )
 from reconciler.ui.formatting import (
     Json,
-    format_sentence,
+    capitalize_and_add_period,
     format_time_span,
     format_user_name,
     join_names,
@@ -113,9 +113,7 @@ def index_deploys_by_revision(state: Json) -> dict[tuple[str, int], Json]:
         if deploy["outcome"] == "deployed"
     ]
     return {
-        (service["name"], service["to"]): attribute_deploy_to_running_commit(
-            deploy, service["name"]
-        )
+        (service["name"], service["to"]): add_running_commit_to_deploy_row(deploy, service["name"])
         for deploy in reversed(deploys)
         for service in deploy["services"]
     }
@@ -425,7 +423,7 @@ TICK_MINUTES_BY_HOURS = {1: 15, 3: 60, 6: 120, 12: 180, 24: 360, 168: 1440}
 """The minutes between ticks, for each length of a history axis in hours."""
 
 
-class HistoryAxis(msgspec.Struct, frozen=True):
+class EventHistoryTimeAxis(msgspec.Struct, frozen=True):
     """A time axis over the last `hours`, with positions in percent. The right edge is now."""
 
     now: str
@@ -451,11 +449,11 @@ class HistoryAxis(msgspec.Struct, frozen=True):
         ]
 
 
-def shortest_history_axis_for(now: str, timestamps: list[str]) -> HistoryAxis:
+def shortest_history_axis_for(now: str, timestamps: list[str]) -> EventHistoryTimeAxis:
     """Return the shortest time axis that includes all given timestamps from the last 24 hours."""
     ages = [seconds_between(at, now) / 3600 for at in timestamps if at]
     furthest = max([age for age in ages if age < 24], default=0)
-    return HistoryAxis(
+    return EventHistoryTimeAxis(
         now,
         next(hours for hours in TICK_MINUTES_BY_HOURS if hours > 1.04 * furthest or hours == 24),
     )
@@ -657,7 +655,7 @@ def _build_alarm_card(state: Json, root: Json, symptoms: list[Json]) -> AlarmCar
         target = deploy["culprit"] or join_names(deploy["names"])
         summary, effects = (
             f"The deploy of {target} failed.",
-            f"{format_sentence(deploy['reason'])} {effects}",
+            f"{capitalize_and_add_period(deploy['reason'])} {effects}",
         )
     return AlarmCard(
         rank=RANK_INTENTIONAL
@@ -668,7 +666,7 @@ def _build_alarm_card(state: Json, root: Json, symptoms: list[Json]) -> AlarmCar
         since=root["since"] or "",
         icon=icon,
         impact=root["who"],
-        next_step=format_sentence(root["hint"]) if root["hint"] else "Check the details.",
+        next_step=capitalize_and_add_period(root["hint"]) if root["hint"] else "Check the details.",
         author=last_change["who"] if last_change else deploy["who"] if deploy else "",
         commit=(last_change["commit"] or ("", ""))[1]
         if last_change
@@ -691,7 +689,7 @@ def _alarm_sentence(alarm: Json) -> str:
     return (
         f"{alarm['what']}."
         if alarm["what"].startswith(alarm["subject"])
-        else format_sentence(alarm["what"])
+        else capitalize_and_add_period(alarm["what"])
     )
 
 
@@ -720,7 +718,7 @@ def _find_related_deploy(state: Json, kind: str, subject: str) -> Json | None:
     return None
 
 
-def navigation_alarm_icons(cards: Iterable[AlarmCard]) -> dict[str, str]:
+def alarm_icons_for_navigation_bar(cards: Iterable[AlarmCard]) -> dict[str, str]:
     """Return the status icon for each navigation entry that has an alarm."""
     icons: dict[str, str] = {}
     for card in cards:

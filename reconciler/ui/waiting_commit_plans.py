@@ -12,7 +12,7 @@ from typing import NamedTuple
 from msgspec.json import decode
 
 from reconciler.ui.api_client import PLAN_TIMEOUT_S, ApiResponseError, InProcessApiClient
-from reconciler.ui.formatting import Json, format_sentence
+from reconciler.ui.formatting import Json, capitalize_and_add_period
 
 PLAN_LIFETIME_S = 60.0
 """A plan reads the repository, and a live page is rendered up to twice a second."""
@@ -87,5 +87,9 @@ async def _request_plan(api: InProcessApiClient, source: str, commit: str) -> Js
             await api.send("POST", f"/v1/sources/{source}/plan", {"commit": commit})
         )
     except ApiResponseError as error:
-        return {"problem": " ".join(map(format_sentence, filter(None, (error.what, error.hint))))}
+        return {
+            "problem": " ".join(
+                map(capitalize_and_add_period, filter(None, (error.what, error.hint)))
+            )
+        }
     return plan

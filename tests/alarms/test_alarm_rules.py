@@ -10,15 +10,15 @@ from reconciler.alarms.alarm import Alarm, group_by_root_cause
 from reconciler.alarms.rules import (
     CLOCK_SKEW_THRESHOLD_MS,
     MAX_DISK_RESERVE_BYTES,
-    ClusterObservation,
+    AlarmEvaluationInputs,
     ReportedNodeHealth,
     evaluate_alarms,
 )
 from reconciler.executor.rpc.messages import MachineFault, MachineUsage
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployFailure, DeployTrigger, Source
-from reconciler.language.blocks import ALARM_KINDS
-from reconciler.language.spec import Build, ServiceSpec, encode_canonical_spec, spec_hash
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger, Source
+from reconciler.language.nested_blocks import ALARM_KINDS
+from reconciler.language.spec import ImageBuildSpec, ServiceSpec, encode_canonical_spec, spec_hash
 from tests.docs.pages import ROOT
 from tests.plan.cluster import (
     GIB,
@@ -30,9 +30,9 @@ from tests.plan.cluster import (
 
 
 def active_alarms(
-    cluster: PlanningCluster, observed: ClusterObservation | None = None, later_ms: int = 0
+    cluster: PlanningCluster, observed: AlarmEvaluationInputs | None = None, later_ms: int = 0
 ) -> dict[str, Alarm]:
-    observed = observed or ClusterObservation(
+    observed = observed or AlarmEvaluationInputs(
         nodes={name: ReportedNodeHealth() for name in cluster.state.nodes}
     )
     return {
@@ -65,12 +65,12 @@ def test_closed_http_ports_alarm_only_with_routes_and_no_open_node() -> None:
     """A node may be closed to clients on purpose if their traffic goes to other nodes."""
     cluster = make_three_node_cluster()
     closed_port = MachineFault("visitors", "ufw drops what visitors send", "ufw allow 80/tcp")
-    all_closed = ClusterObservation(
+    all_closed = AlarmEvaluationInputs(
         nodes={
             name: ReportedNodeHealth(failed_checks=(closed_port,)) for name in cluster.state.nodes
         }
     )
-    one_open = ClusterObservation(nodes={**all_closed.nodes, "node-1": ReportedNodeHealth()})
+    one_open = AlarmEvaluationInputs(nodes={**all_closed.nodes, "node-1": ReportedNodeHealth()})
     cluster.deploy(make_service("web"))
     assert active_alarms(cluster, all_closed) == {}
     cluster.deploy(make_service("web", routes=make_routes("app.example.com")))
@@ -84,7 +84,7 @@ def test_image_volume_without_volume_raises_alarm_for_live_allocations() -> None
     ((alloc, node),) = cluster.live_alloc_nodes("cache").items()
     declared = {alloc: ("/data",), "web-1": ("/gone",)}
     alarms_by_id = active_alarms(
-        cluster, ClusterObservation(nodes={node: ReportedNodeHealth(image_volumes=declared)})
+        cluster, AlarmEvaluationInputs(nodes={node: ReportedNodeHealth(image_volumes=declared)})
     )
     assert "/data, which is not on a volume" in alarms_by_id["data:cache"].what
     assert list(alarms_by_id) == ["data:cache"]
@@ -148,7 +148,9 @@ def test_image_missing_from_backups_suggests_how_to_recreate_it() -> None:
     cluster = make_three_node_cluster()
     cluster.submit(c.PutSource(Source(name="app", url="/srv/app")))
     cluster.submit(c.RecordSourcePoll(name="app", status="suspended"))
-    built = make_service("shop", image="images.mill/mill.built:1", build=Build(content="f1"))
+    built = make_service(
+        "shop", image="images.mill/mill.built:1", build=ImageBuildSpec(content="f1")
+    )
     cluster.deploy(built, owner="app")
     cluster.deploy(make_service("web", image="images.mill/web:v1"), replace(built, name="blog"))
     for alloc in cluster.state.allocations.values():
@@ -224,13 +226,13 @@ def test_nearly_full_or_small_disk_raises_a_warning() -> None:
         memory_free_bytes=4 * GIB,
     )
     alarms_by_id = active_alarms(
-        cluster, ClusterObservation(nodes={"node-1": ReportedNodeHealth(usage=usage)})
+        cluster, AlarmEvaluationInputs(nodes={"node-1": ReportedNodeHealth(usage=usage)})
     )
     assert set(alarms_by_id) == {"disk:node-1"}
     assert alarms_by_id["disk:node-1"].severity == "soon"
     small = replace(usage, disk_bytes=GIB - 1, disk_free_bytes=GIB - 1)
     (small_disk_alarm,) = active_alarms(
-        cluster, ClusterObservation(nodes={"node-1": ReportedNodeHealth(usage=small)})
+        cluster, AlarmEvaluationInputs(nodes={"node-1": ReportedNodeHealth(usage=small)})
     ).values()
     assert "its disk is small: " in small_disk_alarm.what
 
@@ -241,7 +243,9 @@ def test_node_down_alarm_includes_the_connection_error() -> None:
     connection_error = "192.0.2.1:4402: No route to host"
     alarm = active_alarms(
         cluster,
-        ClusterObservation(nodes={"node-1": ReportedNodeHealth(connection_error=connection_error)}),
+        AlarmEvaluationInputs(
+            nodes={"node-1": ReportedNodeHealth(connection_error=connection_error)}
+        ),
     )["node:node-1"]
     assert alarm.what == f"node-1 is down: {connection_error}"
     assert alarm.told[0].endswith(f"Z: {connection_error}")
@@ -254,7 +258,7 @@ def test_failed_host_check_and_clock_skew_alarms_suggest_a_command() -> None:
     )
     alarms_by_id = active_alarms(
         make_three_node_cluster(),
-        ClusterObservation(
+        AlarmEvaluationInputs(
             nodes={
                 "node-1": ReportedNodeHealth(
                     failed_checks=(fault,), clock_skew_ms=CLOCK_SKEW_THRESHOLD_MS - 1
@@ -280,14 +284,16 @@ def test_failed_host_check_and_clock_skew_alarms_suggest_a_command() -> None:
         name: ReportedNodeHealth(clock_skew_ms=2 * 86_400_000 * (name == "node-3"))
         for name in ("node-1", "node-2", "node-3")
     }
-    (clock,) = active_alarms(make_three_node_cluster(), ClusterObservation(nodes=observed)).values()
+    (clock,) = active_alarms(
+        make_three_node_cluster(), AlarmEvaluationInputs(nodes=observed)
+    ).values()
     assert clock.what == "node-3: its clock is 2 days ahead of the other nodes"
 
 
 def test_port_conflict_is_the_cause_of_the_edge_alarm() -> None:
     alarms_by_id = active_alarms(
         make_three_node_cluster(),
-        ClusterObservation(
+        AlarmEvaluationInputs(
             nodes={
                 "node-1": ReportedNodeHealth(
                     edge_error="cannot bind",

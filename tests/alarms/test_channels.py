@@ -14,16 +14,16 @@ from structlog.testing import capture_logs
 
 from reconciler.alarms import notifier
 from reconciler.alarms.alarm import Alarm
-from reconciler.alarms.channels import NotificationDeliveryError, send_notification
+from reconciler.alarms.notification_channels import NotificationDeliveryError, send_notification
 from reconciler.alarms.notifications import (
     MAX_RESOLVED,
-    AlarmGroup,
-    AlarmObservation,
-    Notification,
+    AlarmFirstAndLastSeen,
+    AlarmNotification,
+    RootCauseAlarmGroup,
     build_due_notification,
 )
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import SentNotification
+from reconciler.fsm.state_records import SentNotification
 from reconciler.language.spec import AlarmSpec
 from tests.alarms.receivers import FakeSmtpServer, FakeWebhookServer, smtp_server
 from tests.alarms.test_notifier import NotifierHarness, alarm_ids, harness, sample_alarm, webhook
@@ -33,9 +33,9 @@ __all__ = ["harness", "webhook"]
 MAIL_SPEC = AlarmSpec(name="post", smtp="address", mail=("ops@example.com", "dev@example.com"))
 
 
-def make_notification(*alarms: Alarm) -> Notification:
-    return Notification(
-        cluster="mill", began=tuple(map(AlarmGroup, alarms or [sample_alarm("web")]))
+def make_notification(*alarms: Alarm) -> AlarmNotification:
+    return AlarmNotification(
+        cluster="mill", began=tuple(map(RootCauseAlarmGroup, alarms or [sample_alarm("web")]))
     )
 
 
@@ -214,7 +214,7 @@ def test_each_outage_has_new_ids_and_a_retry_keeps_them(keeps_records: bool) -> 
     )
     message_ids = set()
     for start_s in (1, 864_000, 1_728_000):
-        seen = {disk.id: AlarmObservation(start_s, start_s, start_s * 1000)}
+        seen = {disk.id: AlarmFirstAndLastSeen(start_s, start_s, start_s * 1000)}
         for at_s, active in ((start_s + 60, [disk]), (start_s + 7_200, [])):
             first, retry = (
                 build_due_notification(
@@ -263,7 +263,7 @@ async def test_delivery_alarm_ends_with_its_cause(
         await harness.wait_until(lambda: bool(alarm_notifier.delivery_errors))
         webhook.response_status, harness.active_alarms = 200, []
         if fix == "secret is set":
-            await harness.ledger.propose(c.SetSecret("url", b"n" * 12, b"new"))
+            await harness.ledger.propose_command(c.SetSecret("url", b"n" * 12, b"new"))
         if fix == "test succeeds":
             await alarm_notifier.send_test_notifications("team")
         await harness.wait_until(lambda: not alarm_notifier.delivery_errors)

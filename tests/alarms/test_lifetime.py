@@ -6,28 +6,28 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.alarms.source_rules import BLOCKED_GRACE_MS, BUSY_GRACE_MS
-from reconciler.alarms.stalls import STALL_THRESHOLD_MS
-from reconciler.executor.leader.admission.operations import (
+from reconciler.alarms.stalled_operation_rules import STALL_THRESHOLD_MS
+from reconciler.executor.leader.admission.deploy_operations import (
     ConflictingDeployRunningError,
     EarlierDeployQueuedError,
 )
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import (
+from reconciler.fsm.state_records import (
     ACME_SERVER_ENTRY,
     AcmeAccount,
     CertificateRecord,
     Deploy,
     DeployFailure,
     DeployTrigger,
-    SealedText,
+    EncryptedText,
     SentNotification,
     Source,
     SourceStatus,
     TaskChange,
 )
-from reconciler.git.decide import decide_sync_action, format_error_with_hint
-from reconciler.git.messages import BranchOrPathMissing, CommitManifests
-from reconciler.git.superseded_builds import make_supersede_deploy_command
+from reconciler.git.cancel_outdated_builds import make_supersede_deploy_command
+from reconciler.git.reader_messages import BranchOrPathMissing, CommitManifests
+from reconciler.git.sync_decisions import decide_sync_action, format_error_with_hint
 from reconciler.language.spec import TaskSpec, Volume, encode_canonical_spec, spec_hash
 from tests.alarms.test_alarm_rules import active_alarms
 from tests.plan.cluster import (
@@ -371,7 +371,7 @@ def test_acme_outage_ends_when_no_host_needs_a_certificate(cluster: PlanningClus
     cluster.state = replace(
         cluster.state,
         certificates={ACME_SERVER_ENTRY: CertificateRecord(error="answered 503")},
-        acme=AcmeAccount(directory="https://ca.example.com", url="", key=SealedText(b"", b"")),
+        acme=AcmeAccount(directory="https://ca.example.com", url="", key=EncryptedText(b"", b"")),
     )
     assert list(active_alarms(cluster)) == ["certificate:authority"]
     cluster.deploy(make_service("web"))

@@ -19,10 +19,10 @@ import pytest
 
 from reconciler.alarms import notifier
 from reconciler.alarms.alarm import Alarm, Severity
-from reconciler.alarms.notifications import AlarmObservation, build_due_notification
+from reconciler.alarms.notifications import AlarmFirstAndLastSeen, build_due_notification
 from reconciler.alarms.notifier import AlarmNotifier, NotifierTimings
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import AlarmChange, DeployTrigger, SentNotification
+from reconciler.fsm.state_records import AlarmChange, DeployTrigger, SentNotification
 from reconciler.language.spec import AlarmSpec
 from reconciler.util.clock import FakeClock
 from tests.alarms.receivers import FakeWebhookServer, smtp_server, webhook_server
@@ -60,7 +60,7 @@ class NotifierHarness:
 
     async def deploy(self, *specs: AlarmSpec) -> None:
         """Deploy these `alarm` blocks, as a manifest would."""
-        index = await self.ledger.propose(
+        index = await self.ledger.propose_command(
             c.StartDeploy(
                 changes=(),
                 origin=DeployTrigger(),
@@ -71,7 +71,7 @@ class NotifierHarness:
             )
         )
         for command in (c.CommitDeploy, c.ConfirmDeployRoutes, c.FinishDeploy):
-            await self.ledger.propose(command(f"d-{index}"))
+            await self.ledger.propose_command(command(f"d-{index}"))
 
     @contextlib.asynccontextmanager
     async def run_notifier(self) -> AsyncIterator[AlarmNotifier]:
@@ -163,11 +163,11 @@ async def test_wall_clock_jump_causes_no_extra_notification(
 
 def test_flapping_alarm_is_notified_once_and_resolved_after_a_stable_period() -> None:
     records: dict[str, SentNotification] = {}
-    observations: dict[str, AlarmObservation] = {}
+    observations: dict[str, AlarmFirstAndLastSeen] = {}
 
     def evaluate(at_s: int, *active: Alarm) -> str:
         for item in active:
-            observations.setdefault(item.id, AlarmObservation(at_s, at_s)).last_s = at_s
+            observations.setdefault(item.id, AlarmFirstAndLastSeen(at_s, at_s)).last_s = at_s
         message = build_due_notification(
             "team slack",
             AlarmSpec(name="team", slack="url"),
@@ -212,7 +212,7 @@ async def test_simultaneous_alarms_are_batched_into_one_notification(
 async def test_silenced_and_unsubscribed_alarms_are_not_sent(
     harness: NotifierHarness, webhook: FakeWebhookServer
 ) -> None:
-    await harness.ledger.propose(c.SilenceAlarm("web", 3_600_000))
+    await harness.ledger.propose_command(c.SilenceAlarm("web", 3_600_000))
     await harness.deploy(AlarmSpec(name="team", webhook="url", key="key", only=("now", "backup")))
     harness.active_alarms = [
         sample_alarm("web", "now"),
@@ -221,7 +221,7 @@ async def test_silenced_and_unsubscribed_alarms_are_not_sent(
     ]
     async with harness.run_notifier():
         assert alarm_ids(await webhook.next_payload()) == ["backup:db"]
-        await harness.ledger.propose(c.SilenceAlarm("web", 0))
+        await harness.ledger.propose_command(c.SilenceAlarm("web", 0))
         assert alarm_ids(await webhook.next_payload()) == ["service:web"]
 
 

@@ -16,12 +16,12 @@ import pytest
 import pytest_asyncio
 from msgspec.structs import force_setattr
 
-from reconciler.executor.leader.admission.admit import DeployAdmission
-from reconciler.executor.leader.admission.operations import DeployOperations
-from reconciler.executor.leader.admission.parser_pool import ParserPool
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.admission.deploy_operations import DeployOperations
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Secret
-from reconciler.fsm.sealing import decrypt_latest_secret_version
+from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
+from reconciler.fsm.state_records import Secret
 from tests.api.cluster import CLUSTER_KEY, ApiTestCluster, running_cluster
 
 TEXT_HEADERS = {"content-type": "text/plain"}
@@ -67,7 +67,7 @@ class AdmissionCluster:
     async def finish_deploy(self, deploy_id: str) -> None:
         """Propose the commands that the executor would write for a successful deploy."""
         ledger = self.cluster.nodes[0].ledger
-        propose, changes = ledger.propose, ledger.state.deploys[deploy_id].changes
+        propose, changes = ledger.propose_command, ledger.state.deploys[deploy_id].changes
         if any(not slot.keep for change in changes for slot in change.slots):
             await propose(c.BeginPulls(deploy_id))
             for change in changes:
@@ -105,7 +105,7 @@ async def parser_pool() -> AsyncIterator[ParserPool]:
     a test, and its results do not depend on the test.
     """
     pool = ParserPool()
-    await pool.read({"empty.mill": b""})  # start it before any request timeout runs
+    await pool.parse_manifest({"empty.mill": b""})  # start it before any request timeout runs
     yield pool
     await pool.close()
 
@@ -116,7 +116,7 @@ async def admission_cluster(parser_pool: ParserPool) -> AsyncIterator[AdmissionC
     async with running_cluster() as cluster:
         harness, node = AdmissionCluster(cluster), cluster.nodes[0]
         admission = DeployAdmission(
-            node.ledger.read,
+            node.ledger.read_linearizable,
             parser_pool,
             harness.resolve,
             decrypt_secret,

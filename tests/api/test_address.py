@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.api.address import base_url, is_loopback
+from reconciler.api.address import address_to_base_url, is_loopback
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,7 @@ from reconciler.api.address import base_url, is_loopback
     ],
 )
 def test_base_url_defaults_to_http_for_loopback_and_https_otherwise(address: str, url: str) -> None:
-    assert base_url(address) == url
+    assert address_to_base_url(address) == url
 
 
 def test_is_loopback_accepts_only_loopback_addresses() -> None:

@@ -14,12 +14,18 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import InvalidStatus
 from websockets.typing import Origin
 
-from reconciler.api.server import problems
+from reconciler.api.server import error_responses
 from reconciler.api.server.app import CALLS
-from reconciler.api.server.endpoint import Endpoint
-from reconciler.compat import FORMAT
-from reconciler.executor.rpc.exec_frames import STDIN, STDOUT, ExitFrame, decode_frame, encode_frame
+from reconciler.api.server.endpoint_definitions import Endpoint
+from reconciler.executor.rpc.exec_session_frames import (
+    STDIN,
+    STDOUT,
+    ExitFrame,
+    decode_frame,
+    encode_frame,
+)
 from reconciler.ui.app import UI_PATH_PREFIXES
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy, running_cluster
 from tests.ui.conftest import same_origin_headers, sign_in
 
@@ -68,7 +74,7 @@ HEADERS = (
 @pytest.fixture
 async def two_nodes(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ApiTestCluster]:
     """Start a leader and a follower with one service, and without the limit on wrong tokens."""
-    monkeypatch.setattr(problems, "AUTH_FAILURE_BURST", 10**6)
+    monkeypatch.setattr(error_responses, "AUTH_FAILURE_BURST", 10**6)
     async with running_cluster(2, format=FORMAT) as cluster:
         await complete_deploy(cluster)
         cluster.add_token("read")

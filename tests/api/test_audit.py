@@ -16,8 +16,8 @@ from reconciler.api.client import Client
 from reconciler.api.server import audit
 from reconciler.api.server.audit import AuditLog, AuditQuery
 from reconciler.api.types.tokens import AuditRow
-from reconciler.compat import FORMAT
 from reconciler.util.clock import FakeClock
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy, running_cluster
 from tests.api.test_webhooks import PUSH_BODY, add_source, signature_headers
 
@@ -114,7 +114,7 @@ async def test_exec_session_is_audited_with_its_command(two_nodes: ApiTestCluste
     (alloc,) = two_nodes.nodes[0].state.allocations
     async with (
         Client([two_nodes.nodes[1].url], TOKENS["admin"], why="it hangs") as client,
-        client.visit(alloc, [("command", "ls"), ("command", "-l")]),
+        client.open_exec_session(alloc, [("command", "ls"), ("command", "-l")]),
     ):
         (record,) = await fetch_audit_records(two_nodes, 1)
     assert (record["name"], record["detail"], record["why"]) == (alloc, "ls -l", "it hangs")
@@ -178,10 +178,10 @@ async def test_audit_write_failure_is_reported_and_does_not_block_requests(
     assert response.status_code == httpx.codes.OK
     audit_log = two_nodes.nodes[0].server.api.server_context.backend.audit
     assert audit_log is not None
-    assert "File exists" in audit_log.error
+    assert "File exists" in audit_log.write_failure_warning
     audit_dir.unlink()
     await two_nodes.client().delete("/v1/secrets/db")
-    assert audit_log.error == ""
+    assert audit_log.write_failure_warning == ""
     result = await audit_log.query(AuditQuery(10))
     assert [record.method for record in result.rows] == ["DELETE"]
     assert result.error.startswith("1 calls could not be recorded")

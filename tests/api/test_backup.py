@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.api.client import Client
-from reconciler.api.client.connection import Refused
+from reconciler.api.client.connection import RequestRejectedError
 from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy
 
 pytestmark = pytest.mark.stored_data
@@ -141,7 +141,7 @@ async def test_client_creates_and_restores_a_backup(
         data = await client.backup(PASSPHRASE)
         index = cluster.nodes[0].state.index
         assert (await client.status(at=index)).index == index
-        with pytest.raises(Refused, match="an empty cluster"):
+        with pytest.raises(RequestRejectedError, match="an empty cluster"):
             await client.restore(data, PASSPHRASE)
     async with Client([empty_cluster.nodes[0].url], TOKENS["admin"]) as client:
         assert (await client.restore(data, PASSPHRASE)).services == ("api", "web")

@@ -11,16 +11,16 @@ import pytest_asyncio
 from msgspec.json import decode
 from msgspec.structs import force_setattr
 
-from reconciler.compat import FORMAT
-from reconciler.executor.leader.admission.admit import DeployAdmission
-from reconciler.executor.leader.admission.operations import DeployOperations
-from reconciler.executor.leader.admission.parser_pool import ParserPool
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.admission.deploy_operations import DeployOperations
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.executor.leader.admission.predeploy_builds import ProgressCallback
-from reconciler.executor.requests import EarlyBuildFailedError
+from reconciler.executor.requests import PreDeployBuildFailedError
 from reconciler.fsm import commands as c
 from reconciler.fsm.events import BuildOutputEvent, BuildStartedEvent
-from reconciler.fsm.records import DeployFailure, DeployTrigger
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger
 from reconciler.language.spec import Workload
+from reconciler.versioned_structs import FORMAT
 from tests.api.admission_cluster import (
     MODULE_EVENT_LOOP,
     AdmissionCluster,
@@ -75,12 +75,14 @@ async def build(parser_pool: ParserPool) -> AsyncIterator[RunningBuild]:
             "deploys",
             DeployOperations(
                 ledger,
-                DeployAdmission(ledger.read, parser_pool, admits.resolve, decrypt_secret),
+                DeployAdmission(
+                    ledger.read_linearizable, parser_pool, admits.resolve, decrypt_secret
+                ),
                 lambda: None,
                 build=build_on_node,
             ),
         )
-        await ledger.propose(
+        await ledger.propose_command(
             c.PushImage(
                 repository="mill.folder/f1",
                 tag="",
@@ -153,7 +155,7 @@ async def test_web_ui_shows_and_cancels_build(build: RunningBuild) -> None:
 
 async def test_web_ui_names_service_whose_build_failed(build: RunningBuild) -> None:
     build.result.set_exception(
-        EarlyBuildFailedError(
+        PreDeployBuildFailedError(
             DeployFailure(
                 reason="cannot be built: exit status 1", service="shop", logs=("no such file",)
             )

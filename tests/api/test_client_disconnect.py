@@ -17,7 +17,9 @@ ON_LEADER_AND_FOLLOWER = pytest.mark.parametrize(
 
 
 @ON_LEADER_AND_FOLLOWER
-@pytest.mark.parametrize(("call", "step"), [("plan", "plan"), ("deploy", "preparse")])
+@pytest.mark.parametrize(
+    ("call", "step"), [("plan", "plan"), ("deploy", "warm_manifest_parse_cache")]
+)
 async def test_client_disconnect_cancels_manifest_parsing(
     two_nodes: ApiTestCluster,
     monkeypatch: pytest.MonkeyPatch,

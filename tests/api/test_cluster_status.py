@@ -7,9 +7,9 @@ from cryptography import x509
 
 from reconciler.api.server.handlers.ingress_routes import build_listen_port_rows, build_route_rows
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Revision, Service
 from reconciler.fsm.state import State
-from reconciler.language.spec import Listen, Route
+from reconciler.fsm.state_records import Revision, Service
+from reconciler.language.spec import ListenPortSpec, Route
 from tests.api.cluster import (
     ApiTestCluster,
     complete_deploy,
@@ -95,7 +95,9 @@ async def test_old_and_new_allocations_of_an_update_are_both_listed(
     assert row["replicas"] == {"desired": 1, "healthy": 1}
     new = next(a["id"] for a in row["allocations"] if a["revision"] == 2)
     for was, status in (("pending", "starting"), ("starting", "running"), ("running", "healthy")):
-        await cluster.nodes[0].ledger.propose(c.SetAllocStatus(alloc=new, status=status, was=was))
+        await cluster.nodes[0].ledger.propose_command(
+            c.SetAllocStatus(alloc=new, status=status, was=was)
+        )
     row = (await api.get("/v1/services")).json()["services"][0]
     # Until the deploy commits, only the live revision counts, so it never shows 2 of 1 healthy.
     assert row["replicas"] == {"desired": 1, "healthy": 1}
@@ -106,7 +108,7 @@ async def test_terminated_allocations_are_listed_with_their_reason(
 ) -> None:
     await complete_deploy(cluster)
     alloc = next(cluster.nodes[0].state.active_allocs_of_service("web"))
-    await cluster.nodes[0].ledger.propose(
+    await cluster.nodes[0].ledger.propose_command(
         c.SetAllocStatus(
             alloc=alloc.id, status="failed", was="healthy", reason="killed: out of memory"
         )
@@ -194,8 +196,10 @@ async def test_status_shows_the_running_deploy_and_active_alarms(two_nodes: ApiT
     )
     alloc = next(two_nodes.nodes[0].state.active_allocs_of_service("web"))
     two_nodes.nodes[0].health.edge_errors["node-2"] = "route refused"
-    await two_nodes.nodes[0].ledger.propose(c.SetNodeStatus("node-2", "down", "silent for 15 s"))
-    await two_nodes.nodes[0].ledger.propose(
+    await two_nodes.nodes[0].ledger.propose_command(
+        c.SetNodeStatus("node-2", "down", "silent for 15 s")
+    )
+    await two_nodes.nodes[0].ledger.propose_command(
         c.SetAllocStatus(alloc=alloc.id, status="running", was="healthy", reason="503")
     )
     deploy_id = (
@@ -275,7 +279,11 @@ async def test_route_with_custom_certificate_shows_its_name_and_expiry(
 
 def test_raw_ports_are_listed_with_their_address() -> None:
     service = make_service_spec(
-        "git", listens=(Listen(protocol="tcp", port=2222, to=22), Listen(protocol="udp", port=53))
+        "git",
+        listens=(
+            ListenPortSpec(protocol="tcp", port=2222, to=22),
+            ListenPortSpec(protocol="udp", port=53),
+        ),
     )
     state = State(
         specs={"h": service},

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.compat import FORMAT
 from reconciler.fsm import commands as c
-from reconciler.ledger.ledger import ProposalRejectedError
+from reconciler.ledger.replicated_state import ProposalRejectedError
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import ApiTestCluster, running_cluster, upgrade_node_format
 
 
@@ -47,5 +47,5 @@ async def test_command_on_a_missing_resource_is_404(
 ) -> None:
     await upgrade_node_format(cluster.nodes[0].ledger)
     with pytest.raises(ProposalRejectedError) as rejected:
-        await cluster.nodes[0].ledger.propose(command)
+        await cluster.nodes[0].ledger.propose_command(command)
     assert rejected.value.status == 404

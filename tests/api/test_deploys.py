@@ -11,8 +11,8 @@ import pytest
 
 from reconciler.executor.requests import DEFAULT_PULL_BUDGET_MS, DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.events import PullingEvent
-from reconciler.fsm.records import DeployFailure, DeployTrigger
+from reconciler.fsm.events import ImagePullProgressEvent
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger
 from tests.api.cluster import ApiTestCluster, complete_deploy, iter_events, parse_events
 
 TEXT_HEADERS = {"content-type": "text/plain"}
@@ -63,7 +63,7 @@ async def test_failed_deploy_ends_with_one_failed_event(
     ) as response:
         deploy_id = response.headers["mill-deploy"]
         alloc = (await node.deploys.schedule(deploy_id))[0]
-        await node.ledger.propose(
+        await node.ledger.propose_command(
             c.RollBackDeploy(
                 deploy_id,
                 DeployFailure(
@@ -75,10 +75,10 @@ async def test_failed_deploy_ends_with_one_failed_event(
                 ),
             )
         )
-        await node.ledger.propose(
+        await node.ledger.propose_command(
             c.SetAllocStatus(alloc=alloc.id, status="stopped", was="stopping")
         )
-        await node.ledger.propose(c.EndRollback(deploy_id, "rolled_back"))
+        await node.ledger.propose_command(c.EndRollback(deploy_id, "rolled_back"))
         messages = [message async for message in iter_events(response)]
     assert json.loads(messages[-2].data) == {"phase": "rolling_back", "reason": "exited with 1"}
     assert messages[-1].event == "failed"
@@ -98,7 +98,7 @@ async def test_pull_progress_has_no_event_id_and_is_sent_only_while_pulling(
     cluster: ApiTestCluster, api: httpx.AsyncClient
 ) -> None:
     deploys = cluster.nodes[0].deploys
-    early = PullingEvent("registry.test/web:v1", "node-1", 1, 100)
+    early = ImagePullProgressEvent("registry.test/web:v1", "node-1", 1, 100)
     deploys.pulls.put_nowait(early)
     async with api.stream(
         "POST", "/v1/deploy", content="service web", headers=TEXT_HEADERS
@@ -109,7 +109,7 @@ async def test_pull_progress_has_no_event_id_and_is_sent_only_while_pulling(
         await deploys.schedule(deploy_id)
         assert json.loads((await anext(stream)).data) == {"phase": "pulling"}
         assert json.loads((await anext(stream)).data)["phase"] == "scheduled"
-        deploys.pulls.put_nowait(PullingEvent("registry.test/web:v1", "node-1", 50, 100))
+        deploys.pulls.put_nowait(ImagePullProgressEvent("registry.test/web:v1", "node-1", 50, 100))
         message = await anext(stream)
         assert (message.id, message.event) == (None, "progress")
         assert json.loads(message.data) == {
@@ -120,7 +120,7 @@ async def test_pull_progress_has_no_event_id_and_is_sent_only_while_pulling(
             "total": 100,
         }
         # A registry may not report the total size; the event still has every key.
-        deploys.pulls.put_nowait(PullingEvent("registry.test/web:v1", "node-1", 60))
+        deploys.pulls.put_nowait(ImagePullProgressEvent("registry.test/web:v1", "node-1", 60))
         assert json.loads((await anext(stream)).data) == {
             "phase": "pulling",
             "image": "registry.test/web:v1",
@@ -148,7 +148,7 @@ async def test_events_after_the_terminal_event_are_not_in_the_deploy_stream(
 ) -> None:
     deploy_id = await complete_deploy(cluster)
     before = parse_events(await api.get(f"/v1/deploys/{deploy_id}/events"))
-    await cluster.nodes[0].ledger.propose(c.WarnDeploy(deploy_id, "late"))
+    await cluster.nodes[0].ledger.propose_command(c.WarnDeploy(deploy_id, "late"))
     assert parse_events(await api.get(f"/v1/deploys/{deploy_id}/events")) == before
     events = (await api.get("/v1/events")).json()["events"]
     assert events[-1]["data"] == {"phase": "warning", "message": "late"}
@@ -451,7 +451,7 @@ async def test_cancel_rolls_back_a_running_deploy_and_is_409_for_a_finished_one(
     cancelled = await api.post(f"/v1/deploys/{deploy_id}/cancel")
     assert cancelled.status_code == 202
     assert cancelled.json()["outcome"] == "rolling_back"
-    await cluster.nodes[0].ledger.propose(c.EndRollback(deploy_id, "cancelled"))
+    await cluster.nodes[0].ledger.propose_command(c.EndRollback(deploy_id, "cancelled"))
     repeated = await api.post(f"/v1/deploys/{deploy_id}/cancel")
     assert repeated.status_code == 409
     assert "cancelled" in repeated.json()["detail"]

@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from reconciler.fsm.commands import BeginPreview
-from reconciler.fsm.records import Preview, Source
+from reconciler.fsm.state_records import Preview, Source
 from tests.api.cluster import ApiTestCluster, upgrade_node_format
 
 URL = "https://git.test/shop.git"
@@ -53,7 +53,7 @@ async def test_host_of_other_environment_and_suffix_of_preview_are_409(
 ) -> None:
     await api.post("/v1/sources", json=STAGING | {"environment_host": "a.test"})
     await api.put("/v1/sources/shop-staging/previews", json={"host": "p.test"})
-    await cluster.nodes[0].ledger.propose(
+    await cluster.nodes[0].ledger.propose_command(
         BeginPreview(
             Source(name="shop-qa", url=URL),
             Preview(of="shop-staging", ref="refs/heads/qa", slug="qa"),

@@ -9,17 +9,16 @@ import httpx
 import pytest
 
 from reconciler.api.client import Client
-from reconciler.api.client.connection import Refused, Untrusted
-from reconciler.api.server.endpoint import InvalidQueryError
+from reconciler.api.client.connection import RequestRejectedError, UntrustedServerError
+from reconciler.api.server.endpoint_definitions import InvalidQueryError
 from reconciler.api.server.handlers.tasks import (
     MAX_EVENT_COMMAND_CHARS,
     describe_exec_request,
     parse_exec_request,
 )
-from reconciler.compat import FORMAT
 from reconciler.errors import Malformed
-from reconciler.executor.requests import RunBody
-from reconciler.executor.rpc.exec_frames import (
+from reconciler.executor.requests import StartTaskRunRequest
+from reconciler.executor.rpc.exec_session_frames import (
     CONTROL,
     EXIT_CONNECTION_LOST,
     STDIN,
@@ -37,6 +36,7 @@ from reconciler.executor.rpc.messages import (
 )
 from reconciler.fsm import commands as c
 from reconciler.pki.certificates import create_ca
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import (
     TOKENS,
     WAIT_TIMEOUT_S,
@@ -71,7 +71,7 @@ async def test_exec_frames_are_relayed_both_ways_through_a_follower(
     big = bytes(range(256)) * 256
     async with (
         make_client(two_nodes) as api_client,
-        api_client.visit(
+        api_client.open_exec_session(
             alloc,
             [
                 ("command", "psql"),
@@ -112,14 +112,14 @@ async def test_exec_over_tls_is_verified_against_the_cluster_ca() -> None:
         node = tls_cluster.nodes[1]
         async with (
             Client([node.url], TOKENS["admin"], tls_cluster.ca.cert_pem) as api_client,
-            api_client.visit(find_allocation(tls_cluster), []) as session,
+            api_client.open_exec_session(find_allocation(tls_cluster), []) as session,
         ):
             await session.send(encode_control_frame(EofFrame()))
             assert await session.receive() == (CONTROL, ExitFrame(7))
         other_ca = create_ca().cert_pem
         async with Client([node.url], TOKENS["admin"], other_ca) as api_client:
-            with pytest.raises(Untrusted):
-                await api_client.visit(find_allocation(tls_cluster), []).__aenter__()
+            with pytest.raises(UntrustedServerError):
+                await api_client.open_exec_session(find_allocation(tls_cluster), []).__aenter__()
     finally:
         await tls_cluster.stop()
 
@@ -127,7 +127,7 @@ async def test_exec_over_tls_is_verified_against_the_cluster_ca() -> None:
 async def test_exec_session_survives_loss_of_the_leader(two_nodes: ApiTestCluster) -> None:
     async with (
         make_client(two_nodes) as api_client,
-        api_client.visit(find_allocation(two_nodes), []) as session,
+        api_client.open_exec_session(find_allocation(two_nodes), []) as session,
     ):
         two_nodes.log.leader = None
         await session.send(encode_frame(STDIN, b"still here"))
@@ -141,7 +141,7 @@ async def test_exec_event_records_user_allocation_and_command_but_not_input(
         await two_nodes.client().post("/v1/tokens", json={"role": "admin", "name": "ann"})
     ).json()
     async with make_client(two_nodes, token=created["token"]) as api_client:
-        async with api_client.visit(
+        async with api_client.open_exec_session(
             find_allocation(two_nodes), [("command", "sh"), ("command", "-c ls")]
         ) as session:
             await session.send(encode_frame(STDIN, b"typed-secret"))
@@ -171,9 +171,9 @@ async def test_exec_requires_deploy_permission_for_the_service(two_nodes: ApiTes
         ("unknown", "web", 401),
     ):
         async with make_client(two_nodes, token=token) as api_client:
-            opening = api_client.visit(find_allocation(two_nodes, service), [])
+            opening = api_client.open_exec_session(find_allocation(two_nodes, service), [])
             if status:
-                with pytest.raises(Refused) as rejected:
+                with pytest.raises(RequestRejectedError) as rejected:
                     await opening.__aenter__()
                 assert rejected.value.status == status
             else:
@@ -195,14 +195,14 @@ async def test_invalid_exec_request_is_rejected_during_the_handshake(
             (alloc, [("copy", "in")], 422, "path"),
             (alloc, [("x", "0")], 422, "command"),
         ):
-            with pytest.raises(Refused) as rejected:
-                await api_client.visit(name, params).__aenter__()
+            with pytest.raises(RequestRejectedError) as rejected:
+                await api_client.open_exec_session(name, params).__aenter__()
             assert rejected.value.status == status
             assert hint in rejected.value.hint
         ledger = two_nodes.nodes[0].ledger
-        await ledger.propose(c.SetAllocStatus(alloc=alloc, status="failed", was="healthy"))
-        with pytest.raises(Refused, match="no longer running") as rejected:
-            await api_client.visit(alloc, []).__aenter__()
+        await ledger.propose_command(c.SetAllocStatus(alloc=alloc, status="failed", was="healthy"))
+        with pytest.raises(RequestRejectedError, match="no longer running") as rejected:
+            await api_client.open_exec_session(alloc, []).__aenter__()
         assert rejected.value.status == 409
 
 
@@ -211,7 +211,9 @@ async def test_exec_accepts_a_long_command_and_rejects_one_over_the_limit(
 ) -> None:
     script = "SELECT 1;" * 4_000
     async with make_client(two_nodes) as api_client:
-        async with api_client.visit(find_allocation(two_nodes), [("command", script)]) as session:
+        async with api_client.open_exec_session(
+            find_allocation(two_nodes), [("command", script)]
+        ) as session:
             await session.send(encode_control_frame(EofFrame()))
             assert await session.receive() == (CONTROL, ExitFrame(7))
         assert two_nodes.exec_peers.requests[0][2] == ExecRequest(
@@ -219,7 +221,7 @@ async def test_exec_accepts_a_long_command_and_rejects_one_over_the_limit(
         )
         for argument, reason in ((script * 2, "limit of 60 KB"), ("\udcff", "not valid UTF-8")):
             with pytest.raises(Malformed, match=reason):
-                await api_client.visit(
+                await api_client.open_exec_session(
                     find_allocation(two_nodes), [("command", argument)]
                 ).__aenter__()
 
@@ -249,7 +251,7 @@ async def test_client_disconnect_is_propagated_to_the_container_node(
     two_nodes: ApiTestCluster,
 ) -> None:
     async with make_client(two_nodes) as api_client:
-        async with api_client.visit(find_allocation(two_nodes), []) as session:
+        async with api_client.open_exec_session(find_allocation(two_nodes), []) as session:
             await session.send(encode_frame(STDIN, b"x"))
             await session.receive()
         async with asyncio.timeout(WAIT_TIMEOUT_S):
@@ -263,7 +265,7 @@ async def test_broken_agent_connection_is_reported_in_the_exit_frame(
     two_nodes.exec_peers.error_message = "the way to node-1 broke: reset"
     async with (
         make_client(two_nodes) as api_client,
-        api_client.visit(find_allocation(two_nodes), []) as session,
+        api_client.open_exec_session(find_allocation(two_nodes), []) as session,
     ):
         assert await session.receive() == (
             CONTROL,
@@ -276,7 +278,7 @@ async def test_relaying_node_reports_its_shutdown_to_exec_clients(
 ) -> None:
     async with (
         make_client(two_nodes) as api_client,
-        api_client.visit(find_allocation(two_nodes), []) as session,
+        api_client.open_exec_session(find_allocation(two_nodes), []) as session,
     ):
         stopping = asyncio.create_task(two_nodes.nodes[1].server.stop())
         assert await session.receive() == (
@@ -299,12 +301,15 @@ async def test_exec_into_privileged_container_requires_admin_role(
         a.id for a in two_nodes.nodes[0].state.allocations.values() if a.service == "web" and a.live
     )
     async with make_client(two_nodes, token="deploy") as api_client:
-        with pytest.raises(Refused, match="access to the host") as rejected:
-            await api_client.visit(alloc, []).__aenter__()
+        with pytest.raises(RequestRejectedError, match="access to the host") as rejected:
+            await api_client.open_exec_session(alloc, []).__aenter__()
         assert rejected.value.status == 403
-        with pytest.raises(Refused, match="access to the host"):
-            await api_client.spawn(RunBody(service="web", command=("sh",)))
-    async with make_client(two_nodes) as api_client, api_client.visit(alloc, []) as session:
+        with pytest.raises(RequestRejectedError, match="access to the host"):
+            await api_client.spawn(StartTaskRunRequest(service="web", command=("sh",)))
+    async with (
+        make_client(two_nodes) as api_client,
+        api_client.open_exec_session(alloc, []) as session,
+    ):
         await session.send(encode_control_frame(EofFrame()))
         assert await session.receive() == (CONTROL, ExitFrame(7))
 

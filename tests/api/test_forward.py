@@ -10,7 +10,7 @@ import json
 import httpx
 import pytest
 
-from reconciler.api.server import app, forward
+from reconciler.api.server import app, leader_forwarding
 from reconciler.fsm import commands as c
 from tests.api.cluster import (
     TOKENS,
@@ -31,7 +31,7 @@ def short_leader_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     leader.
     """
     monkeypatch.setattr(app, "LEADER_RETRY_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(forward, "LEADER_CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(leader_forwarding, "LEADER_CHECK_INTERVAL_S", 0.05)
 
 
 async def test_follower_streams_a_deploy_that_the_leader_runs(two_nodes: ApiTestCluster) -> None:
@@ -211,7 +211,7 @@ async def test_forwarded_stream_from_hung_leader_closes_after_leader_change(
     """Simulate a leader that hangs without closing the stream; the client resumes elsewhere after
     its last event ID.
     """
-    monkeypatch.setattr(forward, "DEPOSED_LEADER_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(leader_forwarding, "DEPOSED_LEADER_TIMEOUT_S", 0.2)
     request = two_nodes.client(1).stream(
         "POST", "/v1/deploy", content="service web", headers=TEXT_HEADERS
     )
@@ -232,7 +232,7 @@ async def test_forwarded_stream_from_hung_leader_closes_after_leader_change(
 async def test_forwarded_stream_closes_if_there_is_no_leader(
     two_nodes: ApiTestCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(forward, "NO_LEADER_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(leader_forwarding, "NO_LEADER_TIMEOUT_S", 0.2)
     request = two_nodes.client(1).stream(
         "POST", "/v1/deploy", content="service web", headers=TEXT_HEADERS
     )
@@ -269,7 +269,7 @@ async def test_follower_rejects_oversized_body_without_forwarding(
 
 
 async def test_follower_enforces_token_roles(two_nodes: ApiTestCluster) -> None:
-    await two_nodes.nodes[0].ledger.propose(c.SetSecret("a", b"n" * 12, b"s"))
+    await two_nodes.nodes[0].ledger.propose_command(c.SetSecret("a", b"n" * 12, b"s"))
     two_nodes.add_token("deploy")
     response = await two_nodes.client(1, token="deploy").get("/v1/secrets/a")
     assert response.status_code == 403
@@ -278,7 +278,7 @@ async def test_follower_enforces_token_roles(two_nodes: ApiTestCluster) -> None:
 async def test_concurrent_forwarded_reads_may_exceed_the_idle_connection_limit(
     two_nodes: ApiTestCluster,
 ) -> None:
-    count = 2 * forward.MAX_IDLE_CONNECTIONS
+    count = 2 * leader_forwarding.MAX_IDLE_CONNECTIONS
     async with httpx.AsyncClient(
         base_url=two_nodes.nodes[1].url,
         headers={"authorization": f"Bearer {TOKENS['admin']}"},

@@ -81,7 +81,7 @@ async def test_events_trimmed_from_the_state_are_read_from_the_log(
         command = SetSecret(f"s{number % 7}", b"n" * 12, b"%d" % number)
         log.append(encode_log_entry(LogEntry(1, command)))
     cluster.clock.advance(48 * 3600)
-    await ledger.propose(Trim(cluster.clock.wall_ms()))
+    await ledger.propose_command(Trim(cluster.clock.wall_ms()))
     state = cluster.nodes[0].state
     oldest = state.events[0][0].index
     assert oldest > first + 100

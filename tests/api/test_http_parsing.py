@@ -12,7 +12,7 @@ import pytest
 from starlette.requests import Request
 from starlette.types import Message
 
-from reconciler.api.server import endpoint, listener
+from reconciler.api.server import endpoint_definitions, uvicorn_server
 from reconciler.api.tls import create_client_tls_context
 from reconciler.errors import Malformed
 from tests.api.cluster import TOKENS, WAIT_TIMEOUT_S, ApiTestCluster, running_cluster
@@ -207,7 +207,7 @@ async def test_valid_pipelined_requests_are_served_before_a_malformed_one(
 async def test_number_of_pipelined_requests_is_limited(
     cluster: ApiTestCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listener, "MAX_PIPELINED_REQUESTS", 5)
+    monkeypatch.setattr(uvicorn_server, "MAX_PIPELINED_REQUESTS", 5)
     received = await send_and_read_all(cluster.nodes[0].port, HEALTH_REQUEST * 20)
     assert parse_statuses(received) == [200] * 6 + [400]
 
@@ -262,7 +262,7 @@ async def test_disconnect_stops_the_stream_and_drops_pipelined_requests(
         assert parse_statuses(await reader.readuntil(b"\r\n\r\n")) == [200]
         writer.write(SMUGGLED_REQUEST)
         (connection,) = server.server_state.connections
-        assert isinstance(connection, listener.StrictHttpProtocol)
+        assert isinstance(connection, uvicorn_server.StrictHttpProtocol)
         while not connection.pipeline:
             await asyncio.sleep(0)
         connection.transport.abort()
@@ -300,9 +300,11 @@ async def test_request_body_only_times_out_if_it_stalls() -> None:
             await arrived.wait()
             return {"type": "http.request", "body": bytes(100_000), "more_body": remaining > 0}
 
-        return await endpoint.read_body(Request({"type": "http", "headers": []}, receive))
+        return await endpoint_definitions.read_body(
+            Request({"type": "http", "headers": []}, receive)
+        )
 
     with frozen_loop_time() as advance:
-        assert len(await read_slow_body(12, endpoint.BODY_TIMEOUT_S / 10)) == 1_200_000
+        assert len(await read_slow_body(12, endpoint_definitions.BODY_TIMEOUT_S / 10)) == 1_200_000
         with pytest.raises(Malformed, match="timed out reading the request body after 0 bytes"):
-            await read_slow_body(1, endpoint.BODY_TIMEOUT_S + 1)
+            await read_slow_body(1, endpoint_definitions.BODY_TIMEOUT_S + 1)

@@ -7,8 +7,8 @@ import socket
 
 import pytest
 
-from reconciler.api.server import listener
-from reconciler.net import acceptor
+from reconciler.api.server import uvicorn_server
+from reconciler.net import connection_acceptor
 from tests.api.cluster import WAIT_TIMEOUT_S, ApiTestCluster, iter_events
 from tests.api.conftest import frozen_loop_time
 
@@ -18,9 +18,9 @@ INCOMPLETE_HEAD = b"GET /healthz HTTP/1.1\r\nHost: x\r\n"
 async def test_connection_with_incomplete_request_head_times_out(
     cluster: ApiTestCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listener, "REQUEST_HEADER_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(uvicorn_server, "REQUEST_HEADER_TIMEOUT_S", 0.2)
     monkeypatch.setattr(
-        acceptor, "HANDSHAKE_TIMEOUT_S", 1.0
+        connection_acceptor, "HANDSHAKE_TIMEOUT_S", 1.0
     )  # applies to clients that send nothing at all
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         for sent in (b"", INCOMPLETE_HEAD, INCOMPLETE_HEAD + b"\r\n" + INCOMPLETE_HEAD):
@@ -41,7 +41,7 @@ async def test_connection_with_incomplete_request_head_times_out(
 async def test_open_stream_and_active_connections_outlast_the_idle_timeout(
     cluster: ApiTestCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listener, "REQUEST_HEADER_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(uvicorn_server, "REQUEST_HEADER_TIMEOUT_S", 0.05)
     node = cluster.nodes[0]
     request = cluster.client().stream("GET", "/v1/events?follow=true")
     async with asyncio.timeout(WAIT_TIMEOUT_S), request as response:
@@ -49,7 +49,7 @@ async def test_open_stream_and_active_connections_outlast_the_idle_timeout(
         await anext(stream)
         with frozen_loop_time() as advance:
             for _ in range(10):
-                advance(listener.REQUEST_HEADER_TIMEOUT_S)
+                advance(uvicorn_server.REQUEST_HEADER_TIMEOUT_S)
                 assert (await cluster.client().get("/v1/services")).status_code == 200
         before = node.state.index
         await cluster.client().put("/v1/secrets/a", json={"value": "x"})
@@ -62,7 +62,7 @@ async def test_open_stream_and_active_connections_outlast_the_idle_timeout(
 async def test_many_idle_connections_do_not_block_other_clients(
     cluster: ApiTestCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listener, "EVICTION_THRESHOLD_CONNECTIONS", 50)
+    monkeypatch.setattr(uvicorn_server, "EVICTION_THRESHOLD_CONNECTIONS", 50)
     node = cluster.nodes[0]
     (server,) = node.server._running.values()
     active_client = cluster.client()

@@ -19,8 +19,8 @@ from reconciler.executor.leader.admission.authorization import (
 from reconciler.executor.requests import DeployRequest
 from reconciler.executor.storage.image_push import ImageCatalog
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, Source, Token
-from reconciler.language.source import InvalidManifestError
+from reconciler.fsm.state_records import DeployTrigger, Source, Token
+from reconciler.language.source_text_and_errors import InvalidManifestError
 from tests.api.admission_cluster import (
     MODULE_EVENT_LOOP,
     TEXT_HEADERS,
@@ -182,7 +182,9 @@ async def test_scoped_source_cannot_reference_resources_of_other_services(
 ) -> None:
     await deploy_both_services(admission_cluster)
     node = admission_cluster.cluster.nodes[0]
-    await node.ledger.propose(c.PutSource(Source(name="shop", url="/repo", services=("mine*",))))
+    await node.ledger.propose_command(
+        c.PutSource(Source(name="shop", url="/repo", services=("mine*",)))
+    )
     deploys = node.server.api.server_context.backend.deploys
 
     def make_request(text: str) -> DeployRequest:
@@ -210,7 +212,7 @@ async def test_scoped_token_can_only_use_cluster_images_of_its_services(
     ledger, digests = admission_cluster.cluster.nodes[0].ledger, {}
     for name, digit in (("mine", "1"), ("yours", "2")):
         digests[name] = f"sha256:{digit * 64}"
-        await ledger.propose(
+        await ledger.propose_command(
             c.PushImage(
                 repository=name,
                 tag="v1",
@@ -270,7 +272,9 @@ async def test_secret_is_only_sent_to_registries_approved_by_an_admin(
 async def test_manifest_cannot_reference_internal_keys(admission_cluster: AdmissionCluster) -> None:
     ledger = admission_cluster.cluster.nodes[0].ledger
     for name, ref in (("prod", ""), ("shop", "git.shop.key")):
-        await ledger.propose(c.PutSource(Source(name=name, url="git@g.test:a/b", secret_ref=ref)))
+        await ledger.propose_command(
+            c.PutSource(Source(name=name, url="git@g.test:a/b", secret_ref=ref))
+        )
         for kind in ("key", "webhook"):
             await admission_cluster.set_secret(f"git.{name}.{kind}")
     await admission_cluster.set_secret("git.token")
@@ -295,9 +299,9 @@ async def test_only_admin_builds_may_send_credentials_to_a_new_registry(
     """A Dockerfile's FROM line can name any registry, including an attacker's."""
     await deploy_both_services(admission_cluster)
     ledger = admission_cluster.cluster.nodes[0].ledger
-    await ledger.propose(c.BindSecretToRegistries("ghcr", ("ghcr.io",)))
+    await ledger.propose_command(c.BindSecretToRegistries("ghcr", ("ghcr.io",)))
     for name, services in (("ours", ()), ("theirs", ("web-*",))):
-        await ledger.propose(c.PutSource(Source(name=name, url="/repo", services=services)))
+        await ledger.propose_command(c.PutSource(Source(name=name, url="/repo", services=services)))
     state = ledger.state
     admin = next(token_id for token_id, token in state.tokens.items() if token.role == "admin")
     bound = next(token_id for token_id, token in state.tokens.items() if token.services)
@@ -321,11 +325,11 @@ async def test_unbound_registry_secret_is_unusable_by_callers_who_cannot_read_it
     """
     await deploy_both_services(admission_cluster)
     ledger = admission_cluster.cluster.nodes[0].ledger
-    await ledger.propose(c.SetSecret("old", b"0" * 12, b"x"))
+    await ledger.propose_command(c.SetSecret("old", b"0" * 12, b"x"))
     for name, services in (("ours", ()), ("theirs", ("web-*",))):
-        await ledger.propose(c.PutSource(Source(name=name, url="/repo", services=services)))
-    await ledger.propose(c.CreateToken(Token(id="ci", sha256="0" * 64, role="deploy")))
-    await ledger.propose(
+        await ledger.propose_command(c.PutSource(Source(name=name, url="/repo", services=services)))
+    await ledger.propose_command(c.CreateToken(Token(id="ci", sha256="0" * 64, role="deploy")))
+    await ledger.propose_command(
         c.CreateToken(Token(id="blind", sha256="1" * 64, role="deploy", without=("secrets",)))
     )
     state = ledger.state

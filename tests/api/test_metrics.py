@@ -22,7 +22,7 @@ async def metrics(cluster: ApiTestCluster, api: httpx.AsyncClient) -> dict[str, 
     node.deploys.routes["web"] = (Route(host="app.example.com"),)
     await complete_deploy(cluster)
     (alloc,) = node.state.allocations
-    await node.ledger.propose(
+    await node.ledger.propose_command(
         c.SetAllocStatus(alloc=alloc, status="running", was="healthy", reason='it said "no"\n\\')
     )
     response = await api.get("/v1/metrics")
@@ -67,7 +67,7 @@ async def test_two_faults_on_one_machine_are_separate_alarm_series(
             MachineFault("dns", "has no resolver"),
         )
     )
-    monkeypatch.setattr(type(cluster.nodes[0].health), "reported_health", lambda *_: report)
+    monkeypatch.setattr(type(cluster.nodes[0].health), "agent_reported_health", lambda *_: report)
     lines = [
         line
         for line in (await api.get("/v1/metrics")).text.splitlines()
@@ -85,7 +85,7 @@ async def test_top_reports_node_that_goes_down_mid_request_as_unresponsive(
 
     async def fail_and_mark_down(node: str, *_: object) -> object:
         if node == "node-2":
-            await two_nodes.nodes[0].ledger.propose(c.SetNodeStatus(node, "down"))
+            await two_nodes.nodes[0].ledger.propose_command(c.SetNodeStatus(node, "down"))
         raise Unavailable(f"{node} does not answer")
 
     two_nodes.exec_peers.call = fail_and_mark_down

@@ -13,13 +13,13 @@ from cryptography import x509
 from msgspec.structs import force_setattr
 
 from reconciler.api.client import Client
-from reconciler.api.client.connection import Refused
+from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.sse import SseMessage
 from reconciler.api.token_formats import JoinToken, parse_join_token
-from reconciler.compat import FORMAT
 from reconciler.errors import Unavailable
 from reconciler.fsm import commands as c
 from reconciler.pki.certificates import create_key_and_csr
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import (
     TOKENS,
     WAIT_TIMEOUT_S,
@@ -34,7 +34,7 @@ async def move_allocation(cluster: ApiTestCluster, alloc: str, to: str) -> None:
     """Move an allocation as the leader would: start a replacement on node `to`, then stop the
     original.
     """
-    propose, state = cluster.nodes[0].ledger.propose, cluster.nodes[0].state
+    propose, state = cluster.nodes[0].ledger.propose_command, cluster.nodes[0].state
     old = state.allocations[alloc]
     new = f"{old.service}-moved{len(state.allocations)}"
     await propose(
@@ -102,7 +102,7 @@ async def test_drain_that_times_out_fails_and_the_node_stays_draining(
 async def test_undrain_makes_a_draining_node_ready(two_nodes: ApiTestCluster) -> None:
     client = two_nodes.client(1)
     assert (await client.post("/v1/nodes/node-2/undrain")).status_code == 409
-    await two_nodes.nodes[0].ledger.propose(c.DrainNode("node-2"))
+    await two_nodes.nodes[0].ledger.propose_command(c.DrainNode("node-2"))
     response = (await client.post("/v1/nodes/node-2/undrain")).json()
     assert (response["name"], response["status"], response["voter"]) == ("node-2", "ready", True)
     assert response["index"] == two_nodes.nodes[0].state.index
@@ -129,7 +129,7 @@ async def test_encryption_between_machines_can_be_enabled_and_disabled(
     await upgrade_node_format(cluster.nodes[0].ledger)
     assert (await api.post("/v1/encryption")).status_code == 409  # all are on one machine
     assert "encryption" not in (await api.get("/v1/status")).json()
-    await cluster.nodes[0].ledger.propose(
+    await cluster.nodes[0].ledger.propose_command(
         c.RegisterNode(
             name="node-3",
             number=3,
@@ -153,7 +153,7 @@ async def test_unencrypted_cluster_warns_once_all_nodes_are_upgraded(
     cluster: ApiTestCluster, api: httpx.AsyncClient
 ) -> None:
     async def register_and_get_warnings(name: str, number: int, format_: int) -> list[str]:
-        await cluster.nodes[0].ledger.propose(
+        await cluster.nodes[0].ledger.propose_command(
             c.RegisterNode(
                 name=name,
                 number=number,
@@ -245,10 +245,10 @@ async def test_client_undrain_and_remove_node_report_results_and_errors(
     two_nodes: ApiTestCluster,
 ) -> None:
     async with Client([f"127.0.0.1:{two_nodes.nodes[1].port}"], TOKENS["admin"]) as client:
-        with pytest.raises(Refused, match="not draining"):
+        with pytest.raises(RequestRejectedError, match="not draining"):
             await client.undrain("node-2")
         assert (await client.remove_node("node-2")).name == "node-2"
-        with pytest.raises(Refused, match="last node"):
+        with pytest.raises(RequestRejectedError, match="last node"):
             await client.remove_node("node-1")
 
 
@@ -399,12 +399,15 @@ async def test_drain_stream_closes_without_terminal_event_on_lost_leadership(
 ) -> None:
     """Only a terminal event ends a drain; without one, the client retries on another node."""
     from reconciler.api.server.responses import encode_progress_events
-    from reconciler.executor.requests import DrainStep
+    from reconciler.executor.requests import NodeDrainProgress
 
     async def steps():
-        yield DrainStep(phase="warning", reason="so")
+        yield NodeDrainProgress(phase="warning", reason="so")
         raise Unavailable("no leader")
 
-    frames = [frame async for frame in encode_progress_events(steps(), DrainStep(phase="draining"))]
+    frames = [
+        frame
+        async for frame in encode_progress_events(steps(), NodeDrainProgress(phase="draining"))
+    ]
     assert len(frames) == 2
     assert not any(b"event: failed" in frame for frame in frames)

@@ -13,22 +13,22 @@ import pytest
 from msgspec.structs import force_setattr
 
 from reconciler.api.client import Client
-from reconciler.api.client.connection import Refused
+from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.server.app import CALLS
 from reconciler.api.server.audit import AuditLog
 from reconciler.api.server.auth import PERMISSIONS, required_permission
-from reconciler.api.server.endpoint import Endpoint
-from reconciler.compat import FORMAT
+from reconciler.api.server.endpoint_definitions import Endpoint
 from reconciler.executor.containerd.client import ContainerdClient
-from reconciler.executor.storage import repository_store as of_git
-from reconciler.executor.storage.image_push import ClusterImages
+from reconciler.executor.storage import git_repository_store as of_git
+from reconciler.executor.storage.hosted_git_repositories import HostedRepositories
+from reconciler.executor.storage.image_push import ClusterImageRegistry
+from reconciler.executor.storage.image_rpc_messages import DiskSpaceGuard
 from reconciler.executor.storage.image_store import PushedImageStore
-from reconciler.executor.storage.images import DiskSpaceGuard
-from reconciler.executor.storage.repositories import HostedRepositories
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, ServiceChange, Source
+from reconciler.fsm.state_records import DeployTrigger, ServiceChange, Source
 from reconciler.language.spec import encode_canonical_spec, spec_hash
 from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy, running_cluster
 from tests.executor.world import task
 from tests.support.fault_points import sample_points
@@ -60,7 +60,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[ApiTestCluster]:
             ContainerdClient(tmp_path / "none", "mill", runc_root=tmp_path), storage_space
         )
         force_setattr(
-            backend, "images", ClusterImages("node-1", store, node.ledger, UNUSED_DEPENDENCY)
+            backend, "images", ClusterImageRegistry("node-1", store, node.ledger, UNUSED_DEPENDENCY)
         )
         force_setattr(
             backend,
@@ -73,11 +73,11 @@ async def cluster(tmp_path: Path) -> AsyncIterator[ApiTestCluster]:
             ),
         )
         spec = task("run")
-        await node.ledger.propose(
+        await node.ledger.propose_command(
             c.StoreSpec(spec_hash(spec), 0, 1, encode_canonical_spec(spec), kind="task")
         )
         for name in ("mine", "yours"):
-            await node.ledger.propose(
+            await node.ledger.propose_command(
                 c.StartRun(
                     run=f"{name}-run",
                     name=name,
@@ -201,7 +201,7 @@ async def test_every_write_or_sensitive_read_is_audited(cluster: ApiTestCluster)
 async def add_owning_source(cluster: ApiTestCluster, service: str, source: str) -> None:
     """Add a source that owns a running service."""
     ledger = cluster.nodes[0].ledger
-    await ledger.propose(c.PutSource(Source(name=source, url=f"file:///{source}")))
+    await ledger.propose_command(c.PutSource(Source(name=source, url=f"file:///{source}")))
     live = ledger.state.live_revision(service)
     assert live is not None
     change = ServiceChange(
@@ -213,20 +213,22 @@ async def add_owning_source(cluster: ApiTestCluster, service: str, source: str) 
         from_revision=live.number,
         to_revision=live.number,
     )
-    index = await ledger.propose(
+    index = await ledger.propose_command(
         c.StartDeploy(
             changes=(change,), origin=DeployTrigger(kind="git", source=source), budget_ms=1000
         )
     )
     for command in (c.CommitDeploy, c.FinishDeploy):
-        await ledger.propose(command(f"d-{index}"))
+        await ledger.propose_command(command(f"d-{index}"))
 
 
 async def test_service_scoped_token_is_403_for_a_missing_or_empty_source(
     cluster: ApiTestCluster,
 ) -> None:
     client = cluster.client(token=(await create_tokens(cluster))["bound"])
-    await cluster.nodes[0].ledger.propose(c.PutSource(Source(name="empty", url="file:///empty")))
+    await cluster.nodes[0].ledger.propose_command(
+        c.PutSource(Source(name="empty", url="file:///empty"))
+    )
     for path in ("missing/rollback", "empty/rollback", "missing/resume", "empty/resume"):
         assert (await client.post(f"/v1/sources/{path}")).status_code == 403
 
@@ -234,7 +236,9 @@ async def test_service_scoped_token_is_403_for_a_missing_or_empty_source(
 async def test_only_an_admin_resumes_a_suspended_source(cluster: ApiTestCluster) -> None:
     tokens_by_kind = await create_tokens(cluster)
     await add_owning_source(cluster, "mine", source="shop")
-    await cluster.nodes[0].ledger.propose(c.RecordSourcePoll(name="shop", status="suspended"))
+    await cluster.nodes[0].ledger.propose_command(
+        c.RecordSourcePoll(name="shop", status="suspended")
+    )
     for role, status in (("bound", 403), ("deploy", 403), ("admin", 200), ("bound", 200)):
         response = await cluster.client(token=tokens_by_kind[role]).post("/v1/sources/shop/resume")
         assert response.status_code == status, role
@@ -313,9 +317,9 @@ async def test_registry_git_and_web_ui_writes_are_audited(cluster: ApiTestCluste
     for app_name, (method, path, _) in done.items():
         if app_name == "pages":
             with pytest.raises(ApiResponseError):
-                await InProcessApiClient(api.app, TOKENS["admin"], ("10.1.2.3", 1)).send(
-                    method, path.replace("{name}", "none")
-                )
+                await InProcessApiClient(
+                    api.handle_asgi_connection, TOKENS["admin"], ("10.1.2.3", 1)
+                ).send(method, path.replace("{name}", "none"))
         else:
             await client.request(method, path)
             await client.get(path)
@@ -333,7 +337,7 @@ async def test_exec_websocket_enforces_the_endpoint_permission(cluster: ApiTestC
         if credential in ("deploy", "admin"):
             continue
         async with Client([cluster.nodes[0].url], text) as client:
-            with pytest.raises(Refused) as rejected:
-                async with client.visit(alloc, []):
+            with pytest.raises(RequestRejectedError) as rejected:
+                async with client.open_exec_session(alloc, []):
                     pass
         assert rejected.value.status == (401 if credential in INVALID_CREDENTIALS else 403)

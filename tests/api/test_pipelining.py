@@ -148,12 +148,12 @@ def test_router_matches_every_path_and_none_shadows_another() -> None:
     paths = PathRouter(CALLS)
     for path in paths.routes:
         filled = re.sub(r"{\w+}", "x y", path.template)
-        match = paths.find(filled)
+        match = paths.match_path(filled)
         assert match is not None
         assert match[0] is path
         assert list(match[1]) == re.findall(r"{(\w+)}", path.template)
         assert set(match[1].values()) <= {"x y"}
-        assert paths.find(filled + "/") is None
+        assert paths.match_path(filled + "/") is None
     for unknown_path in (
         "",
         "/",
@@ -163,4 +163,4 @@ def test_router_matches_every_path_and_none_shadows_another() -> None:
         "v1/secrets/a",
         "/v1/x/y",
     ):
-        assert paths.find(unknown_path) is None
+        assert paths.match_path(unknown_path) is None

@@ -11,13 +11,13 @@ import click
 import pytest
 
 from reconciler.api.client import Client
-from reconciler.api.client.connection import Refused
-from reconciler.api.server.endpoint import InvalidQueryError
+from reconciler.api.client.connection import RequestRejectedError
+from reconciler.api.server.endpoint_definitions import InvalidQueryError
 from reconciler.api.server.handlers.tasks import parse_exec_request
 from reconciler.cli.commands.port_forward import parse_port_mapping
-from reconciler.compat import FORMAT
-from reconciler.executor.rpc.exec_frames import STDIN, STDOUT, encode_frame
-from reconciler.executor.rpc.messages import ForwardPort
+from reconciler.executor.rpc.exec_session_frames import STDIN, STDOUT, encode_frame
+from reconciler.executor.rpc.messages import PortForwardRequest
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy, running_cluster
 
 PORT_QUERY = [("port", "5432")]
@@ -58,18 +58,21 @@ async def test_forwarding_needs_the_exec_permission_and_is_recorded() -> None:
             await create_token(role="deploy", services=["api"]),
         ):
             async with Client(follower, token) as client:
-                with pytest.raises(Refused) as rejected:
-                    await client.visit(web, PORT_QUERY).__aenter__()
+                with pytest.raises(RequestRejectedError) as rejected:
+                    await client.open_exec_session(web, PORT_QUERY).__aenter__()
                 assert rejected.value.status == 403
         assert not cluster.exec_peers.requests
 
         token = await create_token(role="deploy", services=["web"], name="ann")
-        async with Client(follower, token) as client, client.visit(web, PORT_QUERY) as session:
+        async with (
+            Client(follower, token) as client,
+            client.open_exec_session(web, PORT_QUERY) as session,
+        ):
             await session.send(encode_frame(STDIN, b"query"))
             assert await session.receive() == (STDOUT, b"query")
             assert (await client.events()).events[-1].data["message"] == "ann: forwards port 5432"
         assert [request for *_, request in cluster.exec_peers.requests] == [
-            ForwardPort(alloc=web, port=5432)
+            PortForwardRequest(alloc=web, port=5432)
         ]
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import httpx
 import pytest
 
-from reconciler.compat import copy_shared_fields
 from reconciler.fsm.commands import BeginPreview, RegisterNode
-from reconciler.fsm.records import Preview, Source
-from reconciler.git.decide import SyncOptions
+from reconciler.fsm.state_records import Preview, Source
+from reconciler.git.sync_decisions import SyncOptions
+from reconciler.versioned_structs import copy_shared_fields
 from tests.api.cluster import ApiTestCluster, upgrade_node_format
 from tests.api.test_webhooks import add_source, signature_headers
 
@@ -112,7 +112,7 @@ async def test_pull_request_is_approved_at_its_current_commit(
     outdated = await api.post(f"{allow}12&commit=bbbbbbb")
     assert (outdated.status_code, "a" * 40 in outdated.json()["detail"]) == (409, True)
     leader = cluster.nodes[0]
-    await leader.ledger.propose(
+    await leader.ledger.propose_command(
         BeginPreview(
             Source(name="shop-pr-12", url="https://git.test/shop.git"),
             Preview(of="shop", ref="refs/pull/12/head", slug="pr-12"),
@@ -150,7 +150,9 @@ async def test_preview_password_is_rejected_while_a_node_is_older(
     ledger = cluster.nodes[0].ledger
     await api.put("/v1/secrets/team", json={"value": "joe:pw"})
     (node,) = ledger.state.nodes.values()
-    await ledger.propose(RegisterNode(**copy_shared_fields(node, RegisterNode, "format"), format=5))
+    await ledger.propose_command(
+        RegisterNode(**copy_shared_fields(node, RegisterNode, "format"), format=5)
+    )
     response = await api.put(PREVIEWS_PATH, json={"host": "a.com", "auth": "team"})
     assert response.is_client_error
     assert node.name in response.text

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reconciler.api.server.problems import (
+from reconciler.api.server.error_responses import (
     AUTH_FAILURE_BURST,
     MAX_TRACKED_ADDRESSES,
     AuthFailureLimiter,

@@ -10,10 +10,10 @@ from starlette.responses import Response
 
 from reconciler.api.server import app as retry
 from reconciler.api.server.app import LeaderChangedError, retry_until_leader_accepts
-from reconciler.api.server.problems import NoLeaderError, problem_response
+from reconciler.api.server.error_responses import NoLeaderError, build_error_response
 from reconciler.errors import MillError
 from reconciler.fsm import commands as c
-from reconciler.ledger.ledger import Ledger
+from reconciler.ledger.replicated_state import Ledger
 from reconciler.raft.errors import NotLeaderError, OutcomeUnknownError
 from tests.support.fake_replica import MemoryReplica, memory_ledger
 
@@ -45,7 +45,7 @@ async def test_request_that_wrote_nothing_is_retried() -> None:
     ledger, replica = make_failing_ledger(NotLeaderError("node-2"), NotLeaderError())
 
     async def handler() -> Response:
-        await ledger.propose(SET_SECRET_COMMAND)
+        await ledger.propose_command(SET_SECRET_COMMAND)
         return Response("done")
 
     assert (await retry_until_leader_accepts(handler, retry_here=True)).body == b"done"
@@ -59,7 +59,7 @@ async def test_request_with_unknown_outcome_is_never_retried() -> None:
     async def handler() -> Response:
         nonlocal calls
         calls += 1
-        await ledger.propose(SET_SECRET_COMMAND)
+        await ledger.propose_command(SET_SECRET_COMMAND)
         return Response("done")
 
     with pytest.raises(OutcomeUnknownError):
@@ -77,12 +77,12 @@ async def test_request_that_already_wrote_is_not_retried_locally_or_by_the_forwa
 
     async def handler() -> Response:
         with contextlib.suppress(OutcomeUnknownError):
-            await ledger.propose(SET_SECRET_COMMAND)
+            await ledger.propose_command(SET_SECRET_COMMAND)
         raise NotLeaderError
 
     with pytest.raises(LeaderChangedError, match="SetSecret") as caught:
         await retry_until_leader_accepts(handler, retry_here=alone)
-    assert not retry.is_no_leader_response(problem_response(caught.value))
+    assert not retry.is_no_leader_response(build_error_response(caught.value))
     assert len(replica.entries) == (0 if first else 1)
 
 
@@ -91,7 +91,7 @@ async def test_request_that_only_stored_spec_chunks_is_retried() -> None:
     errors: list[MillError] = [NotLeaderError()]
 
     async def handler() -> Response:
-        await ledger.propose(SPEC_CHUNK_COMMAND)
+        await ledger.propose_command(SPEC_CHUNK_COMMAND)
         if errors:
             raise errors.pop()
         return Response("done")
@@ -117,7 +117,7 @@ async def test_forwarded_error_is_retried_depending_on_its_problem_type(
     async def handler() -> Response:
         nonlocal attempts
         attempts += 1
-        return problem_response(error) if attempts == 1 else Response("done")
+        return build_error_response(error) if attempts == 1 else Response("done")
 
     response = await retry_until_leader_accepts(handler, retry_here=True)
     assert attempts == calls

@@ -9,7 +9,7 @@ import json
 import httpx
 import pytest
 
-from reconciler.fsm.sealing import decrypt_secret_value
+from reconciler.fsm.secret_encryption import decrypt_secret_value
 from tests.api.cluster import CLUSTER_KEY, ApiTestCluster, complete_deploy, upgrade_node_format
 
 SECRET_VALUE = "postgres://u:hunter2@db/x"

@@ -6,12 +6,12 @@ import httpx
 import msgspec
 import pytest
 
-from reconciler.api.types.source_changes import SourceChangeBody
-from reconciler.api.types.sources import SourceBody
-from reconciler.cli.commands.source_changes import _build_change_body, change_source
-from reconciler.cli.commands.sources import add
+from reconciler.api.types.source_changes import UpdateSourceRequest
+from reconciler.api.types.sources import AddSourceRequest
+from reconciler.cli.commands.git_set import _build_change_body, change_source
+from reconciler.cli.commands.sources import add_git_source
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Preview, Source
+from reconciler.fsm.state_records import Preview, Source
 from tests.api.cluster import ApiTestCluster, upgrade_node_format
 
 URL = "https://git.test/team/app.git"
@@ -39,7 +39,7 @@ async def test_change_keeps_keys_gates_and_previews_which_follow_the_new_setting
     await admin.put("/v1/sources/app/previews", json={"host": "*.preview.test"})
     await admin.put("/v1/sources/app/gates", json={"approval": True})
     preview = Source(name="app-x", url=ssh_url, branch="x", secret_ref="git.app.key")
-    await node.ledger.propose(c.BeginPreview(preview, Preview(of="app", ref="x", slug="x")))
+    await node.ledger.propose_command(c.BeginPreview(preview, Preview(of="app", ref="x", slug="x")))
     secrets = node.state.secrets
 
     changed = await change(admin, url=URL, branch="trunk", variables={"a": None, "c": "3"})
@@ -107,13 +107,13 @@ async def test_url_with_a_slash_in_its_password_is_rejected_without_quoting_it(
 
 
 def test_every_setting_of_a_new_source_can_be_given_to_git_set() -> None:
-    settings = {*SourceBody.__struct_fields__} - {"name", "suspended"}
-    assert settings == {*SourceChangeBody.__struct_fields__}
+    settings = {*AddSourceRequest.__struct_fields__} - {"name", "suspended"}
+    assert settings == {*UpdateSourceRequest.__struct_fields__}
     options = {param.name for param in change_source.params}
-    add_params = [param for param in add.params if param.name != "suspended"]
+    add_params = [param for param in add_git_source.params if param.name != "suspended"]
     assert {param.name for param in add_params} <= options
     special = {"pairs": ("a=1",), "no_rewrites": True, "privileged": True, "object_format": "sha1"}
     given = {p.name: special.get(p.name, "") for p in add_params[1:] if p.expose_value}
     body = msgspec.to_builtins(_build_change_body({**given, "unset_var": ("b",)}))
-    assert body.keys() == {*SourceChangeBody.__struct_fields__} - {"services", "hosts"}
+    assert body.keys() == {*UpdateSourceRequest.__struct_fields__} - {"services", "hosts"}
     assert body["variables"] == {"a": "1", "b": None}

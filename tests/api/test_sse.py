@@ -13,18 +13,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reconciler.api.server.endpoint import parse_bounded_duration_ms
+from reconciler.api.server.endpoint_definitions import parse_bounded_duration_ms
 from reconciler.api.sse import (
     KEEPALIVE_COMMENT,
     MAX_LINE_BYTES,
     InvalidEventStreamError,
     SseDecoder,
     SseMessage,
+    add_keepalive_comments,
     encode_sse_event,
     interleave_streams,
-    with_keepalive,
 )
-from reconciler.language.render import format_duration
+from reconciler.language.value_formatting import format_duration
 from tests.api.cluster import WAIT_TIMEOUT_S, running_cluster
 
 EVENT_LISTS = st.lists(
@@ -86,13 +86,16 @@ class FakeEventSource:
 
 async def test_keepalive_stream_ends_with_its_source() -> None:
     source = FakeEventSource(b"a", b"b")
-    assert [f async for f in with_keepalive(source(), asyncio.Event(), None)] == [b"a", b"b"]
+    assert [f async for f in add_keepalive_comments(source(), asyncio.Event(), None)] == [
+        b"a",
+        b"b",
+    ]
     assert source.closed
 
 
 async def test_keepalive_stream_ends_when_the_server_closes() -> None:
     source, closing = FakeEventSource(b"a", forever=True), asyncio.Event()
-    stream = with_keepalive(source(), closing, None)
+    stream = add_keepalive_comments(source(), closing, None)
     assert await anext(stream) == b"a"
     closing.set()
     assert [f async for f in stream] == []
@@ -101,7 +104,7 @@ async def test_keepalive_stream_ends_when_the_server_closes() -> None:
 
 async def test_closing_keepalive_stream_closes_its_source() -> None:
     source = FakeEventSource(b"a", forever=True)
-    stream = with_keepalive(source(), asyncio.Event(), 0.01)
+    stream = add_keepalive_comments(source(), asyncio.Event(), 0.01)
     assert [await anext(stream), await anext(stream)] == [b"a", KEEPALIVE_COMMENT]
     await stream.aclose()
     assert source.closed

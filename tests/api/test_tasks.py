@@ -7,9 +7,9 @@ import asyncio
 import httpx
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, TaskChange
+from reconciler.fsm.state_records import DeployTrigger, TaskChange
 from reconciler.language.spec import TaskSpec, encode_canonical_spec, spec_hash
-from reconciler.ledger.ledger import Ledger
+from reconciler.ledger.replicated_state import Ledger
 from tests.api.cluster import ApiTestCluster, upgrade_node_format
 
 REPORT_TASK = TaskSpec(
@@ -21,8 +21,8 @@ DIGEST = "sha256:" + "a" * 64
 async def _deploy_task(ledger: Ledger, spec: TaskSpec = REPORT_TASK) -> None:
     await upgrade_node_format(ledger)
     key = spec_hash(spec)
-    await ledger.propose(c.StoreSpec(key, 0, 1, encode_canonical_spec(spec), kind="task"))
-    index = await ledger.propose(
+    await ledger.propose_command(c.StoreSpec(key, 0, 1, encode_canonical_spec(spec), kind="task"))
+    index = await ledger.propose_command(
         c.StartDeploy(
             changes=(),
             origin=DeployTrigger(),
@@ -35,8 +35,8 @@ async def _deploy_task(ledger: Ledger, spec: TaskSpec = REPORT_TASK) -> None:
         )
     )
     for command in (c.CommitDeploy, c.ConfirmDeployRoutes, c.FinishDeploy):
-        await ledger.propose(command(f"d-{index}"))
-    await ledger.propose(
+        await ledger.propose_command(command(f"d-{index}"))
+    await ledger.propose_command(
         c.AdvanceTaskSchedule(
             task=spec.name, revision=1, was_ms=0, last_due_ms=1, next_due_ms=1_797_620_400_000
         )
@@ -44,10 +44,10 @@ async def _deploy_task(ledger: Ledger, spec: TaskSpec = REPORT_TASK) -> None:
 
 
 async def _start_run(ledger: Ledger, run: str, spec: TaskSpec = REPORT_TASK) -> None:
-    await ledger.propose(
+    await ledger.propose_command(
         c.StartRun(run=run, name=spec.name, spec_hash=spec_hash(spec), digest=DIGEST, node="node-1")
     )
-    await ledger.propose(c.SetRunStatus(run=run, status="running", was="pending"))
+    await ledger.propose_command(c.SetRunStatus(run=run, status="running", was="pending"))
 
 
 async def test_task_shows_next_due_time_and_last_run_result(
@@ -57,7 +57,7 @@ async def test_task_shows_next_due_time_and_last_run_result(
     await _deploy_task(ledger)
     await _start_run(ledger, "report-1")
     waiting = asyncio.create_task(api.get("/v1/tasks/report-1?wait=30s"))
-    await ledger.propose(
+    await ledger.propose_command(
         c.SetRunStatus(
             run="report-1",
             status="failed",

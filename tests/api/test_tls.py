@@ -16,7 +16,11 @@ import httpx
 import pytest
 
 from reconciler.api.client import Client
-from reconciler.api.client.connection import ApiConnection, Unreachable, exit_code
+from reconciler.api.client.connection import (
+    ApiConnection,
+    ClusterUnreachableError,
+    exit_code_for_error,
+)
 from reconciler.api.client.join import fetch_cluster_ca
 from reconciler.api.tls import create_client_tls_context, create_server_tls_context
 from reconciler.errors import Malformed
@@ -115,10 +119,10 @@ async def test_client_rejects_certificate_not_signed_by_its_ca(
     client = Client([tls_cluster.nodes[0].url], TOKENS["admin"], pem)
     async with client:
         with pytest.raises(
-            Unreachable, match="is not trusted: certificate verification failed"
+            ClusterUnreachableError, match="is not trusted: certificate verification failed"
         ) as caught:
             await client.status()
-    assert exit_code(caught.value) == 3
+    assert exit_code_for_error(caught.value) == 3
     assert "MILL_CA" in caught.value.hint
 
 
@@ -135,7 +139,7 @@ async def test_client_rejects_certificate_for_another_host(tls_cluster: ApiTestC
     async with server:
         client = Client([address], TOKENS["admin"], tls_cluster.ca.cert_pem)
         async with client:
-            with pytest.raises(Unreachable, match=r"not valid for '127\.0\.0\.7'"):
+            with pytest.raises(ClusterUnreachableError, match=r"not valid for '127\.0\.0\.7'"):
                 await client.status()
 
 
@@ -151,7 +155,7 @@ async def test_expired_certificate_error_suggests_checking_the_clock(tmp_path: P
     async with server:
         address = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         async with Client([address], TOKENS["admin"], authority.cert_pem) as client:
-            with pytest.raises(Unreachable, match="has expired") as caught:
+            with pytest.raises(ClusterUnreachableError, match="has expired") as caught:
                 await client.status()
     assert "timedatectl" in caught.value.hint
 
@@ -198,7 +202,7 @@ async def test_joining_machine_is_warned_about_clock_skew(tmp_path: Path) -> Non
 async def test_https_to_a_plain_port_reports_a_tls_error(tls_cluster: ApiTestCluster) -> None:
     address = f"https://127.0.0.1:{tls_cluster.nodes[0].plain_port}"
     async with Client([address], TOKENS["admin"], tls_cluster.ca.cert_pem) as client:
-        with pytest.raises(Unreachable, match="is not trusted: TLS error"):
+        with pytest.raises(ClusterUnreachableError, match="is not trusted: TLS error"):
             await client.status()
 
 

@@ -9,10 +9,9 @@ import httpx
 import pytest
 
 from reconciler.api.client import Client
-from reconciler.api.client.connection import Refused
+from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.server import auth
-from reconciler.compat import FORMAT
-from reconciler.executor.rpc.exec_frames import (
+from reconciler.executor.rpc.exec_session_frames import (
     CONTROL,
     EXIT_CONNECTION_LOST,
     STDIN,
@@ -20,6 +19,7 @@ from reconciler.executor.rpc.exec_frames import (
     ExitFrame,
     encode_frame,
 )
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import WAIT_TIMEOUT_S, ApiTestCluster, complete_deploy, running_cluster
 
 STREAM_PATHS = (
@@ -76,7 +76,7 @@ async def test_streams_and_exec_sessions_close_when_token_is_revoked_or_expires(
                 )
         async with (
             Client([two_nodes.nodes[1].url], token["token"]) as api_client,
-            api_client.visit(alloc, []) as session,
+            api_client.open_exec_session(alloc, []) as session,
         ):
             await session.send(encode_frame(STDIN, b"a"))
             assert await session.receive() == (STDOUT, b"a")
@@ -104,7 +104,7 @@ async def test_client_reports_token_revocation_that_closed_its_stream(
         rows = client.follow_events(0)
         await anext(rows)
         await two_nodes.client().delete(f"/v1/tokens/{token['id']}")
-        with pytest.raises(Refused, match="this token was revoked") as rejected:
+        with pytest.raises(RequestRejectedError, match="this token was revoked") as rejected:
             async for _ in rows:
                 pass
     assert rejected.value.status == 401

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from reconciler.api.server.backend import TOKEN_USE_RESOLUTION_MS, TokenUsageTracker
+from reconciler.api.server.dependency_interfaces import TOKEN_USE_RESOLUTION_MS, TokenUsageTracker
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Token
+from reconciler.fsm.state_records import Token
 from tests.plan.cluster import PlanningCluster
 
 
@@ -14,20 +14,18 @@ def test_token_use_is_recorded_at_most_once_an_hour() -> None:
     uses.record_use("t-1")
     uses.record_use("gone")
     now_ms = cluster.state.time_ms + TOKEN_USE_RESOLUTION_MS
-    assert uses.pop_tokens_to_record_as_used(cluster.state, now_ms) == ("t-1",)
+    assert uses.pop_recently_used_token_ids(cluster.state, now_ms) == ("t-1",)
     cluster.submit(c.RecordTokenUse(("t-1", "gone")))
     used_ms = cluster.state.tokens["t-1"].used_ms
     assert used_ms == cluster.state.time_ms > 0
     uses.record_use("t-1")
     assert (
-        uses.pop_tokens_to_record_as_used(cluster.state, used_ms + TOKEN_USE_RESOLUTION_MS - 1)
-        == ()
+        uses.pop_recently_used_token_ids(cluster.state, used_ms + TOKEN_USE_RESOLUTION_MS - 1) == ()
     )
     uses.record_use("t-1")
-    assert uses.pop_tokens_to_record_as_used(cluster.state, used_ms + TOKEN_USE_RESOLUTION_MS) == (
+    assert uses.pop_recently_used_token_ids(cluster.state, used_ms + TOKEN_USE_RESOLUTION_MS) == (
         "t-1",
     )
     assert (
-        uses.pop_tokens_to_record_as_used(cluster.state, used_ms + 2 * TOKEN_USE_RESOLUTION_MS)
-        == ()
+        uses.pop_recently_used_token_ids(cluster.state, used_ms + 2 * TOKEN_USE_RESOLUTION_MS) == ()
     )

@@ -9,16 +9,16 @@ import httpx
 import pytest
 
 from reconciler.api.client import Client
-from reconciler.api.client.connection import Refused
+from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.server.auth import unknown_token_error
 from reconciler.api.token_formats import derive_root_token, parse_join_token
-from reconciler.api.types.tokens import TokenBody
-from reconciler.compat import FORMAT
+from reconciler.api.types.tokens import CreateTokenRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import encode_state_snapshot
-from reconciler.fsm.records import DeployTrigger
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger
 from reconciler.pki.certificates import certificate_fingerprint
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import CLUSTER_KEY, TOKENS, ApiTestCluster, complete_deploy
 
 TEXT_HEADERS = {"content-type": "text/plain"}
@@ -256,11 +256,11 @@ async def test_follower_rate_limits_tokens_that_the_leader_rejected(
 
 async def test_client_creates_lists_and_revokes_tokens(cluster: ApiTestCluster) -> None:
     async with Client([cluster.nodes[0].url], TOKENS["admin"]) as client:
-        token = await client.create_token(TokenBody(role="deploy", services=("web",)))
+        token = await client.create_token(CreateTokenRequest(role="deploy", services=("web",)))
         assert token.token not in repr(token)
         assert [row.id for row in (await client.tokens()).tokens] == sorted(["t-admin", token.id])
         assert (await client.revoke_token(token.id)).name == token.id
-        with pytest.raises(Refused, match="no token has that ID") as caught:
+        with pytest.raises(RequestRejectedError, match="no token has that ID") as caught:
             await client.revoke_token(token.id)
         assert caught.value.status == 404
 
@@ -296,7 +296,7 @@ async def test_token_without_a_permission_can_neither_use_nor_grant_it(
 async def upgrade_all_nodes(cluster: ApiTestCluster) -> None:
     """Register every node with the current format version."""
     for node in list(cluster.nodes[0].state.nodes.values()):
-        await cluster.nodes[0].ledger.propose(
+        await cluster.nodes[0].ledger.propose_command(
             c.RegisterNode(
                 name=node.name,
                 number=node.number,

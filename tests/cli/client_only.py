@@ -52,11 +52,11 @@ def hide_other_distributions() -> None:
 
 
 def run_command(arguments: list[str]) -> tuple[int, str]:
-    from reconciler.cli.main import run
+    from reconciler.cli.main import run_command_line
 
     output = io.TextIOWrapper(io.BytesIO(), write_through=True)
     with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
-        code = run(arguments)
+        code = run_command_line(arguments)
     return code, output.buffer.getvalue().decode()
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import structlog
 
-from reconciler.cli.main import run
-from reconciler.compat import FORMAT
+from reconciler.cli.main import run_command_line
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import TOKENS, ApiTestCluster, running_cluster
 
 
@@ -44,7 +44,7 @@ class CliRunner:
         connection_args = (
             ("--address", self.address, "--token", TOKENS["admin"]) if self.address else ()
         )
-        code = run([*connection_args, *arguments])
+        code = run_command_line([*connection_args, *arguments])
         out, err = self.capsys.readouterr()
         return CliResult(code, out, err)
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployFailure
+from reconciler.fsm.state_records import DeployFailure
 from tests.api.cluster import WAIT_TIMEOUT_S, ApiTestCluster, ApiTestNode
 
 
@@ -23,7 +23,7 @@ async def wait_for_new_deploy(cluster: ApiTestCluster, existing_count: int = 0) 
 
 async def complete_deploy(node: ApiTestNode, deploy_id: str) -> None:
     """Run a deploy to success, stopping the old allocations before it finishes."""
-    propose, state = node.ledger.propose, node.ledger.state
+    propose, state = node.ledger.propose_command, node.ledger.state
     old = [a.id for a in state.allocations.values() if a.deploy != deploy_id and a.live]
     await node.deploys.schedule(deploy_id)
     for alloc in node.ledger.state.allocs_of_deploy(deploy_id):
@@ -46,7 +46,7 @@ async def complete_deploy(node: ApiTestNode, deploy_id: str) -> None:
 
 async def fail_deploy(node: ApiTestNode, deploy_id: str, failure: DeployFailure) -> None:
     """Schedule a deploy, then fail it and roll it back."""
-    propose = node.ledger.propose
+    propose = node.ledger.propose_command
     await node.deploys.schedule(deploy_id)
     await propose(c.RollBackDeploy(deploy_id, failure))
     await finish_rollback(node, deploy_id, "rolled_back")
@@ -54,7 +54,7 @@ async def fail_deploy(node: ApiTestNode, deploy_id: str, failure: DeployFailure)
 
 async def finish_rollback(node: ApiTestNode, deploy_id: str, outcome: str) -> None:
     """Stop the allocations of a deploy that is rolling back, and end it with `outcome`."""
-    propose = node.ledger.propose
+    propose = node.ledger.propose_command
     for alloc in node.ledger.state.allocs_of_deploy(deploy_id):
         await propose(c.SetAllocStatus(alloc=alloc.id, status="stopped", was=alloc.status))
     await propose(c.EndRollback(deploy_id, outcome))

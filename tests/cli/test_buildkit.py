@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from reconciler.buildkitd import compiler
-from reconciler.cli.main import run
+from reconciler.cli.main import run_command_line
 from reconciler.executor.builds.sandbox import check_build_prerequisites, find_buildkitd
 from reconciler.executor.leader.builds import merge_node_build_errors
 from reconciler.node.host_warnings import find_missing_optional_features
@@ -32,14 +32,14 @@ def test_command_that_doctor_names_installs_the_cached_program() -> None:
     cached = compiler.compiled_program_cache_path(compiler.HOST_ARCHITECTURE)
     cached.parent.mkdir(parents=True)
     cached.touch(mode=0o755)
-    assert [run(advisory.line.split()[1:]) for _ in range(2)] == [0, 0]
+    assert [run_command_line(advisory.line.split()[1:]) for _ in range(2)] == [0, 0]
     assert Path(find_buildkitd() or "").resolve() == cached
     assert advisory not in find_missing_optional_features()
 
 
 @pytest.mark.usefixtures("pip_installation")
 def test_install_without_go_names_the_package(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["buildkit", "install"]) == 1
+    assert run_command_line(["buildkit", "install"]) == 1
     assert "apt-get install golang-go" in capsys.readouterr().err
 
 

@@ -6,8 +6,13 @@ import json
 import socket
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import AcmeAccount, AcmeOrder, HttpChallengeResponse, SealedText
-from reconciler.fsm.sealing import encrypt_secret_value
+from reconciler.fsm.secret_encryption import encrypt_secret_value
+from reconciler.fsm.state_records import (
+    AcmeAccount,
+    AcmeOrder,
+    EncryptedText,
+    HttpChallengeResponse,
+)
 from reconciler.language.spec import Route
 from tests.api.cluster import CLUSTER_KEY, ApiTestCluster, complete_deploy
 from tests.cli.conftest import CliRunner
@@ -27,27 +32,27 @@ async def set_up_certificates(cluster: ApiTestCluster) -> None:
     account = AcmeAccount(
         directory="https://acme-v02.api.letsencrypt.org/directory",
         url="me",
-        key=SealedText(b"n" * 12, b"sealed"),
+        key=EncryptedText(b"n" * 12, b"sealed"),
         contact=("ops@example.com",),
     )
-    await ledger.propose(c.SetAcmeAccount(account))
+    await ledger.propose_command(c.SetAcmeAccount(account))
     order = AcmeOrder(
         url="one", account="me", key=account.key, answers=(HttpChallengeResponse("a", "a.b"),)
     )
-    await ledger.propose(c.BeginCertificateOrder(HOST, order))
+    await ledger.propose_command(c.BeginCertificateOrder(HOST, order))
     issued, nonce = FakePublicCa().issue(HOST), b"p" * 12
-    await ledger.propose(
+    await ledger.propose_command(
         c.StoreCertificate(
             host=HOST,
             order="one",
             begins_ms=VALID_FROM_MS,
             ends_ms=VALID_UNTIL_MS,
-            pair=SealedText(
+            pair=EncryptedText(
                 nonce, encrypt_secret_value(CLUSTER_KEY, nonce, HOST, issued.chain + issued.key)
             ),
         )
     )
-    await ledger.propose(
+    await ledger.propose_command(
         c.FailCertificateOrder(
             host=OTHER_HOST,
             error=f"{OTHER_HOST} resolves to 203.0.113.9, which is not a node of this cluster",

@@ -39,25 +39,26 @@ def test_options_override_environment_which_overrides_current_context(
     offline: CliRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     contexts.save_and_select_context("one", FIRST_CONTEXT)
-    assert contexts.resolve_cluster(CliSettings()) == FIRST_CONTEXT
+    assert contexts.resolve_cluster_context(CliSettings()) == FIRST_CONTEXT
     monkeypatch.setenv("MILL_ADDRESS", "127.0.0.1:6400")
     monkeypatch.setenv("MILL_TOKEN", "token-env")
-    assert contexts.resolve_cluster(CliSettings()) == ClusterContext(
+    assert contexts.resolve_cluster_context(CliSettings()) == ClusterContext(
         ("127.0.0.1:6400",), "token-env"
     )
     options = CliSettings(address="127.0.0.1:7400,127.0.0.1:7410", token="token-given")
-    assert contexts.resolve_cluster(options) == ClusterContext(
+    assert contexts.resolve_cluster_context(options) == ClusterContext(
         ("127.0.0.1:7400", "127.0.0.1:7410"), "token-given"
     )
-    assert contexts.resolve_cluster(CliSettings(context="one")) == FIRST_CONTEXT
+    assert contexts.resolve_cluster_context(CliSettings(context="one")) == FIRST_CONTEXT
 
 
 def test_saved_token_is_not_sent_to_another_clusters_address(offline: CliRunner) -> None:
     contexts.save_and_select_context("one", FIRST_CONTEXT)
     contexts.save_and_select_context("two", SECOND_CONTEXT)
-    assert contexts.resolve_cluster(CliSettings(address="10.0.0.1:4400")).token == ""
+    assert contexts.resolve_cluster_context(CliSettings(address="10.0.0.1:4400")).token == ""
     assert (
-        contexts.resolve_cluster(CliSettings(address="127.0.0.1:4410")).token == FIRST_CONTEXT.token
+        contexts.resolve_cluster_context(CliSettings(address="127.0.0.1:4410")).token
+        == FIRST_CONTEXT.token
     )
 
 
@@ -67,9 +68,9 @@ def test_deleted_context_is_no_longer_current(offline: CliRunner) -> None:
     contexts.delete_context("two")
     assert contexts.load_contexts() == contexts.SavedContexts("", {"one": FIRST_CONTEXT})
     with pytest.raises(Unavailable, match="no cluster"):
-        contexts.resolve_cluster(CliSettings())
+        contexts.resolve_cluster_context(CliSettings())
     with pytest.raises(NotFound, match="context two not found"):
-        contexts.resolve_cluster(CliSettings(context="two"))
+        contexts.resolve_cluster_context(CliSettings(context="two"))
 
 
 def test_concurrent_context_writes_are_all_saved(offline: CliRunner) -> None:
@@ -106,7 +107,7 @@ def test_context_stores_the_cluster_ca(offline: CliRunner) -> None:
     assert contexts.load_contexts().clusters == {"real": saved, "one": FIRST_CONTEXT}
     assert saved.ca_pem() == CA_PEM.encode()
     assert FIRST_CONTEXT.ca_pem() is None
-    assert contexts.resolve_cluster(CliSettings(context="real")) == saved
+    assert contexts.resolve_cluster_context(CliSettings(context="real")) == saved
 
 
 def test_address_option_uses_the_ca_saved_for_that_address(
@@ -115,12 +116,12 @@ def test_address_option_uses_the_ca_saved_for_that_address(
     contexts.save_and_select_context("real", ClusterContext(("10.0.0.1:4400",), "kept", ca=CA_PEM))
     monkeypatch.setenv("MILL_CA", "/elsewhere.pem")
     for address in ("10.0.0.1:4400", "https://10.0.0.1:4400/"):
-        resolved = contexts.resolve_cluster(CliSettings(address=address, token="given"))
+        resolved = contexts.resolve_cluster_context(CliSettings(address=address, token="given"))
         assert (resolved.token, resolved.ca) == ("given", CA_PEM)
-        assert contexts.resolve_cluster(CliSettings(address=address)).token == "kept"
-    other = contexts.resolve_cluster(CliSettings(address="10.0.0.9:4400", token="given"))
+        assert contexts.resolve_cluster_context(CliSettings(address=address)).token == "kept"
+    other = contexts.resolve_cluster_context(CliSettings(address="10.0.0.9:4400", token="given"))
     assert other == ClusterContext(("10.0.0.9:4400",), "given", "/elsewhere.pem")
-    plain = contexts.resolve_cluster(CliSettings(address="127.0.0.1:4400", token="given"))
+    plain = contexts.resolve_cluster_context(CliSettings(address="127.0.0.1:4400", token="given"))
     assert plain == ClusterContext(("127.0.0.1:4400",), "given")
 
 
@@ -178,7 +179,7 @@ token = " token-one\t"\r
 def test_hand_edited_contexts_file_is_accepted(offline: CliRunner, encoding: str) -> None:
     contexts.contexts_file_path().parent.mkdir(parents=True)
     contexts.contexts_file_path().write_bytes(HAND_EDITED_CONTEXTS.encode(encoding))
-    assert contexts.resolve_cluster(CliSettings()) == FIRST_CONTEXT
+    assert contexts.resolve_cluster_context(CliSettings()) == FIRST_CONTEXT
 
 
 @pytest.mark.parametrize(
@@ -206,6 +207,6 @@ def test_xdg_config_home_is_used_unless_contexts_exist_only_at_the_default_path(
     default_path.parent.mkdir(parents=True)
     contexts.contexts_file_path().rename(default_path)
     assert contexts.contexts_file_path() == default_path
-    assert contexts.resolve_cluster(CliSettings()) == FIRST_CONTEXT
+    assert contexts.resolve_cluster_context(CliSettings()) == FIRST_CONTEXT
     monkeypatch.setenv("XDG_CONFIG_HOME", "relative")
     assert contexts.contexts_file_path() == default_path

@@ -124,7 +124,7 @@ async def test_check_fails_only_during_an_outage(mill: CliRunner, cluster: ApiTe
         assert (await mill.run_async(command, "--check")).code == 0
     node = cluster.nodes[0]
     (alloc,) = node.state.allocations
-    await node.ledger.propose(SetAllocStatus(alloc=alloc, status="running", was="healthy"))
+    await node.ledger.propose_command(SetAllocStatus(alloc=alloc, status="running", was="healthy"))
     for command in ("status", "alarms"):
         assert (await mill.run_async(command, "--check")).code == 1
         assert (await mill.run_async(command)).code == 0

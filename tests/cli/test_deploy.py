@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from reconciler.executor.requests import DeployRequest
-from reconciler.fsm.records import DeployFailure, DeployTrigger, ServiceChange
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger, ServiceChange
 from reconciler.language.spec import Route
 from tests.api.cluster import TOKENS, WAIT_TIMEOUT_S, ApiTestCluster, complete_deploy
 from tests.cli.conftest import CliRunner

@@ -21,7 +21,7 @@ import httpx
 import pytest
 
 from reconciler.dev.cluster import NODE_WARNING_RE, STARTUP_WARNING_RE
-from reconciler.node.config import data_dir_tag
+from reconciler.node.config import resource_name_tag_for_data_dir
 from tests.cli.conftest import CliRunner
 from tests.end_to_end.conftest import container_skip_reason, eventually, free_base_port, registry
 
@@ -83,7 +83,7 @@ def find_leftovers(data: Path) -> list[str]:
     """Return the processes, namespaces, links, mounts and files that remain of the cluster in
     `data`.
     """
-    tag, leftovers = data_dir_tag(data), []
+    tag, leftovers = resource_name_tag_for_data_dir(data), []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             with contextlib.suppress(OSError):

@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 
 from reconciler.api.types.rows import DeployRecord
-from reconciler.api.types.sources import SourceAnswer
+from reconciler.api.types.sources import GitSourceResponse
 from reconciler.cli.commands.dev import describe_source_status
-from reconciler.fsm.records import DeployTrigger
+from reconciler.fsm.state_records import DeployTrigger
 
 SHA = "1a2b3c4d5e" * 4
 
 
-def build_source(status: Any, reason: str = "", head: str = SHA) -> SourceAnswer:
-    return SourceAnswer(
+def build_source(status: Any, reason: str = "", head: str = SHA) -> GitSourceResponse:
+    return GitSourceResponse(
         index=1,
         name="repo",
         url="/r",
@@ -74,6 +74,6 @@ def build_deploy_record(result: Any, commit: str = SHA) -> DeployRecord:
     ],
 )
 def test_source_status_line_shows_the_commit_and_its_outcome(
-    source_info: SourceAnswer, deploys: tuple[DeployRecord, ...], line: str
+    source_info: GitSourceResponse, deploys: tuple[DeployRecord, ...], line: str
 ) -> None:
     assert describe_source_status(source_info, deploys) == line

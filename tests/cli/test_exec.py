@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 import pytest
 
-from reconciler.api.types.rows import AllocationRow, Replicas, ServiceRow
+from reconciler.api.types.rows import AllocationRow, ReplicaCounts, ServiceRow
 from reconciler.cli.commands.cp import ContainerPath, parse_copy_path
-from reconciler.cli.commands.exec import choose_running_allocation, exec_
+from reconciler.cli.commands.exec import choose_running_allocation, exec_in_container
 from reconciler.errors import Conflict, NotFound
 
 
@@ -29,7 +29,7 @@ from reconciler.errors import Conflict, NotFound
 def test_exec_passes_options_after_the_command_to_the_command(
     command_line: str, name: str, command: str, user: str
 ) -> None:
-    with exec_.make_context("exec", command_line.split()) as context:
+    with exec_in_container.make_context("exec", command_line.split()) as context:
         assert context.params["name"] == name
         assert context.params["command"] == tuple(command.split())
         assert context.params["user"] == user
@@ -37,7 +37,7 @@ def test_exec_passes_options_after_the_command_to_the_command(
 
 def test_exec_rejects_an_unknown_option() -> None:
     with pytest.raises(click.NoSuchOption):
-        exec_.make_context("exec", ["--detach", "web"])
+        exec_in_container.make_context("exec", ["--detach", "web"])
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def build_service_row(*allocations: tuple[str, str, str]) -> ServiceRow:
         image="",
         digest="",
         revision=1,
-        replicas=Replicas(1, 1),
+        replicas=ReplicaCounts(1, 1),
         owner="manual",
         diverged=False,
         allocations=rows,

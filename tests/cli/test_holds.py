@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reconciler.fsm.records import DeployTrigger, SourceHold
+from reconciler.fsm.state_records import DeployTrigger, SourceDeployHold
 from tests.api.cluster import ApiTestCluster, upgrade_node_format
 from tests.api.conftest import empty_cluster, fast_key_derivation
 from tests.cli.conftest import CliRunner
@@ -20,7 +20,9 @@ async def test_hold_survives_a_restore_and_the_first_resume(
         cluster,
         "a",
         DeployTrigger(kind="rollback", author="ada"),
-        SourceHold(source="shop", by="ada", reason="500s", commit=GOOD_COMMIT, services=("web",)),
+        SourceDeployHold(
+            source="shop", by="ada", reason="500s", commit=GOOD_COMMIT, services=("web",)
+        ),
     )
     hold = cluster.nodes[0].state.sources["shop"].hold
     assert hold is not None
@@ -55,7 +57,10 @@ async def test_commit_is_the_last_column(mill: CliRunner, cluster: ApiTestCluste
 async def test_web_ui_says_that_resume_deploys_the_head(cluster: ApiTestCluster) -> None:
     await deploy_two_commits(cluster)
     await deploy_new_digest(
-        cluster, "a", DeployTrigger(kind="rollback"), SourceHold(source="shop", services=("web",))
+        cluster,
+        "a",
+        DeployTrigger(kind="rollback"),
+        SourceDeployHold(source="shop", services=("web",)),
     )
     page = await (await sign_in(cluster)).get("/sources")
     assert "Ends the hold and deploys bbbbbbb" in page.text

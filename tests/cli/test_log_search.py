@@ -26,10 +26,12 @@ async def write_history(cluster: ApiTestCluster) -> str:
     await complete_deploy(cluster)
     node = cluster.nodes[0]
     running = next(node.state.active_allocs_of_service("web")).id
-    await node.ledger.propose(
+    await node.ledger.propose_command(
         c.ScheduleAlloc(alloc=STOPPED_ALLOC, service="web", node="node-1", slot=1)
     )
-    await node.ledger.propose(c.SetAllocStatus(alloc=STOPPED_ALLOC, status="failed", was="pending"))
+    await node.ledger.propose_command(
+        c.SetAllocStatus(alloc=STOPPED_ALLOC, status="failed", was="pending")
+    )
     node.logs.lines[STOPPED_ALLOC] = build_log_rows(STOPPED_ALLOC, {2: "old error"})
     node.logs.lines[running] = build_log_rows(
         running, {1: "Error 1", 3: "error 2", 4: "ok", 5: "error 3"}

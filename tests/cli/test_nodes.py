@@ -8,11 +8,11 @@ import re
 
 import pytest
 
-from reconciler.api.sse import Step
+from reconciler.api.sse import ProgressEventData
 from reconciler.cli.commands import nodes as nodes_module
 from reconciler.cli.commands.nodes import format_drain_step
-from reconciler.compat import FORMAT
 from reconciler.fsm import commands as c
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import WAIT_TIMEOUT_S, ApiTestCluster, complete_deploy
 from tests.api.test_nodes import move_allocation
 from tests.cli.conftest import CliRunner
@@ -120,7 +120,7 @@ async def test_rejected_node_commands_have_specific_exit_codes(
         assert expected_error in result.err
         if code == 6:
             assert "error: " in result.err
-    await two_node_cluster.nodes[0].ledger.propose(c.DrainNode("node-2"))
+    await two_node_cluster.nodes[0].ledger.propose_command(c.DrainNode("node-2"))
     undrained = await two_node_mill.run_async("undrain", "node-2", "--json")
     assert json.loads(undrained.out)["name"] == "node-2"
 
@@ -129,7 +129,7 @@ async def test_encrypt_reports_pending_keys_and_can_be_disabled(
     two_node_mill: CliRunner, two_node_cluster: ApiTestCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(nodes_module, "MAX_KEY_POLLS", 1)
-    await two_node_cluster.nodes[0].ledger.propose(
+    await two_node_cluster.nodes[0].ledger.propose_command(
         c.RegisterNode(
             name="node-3",
             number=3,
@@ -157,21 +157,30 @@ async def test_encrypt_reports_pending_keys_and_can_be_disabled(
 @pytest.mark.parametrize(
     ("step", "line"),
     [
-        (Step(phase="draining", node="n", left=0), "  draining n (0 allocations)..."),
-        (Step(phase="leader", node="m"), "  leadership moved to m"),
-        (Step(phase="moving", service="web", alloc="web-a", node="m"), "  web: moving to m"),
-        (Step(phase="moved", service="web", alloc="web-a", node="m"), "  web: moved to m"),
-        (Step(phase="moved", service="web", alloc="web-a"), "  web: moved"),
-        (Step(phase="warning", reason="no\x1broom"), "  warning: no?room"),
-        (Step(phase="done", elapsed=4.84), "  drained (4.8s)"),
-        (Step(phase="failed", elapsed=600.0, reason="late"), "  not drained (600.0s): late"),
+        (ProgressEventData(phase="draining", node="n", left=0), "  draining n (0 allocations)..."),
+        (ProgressEventData(phase="leader", node="m"), "  leadership moved to m"),
+        (
+            ProgressEventData(phase="moving", service="web", alloc="web-a", node="m"),
+            "  web: moving to m",
+        ),
+        (
+            ProgressEventData(phase="moved", service="web", alloc="web-a", node="m"),
+            "  web: moved to m",
+        ),
+        (ProgressEventData(phase="moved", service="web", alloc="web-a"), "  web: moved"),
+        (ProgressEventData(phase="warning", reason="no\x1broom"), "  warning: no?room"),
+        (ProgressEventData(phase="done", elapsed=4.84), "  drained (4.8s)"),
+        (
+            ProgressEventData(phase="failed", elapsed=600.0, reason="late"),
+            "  not drained (600.0s): late",
+        ),
     ],
 )
-def test_each_drain_step_is_formatted_as_one_line(step: Step, line: str) -> None:
+def test_each_drain_step_is_formatted_as_one_line(step: ProgressEventData, line: str) -> None:
     (formatted,) = format_drain_step(step)
     assert re.fullmatch(re.escape(line).replace(r"\?", ".+").replace("?", ".+"), formatted)
     assert "\x1b" not in formatted
 
 
 def test_unknown_drain_phase_is_ignored() -> None:
-    assert format_drain_step(Step(phase="dancing")) == []
+    assert format_drain_step(ProgressEventData(phase="dancing")) == []

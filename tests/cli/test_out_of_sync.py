@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, ServiceChange, Source, SourceHold
+from reconciler.fsm.state_records import DeployTrigger, ServiceChange, Source, SourceDeployHold
 from tests.api.cluster import ApiTestCluster, complete_deploy, upgrade_node_format
 from tests.cli.conftest import CliRunner
 from tests.ui.conftest import sign_in
@@ -14,7 +14,7 @@ GOOD_COMMIT, BAD_COMMIT = "a" * 40, "b" * 40
 
 
 async def deploy_new_digest(
-    cluster: ApiTestCluster, digit: str, origin: DeployTrigger, hold: SourceHold | None = None
+    cluster: ApiTestCluster, digit: str, origin: DeployTrigger, hold: SourceDeployHold | None = None
 ) -> None:
     """Deploy `web` with another digest."""
     ledger = cluster.nodes[0].ledger
@@ -30,22 +30,22 @@ async def deploy_new_digest(
         owner="shop",
         diverged=origin.kind != "git",
     )
-    index = await ledger.propose(
+    index = await ledger.propose_command(
         c.StartDeploy(changes=(change,), origin=origin, budget_ms=1000, hold=hold)
     )
     for command in (c.CommitDeploy, c.ConfirmDeployRoutes, c.FinishDeploy):
-        await ledger.propose(command(f"d-{index}"))
+        await ledger.propose_command(command(f"d-{index}"))
 
 
 async def deploy_two_commits(cluster: ApiTestCluster) -> None:
     await upgrade_node_format(cluster.nodes[0].ledger)
     await complete_deploy(cluster)
     ledger = cluster.nodes[0].ledger
-    await ledger.propose(c.PutSource(Source(name="shop", url="file:///shop")))
+    await ledger.propose_command(c.PutSource(Source(name="shop", url="file:///shop")))
     for sha, subject in ((GOOD_COMMIT, "Add prices"), (BAD_COMMIT, "Break prices")):
         origin = DeployTrigger(kind="git", source="shop", commit=sha, subject=subject)
         await deploy_new_digest(cluster, sha[0], origin)
-    await ledger.propose(
+    await ledger.propose_command(
         c.RecordSourcePoll(name="shop", status="synced", head=BAD_COMMIT, applied=BAD_COMMIT)
     )
 
@@ -80,7 +80,7 @@ async def test_web_ui_offers_the_hold_and_shows_it(cluster: ApiTestCluster) -> N
         cluster,
         "a",
         DeployTrigger(kind="rollback", author="ada"),
-        SourceHold(source="shop", by="ada", services=("web",)),
+        SourceDeployHold(source="shop", by="ada", services=("web",)),
     )
     page = (await browser.get("/sources")).text
     assert "Out of sync: web (rolled back by ada)." in page

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from reconciler.cli.commands.tasks import run
+from reconciler.cli.commands.tasks import run_task_and_wait
 from reconciler.cli.options import CliSettings
 from reconciler.cli.output import (
     format_bytes,
@@ -81,7 +81,7 @@ def test_container_line_keeps_tabs_and_colors_and_escapes_other_control_characte
 
 def test_run_accepts_its_options_after_the_name_and_passes_on_the_commands() -> None:
     def parse(*argv: str) -> tuple[object, ...]:
-        params = run.make_context("run", list(argv)).params
+        params = run_task_and_wait.make_context("run", list(argv)).params
         return params["name"], params["command"], params["detach"], params["env"], params["timeout"]
 
     assert parse("web", "--detach", "--env", "A=1", "--timeout=5m", "--", "rake", "--env", "x") == (

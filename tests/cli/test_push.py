@@ -18,7 +18,7 @@ from reconciler.cli.commands.images import (
     parse_image_name,
     read_saved_image,
 )
-from reconciler.cli.main import run
+from reconciler.cli.main import run_command_line
 from reconciler.errors import Malformed
 from tests.images.build import digest_of
 from tests.images.compile import HOST_ARCH
@@ -145,7 +145,7 @@ def test_failed_image_export_reports_the_engines_error(
     docker.write_text("#!/bin/sh\necho 'No such image: web:v9' >&2\nexit 1\n")
     docker.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:/bin")
-    assert run(["push", "web:v9"]) == 2
+    assert run_command_line(["push", "web:v9"]) == 2
     assert "cannot export image web:v9: docker: No such image: web:v9" in capsys.readouterr().err
 
 
@@ -153,5 +153,5 @@ def test_push_without_a_container_engine_suggests_docker_save(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert run(["push", "web:v9"]) == 5
+    assert run_command_line(["push", "web:v9"]) == 5
     assert "docker save web:v9 -o image.tar" in capsys.readouterr().err

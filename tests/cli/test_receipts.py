@@ -9,7 +9,7 @@ import json
 import pytest
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger
+from reconciler.fsm.state_records import DeployTrigger
 from tests.api.cluster import ApiTestCluster
 from tests.cli.conftest import CliRunner
 from tests.cli.test_why import SECOND_MANIFEST, deploy_manifest
@@ -21,7 +21,7 @@ from tests.cli.test_why import cluster_with_history as cluster_with_history  # n
 @pytest.fixture
 async def cluster(cluster: ApiTestCluster) -> ApiTestCluster:
     """Return a cluster whose nodes all support receipts."""
-    await cluster.nodes[0].ledger.propose(c.Trim(0, named=True))
+    await cluster.nodes[0].ledger.propose_command(c.Trim(0, named=True))
     return cluster
 
 
@@ -37,7 +37,7 @@ async def test_receipt_shows_the_commit_and_later_manual_changes(
     node = cluster_with_history.nodes[0]
     alloc = next(item.id for item in node.state.allocations.values() if item.live)
     for _ in range(2):
-        await node.ledger.propose(
+        await node.ledger.propose_command(
             c.RecordExec(container=alloc, node="node-1", by="dan", command="sh")
         )
     lines = (await mill.run_async("receipt", "d-22")).lines

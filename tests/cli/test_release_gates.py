@@ -9,9 +9,11 @@ import pytest
 from msgspec.structs import force_setattr, replace
 
 from reconciler.api.server.audit import AuditLog
-from reconciler.executor.leader.admission.gated_sources import follow_with_checks_problems
+from reconciler.executor.leader.admission.release_gate_validation import (
+    find_image_updates_conflicting_with_check_gates,
+)
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, GateState, GateVerdict, ReleaseGates, Source
+from reconciler.fsm.state_records import DeployTrigger, GateState, GateVerdict, ReleaseGates, Source
 from reconciler.language.read import read_manifest
 from tests.api.cluster import ApiTestCluster, running_cluster
 from tests.cli.conftest import CliRunner
@@ -28,8 +30,8 @@ async def cluster(
     two_node_cluster: ApiTestCluster, offline: CliRunner, tmp_path: Path
 ) -> ApiTestCluster:
     ledger, follower = two_node_cluster.nodes[0].ledger, two_node_cluster.nodes[1]
-    await ledger.propose(c.PutSource(PROD))
-    await ledger.propose(c.PutSource(replace(PROD, name="staging", forge_kind="")))
+    await ledger.propose_command(c.PutSource(PROD))
+    await ledger.propose_command(c.PutSource(replace(PROD, name="staging", forge_kind="")))
     audit = AuditLog(tmp_path / "audit", two_node_cluster.clock)
     force_setattr(follower.server.api.server_context.backend, "audit", audit)
     offline.address = follower.url
@@ -51,7 +53,7 @@ async def wait_for_approval(cluster: ApiTestCluster) -> None:
         c.RecordGateVerdict("prod", gates, verdict),
         c.RecordSourcePoll(name="prod", status="gated", reason=detail, head=WAITING),
     ):
-        await cluster.nodes[0].ledger.propose(command)
+        await cluster.nodes[0].ledger.propose_command(command)
 
 
 async def test_gates_add_up_and_turn_off_one_by_one(
@@ -119,11 +121,13 @@ async def test_bypass_and_approval_appear_in_audit_log_receipt_and_changes(
 ) -> None:
     ledger = cluster.nodes[0].ledger
     await wait_for_approval(cluster)
-    await ledger.propose(c.ApproveCommit("prod", HEAD, "ada"))
+    await ledger.propose_command(c.ApproveCommit("prod", HEAD, "ada"))
     assert (await offline.run_async("git", "sync", "prod", "--now")).code == 0
     origin = DeployTrigger(kind="git", source="prod", commit=HEAD)
-    deploy = f"d-{await ledger.propose(c.StartDeploy(changes=(), origin=origin, budget_ms=1))}"
-    await ledger.propose(c.FinishDeploy(deploy))
+    deploy = (
+        f"d-{await ledger.propose_command(c.StartDeploy(changes=(), origin=origin, budget_ms=1))}"
+    )
+    await ledger.propose_command(c.FinishDeploy(deploy))
     assert get_prod(cluster).gate_progress.bypass is None
     for command in (("changes",), ("receipt", deploy), ("deploy-show", deploy)):
         result = await offline.run_async(*command)
@@ -156,14 +160,14 @@ async def test_follow_is_rejected_in_a_source_with_checks(cluster: ApiTestCluste
     text = b'service "web" {\n  image = "nginx:1.2"\n  follow = "1.*"\n}\n'
     reading = read_manifest({"web.mill": text}, {})
     reading.require_valid()
-    assert follow_with_checks_problems(reading, ledger.state, "prod") == []
-    await ledger.propose(c.SetReleaseGates("prod", ReleaseGates(checks=("test",))))
-    (problem,) = follow_with_checks_problems(reading, ledger.state, "prod")
+    assert find_image_updates_conflicting_with_check_gates(reading, ledger.state, "prod") == []
+    await ledger.propose_command(c.SetReleaseGates("prod", ReleaseGates(checks=("test",))))
+    (problem,) = find_image_updates_conflicting_with_check_gates(reading, ledger.state, "prod")
     assert (problem.line, "[skip ci]" in problem.message) == (3, True)
 
 
 async def test_gates_are_rejected_while_a_node_is_too_old() -> None:
     async with running_cluster(format=6) as cluster:
-        await cluster.nodes[0].ledger.propose(c.PutSource(PROD))
+        await cluster.nodes[0].ledger.propose_command(c.PutSource(PROD))
         response = await cluster.client().put("/v1/sources/prod/gates", json={"approval": True})
         assert (response.is_error, "node-1" in response.text) == (True, True)

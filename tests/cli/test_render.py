@@ -9,22 +9,24 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reconciler.api.sse import DeployEvent, Step
-from reconciler.api.transcript import DeployTranscript
-from reconciler.api.types.rows import PlanAnswer
+from reconciler.api.deploy_progress_text import DeployProgressFormatter
+from reconciler.api.sse import DeployEvent, ProgressEventData
+from reconciler.api.types.rows import DeployPlanResponse
 from reconciler.cli.output import format_plan
-from reconciler.fsm.records import FieldChange
-from reconciler.plan.view import Placement, ServicePlan
+from reconciler.fsm.state_records import FieldChange
+from reconciler.plan.plan_json import Placement, ServicePlan
 
 DIGEST = "sha256:" + "ab" * 32
 
 
 def build_event(kind: str = "progress", **fields: Any) -> DeployEvent:
-    return DeployEvent(1, kind, msgspec.convert(fields, Step), msgspec.json.encode(fields).decode())
+    return DeployEvent(
+        1, kind, msgspec.convert(fields, ProgressEventData), msgspec.json.encode(fields).decode()
+    )
 
 
 def render_transcript(*events: DeployEvent, actions: dict[str, str] | None = None) -> list[str]:
-    transcript = DeployTranscript()
+    transcript = DeployProgressFormatter()
     transcript.actions = actions or {}
     return [line for deploy_event in events for line in transcript.format_event(deploy_event)]
 
@@ -204,7 +206,7 @@ def build_service_plan(name: str, action: str, **fields: Any) -> ServicePlan:
 
 
 def test_plan_lists_each_service_with_its_changes_and_placements() -> None:
-    plan = PlanAnswer(
+    plan = DeployPlanResponse(
         index=3,
         warnings=("node-3 is down",),
         services=(
@@ -236,5 +238,7 @@ def test_plan_lists_each_service_with_its_changes_and_placements() -> None:
 
 
 def test_plan_without_changes_prints_no_changes() -> None:
-    plan = PlanAnswer(index=3, warnings=(), services=(build_service_plan("web", "unchanged"),))
+    plan = DeployPlanResponse(
+        index=3, warnings=(), services=(build_service_plan("web", "unchanged"),)
+    )
     assert format_plan(plan)[-1] == "  no changes"

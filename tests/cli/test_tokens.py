@@ -9,7 +9,7 @@ import pytest
 
 from reconciler.api.token_formats import parse_join_token
 from reconciler.cli import contexts
-from reconciler.compat import FORMAT
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import TOKENS, ApiTestCluster
 from tests.cli.conftest import CliResult, CliRunner
 

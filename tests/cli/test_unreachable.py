@@ -14,16 +14,16 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from reconciler.api import fast_get
+from reconciler.api import lightweight_http_get
 from reconciler.api.client import connection
 from reconciler.cli import contexts
 from reconciler.machine.installation import (
     BootstrappedCluster,
     NodeInstallation,
+    acquire_agent_lock_file,
     bootstrap_cluster,
-    hold_agent_lock,
 )
-from reconciler.node.start_attempts import record_agent_failure, record_start_attempt
+from reconciler.node.failed_start_tracking import record_agent_failure, record_start_attempt
 from tests.api.cluster import (
     TOKENS,
     WAIT_TIMEOUT_S,
@@ -108,7 +108,7 @@ def test_crash_looping_agent_is_reported_with_its_last_exit_reason(
         assert f"the agent of node-1 {summary} at " in result.err
         assert f"Z: node-1 was removed from {contexts.load_contexts().current}" in result.err
         assert "hint: clean up this machine with: mill leave" in result.err
-    with hold_agent_lock(stopped_installation):  # a third attempt
+    with acquire_agent_lock_file(stopped_installation):  # a third attempt
         record_start_attempt(stopped_installation.run_dir)
         assert offline("status").err == result.err
     record_start_attempt(
@@ -141,7 +141,7 @@ async def test_doctor_reports_why_the_local_agent_exited_while_other_nodes_respo
 def test_running_but_unresponsive_agent_is_reported_with_its_pid(
     offline: CliRunner, stopped_installation: NodeInstallation
 ) -> None:
-    with hold_agent_lock(stopped_installation):
+    with acquire_agent_lock_file(stopped_installation):
         result = offline("secret", "list")
     assert result.code == 3
     assert f"the agent of node-1 is running (pid {os.getpid()}) but is not responding" in result.err
@@ -281,7 +281,7 @@ async def test_read_without_quorum_does_not_wait_for_a_hung_leader(
     offline: CliRunner, hung_leader_cluster: ApiTestCluster
 ) -> None:
     # Shorten the delays before diagnosis; their values do not matter.
-    offline.monkeypatch.setattr(fast_get, "FAST_GET_TIMEOUT_S", 0.2)
+    offline.monkeypatch.setattr(lightweight_http_get, "FAST_GET_TIMEOUT_S", 0.2)
     offline.monkeypatch.setattr(connection, "SLOW_READ_THRESHOLD_S", 0.2)
     offline.address = hung_leader_cluster.nodes[0].url
     result = await offline.run_async("nodes")

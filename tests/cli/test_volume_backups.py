@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.api.sse import Step
+from reconciler.api.sse import ProgressEventData
 from reconciler.cli.commands.volumes import format_backup_job_step, read_secret_file
 from reconciler.errors import Malformed, NotFound
 
@@ -42,30 +42,30 @@ def test_empty_binary_or_missing_secret_file_is_rejected(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("step", "operation", "line"),
     [
-        (Step(phase="begun", node="node-2"), "restore", "  db: restore on node-2..."),
+        (ProgressEventData(phase="begun", node="node-2"), "restore", "  db: restore on node-2..."),
         (
-            Step(phase="doing", message="pg_restore reads the backup"),
+            ProgressEventData(phase="doing", message="pg_restore reads the backup"),
             "restore",
             "  db: pg_restore reads the backup",
         ),
         (
-            Step(phase="done", snapshot="79ee7f52", bytes=12_000_000, elapsed=5.04),
+            ProgressEventData(phase="done", snapshot="79ee7f52", bytes=12_000_000, elapsed=5.04),
             "backup",
             "  db: backed up (79ee7f52, 12M, 5.0s)",
         ),
         (
-            Step(phase="done", snapshot="79ee7f52", elapsed=5.04),
+            ProgressEventData(phase="done", snapshot="79ee7f52", elapsed=5.04),
             "verify",
             "  db: verified (79ee7f52, 5.0s)",
         ),
         (
-            Step(phase="failed", reason="no space is left\x1b[2J"),
+            ProgressEventData(phase="failed", reason="no space is left\x1b[2J"),
             "backup",
             "  db: not backed up: no space is left\\x1b[2J",
         ),
     ],
 )
 def test_each_volume_job_step_is_formatted_as_one_line(
-    step: Step, operation: str, line: str
+    step: ProgressEventData, operation: str, line: str
 ) -> None:
     assert format_backup_job_step(step, "db", operation) == line

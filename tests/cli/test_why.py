@@ -7,7 +7,13 @@ import json
 import pytest
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, SecretPin, ServiceChange, Slot, Source
+from reconciler.fsm.state_records import (
+    DeployTrigger,
+    PinnedSecretVersion,
+    ReplicaSlot,
+    ServiceChange,
+    Source,
+)
 from reconciler.language.read import read_manifest
 from reconciler.language.spec import encode_canonical_spec, spec_hash
 from tests.api.cluster import ApiTestCluster
@@ -36,8 +42,8 @@ SECOND_MANIFEST = FIRST_MANIFEST.replace(b'"10"', b'"20"').replace(
 async def cluster_with_history(cluster: ApiTestCluster) -> ApiTestCluster:
     """Return a cluster that deployed two commits of a source, and then a manual memory increase."""
     node = cluster.nodes[0]
-    await node.ledger.propose(c.SetSecret("token", b"n" * 12, b"s"))
-    await node.ledger.propose(c.PutSource(Source(name="shop", url="file:///srv/shop")))
+    await node.ledger.propose_command(c.SetSecret("token", b"n" * 12, b"s"))
+    await node.ledger.propose_command(c.PutSource(Source(name="shop", url="file:///srv/shop")))
     node.sources.commits = {"a" * 40: FIRST_MANIFEST, "b" * 40: SECOND_MANIFEST}
     for (commit, text), author, subject in zip(
         node.sources.commits.items(), ("Alice", "Bob"), ("Begin", "More at once"), strict=True
@@ -56,7 +62,7 @@ async def cluster_with_history(cluster: ApiTestCluster) -> ApiTestCluster:
 
 
 async def deploy_manifest(cluster: ApiTestCluster, text: bytes, origin: DeployTrigger) -> str:
-    deploys, propose = cluster.nodes[0].deploys, cluster.nodes[0].ledger.propose
+    deploys, propose = cluster.nodes[0].deploys, cluster.nodes[0].ledger.propose_command
     (spec,) = read_manifest({"web.mill": text}).require_valid().services
     live = cluster.nodes[0].state.services.get("web")
     number = live.live if live else 0
@@ -70,9 +76,9 @@ async def deploy_manifest(cluster: ApiTestCluster, text: bytes, origin: DeployTr
                 digest="sha256:" + "a" * 64,
                 from_revision=number,
                 to_revision=number + 1,
-                secrets=(SecretPin("token", 1),),
+                secrets=(PinnedSecretVersion("token", 1),),
                 owner="shop",
-                slots=(Slot("node-1"),),
+                slots=(ReplicaSlot("node-1"),),
             ),
         ),
         origin,

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from reconciler.cli.helptext import list_options, parse_help, walk_commands
+from reconciler.cli.helptext import iter_all_commands, list_visible_options, parse_help
 from reconciler.cli.main import SECTIONS, cli
 from tests.docs.pages import ROOT
 
@@ -25,7 +25,7 @@ def render_page() -> str:
 
 def _render_blocks() -> Iterator[str]:
     yield "## Global options"
-    yield _render_table("option", list_options(cli))
+    yield _render_table("option", list_visible_options(cli))
     yield "## All commands"
     yield "\n".join(
         [
@@ -38,7 +38,7 @@ def _render_blocks() -> Iterator[str]:
             ),
         ]
     )
-    commands = list(walk_commands(cli))
+    commands = list(iter_all_commands(cli))
     for title, entries in SECTIONS.items():
         yield f"## {title}"
         for path, command in commands:
@@ -52,7 +52,7 @@ def _render_command(path: str, command: click.Command) -> Iterator[str]:
     for paragraph in (f"{parsed.summary}.", *parsed.paragraphs):
         yield textwrap.fill(_escape(paragraph), 120, break_on_hyphens=False, break_long_words=False)
     yield f"Usage: `{' '.join([path, *command.collect_usage_pieces(click.Context(command))])}`"
-    if parameters := [*parsed.arguments, *list_options(command)]:
+    if parameters := [*parsed.arguments, *list_visible_options(command)]:
         yield _render_table("argument or option", parameters)
     if parsed.examples:
         yield "\n".join(["```sh", *parsed.examples, "```"])

@@ -5,22 +5,22 @@ from __future__ import annotations
 import re
 from typing import get_args
 
-from reconciler.api.sse import DeployEvent, Step
-from reconciler.api.transcript import DeployTranscript
+from reconciler.api.deploy_progress_text import DeployProgressFormatter
+from reconciler.api.sse import DeployEvent, ProgressEventData
 from reconciler.fsm import events
 from reconciler.fsm.events import NOTES
-from reconciler.fsm.records import Record
+from reconciler.fsm.state_records import ImmutableRecord
 from tests.docs.pages import ROOT
 
 PHASES = {
     str(kind.__struct_config__.tag): kind
     for kind in get_args(events.Data)
-    if kind not in (events.Note, events.DeploySucceededEvent, events.DeployFailedEvent)
+    if kind not in (events.ClusterEventData, events.DeploySucceededEvent, events.DeployFailedEvent)
 }
 SILENT_PHASES = {"started", "pulled", "starting", "routed", "rolling_back"}
 """Phases without a transcript line, because the next phase or the final result covers them."""
 _LOOP_NAME_RE = re.compile(r'^ {12}(?:\(\s*)?"([\w ]+)"[:,]\s|loops\["(\w+)"\] = ', re.MULTILINE)
-_EVENT_KIND_RE = re.compile(r'Note\(\s*kind=(f?)"([^"]+)"')
+_EVENT_KIND_RE = re.compile(r'ClusterEventData\(\s*kind=(f?)"([^"]+)"')
 
 
 def test_manual_lists_every_event_kind_with_its_description() -> None:
@@ -60,7 +60,7 @@ def test_every_event_class_is_in_the_union_and_is_used() -> None:
     for name, kind in vars(events).items():
         if (
             isinstance(kind, type)
-            and issubclass(kind, Record)
+            and issubclass(kind, ImmutableRecord)
             and kind.__struct_config__.tag_field == "phase"
         ):
             assert kind in get_args(events.Data), f"{name} is not in Data of fsm/events.py"
@@ -77,21 +77,22 @@ def test_every_deploy_phase_is_in_manual_stream_and_transcript() -> None:
     } - {"phase"}
     assert documented == set(PHASES), "the phases in docs/api.md and Data in fsm/events.py differ"
     for phase, kind in PHASES.items():
-        assert set(kind.__struct_fields__) <= set(Step.__struct_fields__), (
+        assert set(kind.__struct_fields__) <= set(ProgressEventData.__struct_fields__), (
             f"Step in api/sse.py lacks a field of {phase}"
         )
-        lines = DeployTranscript().format_event(
-            DeployEvent(None, "progress", Step(phase=phase), "")
+        lines = DeployProgressFormatter().format_event(
+            DeployEvent(None, "progress", ProgressEventData(phase=phase), "")
         )
         assert bool(lines) is (phase not in SILENT_PHASES), (
-            f"{phase} needs either a line in api/transcript.py or a place in SILENT_PHASES"
+            f"{phase} needs either a line in api/deploy_progress_text.py or a place in "
+            "SILENT_PHASES"
         )
 
 
 def test_manual_lists_every_leader_loop() -> None:
     code = [
         (ROOT / "reconciler" / file).read_text()
-        for file in ("executor/leader/loops.py", "node/leadership.py")
+        for file in ("executor/leader/control_loops.py", "node/leadership.py")
     ]
     loops = {
         name for text in code for match in _LOOP_NAME_RE.findall(text) for name in match if name

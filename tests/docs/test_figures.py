@@ -11,32 +11,36 @@ from importlib import metadata
 
 import pytest
 
-from reconciler.api.server import app, audit, auth, listener
-from reconciler.api.server import endpoint as calls
-from reconciler.api.server import problems as limits
+from reconciler.api.server import app, audit, auth, uvicorn_server
+from reconciler.api.server import endpoint_definitions as calls
+from reconciler.api.server import error_responses as limits
 from reconciler.api.server.handlers import secrets
 from reconciler.api.server.handlers.tokens import DEFAULT_JOIN_TOKEN_TTL_MS
 from reconciler.cli.commands import dev
 from reconciler.cli.commands.mcp import MCP_REQUIREMENT
-from reconciler.edge.dns import authority
+from reconciler.edge.dns import zone_resolver
 from reconciler.edge.envoy import process
-from reconciler.executor.agent import exec, logfile, probe
-from reconciler.executor.containerd import spec
-from reconciler.executor.leader.admission import admit, operations, parser_pool
-from reconciler.executor.leader.agent_pool import LeaderTimings
+from reconciler.executor.agent import exec, health_probes, logfile
+from reconciler.executor.containerd import oci_runtime_spec
+from reconciler.executor.leader.admission import (
+    deploy_admission,
+    deploy_operations,
+    manifest_parser_pool,
+)
+from reconciler.executor.leader.agent_connections import LeaderTimings
 from reconciler.executor.leader.deploy import pipeline
 from reconciler.executor.leader.nodes import membership
 from reconciler.fsm import apply_cluster, apply_deploys, codec, secret_versions
-from reconciler.git.messages import GitReadLimits
-from reconciler.language import read, scanner, source, toplevel
+from reconciler.git.reader_messages import GitReadLimits
+from reconciler.language import read, scanner, source_text_and_errors, top_level_blocks
 from reconciler.machine import installation as machine
 from reconciler.net import wireguard
-from reconciler.net.addresses import AddressPlan
+from reconciler.net.addresses import ClusterAddressPlan
 from reconciler.net.netns import NodeNetworkLayout
 from reconciler.oci import image
 from reconciler.pki import certificates
-from reconciler.plan import reservations
-from reconciler.raft.config import RaftSettings, RaftTimings
+from reconciler.plan import resource_reservations
+from reconciler.raft.settings_and_members import RaftSettings, RaftTimings
 from reconciler.version import VERSION
 from tests.docs.pages import ROOT, find_inline_code, read_page, read_table
 
@@ -55,16 +59,19 @@ _MIB = 1 << 20
 
 FIGURES = [
     (OPERATIONS, f"| nodes of `mill dev` | {dev.MAX_NODES} |"),
-    (OPERATIONS, f"| containers on a node | {reservations.ADDRESSES_PER_NODE} addresses |"),
-    (OPERATIONS, f"| replicas of a service | {admit.MAX_REPLICAS:,} |"),
-    (OPERATIONS, f"| processes and threads of a container | {spec.MAX_PIDS:,} |"),
+    (
+        OPERATIONS,
+        f"| containers on a node | {resource_reservations.ADDRESSES_PER_NODE} addresses |",
+    ),
+    (OPERATIONS, f"| replicas of a service | {deploy_admission.MAX_REPLICAS:,} |"),
+    (OPERATIONS, f"| processes and threads of a container | {oci_runtime_spec.MAX_PIDS:,} |"),
     (OPERATIONS, f"commands in the containers of a node | {exec.MAX_EXEC_SESSIONS} at once |"),
     (OPERATIONS, f"| layers of an image | {image.MAX_IMAGE_LAYERS} |"),
     (OPERATIONS, f"| body of a request | {calls.MAX_BODY_BYTES // _MIB} MiB |"),
     (OPERATIONS, f"| a secret's value | {secrets.MAX_SECRET_VALUE_BYTES // 1024} KiB |"),
-    (OPERATIONS, f"| {listener.MAX_CONNECTIONS:,}; {process.MAX_CONNECTIONS:,} |"),
+    (OPERATIONS, f"| {uvicorn_server.MAX_CONNECTIONS:,}; {process.MAX_CONNECTIONS:,} |"),
     (OPERATIONS, f"entry in the log | {codec.MAX_COMMAND_BYTES // 1024} KiB"),
-    (OPERATIONS, f"wait up to {operations.QUEUE_TIMEOUT_S / 60:g} min"),
+    (OPERATIONS, f"wait up to {deploy_operations.QUEUE_TIMEOUT_S / 60:g} min"),
     (OPERATIONS, f"at least the last {apply_cluster.MIN_RETAINED_DEPLOYS} |"),
     (OPERATIONS, f"at least {apply_cluster.MIN_RETAINED_EVENTS:,} |"),
     (OPERATIONS, f"| kept: revisions of a service | {apply_deploys.RETAINED_REVISIONS} |"),
@@ -93,7 +100,7 @@ FIGURES = [
     (MACHINES, f"once it is `down` ({LeaderTimings().node_down_timeout_s:g} s)"),
     (MACHINES, f"After {LeaderTimings().node_down_timeout_s:g} s the lost nodes are `down`"),
     (SECURITY, f"VXLAN (id {wireguard.VXLAN_ID}, UDP {wireguard.VXLAN_PORT})"),
-    (MACHINES, "`{}`, `{}`, `{}` and `{}`".format(*AddressPlan().all_networks)),
+    (MACHINES, "`{}`, `{}`, `{}` and `{}`".format(*ClusterAddressPlan().all_networks)),
     (MACHINES, f"Ports {machine.HTTP_PORT} and {machine.HTTPS_PORT} of every machine"),
     (OPERATIONS, f"A node's directory is `{machine.DEFAULT_DATA_DIR}`"),
     (OPERATIONS, f"it is `{machine.NodeInstallation().run_dir}/`"),
@@ -104,24 +111,31 @@ FIGURES = [
     ),
     (API, f"{audit.MAX_FIELD_CHARS} characters of it are kept"),
     (API, f"more than {limits.AUTH_FAILURE_BURST} wrong tokens at once from one address"),
-    (LANGUAGE, f"| files of a manifest | {source.MAX_FILES:,} |"),
-    (LANGUAGE, f"| one file | {source.MAX_FILE_BYTES // 1024} KiB |"),
-    (LANGUAGE, f"| all files together | {source.MAX_MANIFEST_BYTES // _MIB} MiB |"),
+    (LANGUAGE, f"| files of a manifest | {source_text_and_errors.MAX_FILES:,} |"),
+    (LANGUAGE, f"| one file | {source_text_and_errors.MAX_FILE_BYTES // 1024} KiB |"),
+    (LANGUAGE, f"| all files together | {source_text_and_errors.MAX_MANIFEST_BYTES // _MIB} MiB |"),
     (LANGUAGE, f"| services; tasks; variables | {read.MAX_SERVICES:,} each |"),
     (LANGUAGE, f"| nesting | {scanner.MAX_NESTING} |"),
-    (LANGUAGE, f"| {scanner.MAX_TOKENS:,} a file, {toplevel.MAX_MANIFEST_TOKENS:,} together |"),
-    (LANGUAGE, "{}, {}, {} and {} ms after the start".format(*probe.INITIAL_PROBE_TIMES_MS)),
-    (LANGUAGE, f"most {probe.EAGER_INTERVAL_MS} ms apart"),
     (
         LANGUAGE,
-        f"{parser_pool.MAX_MEMORY_BYTES >> 30} GiB of memory and {parser_pool.MAX_CPU_S:g} s of",
+        f"| {scanner.MAX_TOKENS:,} a file, {top_level_blocks.MAX_MANIFEST_TOKENS:,} together |",
+    ),
+    (
+        LANGUAGE,
+        "{}, {}, {} and {} ms after the start".format(*health_probes.INITIAL_PROBE_TIMES_MS),
+    ),
+    (LANGUAGE, f"most {health_probes.EAGER_INTERVAL_MS} ms apart"),
+    (
+        LANGUAGE,
+        f"{manifest_parser_pool.MAX_MEMORY_BYTES >> 30} GiB of memory and "
+        f"{manifest_parser_pool.MAX_CPU_S:g} s of",
     ),
     ("docs/install.md", f"apt install ./mill_{VERSION}_amd64.deb && mill init"),
     (ARCHITECTURE, f"from {RaftTimings().election_min_s:g} to {RaftTimings().election_max_s:g} s"),
     (ARCHITECTURE, f"heartbeats go out every {RaftTimings().heartbeat_s:g} s"),
     (ARCHITECTURE, f"steps down after {RaftTimings().step_down_s:g} s"),
-    (ARCHITECTURE, f"TTL {authority.TTL_S} s"),
-    (ARCHITECTURE, f"`{AddressPlan().service_network}`"),
+    (ARCHITECTURE, f"TTL {zone_resolver.TTL_S} s"),
+    (ARCHITECTURE, f"`{ClusterAddressPlan().service_network}`"),
     (ARCHITECTURE, NodeNetworkLayout("t", "node-2", 2).gateway + "/24"),
     (ARCHITECTURE, NodeNetworkLayout("t", "node-2", 2).overlay_address),
 ]
@@ -138,7 +152,9 @@ def test_documented_dev_ports_match_code() -> None:
     assert set(documented) == set(dev.PORT_ROLES_BY_OFFSET)
     for offset, purpose in dev.PORT_ROLES_BY_OFFSET.items():
         assert purpose.lower() in documented[offset].lower()
-    (base,) = [option.default for option in dev.dev.params if option.name == "base_port"]
+    (base,) = [
+        option.default for option in dev.run_dev_cluster.params if option.name == "base_port"
+    ]
     assert f"--base-port {base}" in read_page(DEV)
 
 

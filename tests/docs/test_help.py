@@ -10,10 +10,10 @@ from pathlib import Path
 import click
 import pytest
 
-from reconciler.cli.helptext import parse_help, walk_commands
+from reconciler.cli.helptext import iter_all_commands, parse_help
 from reconciler.cli.main import COMMANDS, EXAMPLES, cli
 
-TREE = dict(walk_commands(cli))
+TREE = dict(iter_all_commands(cli))
 MAX_SUMMARY_CHARS = 64
 VERBS = """
     Add Allow Approve Back Cancel Change Check Compile Convert Copy Create Delete Deploy Diagnose

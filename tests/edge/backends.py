@@ -51,7 +51,7 @@ class EchoBackend:
         self.port = self._server.sockets[0].getsockname()[1]
         return self
 
-    async def kill(self) -> None:
+    async def kill_node(self) -> None:
         """Stop listening and reset all open connections, as SIGKILL would."""
         assert self._server is not None
         self._server.close()

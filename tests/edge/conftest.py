@@ -12,13 +12,13 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from reconciler.edge.dns.process import DnsProcess, Listener
+from reconciler.edge.dns.process_control import DnsListenAddress, DnsProcess
 from reconciler.edge.envoy.access_log import AccessLogPipes
 from reconciler.edge.envoy.listeners import IngressConfig
 from reconciler.edge.envoy.process import EnvoyProcess, stop_all_envoys
-from reconciler.edge.envoy.resources import ResourceBuilder
 from reconciler.edge.envoy.xds import AdsServer, XdsPublishResult
-from reconciler.edge.table import EdgeTable
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.routing_table import EdgeRoutingTable
 from reconciler.pki.certificates import ClusterCa, create_ca, issue_tls_identity
 from tests.edge.backends import EchoBackend, free_port, next_loopback_address
 from tests.edge.nodes import EdgeNode
@@ -29,14 +29,16 @@ class EnvoyHarness(NamedTuple):
 
     envoy: EnvoyProcess
     ads: AdsServer
-    builder: ResourceBuilder
+    builder: XdsResourceBuilder
     ingress: IngressConfig
     authority: ClusterCa
     index: list[int]
 
-    async def publish(self, table: EdgeTable, timeout_s: float = 20.0) -> XdsPublishResult:
+    async def publish(self, table: EdgeRoutingTable, timeout_s: float = 20.0) -> XdsPublishResult:
         self.index[0] += 1
-        return await self.ads.publish(self.index[0], self.builder.build(table), timeout_s)
+        return await self.ads.publish_xds_resources(
+            self.index[0], self.builder.build(table), timeout_s
+        )
 
     async def get(self, host: str, path: str = "/", **headers: str) -> httpx.Response:
         url = f"http://{self.ingress.address}:{self.ingress.http_port}{path}"
@@ -62,13 +64,13 @@ class EnvoyInstallation:
     @contextlib.asynccontextmanager
     async def attach(self) -> AsyncIterator[EnvoyHarness]:
         """Start or adopt the Envoy and publish an empty table. Envoy keeps running afterwards."""
-        builder = ResourceBuilder(self.ingress, self.certificate)
+        builder = XdsResourceBuilder(self.ingress, self.certificate)
         ads, envoy = AdsServer(), EnvoyProcess(self.directory, pipes=self.pipes)
         try:
             envoy.link_access_log_pipe()
-            await ads.start(envoy.xds_socket, 0, empty := builder.build(EdgeTable()))
+            await ads.start(envoy.xds_socket, 0, empty := builder.build(EdgeRoutingTable()))
             await envoy.ensure_running()
-            assert (await ads.publish(0, empty, 60)).acked
+            assert (await ads.publish_xds_resources(0, empty, 60)).acked
             await envoy.wait_until_ready(60)
             yield EnvoyHarness(envoy, ads, builder, self.ingress, self.authority, [0])
         finally:
@@ -113,14 +115,14 @@ async def start_envoy_harness(
 async def web() -> AsyncIterator[EchoBackend]:
     backend = await EchoBackend("web").start()
     yield backend
-    await backend.kill()
+    await backend.kill_node()
 
 
 @pytest_asyncio.fixture
 async def api() -> AsyncIterator[EchoBackend]:
     backend = await EchoBackend("api").start()
     yield backend
-    await backend.kill()
+    await backend.kill_node()
 
 
 @pytest.fixture
@@ -129,19 +131,19 @@ def ingress() -> IngressConfig:
 
 
 @pytest.fixture(scope="package")
-def shared_dns(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Listener]]:
+def shared_dns(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, DnsListenAddress]]:
     """Provide one DNS process for all test nodes. Each adopts it and replaces its zone.
 
     Start-up is tested in `dns/`.
     """
     directory, address = tmp_path_factory.mktemp("dns"), next_loopback_address()
-    yield directory, Listener(address, free_port(address))
+    yield directory, DnsListenAddress(address, free_port(address))
     asyncio.run(DnsProcess(directory, ()).stop())
 
 
 @pytest_asyncio.fixture
 async def node(
-    tmp_path: Path, ingress: IngressConfig, shared_dns: tuple[Path, Listener]
+    tmp_path: Path, ingress: IngressConfig, shared_dns: tuple[Path, DnsListenAddress]
 ) -> AsyncIterator[EdgeNode]:
     node = EdgeNode(tmp_path / "edge", ingress, shared_dns)
     try:

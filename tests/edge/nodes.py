@@ -13,14 +13,14 @@ import dns.asyncquery
 import dns.message
 
 from reconciler.edge.controller import EdgeController
-from reconciler.edge.dns.process import DnsProcess, Listener
+from reconciler.edge.dns.process_control import DnsListenAddress, DnsProcess
 from reconciler.edge.envoy.listeners import IngressConfig
 from reconciler.edge.envoy.process import EnvoyProcess
-from reconciler.edge.envoy.resources import ResourceBuilder
 from reconciler.edge.envoy.xds import AdsServer
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
 from reconciler.fsm.state import State
 from reconciler.language.spec import Route
-from reconciler.ledger.host_certificates import HostCertificateCache, RouteLoginCache
+from reconciler.ledger.certificate_cache import BasicAuthCredentialsCache, HostCertificateCache
 from reconciler.pki.certificates import TlsIdentity, create_ca, issue_tls_identity
 from tests.edge.backends import EchoBackend, KeepAliveClient
 from tests.edge.hosts import HttpsClient
@@ -37,7 +37,7 @@ class EdgeNode:
     """
 
     def __init__(
-        self, directory: Path, ingress: IngressConfig, dns_config: tuple[Path, Listener]
+        self, directory: Path, ingress: IngressConfig, dns_config: tuple[Path, DnsListenAddress]
     ) -> None:
         self.ingress = ingress
         self.envoy = EnvoyProcess(directory)
@@ -46,7 +46,7 @@ class EdgeNode:
         self.identity: TlsIdentity | None = None
         self.certificates, self.logins = (
             HostCertificateCache(CLUSTER_KEY),
-            RouteLoginCache(CLUSTER_KEY),
+            BasicAuthCredentialsCache(CLUSTER_KEY),
         )
         self.reported_index = 0
         """The confirmed index when the controller last reported a change."""
@@ -59,7 +59,7 @@ class EdgeNode:
         return self
 
     def start(self, log: FakeLedger) -> None:
-        self.log, self.builder = log, ResourceBuilder(self.ingress, self.identity)
+        self.log, self.builder = log, XdsResourceBuilder(self.ingress, self.identity)
         self.edge = EdgeController(
             self.envoy,
             AdsServer(),
@@ -88,7 +88,7 @@ class EdgeNode:
 
     async def wait_until_confirmed(self) -> None:
         index = self.log.state.index
-        await self.wait_until(lambda edge: edge.confirmed_index >= index)
+        await self.wait_until(lambda edge: edge.served_log_index >= index)
 
     async def apply_state(self, state: State) -> State:
         self.log.write(state)
@@ -107,7 +107,7 @@ class EdgeNode:
         return [row.to_text() for rrset in response.answer for row in rrset]
 
     def _wake(self) -> None:
-        self.reported_index = self.edge.confirmed_index
+        self.reported_index = self.edge.served_log_index
         self._changed.set()
         self._changed = asyncio.Event()
 

@@ -7,7 +7,9 @@ import time
 
 import msgspec
 
-from reconciler.fsm.records import (
+from reconciler.fsm.secret_encryption import encrypt_secret_value
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
     Allocation,
     AllocStatus,
     Deploy,
@@ -18,9 +20,7 @@ from reconciler.fsm.records import (
     Service,
     ServiceChange,
 )
-from reconciler.fsm.sealing import encrypt_secret_value
-from reconciler.fsm.state import State
-from reconciler.language.spec import Health, Route, ServiceSpec, spec_hash
+from reconciler.language.spec import HealthCheckSpec, Route, ServiceSpec, spec_hash
 
 CLUSTER_KEY = b"k" * 32
 """The key that encrypts secrets."""
@@ -32,7 +32,7 @@ def service_spec(
     return ServiceSpec(
         name=name,
         image=f"registry/{name}:v1",
-        health=Health(kind="tcp"),
+        health=HealthCheckSpec(kind="tcp"),
         port=port,
         routes=routes,
         replicas=replicas,

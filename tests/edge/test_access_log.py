@@ -15,9 +15,9 @@ import pytest
 import pytest_asyncio
 
 from reconciler.edge.envoy import access_log
-from reconciler.edge.envoy.access_log import service_log_search_string
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.envoy.access_log import access_log_filter_for_service
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
@@ -55,7 +55,7 @@ async def web(harness: EnvoyHarness) -> AsyncIterator[EchoBackend]:
     routes = PathRoute("/down", "down"), PathRoute("/", "web")
     assert (
         await harness.publish(
-            EdgeTable(
+            EdgeRoutingTable(
                 (UpstreamCluster("down"), UpstreamCluster("web", (endpoint,))),
                 (),
                 (HostRoutes(HOST, routes),),
@@ -63,7 +63,7 @@ async def web(harness: EnvoyHarness) -> AsyncIterator[EchoBackend]:
         )
     ).acked
     yield backend
-    await backend.kill()
+    await backend.kill_node()
 
 
 async def wait_for_log_entries(
@@ -105,7 +105,7 @@ async def test_each_request_is_logged_once_with_client_input_escaped(
     assert web_line["visitor"].startswith("127.")
     assert (down["status"], down["service"], unrouted["status"]) == (503, "down/http", 404)
     assert "service" not in unrouted
-    (only,) = await wait_for_log_entries(logs, 1, service_log_search_string("down"))
+    (only,) = await wait_for_log_entries(logs, 1, access_log_filter_for_service("down"))
     assert only == down
 
 

@@ -65,7 +65,7 @@ async def test_updated_auth_secret_takes_effect_without_deploy(node: EdgeNode) -
         assert (await get_with_login(node, "/admin", "ann:pass:word")).status_code == 401
         assert (await get_with_login(node, "/admin", "nobody:")).status_code == 401
     finally:
-        await web.kill()
+        await web.kill_node()
 
 
 @pytest.mark.parametrize(

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.edge.batching import only_starts_new_services
-from reconciler.fsm.records import AllocStatus
+from reconciler.edge.update_batching import is_change_only_starting_new_services
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import AllocStatus
 from tests.edge.states import service_spec, with_alloc, with_live_service, with_pending_service
 
 
@@ -24,21 +24,21 @@ def with_db_replica(state: State, status: AllocStatus) -> State:
 
 def test_healthy_replica_of_a_new_service_may_wait() -> None:
     before = with_new_db()
-    assert only_starts_new_services(before, with_db_replica(before, "healthy"))
+    assert is_change_only_starting_new_services(before, with_db_replica(before, "healthy"))
 
 
 def test_nothing_waits_in_a_deploy_with_dependencies() -> None:
     before = with_new_db(depends_on=("web",))
-    assert not only_starts_new_services(before, with_db_replica(before, "healthy"))
+    assert not is_change_only_starting_new_services(before, with_db_replica(before, "healthy"))
 
 
 @pytest.mark.parametrize("status", ["running", "stopping", "failed"])
 def test_loss_of_a_healthy_replica_does_not_wait(status: AllocStatus) -> None:
     before = with_db_replica(with_new_db(), "healthy")
-    assert not only_starts_new_services(before, with_db_replica(before, status))
+    assert not is_change_only_starting_new_services(before, with_db_replica(before, status))
 
 
 def test_change_of_a_live_service_does_not_wait() -> None:
     before = with_new_db()
     after = with_alloc(with_db_replica(before, "healthy"), "web-2", "web", "10.77.1.4", deploy="d1")
-    assert not only_starts_new_services(before, after)
+    assert not is_change_only_starting_new_services(before, after)

@@ -161,17 +161,17 @@ def test_all_sites_get_chains_after_unconfirmed_publish() -> None:
         make_site("old", "old.test"),
         make_site("new", "new.test"),
     )
-    assert tracker.assign_sites_to_chains_or_slots((old,), ()) == ((old,), {})
+    assert tracker.assign_certificates_to_filter_chains((old,), ()) == ((old,), {})
     tracker.record_envoy_response(acked=True)
-    sites, slots = tracker.assign_sites_to_chains_or_slots((new, old), ())
+    sites, slots = tracker.assign_certificates_to_filter_chains((new, old), ())
     assert (sites, new in slots.values()) == ((old,), True)
     tracker.record_envoy_response(acked=False)
-    sites, slots = tracker.assign_sites_to_chains_or_slots((new, old), ())
+    sites, slots = tracker.assign_certificates_to_filter_chains((new, old), ())
     assert (sites, new in slots.values()) == ((new, old), False)
 
 
 def test_new_site_gets_chain_if_default_certificate_also_matches() -> None:
     tracker, new = TemporaryCertificateSlots(), make_site("new", "new.test")
-    tracker.assign_sites_to_chains_or_slots((), ("*.test",))
+    tracker.assign_certificates_to_filter_chains((), ("*.test",))
     tracker.record_envoy_response(acked=True)
-    assert tracker.assign_sites_to_chains_or_slots((new,), ("*.test",))[0] == (new,)
+    assert tracker.assign_certificates_to_filter_chains((new,), ("*.test",))[0] == (new,)

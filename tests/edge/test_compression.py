@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
@@ -65,7 +65,7 @@ async def compressing(harness: EnvoyHarness) -> AsyncIterator[EnvoyHarness]:
         for host, rules in (("a.test", Route(host="a.test", compress=True)), ("plain.test", None))
     )
     assert (
-        await harness.publish(EdgeTable((UpstreamCluster("web", (endpoint,)),), (), hosts))
+        await harness.publish(EdgeRoutingTable((UpstreamCluster("web", (endpoint,)),), (), hosts))
     ).acked
     yield harness
     server.close()

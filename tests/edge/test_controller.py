@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from reconciler.fsm.records import UiSettings
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import UiSettings
 from reconciler.language.spec import Route
 from reconciler.pki.certificates import certificate_fingerprint, create_ca, issue_tls_identity
-from reconciler.util.aio import completes_within
+from reconciler.util.asyncio_helpers import completes_within
 from tests.edge.backends import EchoBackend, KeepAliveClient, next_loopback_address
 from tests.edge.nodes import HOST, EdgeNode, LoadGenerator, RequestFunction, start_web_service
 from tests.edge.states import (
@@ -48,7 +48,7 @@ async def test_state_is_served_as_routes_virtual_addresses_and_dns_names(node: E
     node.log.write(without_service(node.log.state, "web"))
     await node.wait_until_confirmed()
     assert (await node.client().request())[0] == 404
-    await web.backend.kill()
+    await web.backend.kill_node()
 
 
 async def test_new_replica_is_served_and_reported_without_a_further_entry(node: EdgeNode) -> None:
@@ -80,11 +80,11 @@ async def test_rejected_listener_delays_confirmation_until_accepted(node: EdgeNo
         node.start(FakeLedger(web.state))
         await node.wait_until(lambda edge: edge.last_error != "")
         assert f"{vip}:{web.backend.port}" in node.edge.last_error
-        assert node.edge.confirmed_index == 0
+        assert node.edge.served_log_index == 0
         assert await node.client().request() == (200, "web-aaaaaa")
     await node.wait_until_confirmed()
     assert node.edge.last_error == ""
-    await web.backend.kill()
+    await web.backend.kill_node()
 
 
 async def test_killed_envoy_restarts_with_full_configuration(node: EdgeNode) -> None:
@@ -101,7 +101,7 @@ async def test_killed_envoy_restarts_with_full_configuration(node: EdgeNode) -> 
     node.log.write(without_service(node.log.state, "web"))
     await node.wait_until_confirmed()
     assert (await node.client().request())[0] == 404
-    await web.backend.kill()
+    await web.backend.kill_node()
 
 
 async def test_restarted_node_with_older_state_waits_to_catch_up(node: EdgeNode) -> None:
@@ -120,7 +120,7 @@ async def test_restarted_node_with_older_state_waits_to_catch_up(node: EdgeNode)
     assert node.edge.last_error == ""
     assert await client.request() == (200, "web-aaaaaa")
     assert node.envoy.pid == pid
-    await web.backend.kill()
+    await web.backend.kill_node()
 
 
 async def test_new_or_rotated_certificate_is_served_without_restart(node: EdgeNode) -> None:
@@ -148,7 +148,7 @@ async def test_new_or_rotated_certificate_is_served_without_restart(node: EdgeNo
             while await served_fingerprint() != certificate_fingerprint(identity.cert_pem):
                 await asyncio.sleep(0.01)
     assert node.envoy.pid == pid
-    await web.backend.kill()
+    await web.backend.kill_node()
 
 
 async def test_idle_edge_with_drained_replica_rarely_wakes_envoy(node: EdgeNode) -> None:
@@ -157,7 +157,7 @@ async def test_idle_edge_with_drained_replica_rarely_wakes_envoy(node: EdgeNode)
     standby = next_loopback_address()
     node.start(FakeLedger(with_alloc(web.state, "web-bbbbbb", "web", standby, 80, "stopping")))
     await node.wait_until_confirmed()
-    await node.wait_until(lambda edge: not edge.busy_ips)
+    await node.wait_until(lambda edge: not edge.draining_ips_with_active_requests)
 
     def count_wake_ups() -> int:
         statuses = Path(f"/proc/{node.envoy.pid}/task").glob("*/status")
@@ -173,7 +173,7 @@ async def test_idle_edge_with_drained_replica_rarely_wakes_envoy(node: EdgeNode)
             break
     else:
         pytest.fail("an idle Envoy keeps waking up")
-    await web.backend.kill()
+    await web.backend.kill_node()
 
 
 async def test_replica_swap_under_load_fails_no_request_and_drains_old_replicas(
@@ -232,9 +232,11 @@ async def test_replica_swap_under_load_fails_no_request_and_drains_old_replicas(
         await node.wait_until_confirmed()
         retired |= {old.name: now() for old in live}
         addresses = {old.address for old in live}
-        await node.wait_until(lambda edge, ips=addresses: not edge.busy_ips & ips)
+        await node.wait_until(
+            lambda edge, ips=addresses: not edge.draining_ips_with_active_requests & ips
+        )
         for old in live:
-            await old.kill()
+            await old.kill_node()
             state = with_alloc(
                 state, old.name, "web", old.address, old.port, "stopped", live=False, routed=False
             )
@@ -245,4 +247,4 @@ async def test_replica_swap_under_load_fails_no_request_and_drains_old_replicas(
     assert set(results) == {200}, results
     assert results[200] > 100, results
     for backend in live:
-        await backend.kill()
+        await backend.kill_node()

@@ -78,14 +78,14 @@ async def test_envoy_upgrade_with_route_changes_fails_no_request(
         async with asyncio.timeout(60):
             while not extra.response_count:
                 await asyncio.sleep(0.01)
-            while envoy.in_sibling_directory(
+            while envoy.create_replacement_in_sibling_directory(
                 PREDECESSOR_SUFFIX
             ).directory.exists():  # until it is drained
                 await asyncio.sleep(0.05)
         for load in (keep_alive, fresh, via_vip):
             await load.wait_for_results(50)
     assert [set(await load.stop()) for load in (keep_alive, fresh, via_vip)] == [{200}] * 3
-    assert node.edge.outdated_reason == ""
+    assert node.edge.envoy_upgrade_blocked_reason == ""
     assert node.edge.last_error == ""
     await node.stop()
     after, node.envoy = envoy.pid, EnvoyProcess(envoy.directory, concurrency=2)
@@ -94,7 +94,7 @@ async def test_envoy_upgrade_with_route_changes_fails_no_request(
     await node.wait_until_confirmed()  # the same version adopts the running Envoy
     assert envoy.pid == after
     for backend in backends:
-        await backend.kill()
+        await backend.kill_node()
 
 
 async def test_draining_envoy_gets_route_updates_after_agent_restart(
@@ -109,7 +109,7 @@ async def test_draining_envoy_gets_route_updates_after_agent_restart(
     client = node.client()
     assert await client.request() == (200, "web-aaaaaa")
     envoy = EnvoyProcess(node.envoy.directory, concurrency=2)
-    predecessor = envoy.in_sibling_directory(PREDECESSOR_SUFFIX)
+    predecessor = envoy.create_replacement_in_sibling_directory(PREDECESSOR_SUFFIX)
     node.start(node.log)
     await wait_until(lambda: predecessor.pid)
     await node.stop()
@@ -127,8 +127,8 @@ async def test_draining_envoy_gets_route_updates_after_agent_restart(
     client.close()
     await wait_until(lambda: not predecessor.directory.exists())
     assert (await node.client().request())[0] == 200
-    await web.backend.kill()
-    await extra.kill()
+    await web.backend.kill_node()
+    await extra.kill_node()
 
 
 async def test_failed_envoy_upgrade_is_reported_and_old_envoy_keeps_serving(
@@ -142,9 +142,9 @@ async def test_failed_envoy_upgrade_is_reported_and_old_envoy_keeps_serving(
     load = LoadGenerator(requests_from(node.client(), keep_alive=False))
     monkeypatch.setattr(envoy_module, "DRAIN_TIME_S", "no number")  # the successor fails to start
     node.start(node.log)
-    await node.wait_until(lambda edge: bool(edge.outdated_reason))
+    await node.wait_until(lambda edge: bool(edge.envoy_upgrade_blocked_reason))
     await load.wait_for_results(50)
     assert set(await load.stop()) == {200}
     assert node.envoy.pid == before
     await node.wait_until_confirmed()
-    await web.backend.kill()
+    await web.backend.kill_node()

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from reconciler.edge.envoy.process import LOG_TAIL_BYTES, MAX_LOG_BYTES, EnvoyError, EnvoyProcess
-from reconciler.edge.envoy.resources import ResourceBuilder
 from reconciler.edge.envoy.xds import AdsServer
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
@@ -27,8 +27,8 @@ from tests.edge.backends import EchoBackend, KeepAliveClient, next_loopback_addr
 from tests.edge.conftest import EnvoyHarness
 
 
-def make_table(backend: EchoBackend) -> EdgeTable:
-    return EdgeTable(
+def make_table(backend: EchoBackend) -> EdgeRoutingTable:
+    return EdgeRoutingTable(
         (UpstreamCluster("web", (UpstreamEndpoint(backend.address, backend.port),)),),
         (),
         (HostRoutes("app.example.com", (PathRoute("/", "web"),)),),
@@ -74,14 +74,14 @@ async def test_envoy_outlives_the_process_that_started_it(
         from pathlib import Path
         from reconciler.edge.envoy.xds import AdsServer
         from reconciler.edge.envoy.process import EnvoyProcess
-        from reconciler.edge.envoy.resources import ResourceBuilder
+        from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
         from reconciler.edge.envoy.listeners import IngressConfig
-        from reconciler.edge.table import EdgeTable
+        from reconciler.edge.routing_table import EdgeRoutingTable
 
         async def main():
             envoy, ads = EnvoyProcess(Path({str(directory)!r})), AdsServer()
-            builder = ResourceBuilder(IngressConfig({fresh_harness.ingress.address!r}, 0))
-            await ads.start(envoy.xds_socket, 1, builder.build(EdgeTable()))
+            builder = XdsResourceBuilder(IngressConfig({fresh_harness.ingress.address!r}, 0))
+            await ads.start(envoy.xds_socket, 1, builder.build(EdgeRoutingTable()))
             await envoy.ensure_running()
             await envoy.wait_until_ready(60)
             print("serving", flush=True)
@@ -127,16 +127,16 @@ async def test_agent_restart_fails_no_request_and_modifies_no_listener(
 
     request_task = asyncio.create_task(load())
     await fresh_harness.ads.stop()
-    while fresh_harness.ads.connected:
+    while fresh_harness.ads.is_envoy_connected:
         await asyncio.sleep(0.01)
     ads, builder = (
         AdsServer(),
-        ResourceBuilder(fresh_harness.ingress, fresh_harness.builder.certificate),
+        XdsResourceBuilder(fresh_harness.ingress, fresh_harness.builder.certificate),
     )
     try:
         await ads.start(fresh_harness.envoy.xds_socket, 7, builder.build(make_table(web)))
-        assert (await ads.publish(7, builder.build(make_table(web)), 20)).acked
-        assert (await ads.publish(8, builder.build(make_table(new)), 20)).acked
+        assert (await ads.publish_xds_resources(7, builder.build(make_table(web)), 20)).acked
+        assert (await ads.publish_xds_resources(8, builder.build(make_table(new)), 20)).acked
         while (200, "new") not in results:
             await asyncio.sleep(0.01)
         stop.set()
@@ -149,8 +149,8 @@ async def test_agent_restart_fails_no_request_and_modifies_no_listener(
     finally:
         stop.set()
         await ads.stop()
-        await web.kill()
-        await new.kill()
+        await web.kill_node()
+        await new.kill_node()
 
 
 async def test_second_ads_server_for_same_envoy_raises_conflict(harness: EnvoyHarness) -> None:
@@ -165,9 +165,9 @@ async def test_long_directory_path_works_and_is_not_on_command_line(
     directory = tmp_path / "node-2" / ("deep" * 30)
     envoy, ads = EnvoyProcess(directory, node="node-2"), AdsServer()
     try:
-        await ads.start(envoy.xds_socket, 1, fresh_harness.builder.build(EdgeTable()))
+        await ads.start(envoy.xds_socket, 1, fresh_harness.builder.build(EdgeRoutingTable()))
         await envoy.ensure_running()
-        assert (await ads.publish(1, {}, 20)).acked
+        assert (await ads.publish_xds_resources(1, {}, 20)).acked
         assert envoy.pid is not None
         assert "node-2" not in command_line(envoy.pid)
         assert (directory.stat().st_mode & 0o777) == 0o700
@@ -197,22 +197,22 @@ async def test_active_requests_are_counted_but_idle_connections_are_not(
     # A draining endpoint gets no new requests, but its active ones still count.
     draining = UpstreamEndpoint(slow.address, slow.port, draining=True)
     await harness.publish(
-        EdgeTable((UpstreamCluster("web", (draining,)),), (), make_table(slow).hosts)
+        EdgeRoutingTable((UpstreamCluster("web", (draining,)),), (), make_table(slow).hosts)
     )
     assert await harness.envoy.count_active_requests_by_endpoint(addresses) == {
         (slow.address, slow.port): 1
     }
     assert (await harness.get("app.example.com")).status_code == 503
-    await slow.kill()
+    await slow.kill_node()
     assert (await request_task)[0] == 503
     assert await harness.envoy.count_active_requests_by_endpoint(addresses) == {}
-    await quick.kill()
+    await quick.kill_node()
 
 
 async def test_open_connection_to_virtual_address_counts_as_request(harness: EnvoyHarness) -> None:
     web, vip = await EchoBackend("web").start(), next_loopback_address()
     address = VirtualAddress(vip, web.port, "web")
-    await harness.publish(EdgeTable(make_table(web).clusters, (address,), ()))
+    await harness.publish(EdgeRoutingTable(make_table(web).clusters, (address,), ()))
     client = KeepAliveClient(vip, web.port, "x")
     assert await client.request() == (200, "web")
     endpoint = web.address, web.port
@@ -222,7 +222,7 @@ async def test_open_connection_to_virtual_address_counts_as_request(harness: Env
     client.close()
     while await harness.envoy.count_active_requests_by_endpoint([endpoint], ["web"]):
         await asyncio.sleep(0.01)
-    await web.kill()
+    await web.kill_node()
 
 
 async def test_oversized_log_is_truncated_and_its_tail_is_saved(

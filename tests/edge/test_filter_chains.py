@@ -3,29 +3,29 @@
 from __future__ import annotations
 
 from reconciler.edge.envoy.listeners import IngressConfig
-from reconciler.edge.envoy.resources import ResourceBuilder
 from reconciler.edge.envoy.xds import LDS, RDS
-from reconciler.edge.table import (
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.routing_table import (
     MAX_DEDICATED_CHAINS,
-    EdgeTable,
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
-    assign_sites_to_filter_chains,
-    find_default_certificate_site,
+    assign_certificates_to_filter_chains,
+    find_default_certificate,
 )
-from reconciler.ledger.host_certificates import TlsSite
+from reconciler.ledger.certificate_cache import CertificateWithHosts
 from reconciler.pki.certificates import create_ca, issue_tls_identity
 from reconciler.pki.pem import HostCertificate
 
 
-def make_site(name: str, *names: str, hosts: tuple[str, ...] = ()) -> TlsSite:
-    return TlsSite(name, hosts or names, HostCertificate(b"", b"", names, 0, 0))
+def make_site(name: str, *names: str, hosts: tuple[str, ...] = ()) -> CertificateWithHosts:
+    return CertificateWithHosts(name, hosts or names, HostCertificate(b"", b"", names, 0, 0))
 
 
 def test_few_certificates_get_dedicated_chains() -> None:
     few = [make_site(f"s{n}", f"s{n}.example.com") for n in range(MAX_DEDICATED_CHAINS)]
-    assert assign_sites_to_filter_chains(few) == tuple(
+    assert assign_certificates_to_filter_chains(few) == tuple(
         ((f"site:s{n}",), (f"s{n}.example.com",)) for n in range(MAX_DEDICATED_CHAINS)
     )
 
@@ -33,8 +33,8 @@ def test_few_certificates_get_dedicated_chains() -> None:
 def test_many_certificates_share_chains_and_adding_one_changes_one_chain() -> None:
     many = [make_site(f"s{n}", f"s{n}.example.com") for n in range(1000)]
     before, after = (
-        assign_sites_to_filter_chains(many),
-        assign_sites_to_filter_chains([*many, make_site("new", "new.example.com")]),
+        assign_certificates_to_filter_chains(many),
+        assign_certificates_to_filter_chains([*many, make_site("new", "new.example.com")]),
     )
     assert len(before) == MAX_DEDICATED_CHAINS
     assert len(set(before) - set(after)) == 1
@@ -52,7 +52,7 @@ def test_overlapping_certificates_never_share_a_chain() -> None:
     wildcard = make_site("every", "*.example.com", hosts=("a.example.com",))
     wildcard_chains = [
         names
-        for names, _ in assign_sites_to_filter_chains([*many, wildcard])
+        for names, _ in assign_certificates_to_filter_chains([*many, wildcard])
         if "site:every" in names
     ]
     assert wildcard_chains == [("site:every",)]
@@ -60,8 +60,8 @@ def test_overlapping_certificates_never_share_a_chain() -> None:
 
 def test_certificate_for_catch_all_host_is_the_default() -> None:
     any_host = make_site("any", "x.example.com", hosts=("*",))
-    assert assign_sites_to_filter_chains([any_host]) == ()
-    assert (find_default_certificate_site([any_host]), find_default_certificate_site([])) == (
+    assert assign_certificates_to_filter_chains([any_host]) == ()
+    assert (find_default_certificate([any_host]), find_default_certificate([])) == (
         any_host,
         None,
     )
@@ -72,11 +72,11 @@ def test_listener_and_routes_stay_small_with_1000_hosts() -> None:
     see docs/benchmarks.md.
     """
     authority = create_ca()
-    builder = ResourceBuilder(
+    builder = XdsResourceBuilder(
         IngressConfig("127.0.0.1", 80, 443), issue_tls_identity(authority, "node-1")
     )
     names = [f"s{n}" for n in range(1000)]
-    table = EdgeTable(
+    table = EdgeRoutingTable(
         tuple(UpstreamCluster(name) for name in names),
         hosts=tuple(HostRoutes(f"{name}.example.com", (PathRoute("/", name),)) for name in names),
         sites=tuple(make_site(name, f"{name}.example.com") for name in names),

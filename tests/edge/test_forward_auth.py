@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest_asyncio
 from msgspec.structs import replace
 
-from reconciler.edge.table import build_edge_table
+from reconciler.edge.routing_table import build_edge_routing_table
 from reconciler.fsm.state import State
 from reconciler.language.forward_auth import MAX_AUTH_HEADERS
 from tests.edge.backends import EchoBackend
@@ -53,7 +53,7 @@ async def sso() -> AsyncIterator[AuthBackend]:
     backend = AuthBackend("sso")
     await backend.start()
     yield backend
-    await backend.kill()
+    await backend.kill_node()
 
 
 async def publish_routes(
@@ -68,7 +68,7 @@ async def publish_routes(
         state = with_live_service(state, service_spec(backend.name), "127.77.0.2")
     for backend in (web, *others):
         state = with_alloc(state, backend.name, backend.name, backend.address, backend.port)
-    assert (await harness.publish(replace(build_edge_table(state), addresses=()))).acked
+    assert (await harness.publish(replace(build_edge_routing_table(state), addresses=()))).acked
 
 
 async def test_denial_reaches_client_unchanged_and_request_never_reaches_service(
@@ -163,7 +163,7 @@ async def test_failing_stopped_or_deleted_authentication_service_gives_503(
 ) -> None:
     await publish_routes(harness, [GUARD], web, sso)
     responses = [await raw_get(harness, "/", HOST, "Cookie: crash")]
-    await sso.kill()
+    await sso.kill_node()
     responses.append(await raw_get(harness, "/", HOST, "Cookie: joe"))
     await publish_routes(harness, [GUARD], web)
     responses.append(await raw_get(harness, "/", HOST, "Cookie: joe"))

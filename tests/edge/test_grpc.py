@@ -8,8 +8,8 @@ import grpc
 import pytest
 import pytest_asyncio
 
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
@@ -51,7 +51,7 @@ async def greeter(harness: EnvoyHarness) -> AsyncIterator[VirtualAddress]:
     port = server.add_insecure_port(f"{ip}:0")
     await server.start()
     address = VirtualAddress(vip, free_port(vip), "greeter")
-    table = EdgeTable(
+    table = EdgeRoutingTable(
         (UpstreamCluster("greeter", (UpstreamEndpoint(ip, port),)),),
         (address,),
         (HostRoutes(HOST, (PathRoute("/", "greeter", protocol="h2c"),)),),

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
@@ -18,8 +18,8 @@ DENY_CLIENT_RULES = Route(host="a", allow=("192.0.2.1",))
 ALLOW_CLIENT_RULES = Route(host="a", allow=("127.0.0.0/8",))
 
 
-def make_table(web: EchoBackend, **hosts: tuple[PathRoute, ...]) -> EdgeTable:
-    return EdgeTable(
+def make_table(web: EchoBackend, **hosts: tuple[PathRoute, ...]) -> EdgeRoutingTable:
+    return EdgeRoutingTable(
         (UpstreamCluster("web", (UpstreamEndpoint(web.address, web.port),)),),
         (),
         tuple(HostRoutes(f"{name}.example.com", paths) for name, paths in hosts.items()),

@@ -8,8 +8,8 @@ import time
 import httpx
 from msgspec.structs import replace
 
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
@@ -34,7 +34,7 @@ async def test_requests_and_connections_wait_for_new_containers(harness: EnvoyHa
     old, new = await EchoBackend("db").start(), await EchoBackend("db").start()
     vip = next_loopback_address()
     address = VirtualAddress(vip, free_port(vip), "db")
-    before = EdgeTable((backend_cluster(old),), (address,), HOSTS)
+    before = EdgeRoutingTable((backend_cluster(old),), (address,), HOSTS)
     # The old container is still finishing its last requests.
     between = replace(
         before,
@@ -52,7 +52,7 @@ async def test_requests_and_connections_wait_for_new_containers(harness: EnvoyHa
             assert (await harness.publish(before)).acked
             assert (await harness.get(HOST)).status_code == 200
             assert (await harness.publish(between)).acked
-            await old.kill()
+            await old.kill_node()
             requests = [
                 asyncio.create_task(
                     web.request(method, url, headers={"host": HOST}, content=b"x" * 1000)
@@ -68,8 +68,8 @@ async def test_requests_and_connections_wait_for_new_containers(harness: EnvoyHa
             assert {item.status_code for item in await asyncio.gather(*requests)} == {200}
             assert b" 200 " in await connected
         finally:
-            await old.kill()
-            await new.kill()
+            await old.kill_node()
+            await new.kill_node()
 
 
 async def _get_status_line(address: VirtualAddress) -> bytes:
@@ -81,7 +81,9 @@ async def _get_status_line(address: VirtualAddress) -> bytes:
 
 
 async def test_held_request_returns_503_after_retries_run_out(harness: EnvoyHarness) -> None:
-    assert (await harness.publish(EdgeTable((UpstreamCluster("db", held=True),), (), HOSTS))).acked
+    assert (
+        await harness.publish(EdgeRoutingTable((UpstreamCluster("db", held=True),), (), HOSTS))
+    ).acked
     started_at = time.monotonic()
     response = await harness.get(HOST)
     assert response.status_code == 503
@@ -95,7 +97,7 @@ async def test_requests_wait_for_standby_when_serving_replica_crashes(
     old, new = await EchoBackend("db").start(), await EchoBackend("db").start()
     standby = UpstreamEndpoint(old.address, old.port, draining=True)
     serving = UpstreamEndpoint(new.address, new.port)
-    table = EdgeTable(
+    table = EdgeRoutingTable(
         (UpstreamCluster("db", tuple(sorted((standby, serving))), held=True),), (), HOSTS
     )
     rolled_back = replace(
@@ -106,11 +108,11 @@ async def test_requests_wait_for_standby_when_serving_replica_crashes(
         for _ in range(20):
             assert (await harness.get(HOST)).status_code == 200
         assert (new.response_count, old.response_count) == (20, 0)
-        await new.kill()
+        await new.kill_node()
         requests = [asyncio.create_task(harness.get(HOST)) for _ in range(20)]
         await assert_still_waiting(harness, *requests)
         assert (await harness.publish(rolled_back)).acked
         assert {item.status_code for item in await asyncio.gather(*requests)} == {200}
     finally:
-        await old.kill()
-        await new.kill()
+        await old.kill_node()
+        await new.kill_node()

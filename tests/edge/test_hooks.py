@@ -13,8 +13,8 @@ import httpx
 import pytest
 
 from reconciler.api.server.app import listen_on_unix_socket
-from reconciler.edge.envoy.resources import ResourceBuilder
-from reconciler.edge.table import EdgeTable, HostRoutes, PathRoute
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.routing_table import EdgeRoutingTable, HostRoutes, PathRoute
 from reconciler.language.spec import Route
 from tests.edge.conftest import EnvoyHarness
 
@@ -57,10 +57,10 @@ def api(tmp_path: Path) -> Iterator[Path]:
 async def test_webhook_is_routed_on_any_host_but_other_api_paths_are_not(
     harness: EnvoyHarness, api: Path
 ) -> None:
-    harness = harness._replace(builder=ResourceBuilder(harness.ingress, api_socket=str(api)))
+    harness = harness._replace(builder=XdsResourceBuilder(harness.ingress, api_socket=str(api)))
     guarded = PathRoute("/", "web", rules=Route(host="guarded.test", allow=("192.0.2.1",)))
     published = await harness.publish(
-        EdgeTable(
+        EdgeRoutingTable(
             hosts=(
                 HostRoutes("app.test", (PathRoute("/", "web"),)),
                 HostRoutes("guarded.test", (guarded,)),

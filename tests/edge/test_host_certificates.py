@@ -13,7 +13,7 @@ import pytest
 from reconciler.edge.envoy.listeners import IngressConfig
 from reconciler.fsm.state import State
 from reconciler.language.spec import Route
-from reconciler.ledger.host_certificates import tls_site_warnings
+from reconciler.ledger.certificate_cache import host_certificate_warnings
 from tests.edge.backends import EchoBackend
 from tests.edge.conftest import new_ingress
 from tests.edge.hosts import FakePublicCa, IssuedCertificate, serial_number
@@ -27,8 +27,8 @@ WILDCARD_HOST = "*.example.org"
 def certificate_warnings(node: EdgeNode, state: State) -> list[str]:
     return [
         text
-        for site in node.certificates.list_tls_sites(state)
-        for text in tls_site_warnings(site, time.time_ns() // 1_000_000)
+        for site in node.certificates.list_certificates_with_hosts(state)
+        for text in host_certificate_warnings(site, time.time_ns() // 1_000_000)
     ]
 
 
@@ -105,7 +105,7 @@ async def test_each_host_serves_its_certificate_and_picks_up_renewals(
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
     assert files
     assert [path for path in files if secret in path.read_bytes()] == []
-    await backend.kill()
+    await backend.kill_node()
 
 
 async def test_http_redirects_to_https_unless_trusted_proxy_received_https(node: EdgeNode) -> None:
@@ -125,7 +125,7 @@ async def test_http_redirects_to_https_unless_trusted_proxy_received_https(node:
         assert (await client.get(url, headers=proxied, timeout=20)).status_code == 200
         assert (await client.get(url, headers={"host": OTHER_HOST}, timeout=20)).status_code == 200
     assert (await node.https_client(APP_HOST, web.root).request()).status == 200
-    await backend.kill()
+    await backend.kill_node()
 
 
 async def test_client_without_sni_gets_cluster_certificate(node: EdgeNode) -> None:
@@ -144,4 +144,4 @@ async def test_client_without_sni_gets_cluster_certificate(node: EdgeNode) -> No
         node.ingress.address, node.ingress.https_port, ssl=tls_context
     )
     writer.close()
-    await backend.kill()
+    await backend.kill_node()

@@ -15,8 +15,8 @@ from xds.type.v3 import typed_struct_pb2  # type: ignore[import-untyped]  # made
 
 from reconciler.edge.envoy import upstreams
 from reconciler.edge.envoy.process import HTTP1_FIXUP_MODULE
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
@@ -240,7 +240,7 @@ async def test_ingress_serves_and_warns_if_envoy_cannot_load_the_module(
         os.kill(pid, signal.SIGKILL)
         await wait_until(lambda: node.envoy.pid not in (None, pid))
         await wait_until(is_served)
-    await web.backend.kill()
+    await web.backend.kill_node()
 
 
 def test_compiled_module_matches_its_source() -> None:
@@ -251,9 +251,9 @@ def test_compiled_module_matches_its_source() -> None:
         assert source.encode() in binary, "run `make envoy-module`"
 
 
-def _table(server: asyncio.Server) -> EdgeTable:
+def _table(server: asyncio.Server) -> EdgeRoutingTable:
     address, port = server.sockets[0].getsockname()
-    return EdgeTable(
+    return EdgeRoutingTable(
         (UpstreamCluster("a", (UpstreamEndpoint(address, port),)),),
         (),
         (HostRoutes("a.test", (PathRoute("/", "a"),)),),

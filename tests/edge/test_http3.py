@@ -99,7 +99,7 @@ async def test_http3_is_advertised_and_serves_same_certificate(node: EdgeNode) -
     assert f'alt-svc: h3=":{node.ingress.https_port}"; ma=3600' in output
     assert "alt-svc" not in await curl(node, "-I", f"http://{HOST}:{node.ingress.http_port}/")
     for item in live:
-        await item.kill()
+        await item.kill_node()
 
 
 async def test_max_body_counts_a_body_without_a_length_over_http2_and_http3(node: EdgeNode) -> None:
@@ -129,7 +129,7 @@ async def test_max_body_counts_a_body_without_a_length_over_http2_and_http3(node
             )
             assert (await client.communicate(b"a" * size))[0] == b"2 %d" % status
     for backend in live:
-        await backend.kill()
+        await backend.kill_node()
 
 
 async def test_http3_early_data_is_disabled(node: EdgeNode) -> None:
@@ -150,7 +150,7 @@ async def test_http3_early_data_is_disabled(node: EdgeNode) -> None:
     assert tickets, "he may come again by what he got"
     assert not any(item.max_early_data_size for item in tickets)
     for item in live:
-        await item.kill()
+        await item.kill_node()
 
 
 async def curl(node: EdgeNode, *args: str) -> str:
@@ -239,9 +239,11 @@ async def test_replica_swap_under_load_fails_no_request_of_any_protocol(node: Ed
             node.log.write(with_replicas(with_replicas(node.log.state, new), live, "stopping"))
             await node.wait_until_confirmed()
             ips = {old.address for old in live}
-            await node.wait_until(lambda edge, ips=ips: not edge.busy_ips & ips)
+            await node.wait_until(
+                lambda edge, ips=ips: not edge.draining_ips_with_active_requests & ips
+            )
             for old in live:
-                await old.kill()
+                await old.kill_node()
             node.log.write(with_replicas(node.log.state, live, "stopped", routed=False))
             await node.wait_until_confirmed()
             live = new
@@ -250,7 +252,7 @@ async def test_replica_swap_under_load_fails_no_request_of_any_protocol(node: Ed
         results = [set(await load.stop()) for load in loads]
     assert results == [{"200/1.1"}, {"200/2"}, {200}, {101}]
     for item in live:
-        await item.kill()
+        await item.kill_node()
 
 
 async def test_http3_request_survives_envoy_upgrade_and_successor_serves_http3(
@@ -273,4 +275,4 @@ async def test_http3_request_survives_envoy_upgrade_and_successor_serves_http3(
     async with http3_client(node) as h3_client:
         assert (await h3_client.request(HOST)).status == 200
     for item in live:
-        await item.kill()
+        await item.kill_node()

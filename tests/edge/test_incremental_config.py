@@ -8,9 +8,13 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.edge.controller import IncrementalEdgeConfig
-from reconciler.edge.table import allocation_endpoint, build_dns_zone, build_edge_table
-from reconciler.fsm.records import Allocation
+from reconciler.edge.routing_table import (
+    allocation_endpoint,
+    build_dns_zone,
+    build_edge_routing_table,
+)
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Allocation
 from tests.edge.states import service_spec, with_live_service
 
 STATUSES = ("pending", "starting", "running", "healthy", "stopping", "stopped", "failed", "lost")
@@ -78,7 +82,7 @@ def test_incremental_updates_match_full_rebuild(seed: int) -> None:
         state = _random_change(rng, state, number)
         if rng.random() < 0.7:  # a slow edge skips states
             config.update(state)
-            assert config.table == build_edge_table(state)
+            assert config.table == build_edge_routing_table(state)
             assert config.zone == build_dns_zone(state)
 
 

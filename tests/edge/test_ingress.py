@@ -7,8 +7,8 @@ import socket
 import ssl
 
 from reconciler.edge.envoy.upstreams import UPSTREAM_IDLE_TIMEOUT
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
@@ -28,15 +28,17 @@ def backend_cluster(*backends: EchoBackend) -> UpstreamCluster:
     return UpstreamCluster(backends[0].name, endpoints)
 
 
-def single_backend_table(backend: EchoBackend, *paths: PathRoute) -> EdgeTable:
+def single_backend_table(backend: EchoBackend, *paths: PathRoute) -> EdgeRoutingTable:
     routes = paths or (PathRoute("/", backend.name),)
-    return EdgeTable((backend_cluster(backend),), (), (HostRoutes("app.example.com", routes),))
+    return EdgeRoutingTable(
+        (backend_cluster(backend),), (), (HostRoutes("app.example.com", routes),)
+    )
 
 
 async def test_most_specific_host_and_longest_path_win(
     harness: EnvoyHarness, web: EchoBackend, api: EchoBackend
 ) -> None:
-    table = EdgeTable(
+    table = EdgeRoutingTable(
         (backend_cluster(api), backend_cluster(web)),
         (),
         (
@@ -66,7 +68,7 @@ async def test_missing_route_returns_404_and_no_healthy_endpoint_returns_503(
 ) -> None:
     paths = (PathRoute("/down", "down"), PathRoute("/drains", "drains"), PathRoute("/web", "web"))
     draining = UpstreamCluster("drains", (UpstreamEndpoint(web.address, web.port, draining=True),))
-    table = EdgeTable(
+    table = EdgeRoutingTable(
         (UpstreamCluster("down"), draining, backend_cluster(web)),
         (),
         (HostRoutes("app.example.com", paths),),
@@ -84,8 +86,10 @@ async def test_health_path_is_answered_by_node_for_any_host(
 ) -> None:
     """Load balancers probe by IP address."""
     check = "/.well-known/mill/health"
-    catch_all = EdgeTable((backend_cluster(web),), (), (HostRoutes("*", (PathRoute("/", "web"),)),))
-    for table in (EdgeTable(), single_backend_table(web, PathRoute("/", "web")), catch_all):
+    catch_all = EdgeRoutingTable(
+        (backend_cluster(web),), (), (HostRoutes("*", (PathRoute("/", "web"),)),)
+    )
+    for table in (EdgeRoutingTable(), single_backend_table(web, PathRoute("/", "web")), catch_all):
         assert (await harness.publish(table)).acked
         for host in (harness.ingress.address, "app.example.com"):
             response = await harness.get(host, check)
@@ -181,10 +185,10 @@ async def test_virtual_address_proxies_tcp_to_its_service(
 ) -> None:
     vip = next_loopback_address()
     port = free_port(vip)
-    table = EdgeTable((backend_cluster(web),), (VirtualAddress(vip, port, "web"),), ())
+    table = EdgeRoutingTable((backend_cluster(web),), (VirtualAddress(vip, port, "web"),), ())
     assert (await harness.publish(table)).acked
     assert await KeepAliveClient(vip, port, "any.thing").request() == (200, "web")
-    assert (await harness.publish(EdgeTable())).acked
+    assert (await harness.publish(EdgeRoutingTable())).acked
     refused = False
     async with asyncio.timeout(60):
         while not refused:
@@ -206,7 +210,9 @@ async def test_rejected_listener_is_reported_and_retried_while_others_serve(
         foreign.listen()
         address, port = foreign.getsockname()
         good = VirtualAddress(next_loopback_address(), port, "web")
-        table = EdgeTable((backend_cluster(web),), (VirtualAddress(address, port, "web"), good), ())
+        table = EdgeRoutingTable(
+            (backend_cluster(web),), (VirtualAddress(address, port, "web"), good), ()
+        )
         refused = await harness.publish(table)
         assert not refused.acked
         assert f"{address}:{port}" in refused.error
@@ -219,7 +225,7 @@ async def test_rejected_listener_is_reported_and_retried_while_others_serve(
 async def test_dead_endpoint_fails_no_request(harness: EnvoyHarness, web: EchoBackend) -> None:
     twin = await EchoBackend("web").start()
     await harness.publish(
-        EdgeTable(
+        EdgeRoutingTable(
             (backend_cluster(web, twin),),
             (),
             (HostRoutes("app.example.com", (PathRoute("/", "web"),)),),
@@ -227,7 +233,7 @@ async def test_dead_endpoint_fails_no_request(harness: EnvoyHarness, web: EchoBa
     )
     client = KeepAliveClient(harness.ingress.address, harness.ingress.http_port, "app.example.com")
     assert await client.request() == (200, "web")
-    await twin.kill()
+    await twin.kill_node()
     results = [await client.request("POST" if n % 2 else "GET") for n in range(100)]
     assert set(results) == {(200, "web")}
 
@@ -288,7 +294,7 @@ async def test_service_that_pauses_reading_receives_complete_upload(harness: Env
     server = await asyncio.start_server(read_after_pause, next_loopback_address(), 0)
     ip, port = server.sockets[0].getsockname()
     vip = VirtualAddress(next_loopback_address(), port, "web")
-    table = EdgeTable(
+    table = EdgeRoutingTable(
         (UpstreamCluster("web", (UpstreamEndpoint(ip, port),)),),
         (vip,),
         (HostRoutes(HOST, (PathRoute("/", "web"),)),),

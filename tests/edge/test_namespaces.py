@@ -17,15 +17,15 @@ import pytest_asyncio
 
 from reconciler.edge.envoy.listeners import IngressConfig
 from reconciler.edge.envoy.process import EnvoyProcess
-from reconciler.edge.envoy.raw_ports import (
+from reconciler.edge.envoy.tcp_udp_ports import (
     MonitoredPeer,
     PeerReachabilityMonitor,
     TcpConnectionCounter,
 )
-from reconciler.edge.envoy.resources import ResourceBuilder
 from reconciler.edge.envoy.xds import AdsServer
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
@@ -41,7 +41,7 @@ from tests.support.wait import wait_until
 pytestmark = pytest.mark.containers
 
 VIP = VirtualAddress("10.97.0.1", 80, "web")
-TABLE = EdgeTable(
+TABLE = EdgeRoutingTable(
     (UpstreamCluster("web", (UpstreamEndpoint("10.77.1.2", 8000),)),),
     (VIP,),
     (HostRoutes("app.example.com", (PathRoute("/", "web"),)),),
@@ -154,7 +154,7 @@ class NamespacedEnvoy:
 
     def __init__(self, directory: Path, net: NamespacePair, ingress: IngressConfig) -> None:
         self.ads, self.envoy = AdsServer(), EnvoyProcess(directory, net.node_path, concurrency=3)
-        self.builder, self.ingress = ResourceBuilder(ingress), ingress
+        self.builder, self.ingress = XdsResourceBuilder(ingress), ingress
 
     async def start(self) -> None:
         resources = self.builder.build(TABLE)
@@ -179,7 +179,9 @@ async def namespaced_envoy(tmp_path: Path, net: NamespacePair) -> AsyncIterator[
     )
     try:
         await instance.start()
-        assert (await instance.ads.publish(1, instance.builder.build(TABLE), 30)).acked
+        assert (
+            await instance.ads.publish_xds_resources(1, instance.builder.build(TABLE), 30)
+        ).acked
         yield instance
     finally:
         await instance.stop()
@@ -237,7 +239,9 @@ async def test_second_envoy_cannot_share_ingress_port(
     other = NamespacedEnvoy(tmp_path / "other", net, namespaced_envoy.ingress)
     try:
         await other.start()
-        rejected = await other.ads.publish(1, other.builder.build(EdgeTable()), 30)
+        rejected = await other.ads.publish_xds_resources(
+            1, other.builder.build(EdgeRoutingTable()), 30
+        )
         assert not rejected.acked
         assert "Address already in use" in rejected.error
     finally:
@@ -254,13 +258,17 @@ async def test_recreated_namespace_gets_new_envoy_that_serves_traffic(
     assert await namespaced_envoy.envoy.ensure_running() is True
     assert namespaced_envoy.envoy.pid != before
     await namespaced_envoy.envoy.wait_until_ready(30)
-    assert (await namespaced_envoy.ads.publish(2, namespaced_envoy.builder.build(TABLE), 30)).acked
+    assert (
+        await namespaced_envoy.ads.publish_xds_resources(
+            2, namespaced_envoy.builder.build(TABLE), 30
+        )
+    ).acked
     assert await first_non_503_response(namespaced_envoy.client()) == (200, "in the container")
 
 
 @contextlib.asynccontextmanager
 async def monitor_container(
-    instance: NamespacedEnvoy, net: NamespacePair, table: EdgeTable
+    instance: NamespacedEnvoy, net: NamespacePair, table: EdgeRoutingTable
 ) -> AsyncIterator[set[str]]:
     """Monitor the container as if it were a node. Add its address to the yielded set to mark it
     down.
@@ -270,7 +278,7 @@ async def monitor_container(
 
     def on_change(unresponsive: frozenset[str]) -> None:
         resources = instance.builder.build(exclude_endpoints_in_networks(table, unresponsive))
-        publishing.add(asyncio.create_task(instance.ads.publish(9, resources)))
+        publishing.add(asyncio.create_task(instance.ads.publish_xds_resources(9, resources)))
 
     monitor = PeerReachabilityMonitor(
         net.node_path,
@@ -280,7 +288,7 @@ async def monitor_container(
         on_change,
     )
     watching = asyncio.create_task(
-        monitor.watch(
+        monitor.ping_peers_until_cancelled(
             lambda: [MonitoredPeer("10.77.1.2", "10.77.1.2/32", down="10.77.1.2" in down)]
         )
     )
@@ -324,7 +332,7 @@ async def test_node_without_connections_repeats_only_unanswered_pings(net: Names
             None,
             lambda: counter.count_established() > 0,
         )
-        watching = asyncio.create_task(monitor.watch(lambda: peers))
+        watching = asyncio.create_task(monitor.ping_peers_until_cancelled(lambda: peers))
         try:
             await wait_until(lambda: pings[failing])
             run_ip("-n", net.node, "address", "del", failing, "dev", "lo")
@@ -360,7 +368,7 @@ async def test_endpoint_on_unreachable_machine_soon_stops_getting_traffic(
         *net.python_command(net.node, SERVER_SCRIPT, "10.77.1.1", "survivor")
     )
     try:
-        both = EdgeTable(
+        both = EdgeRoutingTable(
             (
                 UpstreamCluster(
                     "web",
@@ -371,7 +379,9 @@ async def test_endpoint_on_unreachable_machine_soon_stops_getting_traffic(
             TABLE.hosts,
         )
         assert (
-            await namespaced_envoy.ads.publish(2, namespaced_envoy.builder.build(both), 30)
+            await namespaced_envoy.ads.publish_xds_resources(
+                2, namespaced_envoy.builder.build(both), 30
+            )
         ).acked
         clients = [namespaced_envoy.client() for _ in range(8)]
         names: set[str] = set()

@@ -13,13 +13,13 @@ import pytest
 import pytest_asyncio
 
 from reconciler.edge.envoy import process as envoy_module
-from reconciler.edge.envoy import raw_ports as open_ports
 from reconciler.edge.envoy import supervisor
+from reconciler.edge.envoy import tcp_udp_ports as open_ports
 from reconciler.edge.envoy.listeners import IngressConfig
 from reconciler.edge.envoy.process import PREDECESSOR_SUFFIX, EnvoyProcess
-from reconciler.fsm.records import AllocStatus
 from reconciler.fsm.state import State
-from reconciler.language.spec import Listen, ListenProtocol
+from reconciler.fsm.state_records import AllocStatus
+from reconciler.language.spec import ListenPortSpec, ListenProtocol
 from tests.edge.backends import free_port, next_loopback_address
 from tests.edge.conftest import new_ingress
 from tests.edge.nodes import EdgeNode
@@ -49,7 +49,8 @@ class RawPortService(NamedTuple):
         db_spec = msgspec.structs.replace(
             service_spec("db", self.server.endpoint.port),
             listens=tuple(
-                Listen(protocol=self.protocol, port=port) for port in (self.port, *extra_ports)
+                ListenPortSpec(protocol=self.protocol, port=port)
+                for port in (self.port, *extra_ports)
             ),
         )
         vip = before.services["db"].vip if before.services else next_loopback_address()
@@ -178,7 +179,7 @@ async def test_envoy_upgrade_takes_over_raw_ports_and_keeps_connections(
     state = db.state()
     (db_spec,) = state.specs.values()
     db_spec = msgspec.structs.replace(
-        db_spec, listens=(*db_spec.listens, Listen(protocol="udp", port=udp))
+        db_spec, listens=(*db_spec.listens, ListenPortSpec(protocol="udp", port=udp))
     )
     node.start(FakeLedger(with_live_service(state, db_spec, state.services["db"].vip)))
     await node.wait_until_confirmed()
@@ -191,7 +192,7 @@ async def test_envoy_upgrade_takes_over_raw_ports_and_keeps_connections(
     node.start(node.log)
     running = EnvoyProcess(directory)
     await wait_until(lambda: running.pid not in (None, before))
-    assert node.edge.outdated_reason == ""
+    assert node.edge.envoy_upgrade_blocked_reason == ""
     assert await exchange(*client, b"y") == b"db:y"
     fresh = await asyncio.open_connection(node.ingress.address, db.port)
     assert await exchange(*fresh, b"z") == b"db:z"
@@ -199,5 +200,9 @@ async def test_envoy_upgrade_takes_over_raw_ports_and_keeps_connections(
     for _, writer in (client, fresh):
         writer.close()
     await wait_until(
-        lambda: not running.in_sibling_directory(PREDECESSOR_SUFFIX).directory.exists()
+        lambda: (
+            not running.create_replacement_in_sibling_directory(
+                PREDECESSOR_SUFFIX
+            ).directory.exists()
+        )
     )

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from reconciler.fsm.records import Preview, PreviewSettings
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Preview, PreviewSettings
 from reconciler.language.spec import Route
 from tests.edge.backends import EchoBackend
 from tests.edge.nodes import HOST, EdgeNode

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reconciler.edge.table import private_network_members
+from reconciler.edge.routing_table import private_network_members
 from tests.fsm import test_tasks as tasks
 from tests.fsm.machine import make_cluster, make_service
 

@@ -11,7 +11,12 @@ from typing import cast
 
 import pytest
 
-from reconciler.edge.table import EdgeTable, PublishedTcpUdpPort, UpstreamCluster, UpstreamEndpoint
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
+    PublishedTcpUdpPort,
+    UpstreamCluster,
+    UpstreamEndpoint,
+)
 from tests.edge.backends import free_port, next_loopback_address
 from tests.edge.conftest import EnvoyHarness
 
@@ -63,13 +68,13 @@ class NamedEchoServer:
             transport.close()
 
 
-def make_table(port: PublishedTcpUdpPort, *servers: NamedEchoServer) -> EdgeTable:
+def make_table(port: PublishedTcpUdpPort, *servers: NamedEchoServer) -> EdgeRoutingTable:
     """Build a table with one service per server. The services' main port is unused."""
     clusters = (
         UpstreamCluster(server.name, (UpstreamEndpoint(server.endpoint.ip, 1),))
         for server in servers
     )
-    return EdgeTable(clusters=tuple(clusters), ports=(port,))
+    return EdgeRoutingTable(clusters=tuple(clusters), ports=(port,))
 
 
 async def exchange(
@@ -132,7 +137,7 @@ async def test_connection_waits_while_service_switches_containers(harness: Envoy
     async with NamedEchoServer("db").serve_tcp() as db:
         for proxy in ("", "v1"):
             port = PublishedTcpUdpPort("tcp", number, "db", db.endpoint.port, proxy)
-            held = EdgeTable(clusters=(UpstreamCluster("db", held=True),), ports=(port,))
+            held = EdgeRoutingTable(clusters=(UpstreamCluster("db", held=True),), ports=(port,))
             assert (await harness.publish(held)).error == ""
             reader, writer = await asyncio.open_connection(harness.ingress.address, number)
             writer.write(b"HELO")
@@ -179,7 +184,7 @@ async def test_raw_ports_are_reachable_on_virtual_address(harness: EnvoyHarness)
                 "udp", free_port(harness.ingress.address), "names", dns.endpoint.port, vip=vip
             ),
         )
-        assert (await harness.publish(EdgeTable(clusters=clusters, ports=ports))).error == ""
+        assert (await harness.publish(EdgeRoutingTable(clusters=clusters, ports=ports))).error == ""
         connection = await asyncio.open_connection(vip, ssh.endpoint.port)
         assert await exchange(*connection, b"x") == b"ssh:x"
         connection[1].close()

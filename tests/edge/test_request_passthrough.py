@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
@@ -18,13 +18,13 @@ from tests.edge.raw import raw_get, read_response, send_raw
 HOST = "app.example.com"
 
 
-def make_table(*pairs: tuple[EchoBackend, PathRoute]) -> EdgeTable:
+def make_table(*pairs: tuple[EchoBackend, PathRoute]) -> EdgeRoutingTable:
     backends = {backend.name: backend for backend, _ in pairs}
     clusters = tuple(
         UpstreamCluster(name, (UpstreamEndpoint(backends[name].address, backends[name].port),))
         for name in sorted(backends)
     )
-    return EdgeTable(clusters, (), (HostRoutes(HOST, tuple(route for _, route in pairs)),))
+    return EdgeRoutingTable(clusters, (), (HostRoutes(HOST, tuple(route for _, route in pairs)),))
 
 
 async def test_path_is_forwarded_unchanged(harness: EnvoyHarness, web: EchoBackend) -> None:
@@ -167,10 +167,10 @@ async def test_request_without_host_gets_health_response_or_catch_all_route(
 ) -> None:
     """HAProxy's `option httpchk` sends this request by default."""
     check = b"OPTIONS / HTTP/1.0\r\n\r\n"
-    assert (await harness.publish(EdgeTable())).acked
+    assert (await harness.publish(EdgeRoutingTable())).acked
     assert (await send_raw(harness, check)).status == 200
     routes = (HostRoutes("*", (PathRoute("/", "web"),)),)
-    catch_all = EdgeTable(make_table((web, PathRoute("/", "web"))).clusters, (), routes)
+    catch_all = EdgeRoutingTable(make_table((web, PathRoute("/", "web"))).clusters, (), routes)
     assert (await harness.publish(catch_all)).acked
     assert (await send_raw(harness, check)).echoed["method"] == "OPTIONS"
 

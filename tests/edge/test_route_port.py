@@ -5,11 +5,11 @@ from __future__ import annotations
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 
 from reconciler.edge.envoy.listeners import IngressConfig
-from reconciler.edge.envoy.resources import ResourceBuilder
 from reconciler.edge.envoy.xds import EDS, RDS
-from reconciler.edge.table import build_edge_table
-from reconciler.fsm.records import AllocStatus
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.routing_table import build_edge_routing_table
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import AllocStatus
 from reconciler.language.spec import Route
 from tests.edge.backends import EchoBackend, next_loopback_address
 from tests.edge.nodes import HOST, EdgeNode
@@ -31,14 +31,14 @@ async def test_route_sends_requests_to_its_own_port(node: EdgeNode) -> None:
             await node.wait_until_confirmed()
             assert (await node.client().request())[0] == status
     finally:
-        await console.kill()
+        await console.kill_node()
 
 
 def test_each_route_port_has_a_cluster_that_outlives_the_route_during_a_drain() -> None:
     def endpoint_ports(*routes: Route, status: AllocStatus = "healthy") -> dict[str, int]:
         state = with_live_service(State(), service_spec("web", 80, *routes), "10.97.0.1")
         state = with_alloc(state, "web-aaaaaa", "web", "10.77.1.2", 80, status)
-        resources = builder.build(build_edge_table(state))
+        resources = builder.build(build_edge_routing_table(state))
         (route_config,) = resources[RDS].values()
         assert (b"web/http/9001" in route_config[1].value) == bool(routes)
         return {
@@ -49,7 +49,7 @@ def test_each_route_port_has_a_cluster_that_outlives_the_route_during_a_drain() 
             for name, packed in resources[EDS].items()
         }
 
-    builder = ResourceBuilder(IngressConfig(address="127.0.0.1", http_port=8080, https_port=0))
+    builder = XdsResourceBuilder(IngressConfig(address="127.0.0.1", http_port=8080, https_port=0))
     expected = {"web": 80, "web/http": 80, "web/http/9001": 9001}
     assert endpoint_ports(Route(host="a.test"), Route(host="b.test", port=9001)) == expected
     assert endpoint_ports(status="stopping") == expected

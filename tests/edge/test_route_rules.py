@@ -7,8 +7,8 @@ from pathlib import Path
 
 import httpx
 
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
@@ -22,10 +22,12 @@ from tests.edge.raw import RawResponse, raw_get, read_response, send_raw
 HOST = "app.example.com"
 
 
-def make_table(backends: list[EchoBackend], *routes: Route, websocket: bool = False) -> EdgeTable:
+def make_table(
+    backends: list[EchoBackend], *routes: Route, websocket: bool = False
+) -> EdgeRoutingTable:
     """Build a table that sends these routes to one service with these backends."""
     endpoints = tuple(sorted(UpstreamEndpoint(item.address, item.port) for item in backends))
-    return EdgeTable(
+    return EdgeRoutingTable(
         (UpstreamCluster("web", endpoints),),
         (),
         (
@@ -266,7 +268,7 @@ async def test_unresponsive_service_times_out_with_504(harness: EnvoyHarness) ->
         assert (await harness.publish(make_table([silent], Route(host=HOST, timeout_ms=200)))).acked
         assert (await raw_get(harness, "/", HOST)).status == 504
     finally:
-        await silent.kill()
+        await silent.kill_node()
 
 
 async def test_traffic_split_sends_stable_share_of_clients_to_other_service(
@@ -280,7 +282,7 @@ async def test_traffic_split_sends_stable_share_of_clients_to_other_service(
     split = HostRoutes(HOST, (PathRoute("/", "web", split=(("new", 30),)),))
     try:
         async with start_envoy_harness(tmp_path, new_ingress(("127.0.0.0/8",))) as harness:
-            assert (await harness.publish(EdgeTable(clusters, (), (split,)))).acked
+            assert (await harness.publish(EdgeRoutingTable(clusters, (), (split,)))).acked
             first_round, second_round = [
                 [
                     (
@@ -293,7 +295,7 @@ async def test_traffic_split_sends_stable_share_of_clients_to_other_service(
         assert first_round == second_round
         assert 30 < first_round.count("new") < 90
     finally:
-        await new.kill()
+        await new.kill_node()
 
 
 async def test_maintenance_and_error_pages_are_served_with_503(
@@ -311,7 +313,7 @@ async def test_maintenance_and_error_pages_are_served_with_503(
     assert down.headers["content-type"] == "text/html; charset=utf-8"
     assert (down.headers["cache-control"], down.headers["retry-after"]) == ("no-store", "300")
     assert (await raw_get(harness, "/headers/1", HOST)).echoed["name"] == "web"
-    no_endpoints = EdgeTable((UpstreamCluster("web"),), (), routes.hosts)
+    no_endpoints = EdgeRoutingTable((UpstreamCluster("web"),), (), routes.hosts)
     assert (await harness.publish(no_endpoints)).acked
     failed = await raw_get(harness, "/", HOST)
     assert (failed.status, failed.body) == (503, b"Come again")
@@ -336,7 +338,7 @@ async def test_sticky_session_keeps_container_until_it_is_removed(harness: Envoy
         assert "mill-web=" in moved.headers["set-cookie"]
     finally:
         for item in backends:
-            await item.kill()
+            await item.kill_node()
 
 
 async def test_allow_rule_uses_forwarded_address_only_from_trusted_proxy(

@@ -7,8 +7,8 @@ import socket
 from contextlib import ExitStack
 from pathlib import Path
 
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
@@ -57,7 +57,7 @@ async def test_slow_clients_use_little_memory_and_do_not_block_others(
         each_kb = (_memory_kb(fresh_harness) - before_kb) / UNREAD_RESPONSE_COUNT
     assert each_kb < 500  # 1,250 with Envoy's default buffer size
     download.close()
-    await web.kill()
+    await web.kill_node()
 
 
 async def test_unresponsive_service_does_not_block_other_services(harness: EnvoyHarness) -> None:
@@ -84,16 +84,16 @@ async def test_unresponsive_service_does_not_block_other_services(harness: Envoy
             await _active_request_count(harness) == CONNECTION_COUNT
         )  # they wait as long as the service takes
     stalled.close()
-    await web.kill()
+    await web.kill_node()
 
 
-def _table(web: EchoBackend, other: asyncio.Server) -> EdgeTable:
+def _table(web: EchoBackend, other: asyncio.Server) -> EdgeRoutingTable:
     address, port = other.sockets[0].getsockname()
     clusters = (
         UpstreamCluster("other", (UpstreamEndpoint(address, port),)),
         UpstreamCluster("web", (UpstreamEndpoint(web.address, web.port),)),
     )
-    return EdgeTable(
+    return EdgeRoutingTable(
         clusters, (), (HostRoutes("a.test", (PathRoute("/large", "other"), PathRoute("/", "web"))),)
     )
 

@@ -7,20 +7,20 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reconciler.edge.dns import messages as dns
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.dns import control_messages as dns
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
     UpstreamEndpoint,
     VirtualAddress,
     build_dns_zone,
-    build_edge_table,
+    build_edge_routing_table,
 )
-from reconciler.fsm.records import AllocStatus
 from reconciler.fsm.state import State
-from reconciler.language.spec import Route, TrafficShare
+from reconciler.fsm.state_records import AllocStatus
+from reconciler.language.spec import Route, TrafficSplitShare
 from tests.edge.states import (
     service_spec,
     with_alloc,
@@ -39,7 +39,7 @@ def web_state() -> State:
 
 
 def test_live_healthy_allocation_is_an_endpoint() -> None:
-    table = build_edge_table(web_state())
+    table = build_edge_routing_table(web_state())
     assert table.clusters == (
         UpstreamCluster("web", (UpstreamEndpoint("10.77.1.2", 80, alloc="web-aaaaaa"),)),
     )
@@ -48,30 +48,30 @@ def test_live_healthy_allocation_is_an_endpoint() -> None:
 
 
 def test_traffic_split_includes_only_live_services_with_a_port() -> None:
-    shares = tuple(TrafficShare(name, 10) for name in ("new", "soon", "worker"))
+    shares = tuple(TrafficSplitShare(name, 10) for name in ("new", "soon", "worker"))
     state = with_live_service(
         web_state(), service_spec("web", 80, Route(host="a", split=shares)), "10.97.0.1"
     )
     state = with_live_service(state, service_spec("worker", None), "10.97.0.2")
     state = with_pending_service(state, service_spec("soon"), "10.97.0.3", "d1")
-    assert build_edge_table(state).hosts[0].paths[0].split == ()
+    assert build_edge_routing_table(state).hosts[0].paths[0].split == ()
     state = with_live_service(state, service_spec("new"), "10.97.0.4")
-    assert build_edge_table(state).hosts[0].paths[0].split == (("new", 10),)
+    assert build_edge_routing_table(state).hosts[0].paths[0].split == (("new", 10),)
 
 
 def test_allocation_of_uncommitted_deploy_gets_no_traffic() -> None:
     state = with_alloc(
         web_state(), "web-bbbbbb", "web", "10.77.2.2", live=False, routed=False, deploy="d-9"
     )
-    assert build_edge_table(state) == build_edge_table(web_state())
+    assert build_edge_routing_table(state) == build_edge_routing_table(web_state())
 
 
 def test_unhealthy_allocation_is_removed_but_route_stays() -> None:
     for status in ("pending", "pulling", "starting", "running", "failed", "lost", "stopped"):
         state = with_alloc(web_state(), "web-aaaaaa", "web", "10.77.1.2", status=status)
-        table = build_edge_table(state)
+        table = build_edge_routing_table(state)
         assert table.clusters == (UpstreamCluster("web"),)
-        assert table.hosts == build_edge_table(web_state()).hosts
+        assert table.hosts == build_edge_routing_table(web_state()).hosts
 
 
 def test_stopping_allocation_drains_only_if_it_was_routed() -> None:
@@ -80,7 +80,7 @@ def test_stopping_allocation_drains_only_if_it_was_routed() -> None:
         state, "web-bbbbbb", "web", "10.77.1.3", status="stopping", live=False, routed=False
     )
     state = with_alloc(state, "web-cccccc", "web", "10.77.1.4")
-    assert build_edge_table(state).clusters == (
+    assert build_edge_routing_table(state).clusters == (
         UpstreamCluster(
             "web",
             (
@@ -96,7 +96,7 @@ def test_new_service_gets_address_before_commit_and_routes_after() -> None:
     state = with_alloc(
         state, "web-aaaaaa", "web", "10.77.1.2", live=False, routed=True, deploy="d-5"
     )
-    table = build_edge_table(state)
+    table = build_edge_routing_table(state)
     assert table.clusters == (
         UpstreamCluster("web", (UpstreamEndpoint("10.77.1.2", 80, alloc="web-aaaaaa"),)),
     )
@@ -109,12 +109,12 @@ def test_new_service_ignores_allocations_of_another_deploy() -> None:
     state = with_alloc(
         state, "web-aaaaaa", "web", "10.77.1.2", live=False, routed=True, deploy="d-4"
     )
-    assert build_edge_table(state).clusters == (UpstreamCluster("web"),)
+    assert build_edge_routing_table(state).clusters == (UpstreamCluster("web"),)
 
 
 def test_removed_service_keeps_only_draining_endpoints() -> None:
     state = with_alloc(web_state(), "web-aaaaaa", "web", "10.77.1.2", status="stopping", live=False)
-    table = build_edge_table(without_service(state, "web"))
+    table = build_edge_routing_table(without_service(state, "web"))
     assert table.clusters == (
         UpstreamCluster(
             "web", (UpstreamEndpoint("10.77.1.2", 80, draining=True, alloc="web-aaaaaa"),)
@@ -125,13 +125,13 @@ def test_removed_service_keeps_only_draining_endpoints() -> None:
     ended = with_alloc(
         state, "web-aaaaaa", "web", "10.77.1.2", status="stopped", live=False, routed=False
     )
-    assert build_edge_table(without_service(ended, "web")).clusters == ()
+    assert build_edge_routing_table(without_service(ended, "web")).clusters == ()
 
 
 def test_worker_without_port_is_not_in_table() -> None:
     state = with_live_service(State(), service_spec("worker", None), "10.97.0.1")
     state = with_alloc(state, "worker-aaaaaa", "worker", "10.77.1.2", None)
-    assert build_edge_table(state) == build_edge_table(State())
+    assert build_edge_routing_table(state) == build_edge_routing_table(State())
 
 
 def test_paths_sort_longest_first_and_hosts_most_specific_first() -> None:
@@ -143,7 +143,7 @@ def test_paths_sort_longest_first_and_hosts_most_specific_first() -> None:
         Route(host="app.example.com", path="/api/v2", strip_prefix=True),
         Route(host="app.example.com", path="/api/", websocket=True),
     )
-    hosts = build_edge_table(
+    hosts = build_edge_routing_table(
         with_live_service(State(), service_spec("web", 80, *routes), "10.97.0.1")
     ).hosts
     assert [host.host for host in hosts] == [
@@ -166,7 +166,9 @@ def test_duplicate_route_goes_to_first_service_by_name() -> None:
     state = with_live_service(
         state, service_spec("a", 80, Route(host="X.example.com")), "10.97.0.2"
     )
-    assert build_edge_table(state).hosts == (HostRoutes("x.example.com", (PathRoute("/", "a"),)),)
+    assert build_edge_routing_table(state).hosts == (
+        HostRoutes("x.example.com", (PathRoute("/", "a"),)),
+    )
 
 
 AllocParams = tuple[str, int, AllocStatus, bool, bool]
@@ -192,7 +194,9 @@ ROUTES = st.tuples(
 def test_table_is_independent_of_insertion_order(
     services: dict[str, list[tuple[str, str]]], allocs: list[AllocParams], random: Random
 ) -> None:
-    def build(service_names: list[str], numbered: list[tuple[int, AllocParams]]) -> EdgeTable:
+    def build(
+        service_names: list[str], numbered: list[tuple[int, AllocParams]]
+    ) -> EdgeRoutingTable:
         state = State()
         for name in service_names:
             routes = (Route(host=host, path=path) for host, path in services[name])
@@ -209,7 +213,7 @@ def test_table_is_independent_of_insertion_order(
                 live=live,
                 routed=routed,
             )
-        return build_edge_table(state)
+        return build_edge_routing_table(state)
 
     names, numbered = sorted(services), list(enumerate(allocs))
     table = build(names, numbered)
@@ -247,14 +251,14 @@ def test_service_gets_dns_name_when_first_healthy_and_keeps_it() -> None:
         "web-aaaaaa": dns.DnsAllocationRecord("10.77.1.2", "web")
     }
     healthy = with_alloc(new, "web-aaaaaa", "web", "10.77.1.2", live=False, deploy="d-5")
-    assert build_dns_zone(healthy).services == {"web": dns.Service("10.97.0.1", 80)}
+    assert build_dns_zone(healthy).services == {"web": dns.DnsServiceRecord("10.97.0.1", 80)}
     unhealthy = with_alloc(web_state(), "web-aaaaaa", "web", "10.77.1.2", status="running")
-    assert build_dns_zone(unhealthy).services == {"web": dns.Service("10.97.0.1", 80)}
+    assert build_dns_zone(unhealthy).services == {"web": dns.DnsServiceRecord("10.97.0.1", 80)}
 
 
 def test_stopped_allocation_has_no_dns_name_and_worker_has_no_port() -> None:
     state = with_live_service(State(), service_spec("worker", None), "10.97.0.9")
     state = with_alloc(state, "worker-aaaaaa", "worker", "10.77.1.3", None)
     state = with_alloc(state, "worker-bbbbbb", "worker", "10.77.1.4", None, status="stopped")
-    assert build_dns_zone(state).services == {"worker": dns.Service("10.97.0.9", None)}
+    assert build_dns_zone(state).services == {"worker": dns.DnsServiceRecord("10.97.0.9", None)}
     assert set(build_dns_zone(state).allocations) == {"worker-aaaaaa"}

@@ -6,9 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.edge.envoy.listeners import TRUSTED_PROXY_SUFFIX, connection_manager_filter
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.envoy.listeners import (
+    TRUSTED_PROXY_SUFFIX,
+    build_http_connection_manager_filter,
+)
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
@@ -40,7 +43,7 @@ async def headers_at_backend(
 ) -> dict[str, str]:
     """Return the headers that a service receives if 127.0.0.1 sends the headers in `sent`."""
     backend = await EchoBackend("web").start()
-    table = EdgeTable(
+    table = EdgeRoutingTable(
         (UpstreamCluster("web", (UpstreamEndpoint(backend.address, backend.port),)),),
         (),
         (HostRoutes(HOST, (PathRoute("/", "web"),)),),
@@ -51,7 +54,7 @@ async def headers_at_backend(
             headers: dict[str, str] = (await raw_get(harness, "/", HOST, *sent)).echoed["headers"]
             return headers
     finally:
-        await backend.kill()
+        await backend.kill_node()
 
 
 async def test_headers_from_trusted_proxy_are_kept(tmp_path: Path) -> None:
@@ -95,7 +98,7 @@ def test_idle_timeout_exceeds_that_of_load_balancers(name: str) -> None:
     """Google keeps connections for 600 s and Cloudflare for 900 s. Closing first may lose a
     request.
     """
-    options = connection_manager_filter(name, access_log_enabled=False)["typed_config"][
+    options = build_http_connection_manager_filter(name, access_log_enabled=False)["typed_config"][
         "common_http_protocol_options"
     ]
     assert int(options["idle_timeout"].removesuffix("s")) > 900

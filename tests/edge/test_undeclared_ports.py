@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.edge.controller import IncrementalEdgeConfig
-from reconciler.edge.table import build_edge_table
-from reconciler.edge.undeclared_ports import build_service_nat
+from reconciler.edge.routing_table import build_edge_routing_table
+from reconciler.edge.service_nat_controller import build_service_nat
 from reconciler.fsm.state import State
-from reconciler.language.spec import Listen
+from reconciler.language.spec import ListenPortSpec
 from reconciler.net.service_nat import ServiceNat
 from tests.edge.states import service_spec, with_alloc, with_live_service
 from tests.fsm.machine import make_cluster
@@ -18,7 +18,7 @@ VIP = "10.97.0.1"
 
 
 def nat_for(state: State) -> ServiceNat:
-    return build_service_nat(state, build_edge_table(state))
+    return build_service_nat(state, build_edge_routing_table(state))
 
 
 @pytest.mark.parametrize("port", [80, None])
@@ -33,7 +33,7 @@ def test_only_healthy_live_allocations_are_backends(port: int | None) -> None:
 
 
 def test_declared_ports_stay_with_envoy() -> None:
-    spec = replace(service_spec("app"), listens=(Listen(protocol="udp", port=5353, to=53),))
+    spec = replace(service_spec("app"), listens=(ListenPortSpec(protocol="udp", port=5353, to=53),))
     state = with_alloc(with_live_service(State(), spec, VIP), "a", "app", "10.77.1.2")
     assert nat_for(state).proxied == {(VIP, "tcp", 80), (VIP, "udp", 53)}
 
@@ -42,7 +42,7 @@ def test_worker_on_an_unresponsive_node_is_avoided() -> None:
     state = with_live_service(State(), service_spec("app", None), VIP)
     for node in (1, 2):
         state = with_alloc(state, f"app-{node}", "app", f"10.77.{node}.2", None)
-    nat = build_service_nat(state, build_edge_table(state), frozenset({"10.77.2.0/24"}))
+    nat = build_service_nat(state, build_edge_routing_table(state), frozenset({"10.77.2.0/24"}))
     assert nat.backends == {VIP: ("10.77.1.2",)}
 
 

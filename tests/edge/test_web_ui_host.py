@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from websockets.asyncio.client import connect
 
 from reconciler.api.server.app import listen_on_unix_socket
-from reconciler.compat import FORMAT
-from reconciler.edge.envoy.resources import ResourceBuilder
-from reconciler.edge.table import build_edge_table
-from reconciler.executor.rpc.exec_frames import STDIN, STDOUT, decode_frame, encode_frame
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.routing_table import build_edge_routing_table
+from reconciler.executor.rpc.exec_session_frames import STDIN, STDOUT, decode_frame, encode_frame
 from reconciler.pki.certificates import issue_tls_identity
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import CLUSTER_CA, TOKENS, ApiTestCluster, complete_deploy, running_cluster
 from tests.edge.conftest import EnvoyHarness
 
@@ -33,10 +33,10 @@ async def cluster(harness: EnvoyHarness, tmp_path: Path) -> AsyncIterator[ApiTes
         assert response.json()["url"].startswith(f"https://{HOST}")
         identity = issue_tls_identity(CLUSTER_CA, "node-1", names=(HOST,))
         api_harness = harness._replace(
-            builder=ResourceBuilder(harness.ingress, identity, str(tmp_path / "api.sock"))
+            builder=XdsResourceBuilder(harness.ingress, identity, str(tmp_path / "api.sock"))
         )
         table = replace(
-            build_edge_table(node.state), addresses=()
+            build_edge_routing_table(node.state), addresses=()
         )  # virtual addresses exist only on a real node
         assert (await api_harness.publish(table)).acked
         yield test_cluster

@@ -7,22 +7,22 @@ from typing import Any
 from envoy.service.discovery.v3 import discovery_pb2
 
 from reconciler.edge.envoy.listeners import IngressConfig
-from reconciler.edge.envoy.resources import ResourceBuilder
 from reconciler.edge.envoy.xds import CDS, EDS, LDS, RDS, DeltaXdsStream
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
     UpstreamEndpoint,
 )
 
-ONE_SERVICE = EdgeTable(
+ONE_SERVICE = EdgeRoutingTable(
     (UpstreamCluster("web", (UpstreamEndpoint("10.77.1.2", 80),)),),
     (),
     (HostRoutes("a.org", (PathRoute("/", "web"),)),),
 )
-TWO_SERVICES = EdgeTable(
+TWO_SERVICES = EdgeRoutingTable(
     (UpstreamCluster("api", (UpstreamEndpoint("10.77.1.3", 80),)), *ONE_SERVICE.clusters),
     (),
     (HostRoutes("a.org", (PathRoute("/api", "api"), PathRoute("/", "web"))),),
@@ -31,8 +31,8 @@ WEB_CLUSTERS, API_CLUSTERS = ["web", "web/http"], ["api", "api/http"]
 """Each service's clusters: one for its virtual address and one for its routes."""
 
 
-def make_builder() -> ResourceBuilder:
-    return ResourceBuilder(IngressConfig("127.0.0.1", 8080))
+def make_builder() -> XdsResourceBuilder:
+    return XdsResourceBuilder(IngressConfig("127.0.0.1", 8080))
 
 
 def discovery_request(
@@ -57,53 +57,53 @@ def ack(stream: DeltaXdsStream, responses: list[Any], error: str = "") -> list[A
     """Acknowledge all responses as Envoy does, and return the next ones."""
     for response in responses:
         stream.receive(discovery_request(response.type_url, nonce=response.nonce, error=error))
-    return stream.take_responses()
+    return stream.pop_pending_responses()
 
 
-def settled_stream(table: EdgeTable, builder: ResourceBuilder) -> DeltaXdsStream:
+def settled_stream(table: EdgeRoutingTable, builder: XdsResourceBuilder) -> DeltaXdsStream:
     """Return a stream on which an Envoy has accepted this table."""
     stream = DeltaXdsStream(builder.build(table))
     stream.receive(discovery_request(CDS))
-    clusters = stream.take_responses()
+    clusters = stream.pop_pending_responses()
     names = builder.build(table)[CDS]
     stream.receive(discovery_request(EDS, *names))
-    ack(stream, [*stream.take_responses(), *clusters])
+    ack(stream, [*stream.pop_pending_responses(), *clusters])
     stream.receive(discovery_request(LDS))
-    listeners = stream.take_responses()
+    listeners = stream.pop_pending_responses()
     stream.receive(discovery_request(RDS, "ingress"))
-    ack(stream, [*stream.take_responses(), *listeners])
-    assert stream.is_settled
+    ack(stream, [*stream.pop_pending_responses(), *listeners])
+    assert stream.are_all_updates_acknowledged
     return stream
 
 
 def test_additions_are_sent_in_dependency_order_after_each_ack() -> None:
     builder = make_builder()
     stream = settled_stream(ONE_SERVICE, builder)
-    stream.set_desired(builder.build(TWO_SERVICES))
-    clusters = stream.take_responses()
+    stream.set_desired_resources(builder.build(TWO_SERVICES))
+    clusters = stream.pop_pending_responses()
     assert summarize(clusters) == [(CDS, API_CLUSTERS, [])]
     stream.receive(discovery_request(EDS, *API_CLUSTERS))
-    endpoints = stream.take_responses()
+    endpoints = stream.pop_pending_responses()
     assert summarize(endpoints) == [(EDS, API_CLUSTERS, [])]
     assert ack(stream, endpoints) == []
     routes = ack(stream, clusters)
     assert summarize(routes) == [(RDS, ["ingress"], [])]
-    assert not stream.is_settled
+    assert not stream.are_all_updates_acknowledged
     assert ack(stream, routes) == []
-    assert stream.is_settled
+    assert stream.are_all_updates_acknowledged
 
 
 def test_removed_service_loses_routes_before_its_cluster() -> None:
     builder = make_builder()
     stream = settled_stream(TWO_SERVICES, builder)
-    stream.set_desired(builder.build(ONE_SERVICE))
-    routes = stream.take_responses()
+    stream.set_desired_resources(builder.build(ONE_SERVICE))
+    routes = stream.pop_pending_responses()
     assert summarize(routes) == [(RDS, ["ingress"], [])]
     removal = ack(stream, routes)
     assert summarize(removal) == [(CDS, [], API_CLUSTERS)]
-    assert not stream.is_settled
+    assert not stream.are_all_updates_acknowledged
     ack(stream, removal)
-    assert stream.is_settled
+    assert stream.are_all_updates_acknowledged
 
 
 def test_draining_and_replacement_endpoints_are_sent_together() -> None:
@@ -113,10 +113,10 @@ def test_draining_and_replacement_endpoints_are_sent_together() -> None:
         UpstreamEndpoint("10.77.1.2", 80, draining=True),
         UpstreamEndpoint("10.77.2.2", 80),
     )
-    stream.set_desired(
-        builder.build(EdgeTable((UpstreamCluster("web", endpoints),), (), ONE_SERVICE.hosts))
+    stream.set_desired_resources(
+        builder.build(EdgeRoutingTable((UpstreamCluster("web", endpoints),), (), ONE_SERVICE.hosts))
     )
-    assert summarize(stream.take_responses()) == [(EDS, WEB_CLUSTERS, [])]
+    assert summarize(stream.pop_pending_responses()) == [(EDS, WEB_CLUSTERS, [])]
 
 
 def test_changed_cluster_is_sent_together_with_its_endpoints() -> None:
@@ -124,8 +124,8 @@ def test_changed_cluster_is_sent_together_with_its_endpoints() -> None:
     stream = settled_stream(ONE_SERVICE, builder)
     resources = {kind: dict(objects) for kind, objects in builder.build(ONE_SERVICE).items()}
     resources[CDS]["web"] = resources[CDS]["web"]._replace(version="another")
-    stream.set_desired(resources)
-    assert summarize(stream.take_responses()) == [(CDS, ["web"], []), (EDS, ["web"], [])]
+    stream.set_desired_resources(resources)
+    assert summarize(stream.pop_pending_responses()) == [(CDS, ["web"], []), (EDS, ["web"], [])]
 
 
 def test_changed_cluster_after_reconnect_gets_endpoints_on_subscription() -> None:
@@ -134,10 +134,10 @@ def test_changed_cluster_after_reconnect_gets_endpoints_on_subscription() -> Non
     stream.receive(
         discovery_request(CDS, initial_resource_versions=dict.fromkeys(WEB_CLUSTERS, "older"))
     )
-    assert summarize(stream.take_responses()) == [(CDS, WEB_CLUSTERS, [])]
+    assert summarize(stream.pop_pending_responses()) == [(CDS, WEB_CLUSTERS, [])]
     versions = {name: resources[EDS][name].version for name in WEB_CLUSTERS}
     stream.receive(discovery_request(EDS, *WEB_CLUSTERS, initial_resource_versions=versions))
-    assert summarize(stream.take_responses()) == [(EDS, WEB_CLUSTERS, [])]
+    assert summarize(stream.pop_pending_responses()) == [(EDS, WEB_CLUSTERS, [])]
 
 
 def test_reconnected_envoy_gets_only_changed_resources() -> None:
@@ -147,10 +147,12 @@ def test_reconnected_envoy_gets_only_changed_resources() -> None:
     for kind, names in ((CDS, []), (EDS, WEB_CLUSTERS), (LDS, []), (RDS, ["ingress"])):
         versions = {name: packed.version for name, packed in held[kind].items()}
         stream.receive(discovery_request(kind, *names, initial_resource_versions=versions))
-    clusters = stream.take_responses()
+    clusters = stream.pop_pending_responses()
     assert summarize(clusters) == [(CDS, API_CLUSTERS, [])]
     stream.receive(discovery_request(EDS, *API_CLUSTERS))
-    assert summarize(ack(stream, [*stream.take_responses(), *clusters])) == [(RDS, ["ingress"], [])]
+    assert summarize(ack(stream, [*stream.pop_pending_responses(), *clusters])) == [
+        (RDS, ["ingress"], [])
+    ]
 
 
 def test_any_version_resource_is_sent_only_if_envoy_has_none() -> None:
@@ -162,19 +164,19 @@ def test_any_version_resource_is_sent_only_if_envoy_has_none() -> None:
     stream.receive(
         discovery_request(EDS, *WEB_CLUSTERS, initial_resource_versions={"web": "another"})
     )
-    assert summarize(stream.take_responses()) == [(EDS, ["web/http"], [])]
+    assert summarize(stream.pop_pending_responses()) == [(EDS, ["web/http"], [])]
 
 
 def test_unknown_resource_names_are_reported_as_removed() -> None:
     stream = settled_stream(ONE_SERVICE, make_builder())
     stream.receive(discovery_request(EDS, "nobody"))
-    assert summarize(stream.take_responses()) == [(EDS, [], ["nobody"])]
+    assert summarize(stream.pop_pending_responses()) == [(EDS, [], ["nobody"])]
 
 
 def test_first_subscription_gets_response_even_without_resources() -> None:
     stream = DeltaXdsStream({})
     stream.receive(discovery_request(CDS))
-    assert summarize(stream.take_responses()) == [(CDS, [], [])]
+    assert summarize(stream.pop_pending_responses()) == [(CDS, [], [])]
 
 
 def test_rejected_resource_is_reported_and_resent_only_on_next_publish() -> None:
@@ -182,25 +184,25 @@ def test_rejected_resource_is_reported_and_resent_only_on_next_publish() -> None
     stream = settled_stream(ONE_SERVICE, builder)
     resources = {kind: dict(objects) for kind, objects in builder.build(ONE_SERVICE).items()}
     resources[LDS]["http"] = resources[LDS]["http"]._replace(version="bad")
-    stream.set_desired(resources)
-    listeners = stream.take_responses()
+    stream.set_desired_resources(resources)
+    listeners = stream.pop_pending_responses()
     assert ack(stream, listeners, error="cannot bind 127.0.0.1:8080") == []
-    assert stream.is_settled
-    assert stream.rejections == ("cannot bind 127.0.0.1:8080",)
-    stream.set_desired(resources)
-    assert stream.rejections == ()
-    assert summarize(stream.take_responses()) == [(LDS, ["http"], [])]
+    assert stream.are_all_updates_acknowledged
+    assert stream.rejection_messages == ("cannot bind 127.0.0.1:8080",)
+    stream.set_desired_resources(resources)
+    assert stream.rejection_messages == ()
+    assert summarize(stream.pop_pending_responses()) == [(LDS, ["http"], [])]
 
 
 def test_new_desired_state_during_push_continues_from_sent_resources() -> None:
     builder = make_builder()
     stream = settled_stream(ONE_SERVICE, builder)
-    stream.set_desired(builder.build(TWO_SERVICES))
-    clusters = stream.take_responses()
-    stream.set_desired(builder.build(ONE_SERVICE))
-    assert stream.take_responses() == []
+    stream.set_desired_resources(builder.build(TWO_SERVICES))
+    clusters = stream.pop_pending_responses()
+    stream.set_desired_resources(builder.build(ONE_SERVICE))
+    assert stream.pop_pending_responses() == []
     stream.receive(discovery_request(EDS, *API_CLUSTERS))
-    responses = stream.take_responses()
+    responses = stream.pop_pending_responses()
     assert summarize(responses) == [(EDS, [], API_CLUSTERS)]
     ack(stream, responses)
     assert summarize(ack(stream, clusters)) == [(CDS, [], API_CLUSTERS)]
@@ -219,6 +221,6 @@ def test_cluster_of_removed_route_is_kept_while_endpoints_drain() -> None:
     builder = make_builder()
     builder.build(ONE_SERVICE)
     draining = UpstreamCluster("web", (UpstreamEndpoint("10.77.1.2", 80, draining=True),))
-    assert list(builder.build(EdgeTable((draining,)))[CDS]) == WEB_CLUSTERS
-    assert list(builder.build(EdgeTable((draining,)))[CDS]) == WEB_CLUSTERS
-    assert list(builder.build(EdgeTable((UpstreamCluster("web"),)))[CDS]) == ["web"]
+    assert list(builder.build(EdgeRoutingTable((draining,)))[CDS]) == WEB_CLUSTERS
+    assert list(builder.build(EdgeRoutingTable((draining,)))[CDS]) == WEB_CLUSTERS
+    assert list(builder.build(EdgeRoutingTable((UpstreamCluster("web"),)))[CDS]) == ["web"]

@@ -13,11 +13,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reconciler.edge.envoy.listeners import IngressConfig
-from reconciler.edge.envoy.resources import ResourceBuilder
 from reconciler.edge.envoy.upstreams import API_CLUSTER
 from reconciler.edge.envoy.xds import CDS, EDS, LDS, RDS, DeltaXdsStream, XdsResources
-from reconciler.edge.table import (
-    EdgeTable,
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
     HostRoutes,
     PathRoute,
     UpstreamCluster,
@@ -25,7 +25,7 @@ from reconciler.edge.table import (
     VirtualAddress,
 )
 
-BUILDER = ResourceBuilder(IngressConfig("127.0.0.1", 8080))
+BUILDER = XdsResourceBuilder(IngressConfig("127.0.0.1", 8080))
 
 
 class ModelEnvoy:
@@ -120,8 +120,8 @@ class ModelEnvoy:
                 assert tcp_proxy_pb2.TcpProxy.FromString(typed.value).cluster in clusters
 
 
-def make_table(services: dict[str, int]) -> EdgeTable:
-    return EdgeTable(
+def make_table(services: dict[str, int]) -> EdgeRoutingTable:
+    return EdgeRoutingTable(
         tuple(
             UpstreamCluster(n, (UpstreamEndpoint("10.77.1.2", 80 + services[n]),))
             for n in sorted(services)
@@ -168,7 +168,7 @@ def test_stream_converges_without_dangling_cluster_references(steps: list[tuple[
     def receive_request() -> None:
         if envoy.requests:
             stream.receive(envoy.requests.popleft())
-            responses.extend(stream.take_responses())
+            responses.extend(stream.pop_pending_responses())
 
     def deliver() -> None:
         if responses:
@@ -177,8 +177,8 @@ def test_stream_converges_without_dangling_cluster_references(steps: list[tuple[
     for step, *details in steps:
         if step == "want":
             desired = versioned_resources(*details)
-            stream.set_desired(desired)
-            responses.extend(stream.take_responses())
+            stream.set_desired_resources(desired)
+            responses.extend(stream.pop_pending_responses())
         elif step == "reconnect":
             stream = DeltaXdsStream(desired)
             responses.clear()
@@ -190,8 +190,8 @@ def test_stream_converges_without_dangling_cluster_references(steps: list[tuple[
     for _ in range(200):
         receive_request()
         deliver()
-    assert stream.is_settled
-    assert not stream.rejections
+    assert stream.are_all_updates_acknowledged
+    assert not stream.rejection_messages
     for kind in (CDS, EDS, LDS, RDS):
         versions = {name: version for name, (version, _) in envoy.resources[kind].items()}
         assert versions == {name: packed.version for name, packed in desired[kind].items()}, kind

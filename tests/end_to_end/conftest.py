@@ -14,8 +14,13 @@ import pytest
 import pytest_asyncio
 
 from reconciler.api.client import Client, DeployOptions
-from reconciler.api.types.rows import StatusAnswer
-from reconciler.dev.cluster import DevCluster, DevClusterIdentity, DevClusterOptions, find_node_pids
+from reconciler.api.types.rows import ClusterStatusResponse
+from reconciler.dev.cluster import (
+    DevCluster,
+    DevClusterCredentials,
+    DevClusterOptions,
+    find_node_pids,
+)
 from reconciler.errors import Conflict, MillError
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
@@ -45,7 +50,7 @@ class EndToEndCluster:
     """A running `mill dev`, and its registry."""
 
     dev: DevCluster
-    bootstrap: DevClusterIdentity
+    bootstrap: DevClusterCredentials
     registry: str
     output_lines: list[str]
 
@@ -59,10 +64,12 @@ class EndToEndCluster:
         return self.dev.options.base_port + 10 * (int(node[-1]) - 1) + 3
 
     def pid(self, node: str) -> int:
-        (pid,) = find_node_pids(str(self.dev.data / node / "node.json"))
+        (pid,) = find_node_pids(str(self.dev.data_dir / node / "node.json"))
         return pid
 
-    async def status(self, via_node: str = "node-1", *, stale: bool = False) -> StatusAnswer:
+    async def status(
+        self, via_node: str = "node-1", *, stale: bool = False
+    ) -> ClusterStatusResponse:
         async with self.client(via_node) as client:
             return await client.status(stale=stale)
 
@@ -95,7 +102,7 @@ async def run_cluster(
         output_lines.append,
     )
     try:
-        async with dev.running() as bootstrap:
+        async with dev.start_and_stop_on_exit() as bootstrap:
             yield EndToEndCluster(dev, bootstrap, registry, output_lines)
     finally:
         await dev.reset(volumes=True)
@@ -145,7 +152,7 @@ class SharedCluster:
         current = self._cluster
         assert current
         for name in current.dev.node_names:
-            if not find_node_pids(str(current.dev.data / name / "node.json")):
+            if not find_node_pids(str(current.dev.data_dir / name / "node.json")):
                 await eventually(lambda name=name: try_start_node(current, name))
         for name in current.dev.node_names:
             await eventually(lambda via_node=name: is_cluster_healthy(current, via_node), 120.0)
@@ -154,7 +161,7 @@ class SharedCluster:
         """Print the end of each node's log, to help diagnose a failed test."""
         if self._cluster:
             for name in self._cluster.dev.node_names:
-                lines = (self._cluster.dev.data / name / "node.log").read_text().splitlines()
+                lines = (self._cluster.dev.data_dir / name / "node.log").read_text().splitlines()
                 print(f"-- {name}", *lines[-40:], sep="\n")
 
     async def discard(self) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.api.client.connection import Refused
-from reconciler.api.types.sources import SourceBody
+from reconciler.api.client.connection import RequestRejectedError
+from reconciler.api.types.sources import AddSourceRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.end_to_end.seed import SEED_MANIFEST, curl, responding_allocs
 from tests.git.git_fixtures import GitWorkTree
@@ -33,7 +33,7 @@ async def add_built_source(cluster: EndToEndCluster, directory: Path) -> None:
     (repository.directory / "busybox").chmod(0o755)
     repository.commit(BUILD_SOURCE_FILES)
     async with cluster.client() as client:
-        await client.add_source(SourceBody(name="app", url=f"file://{repository.directory}"))
+        await client.add_source(AddSourceRequest(name="app", url=f"file://{repository.directory}"))
 
         async def is_synced() -> bool:
             return (await client.source("app")).status == "synced"
@@ -55,7 +55,7 @@ async def test_cluster_restored_from_backup_serves_the_same_services(
             "api",
             "web",
         }
-        with pytest.raises(Refused, match="is not available"):
+        with pytest.raises(RequestRejectedError, match="is not available"):
             await client.status(at=original_status.index + 10_000)
         await add_built_source(cluster, tmp_path / "app")
         data = await client.backup(PASSPHRASE)
@@ -83,7 +83,7 @@ async def test_cluster_restored_from_backup_serves_the_same_services(
                 assert rows[old.name].digest == old.digest
                 assert rows[old.name].revision == old.revision
             assert (await client.secret("db.url")).value == SECRET
-            with pytest.raises(Refused, match="an empty cluster"):
+            with pytest.raises(RequestRejectedError, match="an empty cluster"):
                 await client.restore(data, PASSPHRASE)
 
         async def has_two_replicas() -> bool:

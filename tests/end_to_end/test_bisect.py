@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.api.types.sources import PreviewsBody, SourceBody
+from reconciler.api.types.sources import AddSourceRequest, ConfigurePreviewsRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.end_to_end.test_previews import until_synced
 from tests.git.git_fixtures import GitWorkTree
@@ -80,13 +80,13 @@ async def test_bisect_finds_first_bad_commit_and_removes_its_previews(
         async def is_preview_running() -> bool:
             return len(await list_names()) == 6
 
-        await client.add_source(SourceBody(name="shop", url=repository.url, poll="1s"))
+        await client.add_source(AddSourceRequest(name="shop", url=repository.url, poll="1s"))
         await until_synced(client, "shop", head)
         rejection, _ = await (await bisect("true")).communicate()
         assert "mill git previews shop --branches none" in rejection.decode()
         assert "--bad" not in rejection.decode()
         await client.set_previews(
-            "shop", PreviewsBody(host="*.preview.example.com", branches=("none",))
+            "shop", ConfigurePreviewsRequest(host="*.preview.example.com", branches=("none",))
         )
         served = (await client.service("web")).allocations
         try:

@@ -9,7 +9,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from reconciler.api.types.sources import SourceBody
+from reconciler.api.types.sources import AddSourceRequest
 from reconciler.errors import MillError
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.git.git_fixtures import GitWorkTree
@@ -54,7 +54,7 @@ async def test_commit_is_built_elsewhere_when_building_node_dies(
         others = {row.digest for row in (await client.images()).images}  # from other tests
         await client.set_secret("pace", "100000")
         await client.add_source(
-            SourceBody(name="app", url=f"file://{repository.directory}", poll="1s")
+            AddSourceRequest(name="app", url=f"file://{repository.directory}", poll="1s")
         )
 
     async def has_build_started() -> bool:
@@ -65,7 +65,7 @@ async def test_commit_is_built_elsewhere_when_building_node_dies(
     other = next(name for name in cluster.dev.node_names if name != victim)
     async with cluster.client() as client:
         await client.set_secret("pace", "0")
-    await cluster.dev.kill(victim)
+    await cluster.dev.kill_node(victim)
 
     async def is_synced(head: str) -> bool:
         async with cluster.client(other) as client:
@@ -181,7 +181,7 @@ async def test_sync_without_cache_rebuilds_after_a_changed_secret_was_reported(
 
         await client.set_secret("word", "old")
         await client.add_source(
-            SourceBody(
+            AddSourceRequest(
                 name="fresh", url=f"file://{repository.directory}", path="/deploy", poll="1s"
             )
         )

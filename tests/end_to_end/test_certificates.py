@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from reconciler.executor.requests import CertificatesBody
+from reconciler.executor.requests import ConfigureAcmeRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually, eventually_ignoring_errors
 from tests.support.pebble import Pebble
 from tests.support.ports import free_base_port
@@ -71,7 +71,7 @@ async def _issue_across_failover(
     """Order a certificate, kill the leader, check the result, and return a surviving node."""
     async with cluster.client() as client:
         await client.set_certificates(
-            CertificatesBody(
+            ConfigureAcmeRequest(
                 authority=pebble.directory,
                 contact=("ops@example.com",),
                 agree=True,

@@ -96,7 +96,7 @@ async def test_power_cut_moves_allocations_to_other_nodes(cluster: EndToEndClust
     before = await _healthy_allocs(cluster, "node-1")
     victim = next(node for alloc, node in before.items() if alloc.startswith("web"))
     via_node = next(n for n in ("node-1", "node-2", "node-3") if n != victim)
-    await cluster.dev.kill(victim)
+    await cluster.dev.kill_node(victim)
 
     async def has_moved() -> bool:
         healthy = await _healthy_allocs(cluster, via_node)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.api.client.connection import Refused
+from reconciler.api.client.connection import RequestRejectedError
 from tests.edge.http3 import connect_http3
 from tests.end_to_end.conftest import EndToEndCluster
 from tests.end_to_end.seed import SEED_MANIFEST, command_output, curl, dig, responding_allocs
@@ -60,13 +60,16 @@ async def test_seed_manifest_is_deployed_routed_and_resolved(cluster: EndToEndCl
     async with cluster.client() as client:
         allocs = {a.id for a in (await client.service("web")).allocations}
         seen_by: dict[str, set[str]] = {}
-        async with asyncio.timeout(60), aclosing(client.requests("web", follow=True)) as rows:
+        async with (
+            asyncio.timeout(60),
+            aclosing(client.stream_access_log("web", follow=True)) as rows,
+        ):
             while len(seen_by) < 3 or not allocs <= set.union(*seen_by.values()):
                 line = json.loads((await anext(rows)).line)
                 seen_by.setdefault(line["node"], set()).add(line["alloc"])
         async with asyncio.timeout(60):  # metrics include the requests and container usage
             while True:
-                top = json.loads(await client.read("top"))
+                top = json.loads(await client.get_raw_response("top"))
                 if "app.example.com" in {host["host"] for host in top["hosts"]}:
                     break
                 await asyncio.sleep(0.1)
@@ -177,7 +180,7 @@ async def test_image_for_another_architecture_is_reported(cluster: EndToEndClust
 
 async def test_secret_is_stored_in_plaintext_only_by_containerd(cluster: EndToEndCluster) -> None:
     await _deploy_seed(cluster)
-    data = Path(cluster.dev.data)
+    data = Path(cluster.dev.data_dir)
     matches = subprocess.run(
         ["grep", "-rlF", "clear-text-7f3a", str(data)], capture_output=True, text=True, check=False
     ).stdout.split()
@@ -185,7 +188,7 @@ async def test_secret_is_stored_in_plaintext_only_by_containerd(cluster: EndToEn
     async with cluster.client() as client:
         assert (await client.secret("db.url")).value == SECRET
         assert SECRET not in str(await client.events())
-        with pytest.raises(Refused, match="api"):
+        with pytest.raises(RequestRejectedError, match="api"):
             await client.delete_secret("db.url")
 
 
@@ -194,7 +197,7 @@ async def test_oversized_manifest_or_missing_secret_is_rejected_without_changes(
 ) -> None:
     async with cluster.client() as client:
         before = (await client.status()).index
-        with pytest.raises(Refused) as huge:
+        with pytest.raises(RequestRejectedError) as huge:
             async for _ in client.deploy(
                 {
                     "a.mill": SEED_MANIFEST.replace("REG", cluster.registry)
@@ -205,7 +208,7 @@ async def test_oversized_manifest_or_missing_secret_is_rejected_without_changes(
                 pass
         assert huge.value.status == 409
         assert "node-" in huge.value.what
-        with pytest.raises(Refused) as unknown:
+        with pytest.raises(RequestRejectedError) as unknown:
             async for _ in client.deploy(
                 {"a.mill": SEED_MANIFEST.replace("REG", cluster.registry)}
             ):

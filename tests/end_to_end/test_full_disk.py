@@ -33,7 +33,7 @@ async def _small_disk(cluster: EndToEndCluster, node: str) -> AsyncIterator[Path
     """Move a node's Raft log to a small tmpfs for the duration of the context, and yield its
     directory.
     """
-    log_dir = cluster.dev.data / node / "log"
+    log_dir = cluster.dev.data_dir / node / "log"
     saved_dir = log_dir.with_name("kept")
     await _power_off(cluster, node)
     shutil.move(log_dir, saved_dir)

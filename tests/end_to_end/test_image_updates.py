@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.api.types.sources import SourceBody
+from reconciler.api.types.sources import AddSourceRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.git.git_fixtures import GitWorkTree, git
 from tests.images.build import push_image, server_image
@@ -34,7 +34,7 @@ async def test_newer_image_is_committed_and_deployed(
     git(tmp_path, "clone", "-q", "--bare", "made", "app.git")
     bare = tmp_path / "app.git"
     async with cluster.client() as client:
-        await client.add_source(SourceBody(name="app", url=f"file://{bare}"))
+        await client.add_source(AddSourceRequest(name="app", url=f"file://{bare}"))
 
         async def runs_newer_image() -> bool:
             source, services = await client.source("app"), (await client.services()).services

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.api.client.connection import Refused
+from reconciler.api.client.connection import RequestRejectedError
 from tests.end_to_end.conftest import EndToEndCluster
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
@@ -32,5 +32,5 @@ async def test_service_is_reachable_only_from_its_own_network(cluster: EndToEndC
     for name, network in (("common", ""), ("lab", "lab")):
         steps = await cluster.deploy(client_manifest(name, network))
         assert steps[-1][1].outcome == "rolled_back", steps[-1]
-    with pytest.raises(Refused, match="one is in none, the other in the network shop"):
+    with pytest.raises(RequestRejectedError, match="one is in none, the other in the network shop"):
         await cluster.deploy(client_manifest("common", "", "${service.web.address}"))

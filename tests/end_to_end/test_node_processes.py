@@ -26,7 +26,7 @@ def find_node_pids(cluster: EndToEndCluster, name: str) -> list[int]:
         with contextlib.suppress(OSError):
             argv = (entry / "cmdline").read_bytes().split(b"\0") if entry.name.isdigit() else []
             if name.encode() in argv and any(
-                word.startswith(str(cluster.dev.data).encode()) for word in argv
+                word.startswith(str(cluster.dev.data_dir).encode()) for word in argv
             ):
                 pids.append(int(entry.name))
     return pids
@@ -74,7 +74,7 @@ async def test_manually_restarted_node_is_still_managed_by_mill_dev(
             async with restart_outside_dev(cluster) as child:
                 with pytest.raises(Conflict, match="is already running"):
                     await cluster.dev.start("node-1")
-                await cluster.dev.kill("node-1")
+                await cluster.dev.kill_node("node-1")
                 assert await child.wait() == -signal.SIGKILL
             await cluster.dev.start("node-1")
             await eventually(lambda: is_serving(cluster))
@@ -88,7 +88,7 @@ async def test_node_data_is_accessible_only_to_root(tmp_path: Path, registry: st
         await cluster.deploy('service "web" { image = "REG/web:v1"; port = 3000 }')
         open_to_others = [
             str(path)
-            for path in cluster.dev.data.rglob("*")
+            for path in cluster.dev.data_dir.rglob("*")
             # Users inside containers read these files; their parent directories are private.
             if path.is_file()
             and path.stat().st_mode & 0o077
@@ -98,7 +98,7 @@ async def test_node_data_is_accessible_only_to_root(tmp_path: Path, registry: st
         ]
         assert open_to_others == []
         directories = [
-            cluster.dev.data,
-            *(p for p in (cluster.dev.data / "node-1").rglob("*") if p.is_dir()),
+            cluster.dev.data_dir,
+            *(p for p in (cluster.dev.data_dir / "node-1").rglob("*") if p.is_dir()),
         ]
         assert {oct(p.stat().st_mode & 0o777) for p in directories} == {"0o700"}

@@ -116,7 +116,7 @@ async def count_resources(cluster: EndToEndCluster) -> Counter[str]:
     dev = cluster.dev
     counts = Counter[str]()
     for name in dev.node_names:
-        config = load_node_config(dev.data / name / "node.json")
+        config = load_node_config(dev.data_dir / name / "node.json")
         async with ContainerdClient(
             Path(config.containerd), config.namespace, runc_root=Path(config.runc_root)
         ) as client:
@@ -124,11 +124,15 @@ async def count_resources(cluster: EndToEndCluster) -> Counter[str]:
             keys = await list_snapshots(client)
             counts["snapshots"] += sum(not key.startswith("sha256:") for key in keys)
             counts["image layers"] += sum(key.startswith("sha256:") for key in keys)
-    counts["namespaces"] = sum(dev.tag in path.name for path in Path("/run/netns").iterdir())
+    counts["namespaces"] = sum(
+        dev.resource_name_tag in path.name for path in Path("/run/netns").iterdir()
+    )
     mounts = Path("/proc/self/mountinfo").read_text().splitlines()
-    counts["mounts"] = sum(dev.tag in line or str(dev.data) in line for line in mounts)
+    counts["mounts"] = sum(
+        dev.resource_name_tag in line or str(dev.data_dir) in line for line in mounts
+    )
     counts["cgroups"] = sum(
-        path.is_dir() for path in Path("/sys/fs/cgroup").glob(f"**/mill-{dev.tag}*/*")
+        path.is_dir() for path in Path("/sys/fs/cgroup").glob(f"**/mill-{dev.resource_name_tag}*/*")
     )
     for pid, command in list_cluster_processes(cluster):
         if "containerd-shim" in command:
@@ -150,7 +154,7 @@ def list_cluster_processes(cluster: EndToEndCluster) -> list[tuple[int, str]]:
     A process matches if a cluster directory is in its command line, environment or working
     directory.
     """
-    marks = (str(cluster.dev.data), str(cluster.dev.run_dir))
+    marks = (str(cluster.dev.data_dir), str(cluster.dev.run_dir))
     matches = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and int(entry.name) != os.getpid():
@@ -170,7 +174,9 @@ def list_cluster_processes(cluster: EndToEndCluster) -> list[tuple[int, str]]:
 
 def process_label(cluster: EndToEndCluster, command: str) -> str:
     """Return a short label for a process, derived from its command line."""
-    short = command.replace(str(cluster.dev.data), "DATA").replace(str(cluster.dev.run_dir), "RUN")
+    short = command.replace(str(cluster.dev.data_dir), "DATA").replace(
+        str(cluster.dev.run_dir), "RUN"
+    )
     args = [word for word in short.split() if not word.startswith("{")]
     return " ".join(Path(args[0]).name if n == 0 else word[-40:] for n, word in enumerate(args[:5]))
 

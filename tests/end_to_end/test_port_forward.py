@@ -11,7 +11,7 @@ import signal
 import httpx
 import pytest
 
-from reconciler.api.types.tokens import TokenBody
+from reconciler.api.types.tokens import CreateTokenRequest
 from tests.end_to_end.conftest import EndToEndCluster
 from tests.end_to_end.port_forward import push_busybox, run_forward
 
@@ -68,7 +68,9 @@ async def test_connections_reach_the_container_through_a_follower(cluster: EndTo
     assert steps[-1][0] == "done", steps[-1]
     async with cluster.client() as client:
         service = await client.service("box")
-        token = await client.create_token(TokenBody(role="deploy", services=("box",), name="ann"))
+        token = await client.create_token(
+            CreateTokenRequest(role="deploy", services=("box",), name="ann")
+        )
     assert service.port == ECHO
     excluded = (service.allocations[0].node, await cluster.leader())
     address = cluster.dev.api_url(

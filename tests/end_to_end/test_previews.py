@@ -16,8 +16,12 @@ import pytest
 import pytest_asyncio
 
 from reconciler.api.client import Client
-from reconciler.api.types.sources import PreviewsBody, SourceAnswer, SourceBody
-from reconciler.api.types.volumes import StoreBody
+from reconciler.api.types.sources import (
+    AddSourceRequest,
+    ConfigurePreviewsRequest,
+    GitSourceResponse,
+)
+from reconciler.api.types.volumes import SetBackupStoreRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.end_to_end.test_volume_backups import list_volume_dirs, run_volume_job
 from tests.git.git_fixtures import GitWorkTree, git
@@ -72,7 +76,7 @@ def read_volume_file(cluster: EndToEndCluster, volume: str, file: str) -> str:
     return path.read_text() if path.is_file() else ""
 
 
-async def until_synced(client: Client, name: str, head: str) -> SourceAnswer:
+async def until_synced(client: Client, name: str, head: str) -> GitSourceResponse:
     async def is_synced() -> bool:
         sources = {source.name: source for source in (await client.sources()).sources}
         return name in sources and (sources[name].status, sources[name].applied) == ("synced", head)
@@ -103,10 +107,10 @@ async def shop(tmp_path_factory: pytest.TempPathFactory, registry: str) -> Async
         run_cluster(tmp_path / "dev", registry, nodes=1) as cluster,
         cluster.client() as client,
     ):
-        await client.add_source(SourceBody(name="shop", url=repository.url, poll="1s"))
+        await client.add_source(AddSourceRequest(name="shop", url=repository.url, poll="1s"))
         await until_synced(client, "shop", main)
         (list_volume_dirs(cluster, "rows")[0] / "rows").write_text("alice\n")
-        await client.set_store(StoreBody(location=str(store)))
+        await client.set_store(SetBackupStoreRequest(location=str(store)))
         await run_volume_job(client, "backup", "rows")
         yield Shop(cluster, client, repository, manifest)
 
@@ -124,7 +128,7 @@ async def test_preview_has_own_data_names_and_host_until_branch_is_deleted(shop:
         }
     )
     await client.set_secret("pay.key", "live")
-    await client.set_previews("shop", PreviewsBody(host="*.preview.example.com"))
+    await client.set_previews("shop", ConfigurePreviewsRequest(host="*.preview.example.com"))
 
     preview = await until_synced(client, "shop-feature-login", first)
     assert preview.preview
@@ -198,7 +202,7 @@ async def test_environment_is_isolated_from_production_and_seeded_from_its_backu
 ) -> None:
     cluster, client, repository, _ = shop
     await client.add_source(
-        SourceBody(
+        AddSourceRequest(
             name="staging",
             url=repository.url,
             environment="staging",

@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from reconciler.api.client.connection import Refused
+from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.types.rows import ImageRow
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.images.build import BuiltTestImage, server_image, write_oci_layout
@@ -96,14 +96,14 @@ async def test_pushed_image_runs_on_all_nodes_and_survives_loss_of_a_replica(
             client.patch(upload.headers["location"], content=stalled_body())
         )
         await half_sent.wait()
-        await cluster.dev.kill(victim)
+        await cluster.dev.kill_node(victim)
         sending.cancel()
         await asyncio.wait({sending})
 
     async def is_replicated_again() -> bool:
         try:
             current = await find_pushed_image(cluster, survivor)
-        except Refused:  # the victim was the leader, and there is no new one yet
+        except RequestRejectedError:  # the victim was the leader, and there is no new one yet
             return False
         return current is not None and len(current.nodes) == 2 and victim not in current.nodes
 
@@ -123,7 +123,7 @@ async def test_prune_via_follower_frees_disk_and_keeps_running_images(
     steps = await cluster.deploy(APP.replace("web:v1", "web:running"))
     assert steps[-1][1].outcome == "deployed"
     manifest = f"containerd/root/*/blobs/{unused.digest.replace(':', '/')}"
-    assert any(cluster.dev.data.glob(manifest))
+    assert any(cluster.dev.data_dir.glob(manifest))
     leader = await cluster.leader()
     async with cluster.client(next(n for n in cluster.dev.node_names if n != leader)) as client:
         assert "unused" not in [image.tag for image in (await client.prune_images()).images]
@@ -132,4 +132,4 @@ async def test_prune_via_follower_frees_disk_and_keeps_running_images(
     assert "unused" in [image.tag for image in response.images]
     assert [node.error for node in response.nodes] == ["", "", ""]
     assert ("running" in tags, "unused" in tags) == (True, False)
-    assert not any(cluster.dev.data.glob(manifest))
+    assert not any(cluster.dev.data_dir.glob(manifest))

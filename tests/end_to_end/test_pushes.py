@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.api.types.sources import SourceBody
+from reconciler.api.types.sources import AddSourceRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.git.push_cluster import init_clone
 from tests.images.build import push_image, server_image
@@ -32,7 +32,7 @@ async def test_push_is_deployed_when_receiving_node_dies(
         )
 
     async with cluster.client() as client:
-        await client.add_source(SourceBody(name="app", url="mill://app"))
+        await client.add_source(AddSourceRequest(name="app", url="mill://app"))
         leader = (await client.status()).leader
     commit = await app.commit(app=manifest)
     victim = next(name for name in cluster.dev.node_names if name != leader)
@@ -45,7 +45,7 @@ async def test_push_is_deployed_when_receiving_node_dies(
             return source.head == commit
 
     await eventually(has_new_head)
-    await cluster.dev.kill(victim)
+    await cluster.dev.kill_node(victim)
     await pushing.communicate()
 
     async def is_deployed(head: str) -> bool:

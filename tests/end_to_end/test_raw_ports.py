@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.api.client.connection import Refused
+from reconciler.api.client.connection import RequestRejectedError
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
@@ -71,7 +71,9 @@ async def test_raw_port_is_served_on_every_node_unless_already_in_use(
 
             await eventually(has_warning)
     await eventually(lambda: probe_port("127.0.0.2", port) == b"HTTP/1.1 200")
-    with pytest.raises(Refused, match=f"tcp port {port} of db2 is already used by db") as rejection:
+    with pytest.raises(
+        RequestRejectedError, match=f"tcp port {port} of db2 is already used by db"
+    ) as rejection:
         await cluster.deploy(SERVICE.format(name="db2", port=port))
     assert rejection.value.status == 409
     async with cluster.client() as client:

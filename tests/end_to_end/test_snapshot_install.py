@@ -46,7 +46,7 @@ async def test_all_watchers_are_current_after_snapshot_install_on_idle_cluster(
         before = (await client.status()).index
         await _force_log_compaction(cluster, via_node)
         final_index = (await client.status()).index
-    installed = cluster.dev.data / lagging_node / "log" / "snapshot"
+    installed = cluster.dev.data_dir / lagging_node / "log" / "snapshot"
     await cluster.dev.start(lagging_node)
 
     async def has_caught_up() -> bool:

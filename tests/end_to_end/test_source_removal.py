@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from reconciler.api.client import Client
-from reconciler.api.client.connection import Refused
-from reconciler.api.types.sources import SourceBody
+from reconciler.api.client.connection import RequestRejectedError
+from reconciler.api.types.sources import AddSourceRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.end_to_end.test_previews import publish_busybox, run_mill, until_synced
 from tests.git.git_fixtures import GitWorkTree
@@ -21,7 +21,9 @@ pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
 
 
 async def alarm_owners(client: Client) -> list[str]:
-    return [row["owner"] for row in json.loads(await client.read("alarms"))["receivers"]]
+    return [
+        row["owner"] for row in json.loads(await client.get_raw_response("alarms"))["receivers"]
+    ]
 
 
 async def test_alarm_block_of_removed_source_can_be_deleted(
@@ -34,12 +36,12 @@ async def test_alarm_block_of_removed_source_can_be_deleted(
         async with cluster.client() as client:
             port = closed_port.getsockname()[1]
             await client.set_secret("team.slack", f"http://127.0.0.1:{port}")
-            await client.add_source(SourceBody(name="ops", url=repository.url))
+            await client.add_source(AddSourceRequest(name="ops", url=repository.url))
             await until_synced(client, "ops", head)
             assert await alarm_owners(client) == ["ops"]
             await client.remove_source("ops")
             assert await alarm_owners(client) == ["manual"]
-            async for _ in client.remove(["team"]):
+            async for _ in client.remove_services(["team"]):
                 pass
             await client.delete_secret("team.slack")
 
@@ -64,7 +66,7 @@ async def test_prune_cancels_first_deploy_of_the_source(
         async def is_deploying() -> bool:
             return "running" in await outcomes()
 
-        await client.add_source(SourceBody(name="slow", url=repository.url))
+        await client.add_source(AddSourceRequest(name="slow", url=repository.url))
         await eventually(is_deploying)
         await client.remove_source("slow", prune=True)
         assert (await outcomes())[:2] == ["deployed", "cancelled"]
@@ -89,7 +91,11 @@ async def test_declared_secrets_rotate_roll_back_and_outlive_their_source(
     publish_busybox(cluster.registry)
     repository = GitWorkTree(tmp_path / "app")
     repository.commit({"app.mill": DECLARED_SECRETS.replace("REG", cluster.registry)})
-    source, old, new = SourceBody(name="keys", url=repository.url), "old-plain-1", "new-plain-2"
+    source, old, new = (
+        AddSourceRequest(name="keys", url=repository.url),
+        "old-plain-1",
+        "new-plain-2",
+    )
 
     async def values_in_container() -> str:
         script = "echo $KEY; cat /password"
@@ -114,7 +120,7 @@ async def test_declared_secrets_rotate_roll_back_and_outlive_their_source(
         assert await values_in_container() == f"{old}\n{password}"
         rows = [(row.name, row.file) for row in (await client.secrets()).secrets]
         assert rows == [("api.key", "secrets.yaml"), ("db.password", "app.mill")]
-        with pytest.raises(Refused, match=r"source keys manages it in secrets\.yaml"):
+        with pytest.raises(RequestRejectedError, match=r"source keys manages it in secrets\.yaml"):
             await client.set_secret("api.key", "by hand")
 
         changed = encrypt_with_sops(f"api.key: {new}\nunused: a", key)
@@ -132,9 +138,12 @@ async def test_declared_secrets_rotate_roll_back_and_outlive_their_source(
         assert (await client.source_age_key("keys")).key == key
         await until_synced(client, "keys", repository.head())
         assert (await client.secret("api.key")).value == new
-        records = [await client.read(name) for name in ("events", "deploys", "receipts", "audit")]
+        records = [
+            await client.get_raw_response(name)
+            for name in ("events", "deploys", "receipts", "audit")
+        ]
         await client.remove_source("keys", prune=True)
-    node_dirs = [cluster.dev.data / name for name in cluster.dev.node_names]
+    node_dirs = [cluster.dev.data_dir / name for name in cluster.dev.node_names]
     journals = [path for node in node_dirs for path in (node / "log").rglob("*") if path.is_file()]
     assert any(b"db.password" in path.read_bytes() for path in journals)
     records += [path.read_bytes() for path in (*journals, *(n / "node.log" for n in node_dirs))]

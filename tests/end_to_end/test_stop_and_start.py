@@ -38,30 +38,30 @@ async def test_cluster_restarts_with_its_services_and_reset_leaves_nothing(
         DevClusterOptions(data=tmp_path / "dev", base_port=free_base_port()), output_lines.append
     )
     try:
-        async with dev.running() as bootstrap:
+        async with dev.start_and_stop_on_exit() as bootstrap:
             cluster = EndToEndCluster(dev, bootstrap, registry, output_lines)
             await cluster.deploy(MANIFEST_WITHOUT_SECRET)
             async with cluster.client() as client:
                 for number in range(20):
                     await client.set_secret(f"before-{number}", "x")
-            assert find_host_resources(dev.tag)
-        assert find_host_resources(dev.tag) == [], "containers stop with the cluster"
+            assert find_host_resources(dev.resource_name_tag)
+        assert find_host_resources(dev.resource_name_tag) == [], "containers stop with the cluster"
         corrupt_journal(dev, "node-3")
-        async with dev.running():
+        async with dev.start_and_stop_on_exit():
             await _check_corrupt_node_rejoins(cluster)
-        async with dev.running():
+        async with dev.start_and_stop_on_exit():
             await eventually_ignoring_errors(lambda: _is_fully_serving(cluster), 120.0)
         assert sum("did not start" in line for line in output_lines) == 1
         for name in ("node-2", "node-3"):
             corrupt_journal(dev, name)
         with pytest.raises(Unavailable, match=r"node-2 did not start.*journal, byte"):
-            async with dev.running():
+            async with dev.start_and_stop_on_exit():
                 pass
     finally:
         await dev.reset(volumes=True)
-    assert find_host_resources(dev.tag) == []
-    assert not dev.data.exists()
-    assert str(dev.data) not in Path("/proc/self/mounts").read_text()
+    assert find_host_resources(dev.resource_name_tag) == []
+    assert not dev.data_dir.exists()
+    assert str(dev.data_dir) not in Path("/proc/self/mounts").read_text()
 
 
 async def _check_corrupt_node_rejoins(cluster: EndToEndCluster) -> None:
@@ -70,13 +70,13 @@ async def _check_corrupt_node_rejoins(cluster: EndToEndCluster) -> None:
     assert "log/journal, byte " in message
     assert "mill dev start NODE --rejoin" in message
     with pytest.raises(Conflict, match="node of mill dev"):
-        NodeInstallation(dev.data / "node-3").load_config()  # as `mill agent --data` does
+        NodeInstallation(dev.data_dir / "node-3").load_config()  # as `mill agent --data` does
     async with cluster.client() as client:
         await client.set_secret("meanwhile", "x")
-    await asyncio.to_thread(send_control_command, dev.data, "start", "node-3", "--rejoin")
+    await asyncio.to_thread(send_control_command, dev.data_dir, "start", "node-3", "--rejoin")
     await eventually(lambda: _has_secret(cluster, "node-3", "meanwhile"), 120.0)
     await eventually(lambda: is_cluster_healthy(cluster, "node-1"), 120.0)
-    (pid,) = find_node_pids(str(dev.data / "node-3" / "node.json"))
+    (pid,) = find_node_pids(str(dev.data_dir / "node-3" / "node.json"))
     line = Path(f"/proc/{pid}/cmdline").read_bytes()
     assert b"rejoin" not in line, "a second rejoin would discard a valid log"
 
@@ -99,7 +99,7 @@ async def _has_secret(cluster: EndToEndCluster, via_node: str, secret: str) -> b
 
 def corrupt_journal(dev: DevCluster, name: str) -> None:
     """Flip one bit in the middle of the journal, so that valid records follow it."""
-    journal = dev.data / name / "log" / "journal"
+    journal = dev.data_dir / name / "log" / "journal"
     data = bytearray(journal.read_bytes())
     data[len(data.rstrip(b"\0")) // 2] ^= 1
     journal.write_bytes(data)

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from reconciler.api.client import Client
-from reconciler.api.sse import Step
-from reconciler.api.types.volumes import StoreBody
+from reconciler.api.sse import ProgressEventData
+from reconciler.api.types.volumes import SetBackupStoreRequest
 from tests.docs.pages import find_fenced_blocks
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.end_to_end.seed import curl
@@ -67,8 +67,8 @@ def publish_shell(registry: str, tag: str = "v1", **run: object) -> None:
     push_image(f"http://{registry}", "shell", tag, build_image([build_layer(files)], config))
 
 
-async def run_volume_job(client: Client, job: str, volume: str) -> Step:
-    steps = [step async for step in client.volume_job(volume, job)]
+async def run_volume_job(client: Client, job: str, volume: str) -> ProgressEventData:
+    steps = [step async for step in client.run_volume_backup_job(volume, job)]
     assert steps[-1].phase == "done", steps[-1].reason
     return steps[-1]
 
@@ -76,7 +76,7 @@ async def run_volume_job(client: Client, job: str, volume: str) -> Step:
 def list_volume_dirs(cluster: EndToEndCluster, volume: str) -> list[Path]:
     """Return the volume's directories on node-1, newest last."""
     ctimes = {}
-    for path in (cluster.dev.data / "node-1/volumes").glob(f"{volume}.*"):
+    for path in (cluster.dev.data_dir / "node-1/volumes").glob(f"{volume}.*"):
         with contextlib.suppress(FileNotFoundError):  # it is being removed
             ctimes[path] = path.stat().st_ctime_ns
     return sorted(ctimes, key=lambda path: ctimes[path])
@@ -129,7 +129,7 @@ async def test_services_and_data_are_restored_from_only_store_and_password(
         assert (await old_cluster.deploy(STACK))[-1][0] == "done"
         (list_volume_dirs(old_cluster, "files")[0] / "photo").write_bytes(b"of a cat")
         (list_volume_dirs(old_cluster, "db")[0] / "rows").write_text("alice\n")
-        store_info = await client.set_store(StoreBody(location=str(store)))
+        store_info = await client.set_store(SetBackupStoreRequest(location=str(store)))
         snapshots = {
             volume: (await run_volume_job(client, "backup", volume)).snapshot
             for volume in ("files", "db")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from reconciler.api.client import Client
-from reconciler.api.client.connection import Refused
+from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.types.volumes import VolumeRow
 from reconciler.dev.cluster import terminate_node_processes
 from reconciler.errors import MillError
@@ -28,7 +28,7 @@ service "db" {{
 
 
 def volume_dir(cluster: EndToEndCluster, volume: VolumeRow) -> Path:
-    return cluster.dev.data / volume.node / "volumes" / Path(volume.folder).name
+    return cluster.dev.data_dir / volume.node / "volumes" / Path(volume.folder).name
 
 
 async def test_volume_data_survives_update_restart_agent_crash_and_move(
@@ -58,7 +58,7 @@ async def test_volume_data_survives_update_restart_agent_crash_and_move(
         assert await read_rows() == ["v1", "v2", "v2"]
         before = await client.volume("db")
 
-        config = str(cluster.dev.data / before.node / "node.json")
+        config = str(cluster.dev.data_dir / before.node / "node.json")
         await terminate_node_processes(config, signal.SIGKILL)
         await eventually(lambda: try_start_node(cluster, before.node))
         await eventually(is_healthy)
@@ -73,13 +73,13 @@ async def test_volume_data_survives_update_restart_agent_crash_and_move(
 
         (volume_dir(cluster, after) / "much").write_bytes(b"x" * 900_000)
         await eventually(lambda: _has_warning(client, "volume db on"), 120)
-        with pytest.raises(Refused, match="used by db"):
+        with pytest.raises(RequestRejectedError, match="used by db"):
             await client.delete_volume("db")
         await cluster.deploy("", prune=True)
         assert volume_dir(cluster, after).is_dir(), "a prune keeps it"
         await client.delete_volume("db")
         await eventually(lambda: _has_no_volumes(client))
-    await eventually(lambda: not list(cluster.dev.data.glob("node-*/volumes/db.*")))
+    await eventually(lambda: not list(cluster.dev.data_dir.glob("node-*/volumes/db.*")))
 
 
 async def test_orphaned_anonymous_volume_can_be_kept_as_named_volume(

@@ -7,15 +7,19 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from reconciler.executor.leader.admission.admit import AdmittedDeploy, DeployAdmission
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy, DeployAdmission
 from reconciler.executor.leader.admission.image_resolver import ImageVolumeCache
-from reconciler.executor.leader.admission.parser_pool import ParserPool
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, Secret
-from reconciler.fsm.sealing import SecretSealer, decrypt_latest_secret_version, encrypt_secret_value
+from reconciler.fsm.secret_encryption import (
+    SecretEncryptor,
+    decrypt_latest_secret_version,
+    encrypt_secret_value,
+)
 from reconciler.fsm.state import State
-from reconciler.language.source import InvalidManifestError
+from reconciler.fsm.state_records import DeployTrigger, Secret
+from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.oci.registry import RegistryClient, fetch_image_config, resolve_image_digest
 from tests.images.build import LayerFile, build_image, build_layer, push_image
 from tests.plan.cluster import PlanningCluster
@@ -54,7 +58,7 @@ class AdmissionHarness:
             resolve_and_record,
             decrypt_secret,
             image_volumes=ImageVolumeCache(get_declared_volumes),
-            sealer=SecretSealer(KEY, os.urandom),
+            sealer=SecretEncryptor(KEY, os.urandom),
         )
 
     @property
@@ -76,13 +80,13 @@ class AdmissionHarness:
         return await self.admission.admit(self.cluster.state, request)
 
     async def scale(self, name: str, replicas: int, origin: DeployTrigger) -> AdmittedDeploy:
-        return await self.admission.scale(self.cluster.state, name, replicas, origin)
+        return await self.admission.admit_scale(self.cluster.state, name, replicas, origin)
 
     async def restart(self, *names: str, origin: DeployTrigger) -> AdmittedDeploy:
-        return await self.admission.restart(self.cluster.state, names, origin)
+        return await self.admission.admit_restart(self.cluster.state, names, origin)
 
     async def rollback(self, name: str, to: int | None, origin: DeployTrigger) -> AdmittedDeploy:
-        return await self.admission.rollback(self.cluster.state, name, to, origin)
+        return await self.admission.admit_rollback(self.cluster.state, name, to, origin)
 
     async def deploy(self, text: str, **fields: object) -> AdmittedDeploy:
         admitted = await self.admit(text, **fields)

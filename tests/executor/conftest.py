@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 import pytest_asyncio
 
-from reconciler.executor.leader.admission.parser_pool import ParserPool
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from tests.executor.admission_harness import AdmissionHarness
 from tests.images.registry import local_registry
 from tests.plan.cluster import make_three_node_cluster

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-from reconciler.edge.table import build_edge_table
-from reconciler.executor.leader.nodes.operations import NodeOperations
-from reconciler.executor.requests import DrainStep
-from reconciler.fsm.records import ENDED_STATUSES, Allocation
+from reconciler.edge.routing_table import build_edge_routing_table
+from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
+from reconciler.executor.requests import NodeDrainProgress
 from reconciler.fsm.state import State
-from reconciler.ledger.ledger import StateMachine
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
+from reconciler.ledger.replicated_state import StateMachine
 from tests.executor.world import ExecutorCluster
 from tests.executor.world import slow_start_service as service
 
@@ -18,7 +18,7 @@ DRAIN_TIMEOUT_MS = 120_000
 
 async def drain_node(
     w: ExecutorCluster, name: str, timeout_ms: int = DRAIN_TIMEOUT_MS
-) -> list[DrainStep]:
+) -> list[NodeDrainProgress]:
     return [step async for step in NodeOperations(w.ledger).drain(name, timeout_ms)]
 
 
@@ -47,7 +47,7 @@ def min_serving_endpoints(w: ExecutorCluster, since: int) -> dict[str, int]:
     for index, entry in enumerate(w.replica.entries, 1):
         machine.apply(index, entry)
         if index >= since:
-            for cluster in build_edge_table(machine.state).clusters:
+            for cluster in build_edge_routing_table(machine.state).clusters:
                 serving = sum(not e.draining for e in cluster.endpoints)
                 previous = fewest.get(cluster.service, serving)
                 fewest[cluster.service] = min(serving, previous)

@@ -18,20 +18,20 @@ import httpx
 import msgspec
 
 from reconciler.api.server.app import ApiServer
-from reconciler.compat import FORMAT
 from reconciler.executor.agent.server import AgentServer
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.daemon import daemon_paths, purge_daemon, start_daemon
 from reconciler.executor.leader.image_replication import PushedImageReplicator
-from reconciler.executor.rpc.channels import PeerCredentials
-from reconciler.executor.storage.image_push import ClusterImages, ImageRpcHandlers
+from reconciler.executor.rpc.grpc_channels import PeerCredentials
+from reconciler.executor.storage.image_push import ClusterImageRegistry, ImageRpcHandlers
+from reconciler.executor.storage.image_rpc_messages import DiskSpaceGuard
 from reconciler.executor.storage.image_store import PushedImageStore
-from reconciler.executor.storage.images import DiskSpaceGuard
 from reconciler.executor.storage.replication import REPLICA_COUNT
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.pki.certificates import TlsIdentity, issue_tls_identity
 from reconciler.ui.app import WebUiApp
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import TOKENS, ApiTestCluster, ApiTestNode
 from tests.images.build import BuiltTestImage, digest_of
 from tests.support.ports import free_base_port
@@ -65,7 +65,7 @@ class ImageNode:
     """One node's image store and agent server."""
 
     client: ContainerdClient
-    images: ClusterImages
+    images: ClusterImageRegistry
     identity: TlsIdentity
     address: str
     server: AgentServer | None = None
@@ -114,7 +114,7 @@ class ImageCluster(ApiTestCluster):
         client = ContainerdClient(paths.socket, self.namespace, runc_root=paths.runc_root)
         identity = issue_tls_identity(self.ca, name, ("127.0.0.1",))
         store = PushedImageStore(client, DiskSpaceGuard(name, directory), self.store_clock.now)
-        images = ClusterImages(
+        images = ClusterImageRegistry(
             name,
             store,
             node.ledger,
@@ -130,7 +130,7 @@ class ImageCluster(ApiTestCluster):
         await super().start(count or len(self.daemon_dirs), heartbeat_s)
         for number, (name, image_node) in enumerate(self.image_nodes.items(), 1):
             await image_node.client.ensure_namespace()
-            await self.nodes[0].ledger.propose(
+            await self.nodes[0].ledger.propose_command(
                 c.RegisterNode(
                     name=name,
                     number=number,

@@ -8,16 +8,16 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from reconciler.executor.leader.agent_pool import AgentPool
+from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.lifecycle.drain import DrainController
 from reconciler.executor.leader.nodes.membership import MembershipController
-from reconciler.executor.rpc.channels import PeerCredentials
+from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.fsm import commands as c
-from reconciler.ledger.ledger import Ledger, StateMachine
-from reconciler.node.members import RaftMembershipView
-from reconciler.raft.config import Member, RaftSettings
+from reconciler.ledger.replicated_state import Ledger, StateMachine
+from reconciler.node.membership_tracking import RaftMembershipView
+from reconciler.raft.async_replica import RaftReplica
 from reconciler.raft.errors import NotLeaderError
-from reconciler.raft.replica import RaftReplica
+from reconciler.raft.settings_and_members import RaftMember, RaftSettings
 from reconciler.util.clock import RealClock
 from tests.raft.certificates import ThrowawayCa
 from tests.raft.cluster import free_members
@@ -35,8 +35,8 @@ class RaftTestNode:
     _leading: asyncio.Task[None] | None = None
 
     async def up(self) -> None:
-        self.replica.on_applied(self.ledger.on_applied)
-        self.replica.on_leadership(self._on_leadership_change)
+        self.replica.add_applied_callback(self.ledger.notify_state_changed)
+        self.replica.add_leadership_callback(self._on_leadership_change)
         await self.replica.start()
         if self.replica.is_leader:
             self._on_leadership_change(True, self.replica.term)
@@ -74,7 +74,7 @@ class RaftTestCluster:
 
     def __post_init__(self) -> None:
         self.authority = ThrowawayCa(self.directory)
-        self.addresses: dict[str, Member] = {m.name: m for m in free_members(self.max_nodes)}
+        self.addresses: dict[str, RaftMember] = {m.name: m for m in free_members(self.max_nodes)}
 
     async def start(self, *names: str) -> None:
         founders = tuple(self.addresses.values())[: self.founders]
@@ -124,7 +124,7 @@ class RaftTestCluster:
         async with asyncio.timeout(TIMEOUT_S):
             while True:
                 with contextlib.suppress(NotLeaderError):
-                    await (await self.leader()).ledger.propose(command)
+                    await (await self.leader()).ledger.propose_command(command)
                     return
 
     async def bootstrap(self) -> None:

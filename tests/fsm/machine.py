@@ -5,9 +5,14 @@ from __future__ import annotations
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import CommandRejectedError, apply
 from reconciler.fsm.codec import LogEntry
-from reconciler.fsm.records import DeployTrigger, SecretPin, ServiceChange, Slot
 from reconciler.fsm.state import State
-from reconciler.language.spec import Health, ServiceSpec, encode_canonical_spec, spec_hash
+from reconciler.fsm.state_records import (
+    DeployTrigger,
+    PinnedSecretVersion,
+    ReplicaSlot,
+    ServiceChange,
+)
+from reconciler.language.spec import HealthCheckSpec, ServiceSpec, encode_canonical_spec, spec_hash
 
 
 class FsmDriver:
@@ -43,7 +48,7 @@ class FsmDriver:
         *specs: ServiceSpec,
         remove: tuple[str, ...] = (),
         nodes: int = 1,
-        secrets: tuple[SecretPin, ...] = (),
+        secrets: tuple[PinnedSecretVersion, ...] = (),
     ) -> str:
         """Start a deploy of `specs`, and return its id."""
         changes = []
@@ -61,7 +66,7 @@ class FsmDriver:
                     from_revision=live,
                     secrets=secrets,
                     to_revision=(service.last_revision if service else 0) + 1,
-                    slots=tuple(Slot(f"node-{n % nodes + 1}") for n in range(spec.replicas)),
+                    slots=tuple(ReplicaSlot(f"node-{n % nodes + 1}") for n in range(spec.replicas)),
                 )
             )
         changes += [
@@ -122,7 +127,7 @@ def make_service(name: str = "web", **fields: object) -> ServiceSpec:
             "name": name,
             "image": f"registry/{name}:v1",
             "port": 80,
-            "health": Health(kind="tcp"),
+            "health": HealthCheckSpec(kind="tcp"),
             **fields,
         }
     )

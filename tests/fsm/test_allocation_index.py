@@ -7,14 +7,14 @@ import random
 from msgspec.structs import replace
 
 from reconciler.fsm.allocation_index import (
-    copy_allocations_with,
+    copy_allocations_with_update,
     find_active_allocs_on_node,
     find_allocs_of_service,
 )
-from reconciler.fsm.change_index import find_service_change
 from reconciler.fsm.codec import decode_state_snapshot, encode_state_snapshot
-from reconciler.fsm.records import ENDED_STATUSES, Allocation, ServiceChange
+from reconciler.fsm.service_change_lookup import find_service_change
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, ServiceChange
 
 NAMES = ("a", "b", "c")
 
@@ -46,7 +46,7 @@ def test_every_version_of_indexed_allocations_matches_a_plain_dictionary() -> No
             replace(alloc, status=rng.choice(("healthy", "stopping", "stopped", "lost")))
             for alloc in rng.sample(active, min(len(active), rng.randrange(3)))
         ]
-        versions.append(copy_allocations_with(current, make_alloc(number, rng), *changed))
+        versions.append(copy_allocations_with_update(current, make_alloc(number, rng), *changed))
     for indexed in versions:
         plain = dict(indexed)
         for name in (*NAMES, "unknown"):

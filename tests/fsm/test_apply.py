@@ -5,12 +5,18 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.compat import BASE_REQUIREMENT, FORMAT, min_data_format_version_for
-from reconciler.executor.leader.loops import trim_history_command
+from reconciler.executor.leader.control_loops import trim_history_command
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import MAX_REMEMBERED_REQUESTS, DuplicateRequest, apply
 from reconciler.fsm.codec import LogEntry, decode_state_snapshot, encode_state_snapshot
-from reconciler.fsm.records import ENDED_STATUSES, DeployFailure, SecretPin, Slot, Source
+from reconciler.fsm.state_records import (
+    ENDED_STATUSES,
+    DeployFailure,
+    PinnedSecretVersion,
+    ReplicaSlot,
+    Source,
+)
+from reconciler.versioned_structs import BASE_REQUIREMENT, FORMAT, min_data_format_version_for
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
 
@@ -140,7 +146,7 @@ def test_kept_allocs_stay_live_across_commit() -> None:
     machine.submit(c.RollBackDeploy(deploy, DeployFailure(reason="replanned")))
     machine.submit(c.EndRollback(deploy, "rolled_back"))
     machine.submit(c.StoreSpec(_hash_spec(spec), 0, 1, _encode_spec(spec)))
-    slots = (Slot("node-1", kept_id), Slot("node-2"))
+    slots = (ReplicaSlot("node-1", kept_id), ReplicaSlot("node-2"))
     machine.submit(
         c.StartDeploy(changes=(_with_slots(change, slots),), origin=_manual_origin(), budget_ms=1)
     )
@@ -244,7 +250,7 @@ def test_duplicate_idempotency_key_creates_only_one_deploy() -> None:
 def test_deploy_with_deleted_secret_is_rejected() -> None:
     machine = make_cluster()
     machine.submit(c.SetSecret("db.url", b"n" * 12, b"sealed"))
-    deploy = machine.deploy(make_service(), secrets=(SecretPin("db.url", 1),))
+    deploy = machine.deploy(make_service(), secrets=(PinnedSecretVersion("db.url", 1),))
     machine.deploy(make_service(user="1"))
     change = _with_fields(machine.state.deploys[deploy].changes[0], from_revision=2, to_revision=3)
     assert machine.submit(c.DeleteSecret("db.url")) == ""
@@ -256,7 +262,7 @@ def test_deploy_with_deleted_secret_is_rejected() -> None:
 def test_deleting_secret_in_use_is_rejected_and_names_its_user() -> None:
     machine = make_cluster()
     machine.submit(c.SetSecret("db.url", b"n" * 12, b"sealed"))
-    machine.deploy(make_service(), secrets=(SecretPin("db.url", 1),))
+    machine.deploy(make_service(), secrets=(PinnedSecretVersion("db.url", 1),))
     assert "web" in machine.submit(c.DeleteSecret("db.url"))
     machine.deploy(make_service(user="1"))
     assert machine.submit(c.DeleteSecret("db.url")) == ""
@@ -265,7 +271,7 @@ def test_deleting_secret_in_use_is_rejected_and_names_its_user() -> None:
 def test_secret_versions_pinned_by_retained_revision_are_kept() -> None:
     machine = make_cluster()
     machine.submit(c.SetSecret("a", b"n" * 12, b"1"))
-    machine.deploy(make_service(), secrets=(SecretPin("a", 1),))
+    machine.deploy(make_service(), secrets=(PinnedSecretVersion("a", 1),))
     for number in range(40):
         machine.submit(c.SetSecret("a", b"n" * 12, b"%d" % number))
     versions = [v.version for v in machine.state.secrets["a"].versions]
@@ -365,7 +371,7 @@ def _hash_spec(spec: object) -> str:
 
 
 def _manual_origin() -> object:
-    from reconciler.fsm.records import DeployTrigger
+    from reconciler.fsm.state_records import DeployTrigger
 
     return DeployTrigger()
 
@@ -376,7 +382,7 @@ def _with_fields(change: object, **fields: object) -> object:
     return replace(change, **fields)
 
 
-def _with_slots(change: object, slots: tuple[Slot, ...]) -> object:
+def _with_slots(change: object, slots: tuple[ReplicaSlot, ...]) -> object:
     from msgspec.structs import replace
 
     return replace(change, slots=slots)

@@ -7,16 +7,16 @@ from msgspec.structs import replace
 from reconciler.executor.leader.builds import rank_build_nodes
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_cluster import non_container_secret_users
-from reconciler.fsm.apply_images import pending_builds
-from reconciler.fsm.records import DeployFailure, DeployTrigger, ServiceChange, Slot
-from reconciler.language.spec import Build, ServiceSpec, encode_canonical_spec, spec_hash
+from reconciler.fsm.apply_images import images_still_to_build
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger, ReplicaSlot, ServiceChange
+from reconciler.language.spec import ImageBuildSpec, ServiceSpec, encode_canonical_spec, spec_hash
 from tests.fsm.machine import FsmDriver, make_service
 
 IMAGE = "images.mill/mill.built:1"
 
 
 def make_built_service(name: str, image: str = IMAGE) -> ServiceSpec:
-    return replace(make_service(name), image=image, build=Build(content="c"))
+    return replace(make_service(name), image=image, build=ImageBuildSpec(content="c"))
 
 
 def start_build_deploy(machine: FsmDriver, *specs: ServiceSpec) -> str:
@@ -30,7 +30,7 @@ def start_build_deploy(machine: FsmDriver, *specs: ServiceSpec) -> str:
                 action="create",
                 spec_hash=key,
                 to_revision=1,
-                slots=(Slot("node-1"),),
+                slots=(ReplicaSlot("node-1"),),
             )
         )
     assert not machine.submit(
@@ -48,7 +48,7 @@ def test_shared_image_is_built_once_for_all_its_services() -> None:
         make_built_service("web"),
         make_built_service("other", f"{IMAGE}2"),
     )
-    assert pending_builds(machine.state, machine.state.deploys[deploy]) == {
+    assert images_still_to_build(machine.state, machine.state.deploys[deploy]) == {
         IMAGE: "api",
         f"{IMAGE}2": "other",
     }
@@ -76,7 +76,7 @@ def test_build_is_rejected_after_deploy_rollback() -> None:
 def test_secret_used_only_by_a_build_counts_as_in_use() -> None:
     machine = FsmDriver()
     machine.add_node(1)
-    web = replace(make_built_service("web"), build=Build(content="c", secrets=("npm",)))
+    web = replace(make_built_service("web"), build=ImageBuildSpec(content="c", secrets=("npm",)))
     deploy = start_build_deploy(machine, web)
     assert non_container_secret_users(machine.state, "npm") == ["web"]
     assert not machine.submit(c.RollBackDeploy(deploy, DeployFailure(reason="x")))

@@ -7,31 +7,31 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from reconciler.executor.leader.certificates.controller import (
+from reconciler.executor.leader.certificates.dns import HostDnsChecker
+from reconciler.executor.leader.certificates.renewal_loop import (
     HOUR_MS,
     acme_outage_retry_delay_ms,
-    certificate_issues,
     host_order_retry_delay_ms,
     hosts_due_for_order,
+    list_certificate_problems,
     pick_renewal_time_in_window,
     renewal_time_ms,
 )
-from reconciler.executor.leader.certificates.dns import HostDnsChecker
 from reconciler.fsm import commands as c
-from reconciler.fsm.hosts import hosts_needing_acme_certificate
-from reconciler.fsm.records import (
+from reconciler.fsm.certificate_hosts import hosts_needing_acme_certificate
+from reconciler.fsm.state_records import (
     ACME_SERVER_ENTRY,
     AcmeAccount,
     AcmeOrder,
     CertificateRecord,
+    EncryptedText,
     HttpChallengeResponse,
-    SealedText,
 )
 from reconciler.language.spec import Route
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
 DAY_MS = 24 * HOUR_MS
-SEALED_PAIR = SealedText(b"n" * 12, b"sealed")
+SEALED_PAIR = EncryptedText(b"n" * 12, b"sealed")
 HOST, OTHER_HOST = "app.example.com", "www.example.com"
 
 
@@ -149,7 +149,7 @@ def test_three_failures_back_off_for_an_hour_unless_renewal_is_requested(
     ]  # the clock went backwards
     assert (
         f"{HOST} has no certificate yet: it saw a 404"
-        == certificate_issues(machine.state, now)[HOST]
+        == list_certificate_problems(machine.state, now)[HOST]
     )
     assert not machine.submit(c.RenewCertificate(HOST))
     assert hosts_due_for_order(machine.state, now, {}) == [HOST, OTHER_HOST]

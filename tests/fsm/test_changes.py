@@ -6,19 +6,23 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.alarms.alarm import make_alarm
-from reconciler.alarms.last_change import (
+from reconciler.alarms.last_change_before_alarm import (
     add_last_changes_to_notification,
     find_last_change_before_each_alarm,
 )
-from reconciler.alarms.notifications import AlarmGroup, Notification, format_notification_body
+from reconciler.alarms.notifications import (
+    AlarmNotification,
+    RootCauseAlarmGroup,
+    format_notification_body,
+)
 from reconciler.fsm import commands as c
-from reconciler.fsm.changes import last_relevant_change_before, list_cluster_changes
-from reconciler.fsm.events import Note
-from reconciler.fsm.records import BackupSnapshot, DeployTrigger, SecretPin
-from reconciler.fsm.transition import emit_event
+from reconciler.fsm.apply_helpers import emit_event
+from reconciler.fsm.change_history import find_last_change_before_alarm, list_cluster_changes
+from reconciler.fsm.events import ClusterEventData
+from reconciler.fsm.state_records import BackupSnapshot, DeployTrigger, PinnedSecretVersion
 from reconciler.language.read import read_manifest
 from reconciler.language.spec import ServiceSpec
-from reconciler.plan.restore_warnings import restore_warnings
+from reconciler.plan.restore_warnings import warn_about_secrets_newer_than_backup
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
 COMMIT_ORIGIN = DeployTrigger(
@@ -54,7 +58,11 @@ def machine() -> FsmDriver:
     submit_all(machine, c.SetSecret("password", b"n" * 12, b"old", by="ann"))
     (db,) = read_manifest({"db.mill": DB_MANIFEST}).require_valid().services
     deploy_with_origin(
-        machine, COMMIT_ORIGIN, db, make_service("web"), secrets=(SecretPin("password", 1),)
+        machine,
+        COMMIT_ORIGIN,
+        db,
+        make_service("web"),
+        secrets=(PinnedSecretVersion("password", 1),),
     )
     submit_all(machine, c.BeginBackupJob(job="b", kind="backup", volume="data", node="node-1"))
     submit_all(
@@ -104,7 +112,9 @@ def test_restart_keeps_its_commit_and_manual_deploy_does_not(machine: FsmDriver)
 def test_removed_preview_is_hidden_by_default(machine: FsmDriver) -> None:
     deploy_with_origin(machine, replace(COMMIT_ORIGIN, source="shop-fix"), make_service("web-fix"))
     deploy_with_origin(machine, DeployTrigger(kind="git", source="shop-fix"), remove=("web-fix",))
-    machine.state = emit_event(machine.state, "", Note(kind="preview_ended", subject="shop-fix"))
+    machine.state = emit_event(
+        machine.state, "", ClusterEventData(kind="preview_ended", subject="shop-fix")
+    )
     assert [change.kind for change in list_cluster_changes(machine.state)] == ["deploy", "secret"]
     assert (
         list_cluster_changes(machine.state, previews=True)[0].summary == "shop-fix: preview removed"
@@ -120,7 +130,7 @@ def test_outage_during_restore_names_the_restore_not_an_earlier_restart(machine:
     )
     outage_ms = machine.now_ms + 1
     submit_all(machine, c.EndBackupJob(job="r", volume="data"), c.DrainNode("node-3"))
-    change = last_relevant_change_before(
+    change = find_last_change_before_alarm(
         machine.state, list_cluster_changes(machine.state), outage_ms, "web"
     )
     assert change is not None
@@ -129,16 +139,16 @@ def test_outage_during_restore_names_the_restore_not_an_earlier_restart(machine:
 
 def test_restore_warns_only_if_a_secret_is_newer_than_the_backup(machine: FsmDriver) -> None:
     submit_all(machine, c.SetSecret("unused", b"n" * 12, b"new"))
-    assert restore_warnings(machine.state, "data") == ()
+    assert warn_about_secrets_newer_than_backup(machine.state, "data") == ()
     submit_all(machine, c.SetSecret("password", b"m" * 12, b"new"))
-    (warning,) = restore_warnings(machine.state, "data", "abc")
+    (warning,) = warn_about_secrets_newer_than_backup(machine.state, "data", "abc")
     assert warning.startswith("secret password was set at ")
 
 
 def test_notification_names_the_last_change(machine: FsmDriver) -> None:
     alarm = make_alarm("service", "web", "now", "web is down", since_ms=machine.now_ms)
     message = add_last_changes_to_notification(
-        machine.state, Notification(cluster="c", began=(AlarmGroup(alarm),))
+        machine.state, AlarmNotification(cluster="c", began=(RootCauseAlarmGroup(alarm),))
     )
     assert "\nlast change: Add prices (Ann, " in format_notification_body(message, 1_000)
 

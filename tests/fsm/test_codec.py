@@ -13,11 +13,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reconciler.compat import UndecodableDataError
 from reconciler.fsm import codec, commands
 from reconciler.fsm.apply import CommandRejectedError
 from reconciler.fsm.state import State
-from reconciler.ledger.ledger import StateMachine
+from reconciler.ledger.replicated_state import StateMachine
+from reconciler.versioned_structs import UndecodableDataError
 from tests.fsm.machine import make_cluster, make_service
 
 pytestmark = pytest.mark.stored_data

@@ -9,38 +9,38 @@ import hashlib
 import msgspec
 import pytest
 
-from reconciler.compat import Stored, added_in
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import decode_state_snapshot, encode_state_snapshot
-from reconciler.language.spec import Health, ServiceSpec, encode_canonical_spec
+from reconciler.language.spec import HealthCheckSpec, ServiceSpec, encode_canonical_spec
 from reconciler.plan.diff import DesiredService, diff_services
+from reconciler.versioned_structs import VersionedStruct, added_in_format
 from tests.fsm.machine import make_cluster, make_service
 
 
-class OldRecord(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class OldRecord(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     name: str
     kind: str = "plain"
     parts: tuple[str, ...] = ()
     notes: dict[str, int] = {}  # noqa: RUF012  # msgspec copies the default
 
 
-class NewRecord(Stored, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class NewRecord(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     name: str
-    signal: str = added_in(2, "SIGTERM")
+    signal: str = added_in_format(2, "SIGTERM")
     kind: str = "plain"
     parts: tuple[str, ...] = ()
-    grace_ms: int = added_in(2, 10_000)
+    grace_ms: int = added_in_format(2, 10_000)
     notes: dict[str, int] = {}  # noqa: RUF012  # msgspec copies the default
-    more: dict[str, int] = added_in(2, {})
+    more: dict[str, int] = added_in_format(2, {})
 
 
-class SparseRecord(Stored, frozen=True, omit_defaults=True):
+class SparseRecord(VersionedStruct, frozen=True, omit_defaults=True):
     name: str = ""
     request: str = ""
 
 
 class NewSparseRecord(SparseRecord, frozen=True):
-    newer: str = added_in(2, "")
+    newer: str = added_in_format(2, "")
 
 
 def copy_string(text: str) -> str:
@@ -87,7 +87,7 @@ def encode_spec_without(spec: ServiceSpec, *fields: str) -> bytes:
 
 def test_spec_stored_before_a_field_existed_keeps_its_hash_and_is_unchanged() -> None:
     machine = make_cluster()
-    spec = make_service("web", port=None, health=Health(kind="running"))
+    spec = make_service("web", port=None, health=HealthCheckSpec(kind="running"))
     data = encode_spec_without(spec, "listens", "volumes", "registry_auth")
     key = hashlib.sha256(data).hexdigest()
     assert not machine.submit(c.StoreSpec(key, 0, 1, data))

@@ -2,8 +2,8 @@
 
 import pytest
 
-from reconciler.fsm.events import Event, Note
-from reconciler.fsm.stored_message_wording import format_stored_reason_for_display
+from reconciler.fsm.display_messages import format_stored_reason_for_display
+from reconciler.fsm.events import ClusterEventData, Event
 
 
 @pytest.mark.parametrize(
@@ -48,11 +48,17 @@ from reconciler.fsm.stored_message_wording import format_stored_reason_for_displ
     ],
 )
 def test_event_message_is_reworded_on_the_wire(kind: str, stored: str, displayed: str) -> None:
-    assert Event(1, 0, "", Note(kind, "web", stored)).to_wire_format()["message"] == displayed
+    assert (
+        Event(1, 0, "", ClusterEventData(kind, "web", stored)).to_wire_format()["message"]
+        == displayed
+    )
 
 
 def test_event_without_message_gets_none() -> None:
-    assert "message" not in Event(1, 0, "", Note("keys_used", "generation 2")).to_wire_format()
+    assert (
+        "message"
+        not in Event(1, 0, "", ClusterEventData("keys_used", "generation 2")).to_wire_format()
+    )
 
 
 @pytest.mark.parametrize(

@@ -4,28 +4,30 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.compat import (
-    BASE_REQUIREMENT,
-    DataFormatRequirement,
-    Stored,
-    added_in,
-    min_data_format_version_for,
-)
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import (
+    NodeSoftwareVersion,
     NodeTooOldError,
-    NodeVersion,
     OutdatedNodeError,
     check_all_nodes_support_format,
     check_version_can_join,
 )
-from reconciler.fsm.records import Node
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Node
+from reconciler.versioned_structs import (
+    BASE_REQUIREMENT,
+    DataFormatRequirement,
+    VersionedStruct,
+    added_in_format,
+    min_data_format_version_for,
+)
 from tests.fsm.machine import make_cluster, make_service
 from tests.support.fake_replica import memory_ledger
 
 
-def make_register_command(name: str, number: int, node_version: NodeVersion) -> c.RegisterNode:
+def make_register_command(
+    name: str, number: int, node_version: NodeSoftwareVersion
+) -> c.RegisterNode:
     return c.RegisterNode(
         name=name,
         number=number,
@@ -38,18 +40,18 @@ def make_register_command(name: str, number: int, node_version: NodeVersion) -> 
     )
 
 
-class InnerRecord(Stored, frozen=True):
-    pace: int = added_in(3, 0)
+class InnerRecord(VersionedStruct, frozen=True):
+    pace: int = added_in_format(3, 0)
 
 
-class OuterRecord(Stored, frozen=True, kw_only=True):
-    signal: str = added_in(2, "")
+class OuterRecord(VersionedStruct, frozen=True, kw_only=True):
+    signal: str = added_in_format(2, "")
     parts: tuple[InnerRecord, ...] = ()
     by_name: dict[str, InnerRecord] = {}  # noqa: RUF012  # msgspec copies the default
-    comment: str = added_in(1, "")
+    comment: str = added_in_format(1, "")
 
 
-class Late(Stored, frozen=True, since=4):
+class Late(VersionedStruct, frozen=True, since=4):
     pass
 
 
@@ -76,8 +78,8 @@ def test_value_requires_format_of_its_newest_non_default_field(
 
 def test_new_feature_is_rejected_and_names_nodes_to_upgrade() -> None:
     machine = make_cluster(0)
-    machine.submit(make_register_command("node-1", 1, NodeVersion(2, "0.2.0")))
-    machine.submit(make_register_command("node-2", 2, NodeVersion()))
+    machine.submit(make_register_command("node-1", 1, NodeSoftwareVersion(2, "0.2.0")))
+    machine.submit(make_register_command("node-2", 2, NodeSoftwareVersion()))
     check_all_nodes_support_format(BASE_REQUIREMENT, machine.state)
     with pytest.raises(OutdatedNodeError) as raised:
         check_all_nodes_support_format(
@@ -88,7 +90,7 @@ def test_new_feature_is_rejected_and_names_nodes_to_upgrade() -> None:
         "support it"
     )
     assert "upgrade first: node-2 (" in raised.value.hint
-    machine.submit(make_register_command("node-2", 2, NodeVersion(2, "0.2.0")))
+    machine.submit(make_register_command("node-2", 2, NodeSoftwareVersion(2, "0.2.0")))
     check_all_nodes_support_format(DataFormatRequirement(2, "stop_signal"), machine.state)
 
 
@@ -96,13 +98,15 @@ async def test_ledger_rejects_command_that_a_node_cannot_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     ledger, replica = memory_ledger()
-    await ledger.propose(make_register_command("node-1", 1, NodeVersion()))
+    await ledger.propose_command(make_register_command("node-1", 1, NodeSoftwareVersion()))
     monkeypatch.setattr(c.DrainNode, "__since__", 2)
     with pytest.raises(OutdatedNodeError, match="DrainNode requires a newer version: node-1 runs"):
-        await ledger.propose(c.DrainNode("node-1"))
+        await ledger.propose_command(c.DrainNode("node-1"))
     assert len(replica.entries) == 1
-    await ledger.propose(make_register_command("node-1", 1, NodeVersion(2, "0.2.0")))
-    await ledger.propose(c.DrainNode("node-1"))
+    await ledger.propose_command(
+        make_register_command("node-1", 1, NodeSoftwareVersion(2, "0.2.0"))
+    )
+    await ledger.propose_command(c.DrainNode("node-1"))
     assert ledger.state.format == 2
 
 
@@ -123,8 +127,8 @@ def test_machine_older_than_cluster_cannot_join() -> None:
         }
         return State(format=log_format, nodes=nodes)
 
-    check_version_can_join(NodeVersion(2, "0.2.0"), state(1, 1, 1))
-    check_version_can_join(NodeVersion(), state(1, 1, 2))
+    check_version_can_join(NodeSoftwareVersion(2, "0.2.0"), state(1, 1, 1))
+    check_version_can_join(NodeSoftwareVersion(), state(1, 1, 2))
     for newer in (state(1, 2, 2), state(2, 1, 2)):
         with pytest.raises(NodeTooOldError, match=r"0\.1\.0, but the cluster runs 0\.2\.0"):
-            check_version_can_join(NodeVersion(), newer)
+            check_version_can_join(NodeSoftwareVersion(), newer)

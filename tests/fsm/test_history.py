@@ -9,11 +9,11 @@ import pytest
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_cluster import MIN_RETAINED_EVENTS
+from reconciler.fsm.apply_helpers import emit_event
 from reconciler.fsm.codec import decode_state_snapshot, encode_state_snapshot
-from reconciler.fsm.events import Event, Note
-from reconciler.fsm.records import SecretPin
+from reconciler.fsm.events import ClusterEventData, Event
 from reconciler.fsm.state import EVENT_CHUNK_SIZES, State
-from reconciler.fsm.transition import emit_event
+from reconciler.fsm.state_records import PinnedSecretVersion
 from tests.fsm.machine import make_cluster, make_service
 
 
@@ -21,7 +21,7 @@ def append_events(state: State, count: int) -> State:
     """Return the state with `count` more events, one per log entry."""
     for index in range(state.index + 1, state.index + 1 + count):
         state = msgspec.structs.replace(state, index=index)
-        state = emit_event(state, "", Note(kind="secret_set", subject="s"))
+        state = emit_event(state, "", ClusterEventData(kind="secret_set", subject="s"))
     return state
 
 
@@ -51,7 +51,9 @@ def test_event_chunks_stay_few_and_last_chunk_stays_small() -> None:
 
 
 def test_history_with_other_chunk_sizes_can_be_extended() -> None:
-    events = tuple(Event(index, 0, "", Note(kind="k", subject="s")) for index in range(1, 601))
+    events = tuple(
+        Event(index, 0, "", ClusterEventData(kind="k", subject="s")) for index in range(1, 601)
+    )
     state = State(index=600, events=(events[:256], events[256:512], events[512:]))
     assert event_indexes(append_events(state, 3_000)) == list(range(1, 3_601))
 
@@ -78,7 +80,7 @@ def test_old_secret_versions_are_dropped_unless_pinned() -> None:
     set_secret = c.SetSecret(name="db", nonce=b"n" * 12, sealed=b"s")
     machine.submit(set_secret)
     machine.submit(set_secret)
-    machine.deploy(make_service(), secrets=(SecretPin("db", 2),))
+    machine.deploy(make_service(), secrets=(PinnedSecretVersion("db", 2),))
     for _ in range(30):
         machine.submit(set_secret)
     versions = [secret_version.version for secret_version in machine.state.secrets["db"].versions]

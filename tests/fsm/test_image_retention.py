@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.compat import min_data_format_version_for as needed_format
 from reconciler.executor.storage.disk_usage import is_low_on_space, is_nearly_full
-from reconciler.executor.storage.prune import remove_expired_images
+from reconciler.executor.storage.image_pruning import remove_expired_images
 from reconciler.fsm import commands as c
 from reconciler.fsm.images import (
     BUILT_IMAGE_RETENTION_MS,
@@ -19,7 +18,8 @@ from reconciler.fsm.images import (
     digests_in_use,
     expired_image_digests,
 )
-from reconciler.language.spec import Health, ServiceSpec, spec_hash
+from reconciler.language.spec import HealthCheckSpec, ServiceSpec, spec_hash
+from reconciler.versioned_structs import min_data_format_version_for as needed_format
 from tests.fsm.machine import FsmDriver
 from tests.fsm.test_images import make_push_command
 from tests.support.fake_replica import memory_ledger
@@ -37,7 +37,7 @@ def deploy_versions(repository: str, count: int = 8) -> tuple[FsmDriver, list[st
             name="web",
             image=f"images.mill/{repository}:v{number}",
             replicas=1,
-            health=Health(kind="tcp"),
+            health=HealthCheckSpec(kind="tcp"),
         )
         digests.append(f"sha256:{spec_hash(spec)}")
         assert not machine.submit(

@@ -10,6 +10,7 @@ from reconciler.executor.storage.replication import (
 )
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
+from reconciler.fsm.apply_helpers import CommandRejectedError, DuplicateRequest
 from reconciler.fsm.codec import LogEntry
 from reconciler.fsm.images import (
     BUILD_CONTEXT_RETENTION_MS,
@@ -21,9 +22,8 @@ from reconciler.fsm.images import (
     list_tags,
     strip_cluster_registry_prefix,
 )
-from reconciler.fsm.records import Task
 from reconciler.fsm.state import State
-from reconciler.fsm.transition import CommandRejectedError, DuplicateRequest
+from reconciler.fsm.state_records import Task
 
 DAY_MS = 86_400_000
 

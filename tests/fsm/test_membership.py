@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import decode_state_snapshot, encode_state_snapshot
-from reconciler.fsm.events import Note
-from reconciler.fsm.records import DeployFailure, SealedClusterCa, Token
+from reconciler.fsm.events import ClusterEventData
+from reconciler.fsm.state_records import DeployFailure, EncryptedClusterCa, Token
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
 HOUR_MS = 3_600_000
@@ -47,10 +47,10 @@ def make_join_command(token: str, name: str = "m-1", key: str = "a", ip: str = "
     )
 
 
-def last_note(machine: FsmDriver) -> Note:
+def last_note(machine: FsmDriver) -> ClusterEventData:
     """Return the newest cluster event, which must be a note."""
     data = machine.state.events[-1][-1].data
-    assert isinstance(data, Note)
+    assert isinstance(data, ClusterEventData)
     return data
 
 
@@ -64,7 +64,7 @@ def test_joined_node_gets_smallest_free_number_and_starts_down() -> None:
     node = machine.state.nodes["m-1"]
     assert (node.number, node.status, node.log) == (2, "down", "10.0.0.1:4401")
     assert machine.state.tokens["t-join"].joined == ("a" * 64,)
-    assert last_note(machine) == Note(
+    assert last_note(machine) == ClusterEventData(
         kind="node_joined", subject="m-1", node="m-1", message="with token t-join"
     )
 
@@ -194,7 +194,9 @@ def test_draining_node_accepts_no_allocs_until_undrained() -> None:
     machine = make_cluster(1)
     deploy = machine.start_deploy(make_service())
     assert not machine.submit(c.DrainNode("node-1"))
-    assert last_note(machine) == Note(kind="node_draining", subject="node-1", node="node-1")
+    assert last_note(machine) == ClusterEventData(
+        kind="node_draining", subject="node-1", node="node-1"
+    )
     schedule = c.ScheduleAlloc(alloc="web-x", service="web", node="node-1", slot=0, deploy=deploy)
     assert "not ready" in machine.submit(schedule)
     assert "already" in machine.submit(c.DrainNode("node-1"))
@@ -255,7 +257,7 @@ def test_created_token_gets_log_time_and_event_omits_its_secret() -> None:
     assert not machine.submit(c.CreateToken(token))
     stored = machine.state.tokens["t-1"]
     assert stored == replace(token, at_ms=machine.state.time_ms, joined=())
-    assert last_note(machine) == Note(
+    assert last_note(machine) == ClusterEventData(
         kind="token_created", subject="t-1", message="deploy, for api, web"
     )
     assert "already" in machine.submit(c.CreateToken(replace(token, sha256="6" * 64)))
@@ -291,7 +293,9 @@ def test_last_permanent_admin_token_cannot_be_revoked() -> None:
     assert "last admin" in machine.submit(c.RevokeToken("root"))
     machine.submit(c.CreateToken(Token(id="t-2", sha256="6" * 64)))
     assert not machine.submit(c.RevokeToken("root"))
-    assert last_note(machine) == Note(kind="token_revoked", subject="root", message="admin")
+    assert last_note(machine) == ClusterEventData(
+        kind="token_revoked", subject="root", message="admin"
+    )
     assert "token root not found" in machine.submit(c.RevokeToken("root"))
     assert not machine.submit(c.RevokeToken("t-day"))
 
@@ -316,7 +320,7 @@ def test_token_count_is_limited() -> None:
 
 def test_cluster_ca_is_set_once_and_survives_snapshot() -> None:
     machine = make_cluster()
-    authority = SealedClusterCa(b"pem", b"n" * 12, b"sealed")
+    authority = EncryptedClusterCa(b"pem", b"n" * 12, b"sealed")
     assert not machine.submit(c.SetClusterCa(authority))
     assert "already" in machine.submit(c.SetClusterCa(replace(authority, sealed=b"other")))
     assert machine.state.authority == authority

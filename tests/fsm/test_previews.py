@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import extract_backup_contents
-from reconciler.fsm.records import Preview, PreviewSettings, Source
-from reconciler.language.spec import PreviewAlias, ServiceSpec, Volume
+from reconciler.fsm.state_records import Preview, PreviewSettings, Source
+from reconciler.language.spec import PreviewOriginalName, ServiceSpec, Volume
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
 PRODUCTION_VOLUME = Volume(name="data", path="/data", size_bytes=10**9)
@@ -17,7 +17,7 @@ PREVIEW_VOLUME = replace(PRODUCTION_VOLUME, name="data-login")
 
 def make_preview_service(volume: Volume = PREVIEW_VOLUME) -> ServiceSpec:
     return replace(
-        make_service("db-login", volumes=(volume,)), guise=PreviewAlias("app-login", "db")
+        make_service("db-login", volumes=(volume,)), guise=PreviewOriginalName("app-login", "db")
     )
 
 

@@ -13,17 +13,17 @@ from reconciler.fsm.codec import (
     encode_state_snapshot,
     extract_backup_contents,
 )
-from reconciler.fsm.receipts import (
+from reconciler.fsm.deploy_receipts import (
     MAX_MANUAL_ACTIONS,
     RECEIPTS_FORMAT,
     InvalidReceiptsError,
     append_deploy_receipt,
-    chain_head_hash,
     export_signed_receipts,
+    latest_receipt_chain_hash,
     query_receipts,
     verify_receipts,
 )
-from reconciler.fsm.records import DeployFailure, DeployTrigger
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 from tests.fsm.test_restore import restore_into_new_cluster
 
@@ -78,7 +78,7 @@ def test_failed_deploy_gets_receipt(machine: FsmDriver) -> None:
 
 def test_hotfix_receipt_does_not_hide_underlying_commit(machine: FsmDriver) -> None:
     deploy = next(
-        record for record in machine.state.deploys.values() if record.service_change("web")
+        record for record in machine.state.deploys.values() if record.find_service_change("web")
     )
     web = (replace(deploy.changes[0], owner="shop", action="update"),)
     for number, origin in enumerate(
@@ -131,12 +131,14 @@ def test_receipts_survive_snapshot_trim_and_restore(machine: FsmDriver) -> None:
     before = decode_state_snapshot(encode_state_snapshot(machine.state))
     assert before.receipts == machine.state.receipts
     after = restore_into_new_cluster(extract_backup_contents(before))
-    assert chain_head_hash(after.state.receipts) == chain_head_hash(before.receipts)
+    assert latest_receipt_chain_hash(after.state.receipts) == latest_receipt_chain_hash(
+        before.receipts
+    )
     after.state = replace(after.state, format=RECEIPTS_FORMAT)
     after.deploy(make_service("new"))
     _, links = verify_receipts(
         export_signed_receipts(after.state.receipts, CLUSTER_KEY),
-        [chain_head_hash(before.receipts)],
+        [latest_receipt_chain_hash(before.receipts)],
     )
     assert [link.number for link in links] == [1, 2, 3, 4, 5, 6]
 
@@ -194,5 +196,5 @@ def test_export_with_other_history_fails_trusted_hash_check(machine: FsmDriver) 
     with pytest.raises(InvalidReceiptsError, match="neither a receipt hash nor the signing key"):
         verify_receipts(
             export_signed_receipts(other.state.receipts, CLUSTER_KEY),
-            [chain_head_hash(machine.state.receipts)],
+            [latest_receipt_chain_hash(machine.state.receipts)],
         )

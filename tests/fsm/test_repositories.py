@@ -10,10 +10,10 @@ from reconciler.executor.storage.replication import (
 )
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
+from reconciler.fsm.apply_helpers import CommandRejectedError
 from reconciler.fsm.codec import LogEntry
-from reconciler.fsm.records import RefUpdate, Source
 from reconciler.fsm.state import State
-from reconciler.fsm.transition import CommandRejectedError
+from reconciler.fsm.state_records import RefUpdate, Source
 
 FIRST_COMMIT, SECOND_COMMIT = "1" * 40, "2" * 40
 

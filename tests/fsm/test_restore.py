@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.compat import UndecodableDataError
 from reconciler.fsm import codec
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import (
@@ -15,8 +14,9 @@ from reconciler.fsm.codec import (
     encode_backup_contents,
     extract_backup_contents,
 )
-from reconciler.fsm.records import SealedClusterCa, SecretPin, Source, Token
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import EncryptedClusterCa, PinnedSecretVersion, Source, Token
+from reconciler.versioned_structs import UndecodableDataError
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
 pytestmark = pytest.mark.stored_data
@@ -30,7 +30,9 @@ def make_populated_state(*extra_commands: c.AnyCommand) -> State:
     for _ in range(2):
         assert not machine.submit(c.SetSecret("db", b"n" * 12, b"sealed"))
     machine.deploy(
-        make_service("web", replicas=2), make_service("api"), secrets=(SecretPin("db", 2),)
+        make_service("web", replicas=2),
+        make_service("api"),
+        secrets=(PinnedSecretVersion("db", 2),),
     )
     machine.deploy(make_service("web", replicas=3, user="7"))
     assert not machine.submit(c.PutSource(Source(name="repo", url="file:///repo", secret_ref="db")))
@@ -80,7 +82,7 @@ def test_restored_state_matches_original_field_by_field() -> None:
 
 def test_restore_keeps_new_clusters_nodes_tokens_and_ca() -> None:
     before = make_populated_state(
-        c.SetClusterCa(SealedClusterCa(b"theirs", b"n" * 12, b"sealed")),
+        c.SetClusterCa(EncryptedClusterCa(b"theirs", b"n" * 12, b"sealed")),
         c.CreateToken(Token(id="t-theirs", sha256="9" * 64)),
         c.DrainNode("node-2"),
     )

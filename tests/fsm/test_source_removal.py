@@ -7,7 +7,13 @@ from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_sources import has_resources_of_removed_sources
-from reconciler.fsm.records import AlarmChange, DeployTrigger, Preview, PreviewSettings, Source
+from reconciler.fsm.state_records import (
+    AlarmChange,
+    DeployTrigger,
+    Preview,
+    PreviewSettings,
+    Source,
+)
 from reconciler.language.spec import AlarmSpec
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 

@@ -11,9 +11,9 @@ from reconciler.fsm import codec
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_tasks import RETAINED_RUNS
 from reconciler.fsm.codec import backup_digest, encode_backup_contents, extract_backup_contents
-from reconciler.fsm.records import DeployFailure, DeployTrigger, Run, TaskChange
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger, TaskChange, TaskRun
 from reconciler.language.spec import TaskSpec, encode_canonical_spec, spec_hash
-from reconciler.plan.reservations import reservations_by_node
+from reconciler.plan.resource_reservations import reservations_by_node
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 from tests.support.fault_points import TEST_EVERY_POINT
 
@@ -243,7 +243,7 @@ def test_active_run_continues_after_its_task_is_removed() -> None:
     assert not start_run(machine, spec, "migrate-1")
     deploy_tasks(machine, remove=("migrate",))
     assert not machine.state.tasks
-    record: Run = machine.state.runs["migrate-1"]
+    record: TaskRun = machine.state.runs["migrate-1"]
     assert not record.has_ended
     assert record.spec_hash in machine.state.task_specs
     finish_run(machine, "migrate-1")

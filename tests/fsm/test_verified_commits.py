@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from reconciler.fsm.records import (
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
     Deploy,
     DeployTrigger,
     OriginKind,
     Service,
     ServiceChange,
     Source,
-    SourceHold,
+    SourceDeployHold,
 )
-from reconciler.fsm.state import State
-from reconciler.fsm.verified_commits import VerifiedCommits, find_verified_commits
+from reconciler.fsm.successfully_deployed_commits import (
+    SuccessfullyDeployedCommits,
+    find_successfully_deployed_commits,
+)
 
 WATCH_MS = 100
 WEB = ServiceChange(service="web", action="update", owner="staging", watch_ms=WATCH_MS)
@@ -41,7 +44,7 @@ def list_verified(applied: str, now_ms: int, *deploys: Deploy, watched: str = ""
         services={"web": Service(name="web", vip="", owner="staging")},
         watched=watched,
     )
-    return "".join(find_verified_commits(state, "staging", now_ms).commits)
+    return "".join(find_successfully_deployed_commits(state, "staging", now_ms).commits)
 
 
 def test_commit_counts_once_its_watch_has_ended() -> None:
@@ -80,11 +83,11 @@ def test_running_commit_counts_after_its_deploy_was_trimmed() -> None:
 
 def test_source_without_workloads_verifies_nothing() -> None:
     state = State(sources={"staging": Source(name="staging", url="", applied="a")})
-    assert find_verified_commits(state, "staging", 0).commits == ()
+    assert find_successfully_deployed_commits(state, "staging", 0).commits == ()
 
 
 def test_held_source_verifies_nothing() -> None:
-    source = Source(name="staging", url="", applied="a", hold=SourceHold(source="staging"))
-    assert find_verified_commits(State(sources={"staging": source}), "staging", 0) == (
-        VerifiedCommits((), "staging is held after a rollback")
+    source = Source(name="staging", url="", applied="a", hold=SourceDeployHold(source="staging"))
+    assert find_successfully_deployed_commits(State(sources={"staging": source}), "staging", 0) == (
+        SuccessfullyDeployedCommits((), "staging is held after a rollback")
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployFailure, VolumeRecord
+from reconciler.fsm.state_records import DeployFailure, VolumeRecord
 from reconciler.language.spec import Volume
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import (
+from reconciler.fsm.state_records import (
     DeployFailure,
     DeployTrigger,
+    ReplicaSlot,
     ServiceChange,
-    Slot,
     Source,
     TaskChange,
 )
 from reconciler.language.spec import Route, encode_canonical_spec, spec_hash
-from reconciler.plan.strategy import plan_deploy_revert, standby_allocs
+from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert, plan_deploy_revert
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 from tests.fsm.test_tasks import deploy_tasks, make_task, store_task_spec
 
@@ -44,7 +44,7 @@ def make_watched_deploy() -> tuple[FsmDriver, str]:
                 from_revision=live,
                 to_revision=live + 1,
                 strategy="surge",
-                slots=(Slot("node-1"),),
+                slots=(ReplicaSlot("node-1"),),
                 watch_ms=60_000 if live else 0,
             )
         )
@@ -83,7 +83,8 @@ def test_revert_restores_changed_and_removed_services_in_one_entry() -> None:
     machine, failed = make_watched_deploy()
     vips = {service.name: service.vip for service in machine.state.deploys[failed].before}
     healthy_ids = {
-        alloc.id for alloc in standby_allocs(machine.state, machine.state.deploys[failed])
+        alloc.id
+        for alloc in old_allocs_kept_for_revert(machine.state, machine.state.deploys[failed])
     }
     assert len(healthy_ids) == 2
     assert not machine.submit(

@@ -10,15 +10,15 @@ from typing import Any
 
 import httpx
 
-from reconciler.executor.leader.admission.parser_pool import ParserPool
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployFailure, Source
 from reconciler.fsm.state import State
-from reconciler.git.decide import CommitDeployer
-from reconciler.git.gatekeeper import GateReaders
-from reconciler.git.poll import RepositoryPoller
+from reconciler.fsm.state_records import DeployFailure, Source
+from reconciler.git.release_gate_evaluator import ReleaseGateDependencies
+from reconciler.git.repository_poller import RepositoryPoller
 from reconciler.git.source_controller import SourceController
-from reconciler.ledger.ledger import Ledger
+from reconciler.git.sync_decisions import CommitDeployer
+from reconciler.ledger.replicated_state import Ledger
 from reconciler.node.leadership import LeaderLoopSupervisor
 from tests.api.admission_cluster import AdmissionCluster
 
@@ -64,8 +64,8 @@ class AdmittingLeader:
                 self.ledger, supervisor._start_commit_deploy, supervisor._count_services
             ),
             lambda _: None,
-            gate_readers=GateReaders(self.poller),
-            parse_manifests=self.parser.read,
+            gate_readers=ReleaseGateDependencies(self.poller),
+            parse_manifests=self.parser.parse_manifest,
         )
         self.deploys_may_finish.set()
         async with asyncio.TaskGroup() as group:
@@ -81,8 +81,10 @@ class AdmittingLeader:
             deploy = self.state.running_deploys()[0]
             specs = [self.state.specs.get(change.spec_hash) for change in deploy.changes]
             if any(spec and spec.image == FAILING_IMAGE for spec in specs):
-                await self.ledger.propose(c.RollBackDeploy(deploy.id, DeployFailure(reason="exit")))
-                await self.ledger.propose(c.EndRollback(deploy.id, "rolled_back"))
+                await self.ledger.propose_command(
+                    c.RollBackDeploy(deploy.id, DeployFailure(reason="exit"))
+                )
+                await self.ledger.propose_command(c.EndRollback(deploy.id, "rolled_back"))
             else:
                 await self.admission.finish_deploy(deploy.id)
 

@@ -13,9 +13,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-from reconciler.git.location import parse_location
-from reconciler.git.messages import CommitManifests, PollResult
-from reconciler.git.poll import RepositoryPoller
+from reconciler.git.reader_messages import CommitManifests, PollResult
+from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.repository_url import parse_location
 
 GIT_ENV = {
     "PATH": os.environ["PATH"],

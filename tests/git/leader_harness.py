@@ -10,15 +10,15 @@ from typing import Any
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Source
 from reconciler.fsm.state import State
-from reconciler.git.decide import CommitDeployer
-from reconciler.git.gatekeeper import GateReaders
-from reconciler.git.messages import PollResult
-from reconciler.git.poll import RepositoryPoller
+from reconciler.fsm.state_records import Source
+from reconciler.git.reader_messages import PollResult
+from reconciler.git.release_gate_evaluator import ReleaseGateDependencies
+from reconciler.git.repository_poller import RepositoryPoller
 from reconciler.git.source_controller import SourceController
+from reconciler.git.sync_decisions import CommitDeployer
 from reconciler.git.tag_poller import TagPoller
-from reconciler.ledger.ledger import Ledger
+from reconciler.ledger.replicated_state import Ledger
 from tests.git.git_fixtures import GitWorkTree
 from tests.git.small_cluster import InstantReplica, ScriptedExecutor, live_service_images
 
@@ -44,7 +44,7 @@ class LeaderHarness:
 
     async def add_source(self, url: str, name: str = "app", **fields: object) -> None:
         source = Source(name=name, url=url, poll_ms=50)
-        await self.ledger.propose(c.PutSource(replace(source, **fields)))
+        await self.ledger.propose_command(c.PutSource(replace(source, **fields)))
 
     async def commit_and_add_source(
         self, repository: GitWorkTree, text: str = "ok", status: str = "synced", **fields: object
@@ -124,7 +124,7 @@ def create_leader(
             counting_poll,
             CommitDeployer(ledger, executor.start, executor.count_services),
             SECRETS.get,
-            gate_readers=GateReaders(poller),
+            gate_readers=ReleaseGateDependencies(poller),
             tag_poller=TagPoller(ledger, poller),
         ),
     )

@@ -18,31 +18,31 @@ from typing import Any
 import msgspec
 
 from reconciler.api.server.app import ApiServer
-from reconciler.compat import FORMAT
 from reconciler.executor.agent.server import AgentServer
 from reconciler.executor.requests import DeployRequest
-from reconciler.executor.rpc.channels import PeerCredentials
-from reconciler.executor.storage.images import DiskSpaceGuard
-from reconciler.executor.storage.repositories import (
+from reconciler.executor.rpc.grpc_channels import PeerCredentials
+from reconciler.executor.storage.git_repository_store import RepositoryStore
+from reconciler.executor.storage.hosted_git_repositories import (
     HostedRepositories,
     RepositoryReplicator,
     RepositoryRpcClient,
     RepositoryRpcHandlers,
 )
-from reconciler.executor.storage.repository_store import RepositoryStore
+from reconciler.executor.storage.image_rpc_messages import DiskSpaceGuard
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import HostedRepository, Source
 from reconciler.fsm.state import State
-from reconciler.git.decide import CommitDeployer
-from reconciler.git.forkserver import GitForkServer
-from reconciler.git.poll import RepositoryPoller
+from reconciler.fsm.state_records import HostedRepository, Source
+from reconciler.git.reader_fork_server import GitForkServer
+from reconciler.git.repository_poller import RepositoryPoller
 from reconciler.git.source_controller import SourceController
+from reconciler.git.sync_decisions import CommitDeployer
 from reconciler.git.tag_poller import TagPoller
-from reconciler.language.source import InvalidManifestError, Problem
-from reconciler.ledger.ledger import Ledger
-from reconciler.node.leadership import HostedRepositoryAccess, PushValidator
+from reconciler.language.source_text_and_errors import InvalidManifestError, Problem
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.node.leadership import GitPushManifestValidator, HostedRepositoryAccess
 from reconciler.pki.certificates import TlsIdentity, issue_tls_identity
 from reconciler.ui.app import WebUiApp
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import TOKENS, ApiTestCluster, ApiTestNode
 from tests.git.small_cluster import ScriptedExecutor
 from tests.support.ports import free_base_port
@@ -136,7 +136,7 @@ class PushCluster(ApiTestCluster):
             poller,
             identity,
             f"127.0.0.1:{self._base + number - 1}",
-            PushValidator(planner),
+            GitPushManifestValidator(planner),
         )
         backend = msgspec.structs.replace(
             node.server.api.server_context.backend,
@@ -152,7 +152,7 @@ class PushCluster(ApiTestCluster):
         await self.start(self.size)
         ledger = self.nodes[0].ledger
         for number, (name, host) in enumerate(self.hosts.items(), 1):
-            await ledger.propose(
+            await ledger.propose_command(
                 c.RegisterNode(
                     name=name,
                     number=number,
@@ -203,9 +203,9 @@ class PushCluster(ApiTestCluster):
     async def add_hosted_source(self, name: str, **fields: object) -> HostedRepository:
         """Create a hosted repository and a source that deploys from it."""
         ledger = self.nodes[0].ledger
-        await ledger.propose(c.CreateHostedRepository(name, "main"))
+        await ledger.propose_command(c.CreateHostedRepository(name, "main"))
         source = Source(name=name, url=f"mill://{name}", poll_ms=3_600_000, **fields)
-        await ledger.propose(c.PutSource(source))
+        await ledger.propose_command(c.PutSource(source))
         return self.state.repositories[name]
 
     def url(self, name: str, node: int = 0, token: str = "admin") -> str:

@@ -14,13 +14,19 @@ from pathlib import PurePosixPath
 
 from reconciler.errors import Conflict, Unavailable
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployFailure, DeployTrigger, ServiceChange, Source
 from reconciler.fsm.state import State
-from reconciler.git.decide import SyncOptions, services_owned_by_source
-from reconciler.git.messages import CommitManifests
-from reconciler.language.source import InvalidManifestError, Problem
-from reconciler.language.spec import Build, Health, ServiceSpec, encode_canonical_spec, spec_hash
-from reconciler.ledger.ledger import Ledger, StateMachine
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger, ServiceChange, Source
+from reconciler.git.reader_messages import CommitManifests
+from reconciler.git.sync_decisions import SyncOptions, services_owned_by_source
+from reconciler.language.source_text_and_errors import InvalidManifestError, Problem
+from reconciler.language.spec import (
+    HealthCheckSpec,
+    ImageBuildSpec,
+    ServiceSpec,
+    encode_canonical_spec,
+    spec_hash,
+)
+from reconciler.ledger.replicated_state import Ledger, StateMachine
 from reconciler.util.clock import RealClock
 
 
@@ -40,7 +46,7 @@ class InstantReplica:
         self.index += 1
         result = self.machine.apply(self.index, command)
         assert self.ledger is not None
-        self.ledger.on_applied(self.index)
+        self.ledger.notify_state_changed(self.index)
         return self.index, result
 
     async def read_index(self, timeout_s: float = 5.0) -> int:
@@ -89,7 +95,7 @@ class ScriptedExecutor:
             author=commit.author,
             subject=commit.subject,
         )
-        index = await self.ledger.propose(
+        index = await self.ledger.propose_command(
             c.StartDeploy(
                 changes=await self._plan_changes(source, texts), origin=origin, budget_ms=1000
             )
@@ -116,20 +122,22 @@ class ScriptedExecutor:
     async def _run_deploy(self, deploy: str, behaviours: set[str]) -> None:
         if "builds" in behaviours:  # the build never ends
             await self.ledger.wait_until(lambda state: state.deploys[deploy].outcome != "running")
-            await self.ledger.propose(c.EndRollback(deploy, "cancelled"))
+            await self.ledger.propose_command(c.EndRollback(deploy, "cancelled"))
             return
         if "slow" in behaviours:
             await self.finish.wait()
         if "ill" in behaviours:
-            await self.ledger.propose(c.RollBackDeploy(deploy, DeployFailure(reason="web is ill")))
-            await self.ledger.propose(c.EndRollback(deploy, "rolled_back"))
+            await self.ledger.propose_command(
+                c.RollBackDeploy(deploy, DeployFailure(reason="web is ill"))
+            )
+            await self.ledger.propose_command(c.EndRollback(deploy, "rolled_back"))
             return
         for command in (
             c.CommitDeploy(deploy),
             c.ConfirmDeployRoutes(deploy),
             c.FinishDeploy(deploy),
         ):
-            await self.ledger.propose(command)
+            await self.ledger.propose_command(command)
 
     async def _plan_changes(
         self, source: Source, texts: dict[str, str]
@@ -140,14 +148,14 @@ class ScriptedExecutor:
                 name=name,
                 image=text,
                 replicas=0,
-                health=Health(kind="running"),
-                build=Build(content="c") if text == "builds" else None,
+                health=HealthCheckSpec(kind="running"),
+                build=ImageBuildSpec(content="c") if text == "builds" else None,
             )
             live = self.ledger.state.live_spec(name)
             if live == spec:
                 continue
             key = spec_hash(spec)
-            await self.ledger.propose(c.StoreSpec(key, 0, 1, encode_canonical_spec(spec)))
+            await self.ledger.propose_command(c.StoreSpec(key, 0, 1, encode_canonical_spec(spec)))
             number = self.live_revision(name)
             changes.append(
                 ServiceChange(

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from reconciler.errors import Unavailable, Unprocessable
-from reconciler.git.location import parse_location
-from reconciler.git.messages import CommitManifests, CommitRejected, GitQuery
-from reconciler.git.poll import RepositoryPoller
-from reconciler.git.worktree import LocalBuildContext
+from reconciler.git.local_build_context import LocalBuildContext
+from reconciler.git.reader_messages import CommitManifests, CommitRejected, GitQuery
+from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.repository_url import parse_location
 from reconciler.oci.build_context import LfsPointer
 from tests.git.git_fixtures import GitServer, GitWorkTree, git, poll_for_commit, poll_url
 from tests.oci.unpack_context import unpack_context

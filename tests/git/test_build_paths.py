@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from reconciler.cli.commands.manifests import read_manifest_files, read_referenced_files
-from reconciler.git.build_inputs import DirectoryAsCommit
-from reconciler.git.location import parse_location
-from reconciler.git.messages import CommitRejected, GitQuery, GitReadLimits
-from reconciler.git.poll import RepositoryPoller
-from reconciler.git.worktree import LocalBuildContext
+from reconciler.git.commit_build_contexts import LocalDirectoryAsGitCommit
+from reconciler.git.local_build_context import LocalBuildContext
+from reconciler.git.reader_messages import CommitRejected, GitQuery, GitReadLimits
+from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.repository_url import parse_location
 from tests.git.git_fixtures import GitServer, GitWorkTree, git, poll_for_commit, poll_url
 from tests.oci.unpack_context import unpack_context
 
@@ -126,7 +126,7 @@ def test_directory_source_detects_hidden_files_modes_and_symlinks_in_context(
     (tmp_path / ".dockerignore").write_text(".cache\n")
     for name in (".well-known", ".cache"):
         (tmp_path / name).mkdir()
-    directory = DirectoryAsCommit(str(tmp_path), GitReadLimits())
+    directory = LocalDirectoryAsGitCommit(str(tmp_path), GitReadLimits())
     heads = [directory.compute_synthetic_commit_id()]
     (tmp_path / ".well-known/key").write_text("1")
     heads.append(directory.compute_synthetic_commit_id())

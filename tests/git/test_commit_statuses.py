@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from reconciler.errors import Unprocessable
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Source
-from reconciler.git.forge import (
+from reconciler.fsm.state_records import Source
+from reconciler.git.commit_status_reporter import (
     CommitStatus,
     CommitStatusReporter,
     CommitStatusRequest,
@@ -122,10 +122,10 @@ def test_no_status_if_source_is_unreachable_or_lacks_head_or_forge() -> None:
 async def test_each_status_change_is_sent_once_even_after_forge_failure(
     forge: FakeForge, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reconciler.git.forge.RETRY_DELAY_S", 0.05)
+    monkeypatch.setattr("reconciler.git.commit_status_reporter.RETRY_DELAY_S", 0.05)
     forge.failures_remaining = 1
     ledger, _ = create_single_node_ledger()
-    await ledger.propose(
+    await ledger.propose_command(
         c.PutSource(replace(APP_SOURCE, forge_url=f"http://127.0.0.1:{forge.server_port}", head=""))
     )
     reporter = asyncio.create_task(CommitStatusReporter(ledger, {"forge": "t0ken\n"}.get, {}).run())
@@ -136,7 +136,9 @@ async def test_each_status_change_is_sent_once_even_after_forge_failure(
             ("c" * 40, "failing", "failure"),
         ):
             for _ in range(2):  # repeating a status is not a change
-                await ledger.propose(c.RecordSourcePoll(name="app", status=status, head=commit))
+                await ledger.propose_command(
+                    c.RecordSourcePoll(name="app", status=status, head=commit)
+                )
             async with asyncio.timeout(60):
                 while (commit, state, "mill/app") not in forge.statuses:
                     await asyncio.sleep(0.01)
@@ -168,13 +170,13 @@ async def test_token_is_not_sent_to_redirect_on_other_server(forge: FakeForge) -
 async def test_rejected_token_is_reported_and_new_token_is_tried_immediately(
     forge: FakeForge, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reconciler.git.forge.RETRY_DELAY_S", 3600.0)
+    monkeypatch.setattr("reconciler.git.commit_status_reporter.RETRY_DELAY_S", 3600.0)
     forge.token = "may-write"
     ledger, _ = create_single_node_ledger()
-    await ledger.propose(
+    await ledger.propose_command(
         c.PutSource(replace(APP_SOURCE, forge_url=f"http://127.0.0.1:{forge.server_port}", head=""))
     )
-    await ledger.propose(c.RecordSourcePoll(name="app", status="synced", head=HEAD_SHA))
+    await ledger.propose_command(c.RecordSourcePoll(name="app", status="synced", head=HEAD_SHA))
     secrets: dict[str, str] = {}
     problems: dict[str, str] = {}
     reporter = asyncio.create_task(CommitStatusReporter(ledger, secrets.get, problems).run())
@@ -186,11 +188,11 @@ async def test_rejected_token_is_reported_and_new_token_is_tried_immediately(
             ):
                 if token:
                     secrets["forge"] = token
-                    await ledger.propose(c.SetSecret("forge", b"n" * 12, token.encode()))
+                    await ledger.propose_command(c.SetSecret("forge", b"n" * 12, token.encode()))
                 while problem not in problems.get("app", ""):
                     await asyncio.sleep(0.01)
             secrets["forge"] = "may-write"
-            await ledger.propose(c.SetSecret("forge", b"n" * 12, b"may-write"))
+            await ledger.propose_command(c.SetSecret("forge", b"n" * 12, b"may-write"))
             while problems:
                 await asyncio.sleep(0.01)
     finally:
@@ -228,10 +230,10 @@ def test_forge_below_a_path_gets_the_project_without_that_path(
 async def test_rejected_status_is_retried_or_reported(
     forge: FakeForge, monkeypatch: pytest.MonkeyPatch, status: int, is_retried: bool
 ) -> None:
-    monkeypatch.setattr("reconciler.git.forge.RETRY_DELAY_S", 0.01)
+    monkeypatch.setattr("reconciler.git.commit_status_reporter.RETRY_DELAY_S", 0.01)
     forge.failures_remaining, forge.failure_status = 1, status
     ledger, _ = create_single_node_ledger()
-    await ledger.propose(
+    await ledger.propose_command(
         c.PutSource(
             replace(APP_SOURCE, forge_url=f"http://127.0.0.1:{forge.server_port}", status="synced")
         )

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from reconciler.fsm.records import Source
+from reconciler.fsm.state_records import Source
 from reconciler.git.forge_checks import MAX_PAGES, CheckResults, ChecksUnavailable, read_checks
 from tests.support.fake_forge import FakeForge, running_forge
 

@@ -27,7 +27,7 @@ async def set_gates(node: AdmittingLeader, name: str, **gates: object) -> None:
 
 async def approve(node: AdmittingLeader, name: str, commit: str) -> None:
     await node.sync(name, commit, "gated")
-    await node.ledger.propose(c.ApproveCommit(name, commit, "ada"))
+    await node.ledger.propose_command(c.ApproveCommit(name, commit, "ada"))
 
 
 async def test_source_added_suspended_deploys_nothing_before_its_gates_open(
@@ -55,7 +55,7 @@ async def test_changed_settings_withdraw_approvals_and_the_bypass(
         head = commit_web(repository, "app:2")
         await approve(node, "shop", head)
         await node.controller.suspend("shop")
-        await node.ledger.propose(c.BypassReleaseGates("shop", head, "root"))
+        await node.ledger.propose_command(c.BypassReleaseGates("shop", head, "root"))
         await node.change_source("shop", poll="2h")
         assert node.state.sources["shop"].gate_progress.approvals
         await node.change_source("shop", **change)

@@ -11,7 +11,8 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
 from reconciler.fsm.codec import LogEntry
 from reconciler.fsm.commands import RecordSourcePoll
-from reconciler.fsm.records import (
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
     Deploy,
     DeployFailure,
     DeployOutcome,
@@ -20,34 +21,33 @@ from reconciler.fsm.records import (
     Source,
     SourceStatus,
 )
-from reconciler.fsm.state import State
-from reconciler.git.decide import (
-    CommitBlocked,
-    CommitDeployed,
-    CommitInvalid,
-    CommitRolledBack,
-    DeployCommitDecision,
-    NoDeployDecision,
-    PreviouslyRolledBack,
-    RetryableFailure,
-    SyncOptions,
-    SyncResult,
-    WouldDiscardHotfix,
-    WouldRemoveAllServices,
-    applied_or_quarantined_head,
-    decide_sync_action,
-    find_work_left_by_previous_leader,
-    make_source_status_command,
-    make_sync_result_command,
-    next_poll_delay_s,
-)
-from reconciler.git.messages import (
+from reconciler.git.reader_messages import (
     BranchOrPathMissing,
     BranchUnchanged,
     CommitManifests,
     CommitRejected,
     PollResult,
     RepositoryUnreachable,
+)
+from reconciler.git.sync_decisions import (
+    CommitCannotDeployYet,
+    CommitDeployed,
+    CommitInvalid,
+    CommitPreviouslyRolledBack,
+    CommitRolledBack,
+    DeployCommitDecision,
+    NoDeployDecision,
+    RetryableFailure,
+    SyncOptions,
+    SyncResult,
+    WouldDiscardHotfix,
+    WouldRemoveAllServices,
+    decide_sync_action,
+    find_unrecorded_deploy_of_previous_leader,
+    last_deployed_or_failed_commit,
+    make_source_status_command,
+    make_sync_result_command,
+    next_poll_delay_s,
 )
 from tests.plan.cluster import fake_digest, make_service, make_three_node_cluster
 
@@ -244,7 +244,7 @@ def test_quarantine_reason_is_recovered_from_deploy_history() -> None:
                 quarantine=SHA_B,
             ),
         ),
-        (CommitBlocked("d-8 runs"), observe_command("waiting", "d-8 runs", SHA_B)),
+        (CommitCannotDeployYet("d-8 runs"), observe_command("waiting", "d-8 runs", SHA_B)),
         (RetryableFailure("registry away"), observe_command("waiting", "registry away", SHA_B)),
         (
             WouldRemoveAllServices("x"),
@@ -262,7 +262,7 @@ def test_each_sync_result_maps_to_source_status(
 
 def test_running_deploy_is_inherited() -> None:
     state = state_with_deploy("running")
-    assert find_work_left_by_previous_leader(state, SYNCED_SOURCE) == state.deploys["d-9"]
+    assert find_unrecorded_deploy_of_previous_leader(state, SYNCED_SOURCE) == state.deploys["d-9"]
 
 
 DEPLOYING_SOURCE = replace(SYNCED_SOURCE, status="deploying", reason="d-9", head=SHA_B)
@@ -280,7 +280,9 @@ DEPLOYING_SOURCE = replace(SYNCED_SOURCE, status="deploying", reason="d-9", head
 def test_unrecorded_deploy_outcome_is_recorded_by_next_leader(
     outcome: DeployOutcome, status: str, applied: str
 ) -> None:
-    command = find_work_left_by_previous_leader(state_with_deploy(outcome), DEPLOYING_SOURCE)
+    command = find_unrecorded_deploy_of_previous_leader(
+        state_with_deploy(outcome), DEPLOYING_SOURCE
+    )
     assert isinstance(command, RecordSourcePoll)
     assert (command.status, command.head, command.applied) == (status, SHA_B, applied)
     assert command.quarantine == ("" if outcome == "deployed" else SHA_B)
@@ -296,12 +298,12 @@ def test_unrecorded_deploy_outcome_is_recorded_by_next_leader(
     ],
 )
 def test_recorded_deploy_outcome_is_not_recorded_again(source: Source) -> None:
-    assert find_work_left_by_previous_leader(state_with_deploy("deployed"), source) is None
+    assert find_unrecorded_deploy_of_previous_leader(state_with_deploy("deployed"), source) is None
 
 
 def test_deploy_of_other_source_is_not_inherited() -> None:
     assert (
-        find_work_left_by_previous_leader(
+        find_unrecorded_deploy_of_previous_leader(
             state_with_deploy("running"), replace(SYNCED_SOURCE, name="other")
         )
         is None
@@ -344,7 +346,7 @@ POLL_RESULTS = st.one_of(
 SYNC_RESULTS = st.one_of(
     st.builds(CommitDeployed),
     st.builds(CommitInvalid, st.just("bad")),
-    st.builds(CommitBlocked, st.just("busy")),
+    st.builds(CommitCannotDeployYet, st.just("busy")),
     st.builds(CommitRolledBack, st.just("d-9"), st.just("ill")),
     st.builds(RetryableFailure, st.just("later")),
     st.builds(WouldRemoveAllServices, st.just("empty")),
@@ -378,13 +380,13 @@ def test_repeated_poll_result_writes_once_and_only_deploy_changes_applied(
             assert second_decision == NoDeployDecision(None, decision.head)
         else:
             assert make_sync_result_command(after, decision.commit.sha, result) is None
-        assert applied_or_quarantined_head(after) in ("", after.head)
+        assert last_deployed_or_failed_commit(after) in ("", after.head)
 
 
 def test_rolled_back_version_is_quarantined_and_hotfix_is_held_with_hint() -> None:
     source = Source(name="app", url="https://git.example.com/app.git", applied=SHA_A)
     rolled_back = make_sync_result_command(
-        source, SHA_B, PreviouslyRolledBack("web is the version that d-5 rolled back")
+        source, SHA_B, CommitPreviouslyRolledBack("web is the version that d-5 rolled back")
     )
     assert rolled_back is not None
     assert (rolled_back.status, rolled_back.quarantine) == ("failing", SHA_B)

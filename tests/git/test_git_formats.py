@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.git.location import parse_location
-from reconciler.git.messages import BranchHead, BranchOrPathMissing, GitQuery, GitReadLimits
-from reconciler.git.remote import fetch_pack, read_branch_head
+from reconciler.git.reader_messages import BranchHead, BranchOrPathMissing, GitQuery, GitReadLimits
+from reconciler.git.remote_fetch import fetch_pack, read_branch_head
+from reconciler.git.repository_url import parse_location
 from tests.git.git_fixtures import WEB_MANIFEST, GitServer, GitWorkTree, git
 
 REFTABLE_FIXTURES_DIR = Path(__file__).with_name("reftables")

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, SourceHold
-from reconciler.git.poll import RepositoryPoller
+from reconciler.fsm.state_records import DeployTrigger, SourceDeployHold
+from reconciler.git.repository_poller import RepositoryPoller
 from tests.git.git_fixtures import GitWorkTree, git
 from tests.git.leader_harness import (
     WAIT_TIMEOUT_S,
@@ -99,16 +99,16 @@ async def test_new_leader_keeps_hold_until_source_is_resumed(
 ) -> None:
     async with running_controller(idle_leader):
         await idle_leader.commit_and_add_source(repository)
-        index = await idle_leader.ledger.propose(
+        index = await idle_leader.ledger.propose_command(
             c.StartDeploy(
                 changes=(),
                 origin=DeployTrigger(kind="rollback"),
                 budget_ms=1000,
-                hold=SourceHold(source="app", services=("web",)),
+                hold=SourceDeployHold(source="app", services=("web",)),
             )
         )
         for command in (c.CommitDeploy, c.FinishDeploy):
-            await idle_leader.ledger.propose(command(f"d-{index}"))
+            await idle_leader.ledger.propose_command(command(f"d-{index}"))
     new_leader = create_leader(
         idle_leader.ledger, idle_leader.replica, idle_leader.executor, poller
     )
@@ -128,16 +128,16 @@ async def test_the_next_leader_deploys_the_head_after_a_resume(
 ) -> None:
     async with running_controller(idle_leader):
         sha = await idle_leader.commit_and_add_source(repository)
-    index = await idle_leader.ledger.propose(
+    index = await idle_leader.ledger.propose_command(
         c.StartDeploy(
             changes=(),
             origin=DeployTrigger(kind="rollback"),
             budget_ms=1000,
-            hold=SourceHold(source="app", services=("web",)),
+            hold=SourceDeployHold(source="app", services=("web",)),
         )
     )
     for command in (c.CommitDeploy, c.FinishDeploy):
-        await idle_leader.ledger.propose(command(f"d-{index}"))
+        await idle_leader.ledger.propose_command(command(f"d-{index}"))
     await idle_leader.sources.resume("app")  # its loop has ended, so only the log records this
     idle_leader.executor.requested_commits.clear()
     new_leader = create_leader(

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reconciler.errors import Unprocessable
-from reconciler.git.location import (
+from reconciler.git.repository_url import (
     GitLocation,
     InvalidGitCredentialsError,
     InvalidGitLocationError,

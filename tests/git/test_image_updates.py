@@ -10,13 +10,17 @@ from pathlib import Path
 import pytest
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, ServiceChange
-from reconciler.git.image_updates import ImageTagUpdate, ImageUpdateController, apply_tag_updates
-from reconciler.git.location import GitCredentials, parse_location
-from reconciler.git.messages import BranchHead, CommitRejected, RepositoryUnreachable
-from reconciler.git.poll import RepositoryPoller
+from reconciler.fsm.state_records import DeployTrigger, ServiceChange
+from reconciler.git.image_tag_updates import (
+    ImageTagUpdate,
+    ImageUpdateController,
+    apply_tag_updates,
+)
+from reconciler.git.reader_messages import BranchHead, CommitRejected, RepositoryUnreachable
+from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.repository_url import GitCredentials, parse_location
 from reconciler.language.read import ManifestReadResult, read_manifest
-from reconciler.language.spec import Health, ServiceSpec, encode_canonical_spec, spec_hash
+from reconciler.language.spec import HealthCheckSpec, ServiceSpec, encode_canonical_spec, spec_hash
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.git.leader_harness import SECRETS, WAIT_TIMEOUT_S, LeaderHarness
 
@@ -26,7 +30,7 @@ FOLLOW_SPEC = ServiceSpec(
     image="registry.test/web:1.0.0",
     follow="1.*.*",
     replicas=0,
-    health=Health(kind="running"),
+    health=HealthCheckSpec(kind="running"),
 )
 EDITS = {"deploy/web.mill": b"new", "top.mill": b"\xef\xbb\xbfalso new\r\n"}
 
@@ -155,7 +159,7 @@ async def test_no_update_is_committed_on_rejected_rewritten_head(
     git(tmp_path, "clone", "-q", "--bare", "made", "app.git")
     await _deploy_spec(idle_leader, FOLLOW_SPEC)
     await idle_leader.add_source(f"file://{tmp_path}/app.git", no_rewrites=strict)
-    await idle_leader.ledger.propose(
+    await idle_leader.ledger.propose_command(
         c.RecordSourcePoll(name="app", status="failing", head=head, applied=applied)
     )
 
@@ -173,7 +177,7 @@ async def test_reverted_image_update_is_not_committed_again(
     bare = tmp_path / "app.git"
     await _deploy_spec(idle_leader, FOLLOW_SPEC)
     await idle_leader.add_source(f"file://{bare}")
-    await idle_leader.ledger.propose(
+    await idle_leader.ledger.propose_command(
         c.RecordSourcePoll(name="app", status="synced", head=old, applied=old)
     )
     async with _running_update_controller(idle_leader, poller):
@@ -183,7 +187,7 @@ async def test_reverted_image_update_is_not_committed_again(
         await idle_leader.wait_until(lambda state: state.sources["app"].followed)
         revert = git(bare, "commit-tree", "-p", newer, "-m", "Revert", f"{old}^{{tree}}")
         git(bare, "update-ref", "refs/heads/main", revert)
-        await idle_leader.ledger.propose(
+        await idle_leader.ledger.propose_command(
             c.RecordSourcePoll(name="app", status="synced", head=revert, applied=revert)
         )
         await _wait_for_update_status(idle_leader, "web: 1.1.0 is newer, but was reverted")
@@ -229,7 +233,7 @@ async def _wait_for_update_status(harness: LeaderHarness, text: str) -> None:
 
 async def _deploy_spec(harness: LeaderHarness, spec: ServiceSpec) -> None:
     """Record a finished deploy of `spec`, owned by the source `app`."""
-    key, propose = spec_hash(spec), harness.ledger.propose
+    key, propose = spec_hash(spec), harness.ledger.propose_command
     await propose(c.StoreSpec(key, 0, 1, encode_canonical_spec(spec)))
     deploy = await propose(
         c.StartDeploy(

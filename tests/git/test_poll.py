@@ -12,10 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.git import poll
-from reconciler.git.forkserver import GitForkServer
-from reconciler.git.location import GitCredentials, parse_location
-from reconciler.git.messages import (
+from reconciler.git import repository_poller
+from reconciler.git.reader_fork_server import GitForkServer
+from reconciler.git.reader_messages import (
     BranchOrPathMissing,
     BranchUnchanged,
     CommitManifests,
@@ -23,7 +22,8 @@ from reconciler.git.messages import (
     GitReadLimits,
     RepositoryUnreachable,
 )
-from reconciler.git.poll import RepositoryPoller
+from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.repository_url import GitCredentials, parse_location
 from tests.git.git_fixtures import (
     WEB_MANIFEST,
     DrippingServer,
@@ -56,7 +56,7 @@ def child_pids(process: int | str, cmdline_part: bytes = b"\0") -> set[int]:
 
 def reader_pids() -> set[int]:
     """Return the pids of the git readers, which are the children of this process's fork servers."""
-    return set().union(*map(child_pids, child_pids("self", b"reconciler.git.forkserver")))
+    return set().union(*map(child_pids, child_pids("self", b"reconciler.git.reader_fork_server")))
 
 
 async def wait_for_reader_count(count: int) -> None:
@@ -210,14 +210,14 @@ async def test_polls_share_one_long_lived_reader(
 async def test_commit_reader_is_reused_until_idle_timeout(
     poller: RepositoryPoller, repository: GitWorkTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(poll, "IDLE_READER_TIMEOUT_S", 3600.0)
+    monkeypatch.setattr(repository_poller, "IDLE_READER_TIMEOUT_S", 3600.0)
     sha = repository.commit({"web.mill": WEB_MANIFEST})
     result = await poll_url(poller, repository.url)
     before = reader_pids()
     assert len(before) == 2  # including the reader for polls
     assert await poller.read_commit(parse_location(repository.url), "main", "/", sha) == result
     assert reader_pids() == before
-    monkeypatch.setattr(poll, "IDLE_READER_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(repository_poller, "IDLE_READER_TIMEOUT_S", 0.0)
     assert await poll_url(poller, repository.url) == result
     await wait_for_reader_count(1)
 
@@ -228,7 +228,7 @@ async def test_each_repository_gets_its_own_reader(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(poll, "IDLE_READER_TIMEOUT_S", 3600.0)
+    monkeypatch.setattr(repository_poller, "IDLE_READER_TIMEOUT_S", 3600.0)
     repository.commit({"web.mill": WEB_MANIFEST})
     git(tmp_path, "clone", "-q", str(repository.directory), "other")
     await poll_url(poller, repository.url)

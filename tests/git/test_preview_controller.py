@@ -11,11 +11,11 @@ import pytest
 
 from reconciler.errors import Conflict
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import PreviewSettings, Source
-from reconciler.git.decide import SyncOptions, make_commit_preview_command
-from reconciler.git.messages import CommitManifests
-from reconciler.git.poll import RepositoryPoller
+from reconciler.fsm.state_records import PreviewSettings, Source
 from reconciler.git.preview_controller import PreviewController
+from reconciler.git.reader_messages import CommitManifests
+from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.sync_decisions import SyncOptions, make_commit_preview_command
 from tests.git.git_fixtures import GitWorkTree, git
 from tests.git.leader_harness import LeaderHarness
 
@@ -29,14 +29,14 @@ async def controller(
     """Run a preview controller for the source `app`. Nothing is deployed."""
 
     async def remove_preview(name: str) -> None:
-        await idle_leader.ledger.propose(c.EndPreview(name))
+        await idle_leader.ledger.propose_command(c.EndPreview(name))
 
     async def start_deploy(_source: Source, _commit: CommitManifests, _options: SyncOptions) -> str:
         return "d-1"
 
     repository.commit({"web.mill": "ok"})
     await idle_leader.add_source(repository.url)
-    await idle_leader.ledger.propose(c.SetPreviews("app", PREVIEWS))
+    await idle_leader.ledger.propose_command(c.SetPreviews("app", PREVIEWS))
     preview_controller = PreviewController(
         idle_leader.ledger,
         poller,
@@ -99,7 +99,7 @@ async def test_commit_preview_is_removed_on_release_or_leader_change(
     controller.mark_commit_preview_for_removal(name)
     await controller.create_commit_preview(source, CommitManifests(sha="d" * 40, files={}))
     assert name not in idle_leader.ledger.state.previewed, "whoever comes next finds its room"
-    await idle_leader.ledger.propose(
+    await idle_leader.ledger.propose_command(
         make_commit_preview_command(source, "e" * 40)
     )  # left by a previous leader
     controller.request_poll("app")
@@ -114,8 +114,10 @@ async def test_preview_is_removed_by_user_or_with_its_source(
     git(repository.directory, "branch", "c")
     await idle_leader.wait_until(lambda s: len(s.previewed) == PREVIEWS.most)
     head = git(repository.directory, "rev-parse", "a")
-    await idle_leader.ledger.propose(c.RecordPreviewDecision("app", "refs/heads/a", head, False))
+    await idle_leader.ledger.propose_command(
+        c.RecordPreviewDecision("app", "refs/heads/a", head, False)
+    )
     await idle_leader.wait_until(lambda s: set(s.previewed) == {"app-b", "app-c"})
-    await idle_leader.ledger.propose(c.RemoveSource("app"))
+    await idle_leader.ledger.propose_command(c.RemoveSource("app"))
     await idle_leader.wait_until(lambda s: not s.previewed and not s.sources)
     assert controller.get_waiting_branches_and_error("app") == ((), "")

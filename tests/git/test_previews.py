@@ -6,19 +6,24 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from reconciler.fsm.records import Preview, PreviewDecision, PreviewSettings, Source
 from reconciler.fsm.state import State
-from reconciler.git.decide import (
+from reconciler.fsm.state_records import Preview, PreviewApprovalDecision, PreviewSettings, Source
+from reconciler.git.reader_messages import (
+    CommitManifests,
+    CommitRejected,
+    CommitTimestamps,
+    RefListing,
+)
+from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.repository_url import parse_location
+from reconciler.git.sync_decisions import (
     PreviewChanges,
-    RefTip,
+    RefWithHeadCommit,
     filter_preview_refs,
     plan_previews,
     preview_ref_prefixes,
     reject_unapproved_commit,
 )
-from reconciler.git.location import parse_location
-from reconciler.git.messages import CommitManifests, CommitRejected, CommitTimestamps, RefListing
-from reconciler.git.poll import RepositoryPoller
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 
 DAY_MS = 86_400_000
@@ -76,7 +81,10 @@ def test_previews_keep_their_slots_and_never_exceed_limit(
         replace(PREVIEW_SETTINGS, most=max_previews),
     )
     for refs in polls:
-        tips = [RefTip(ref, commit, NOW_MS - age * DAY_MS) for ref, (commit, age) in refs.items()]
+        tips = [
+            RefWithHeadCommit(ref, commit, NOW_MS - age * DAY_MS)
+            for ref, (commit, age) in refs.items()
+        ]
         recent = {tip.ref for tip in tips if NOW_MS - tip.committed_ms <= previews.lifetime_ms}
         before = {preview.ref for preview in state.previewed.values()}
         state = apply_preview_changes(
@@ -94,7 +102,7 @@ def test_previews_keep_their_slots_and_never_exceed_limit(
 
 def test_free_preview_slot_goes_to_newest_commit() -> None:
     tips = [
-        RefTip(f"refs/heads/{name}", "1", NOW_MS - age)
+        RefWithHeadCommit(f"refs/heads/{name}", "1", NOW_MS - age)
         for name, age in (("old", 9), ("new", 1), ("older", 10), ("newer", 0), ("middle", 5))
     ]
     changes = plan_previews(
@@ -107,15 +115,19 @@ def test_free_preview_slot_goes_to_newest_commit() -> None:
 def test_preview_ended_by_user_returns_with_next_commit() -> None:
     ref = "refs/heads/login"
     previews, state = (
-        replace(PREVIEW_SETTINGS, words=(PreviewDecision(ref, "1", False, 5),)),
+        replace(PREVIEW_SETTINGS, words=(PreviewApprovalDecision(ref, "1", False, 5),)),
         State(sources={"app": APP_SOURCE}),
     )
     assert (
-        plan_previews(APP_SOURCE, previews, [RefTip(ref, "1", NOW_MS)], state, NOW_MS).to_create
+        plan_previews(
+            APP_SOURCE, previews, [RefWithHeadCommit(ref, "1", NOW_MS)], state, NOW_MS
+        ).to_create
         == ()
     )
     assert (
-        plan_previews(APP_SOURCE, previews, [RefTip(ref, "2", NOW_MS)], state, NOW_MS).to_create
+        plan_previews(
+            APP_SOURCE, previews, [RefWithHeadCommit(ref, "2", NOW_MS)], state, NOW_MS
+        ).to_create
         != ()
     )
 
@@ -124,13 +136,17 @@ def test_pull_request_preview_runs_only_approved_commit() -> None:
     ref = "refs/pull/12/head"
     refs = {ref: "1", "refs/pull/13/head": "1", "refs/heads/main": "1", "refs/heads/a": "1"}
     assert list(filter_preview_refs(APP_SOURCE, PREVIEW_SETTINGS, refs)) == ["refs/heads/a"]
-    allowed = replace(PREVIEW_SETTINGS, words=(PreviewDecision(ref, "1", True, NOW_MS),))
+    allowed = replace(PREVIEW_SETTINGS, words=(PreviewApprovalDecision(ref, "1", True, NOW_MS),))
     assert list(filter_preview_refs(APP_SOURCE, allowed, refs)) == ["refs/heads/a", ref]
     assert preview_ref_prefixes(allowed) == ["refs/heads/", ref], (
         "nobody asks for all pull requests"
     )
     changes = plan_previews(
-        APP_SOURCE, allowed, [RefTip(ref, "1", 0)], State(sources={"app": APP_SOURCE}), NOW_MS
+        APP_SOURCE,
+        allowed,
+        [RefWithHeadCommit(ref, "1", 0)],
+        State(sources={"app": APP_SOURCE}),
+        NOW_MS,
     )
     ((source, preview),) = changes.to_create
     assert (source.name, source.branch, preview.slug) == ("app-pr-12", ref, "pr-12")
@@ -150,7 +166,7 @@ def test_pull_request_preview_runs_only_approved_commit() -> None:
 
 
 def test_branch_outside_patterns_gets_preview_if_approved() -> None:
-    approval = PreviewDecision("refs/heads/odd", "1", True, NOW_MS)
+    approval = PreviewApprovalDecision("refs/heads/odd", "1", True, NOW_MS)
     previews = replace(PREVIEW_SETTINGS, branches=("feature/*",), words=(approval,))
     assert preview_ref_prefixes(previews) == ["refs/heads/feature/", "refs/heads/odd"]
     refs = {f"refs/heads/{name}": "2" for name in ("feature/a", "odd", "other", "main")}
@@ -189,7 +205,7 @@ def test_preview_of_ssh_source_uses_its_deploy_key() -> None:
     changes = plan_previews(
         app,
         PREVIEW_SETTINGS,
-        [RefTip("refs/heads/a", "1", NOW_MS)],
+        [RefWithHeadCommit("refs/heads/a", "1", NOW_MS)],
         State(sources={"app": app}),
         NOW_MS,
     )

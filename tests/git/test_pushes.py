@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.storage import repository_store as hook
+from reconciler.executor.storage import git_repository_store as hook
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import PreviewSettings, Source
-from reconciler.git.decide import make_commit_preview_command
-from reconciler.git.forkserver import GitForkServer
+from reconciler.fsm.state_records import PreviewSettings, Source
+from reconciler.git.reader_fork_server import GitForkServer
+from reconciler.git.sync_decisions import make_commit_preview_command
 from tests.api.cluster import TOKENS
 from tests.git.git_fixtures import GitWorkTree
 from tests.git.push_cluster import PushCluster, UserClone, init_clone
@@ -138,7 +138,7 @@ async def test_replica_on_down_node_is_replaced(cluster: PushCluster, app: UserC
     await cluster.add_hosted_source("app")
     await app.commit(web="ok")
     await app.git("push", cluster.url("app"), "main")
-    await cluster.nodes[0].ledger.propose(c.SetNodeStatus(name="node-2", status="down"))
+    await cluster.nodes[0].ledger.propose_command(c.SetNodeStatus(name="node-2", status="down"))
     await cluster.wait_until(lambda state: state.repositories["app"].nodes == ("node-1", "node-3"))
     # With one node left, the push is rejected: it would be on a single disk.
     await cluster.hosts["node-3"].close()
@@ -353,10 +353,10 @@ async def test_push_mentions_preview_only_for_matching_branch(
 ) -> None:
     await cluster.add_hosted_source("app")
     ledger = cluster.nodes[0].ledger
-    await ledger.propose(
+    await ledger.propose_command(
         c.SetPreviews("app", PreviewSettings(host="p.example.com", branches=("fix/*",)))
     )
-    await ledger.propose(
+    await ledger.propose_command(
         make_commit_preview_command(cluster.state.sources["app"], await app.commit(web="ok"))
     )
     code, output = await app.git("push", cluster.url("app"), "main", "main:other")
@@ -373,8 +373,8 @@ async def test_sha256_clone_deploys_through_a_repository_of_its_format(
     cluster: PushCluster, tmp_path: Path
 ) -> None:
     ledger = cluster.nodes[0].ledger
-    await ledger.propose(c.CreateHostedRepository("app", "main", "sha256"))
-    await ledger.propose(c.PutSource(Source(name="app", url="mill://app")))
+    await ledger.propose_command(c.CreateHostedRepository("app", "main", "sha256"))
+    await ledger.propose_command(c.PutSource(Source(name="app", url="mill://app")))
     clone = UserClone(GitWorkTree(tmp_path / "app", "sha256").directory)
     commit = await clone.commit(web="ok")
     code, output = await clone.git("push", cluster.url("app", node=1), "main")

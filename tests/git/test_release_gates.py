@@ -6,20 +6,20 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.alarms.source_rules import source_alarms
+from reconciler.alarms.source_rules import evaluate_git_source_alarms
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import (
     decode_backup_contents,
     encode_backup_contents,
     extract_backup_contents,
 )
-from reconciler.fsm.receipts import query_receipts
-from reconciler.fsm.records import DeployTrigger, PreviewSettings, ReleaseGates, Source
-from reconciler.git.decide import RefTip, SyncOptions, plan_previews
-from reconciler.git.forkserver import GitForkServer
-from reconciler.git.location import parse_location
-from reconciler.git.poll import RepositoryPoller
-from reconciler.ledger.ledger import Ledger, ProposalRejectedError, StateMachine
+from reconciler.fsm.deploy_receipts import query_receipts
+from reconciler.fsm.state_records import DeployTrigger, PreviewSettings, ReleaseGates, Source
+from reconciler.git.reader_fork_server import GitForkServer
+from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.repository_url import parse_location
+from reconciler.git.sync_decisions import RefWithHeadCommit, SyncOptions, plan_previews
+from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError, StateMachine
 from reconciler.util.clock import FakeClock
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.git.leader_harness import LeaderHarness, create_leader, running_controller
@@ -47,7 +47,7 @@ async def idle_leader(poller: RepositoryPoller, clock: FakeClock) -> LeaderHarne
 
 async def set_gates(leader: LeaderHarness, gates: ReleaseGates | None, name: str = "app") -> None:
     was = leader.ledger.state.sources[name].gates
-    await leader.ledger.propose(c.SetReleaseGates(name, gates, was))
+    await leader.ledger.propose_command(c.SetReleaseGates(name, gates, was))
 
 
 async def wait_until_gated(leader: LeaderHarness, commit: str, reason: str) -> None:
@@ -67,7 +67,7 @@ async def test_approval_covers_one_commit_and_survives_a_leader_change(
     async with running_controller(idle_leader):
         first = await idle_leader.commit_and_add_source(repository, "v1", "gated", gates=APPROVAL)
         await idle_leader.assert_no_writes(polls=2)
-    await ledger.propose(c.ApproveCommit("app", first, "ada"))
+    await ledger.propose_command(c.ApproveCommit("app", first, "ada"))
     leader = create_leader(ledger, idle_leader.replica, idle_leader.executor, poller)
     async with running_controller(leader):
         await leader.wait_for_status("synced", first)
@@ -97,7 +97,7 @@ async def test_no_sync_option_opens_a_gate_except_a_bypass(
         [running] * 2,
         ("web",),
     )
-    await leader.ledger.propose(c.BypassReleaseGates("app", gated, "root"))
+    await leader.ledger.propose_command(c.BypassReleaseGates("app", gated, "root"))
     await leader.wait_for_status("synced", gated)
     assert [*leader.ledger.state.deploys.values()][-1].origin.gates_bypassed_by == "root"
     await wait_until_gated(leader, repository.commit({"web.mill": "v3"}), "needs approval")
@@ -113,7 +113,7 @@ async def test_commit_without_manifests_is_gated_once_the_path_is_corrected(
     commit = repository.commit({"deploy/web.mill": "v2"})
     assert (await leader.wait_for_status("synced", commit)).applied == ""
     corrected = Source(name="app", url="", path="/deploy")
-    await leader.ledger.propose(
+    await leader.ledger.propose_command(
         c.UpdateSource(source=corrected, settings=("path",), preview_secret_ref="", summary="path")
     )
     await wait_until_gated(leader, commit, "needs approval")
@@ -144,7 +144,7 @@ async def test_retry_of_a_rolled_back_commit_waits_for_the_gates(
     leader.sources.sync_now("app", SyncOptions(forced=True))
     await wait_until_gated(leader, commit, "needs approval")
     await leader.assert_no_writes(polls=2)
-    await leader.ledger.propose(c.ApproveCommit("app", commit, "ada"))
+    await leader.ledger.propose_command(c.ApproveCommit("app", commit, "ada"))
     await leader.wait_for_status("failing", commit)
     assert leader.executor.requested_commits == [commit] * 2
 
@@ -175,15 +175,19 @@ async def test_log_rejects_a_deploy_whose_window_closed_during_admission(
 
     async def start_deploy(sha: str) -> None:
         origin = DeployTrigger(kind="git", source="app", commit=sha)
-        await idle_leader.ledger.propose(c.StartDeploy(changes=(), origin=origin, budget_ms=1))
+        await idle_leader.ledger.propose_command(
+            c.StartDeploy(changes=(), origin=origin, budget_ms=1)
+        )
 
     with pytest.raises(ProposalRejectedError, match="release gates"):
         await start_deploy("f" * 40)
-    await idle_leader.ledger.propose(c.BypassReleaseGates("app", commit, "root"))
+    await idle_leader.ledger.propose_command(c.BypassReleaseGates("app", commit, "root"))
     clock.advance(HOUR_S)  # which also outlasts the bypass
     with pytest.raises(ProposalRejectedError, match="release gates"):
         await start_deploy(commit)
-    await idle_leader.ledger.propose(c.StartDeploy(changes=(), origin=DeployTrigger(), budget_ms=1))
+    await idle_leader.ledger.propose_command(
+        c.StartDeploy(changes=(), origin=DeployTrigger(), budget_ms=1)
+    )
 
 
 async def test_gated_commit_does_not_replace_a_running_build(
@@ -199,7 +203,9 @@ async def test_checks_keep_the_gate_closed_until_a_rerun_passes(
     leader: LeaderHarness, repository: GitWorkTree, clock: FakeClock
 ) -> None:
     def list_alarms() -> list[str]:
-        return [alarm.what for alarm in source_alarms(leader.ledger.state, clock.wall_ms())]
+        return [
+            alarm.what for alarm in evaluate_git_source_alarms(leader.ledger.state, clock.wall_ms())
+        ]
 
     with running_forge() as forge:
         commit = await leader.commit_and_add_source(
@@ -254,10 +260,10 @@ async def test_after_promotes_the_newest_good_commit_instead_of_the_head(
     bad = repository.commit({"staging/canary.mill": "ill", "prod/web.mill": "v3"})
     await pipeline.wait_for_status("failing", bad, "staging")
     await wait_until_gated(pipeline, good, "needs approval")
-    await pipeline.ledger.propose(c.ApproveCommit("app", good, "ada"))
+    await pipeline.ledger.propose_command(c.ApproveCommit("app", good, "ada"))
     await wait_until_gated(pipeline, bad, "it was rolled back on staging")
     assert (pipeline.app_source.applied, pipeline.live_images["web"]) == (good, "v2")
-    await pipeline.ledger.propose(c.RemoveSource("staging"))
+    await pipeline.ledger.propose_command(c.RemoveSource("staging"))
     await wait_until_gated(pipeline, bad, "source staging no longer exists")
 
 
@@ -269,7 +275,7 @@ async def test_after_never_deploys_an_older_or_unmerged_commit(
     await pipeline.wait_for_status("synced", older, "staging")
     await pipeline.sources.suspend("staging")
     urgent = repository.commit({"prod/web.mill": "v3"})
-    await pipeline.ledger.propose(c.BypassReleaseGates("app", urgent, "root"))
+    await pipeline.ledger.propose_command(c.BypassReleaseGates("app", urgent, "root"))
     await pipeline.sources.resume("app")
     await pipeline.wait_for_status("synced", urgent)
     head = repository.commit({"prod/web.mill": "v4"})
@@ -277,7 +283,7 @@ async def test_after_never_deploys_an_older_or_unmerged_commit(
     await wait_until_gated(pipeline, head, f"its commit {older[:7]} is not newer than {urgent[:7]}")
     git(repository.directory, "checkout", "-q", "-b", "next")
     unmerged = repository.commit({"staging/canary.mill": "v5", "prod/web.mill": "v5"})
-    await pipeline.ledger.propose(c.RemoveSource("staging"))
+    await pipeline.ledger.propose_command(c.RemoveSource("staging"))
     await pipeline.add_source(repository.url, "staging", path="/staging", branch="next")
     await wait_until_gated(pipeline, head, f"{unmerged[:7]} is not in the history of main")
     assert pipeline.live_images["web"] == "v3"
@@ -301,7 +307,7 @@ async def test_sources_cannot_wait_for_each_other(idle_leader: LeaderHarness) ->
 
 async def test_previews_do_not_inherit_gates(idle_leader: LeaderHarness) -> None:
     source = Source(name="app", url="file:///none", gates=APPROVAL)
-    tips = [RefTip("refs/heads/feature", "a" * 40, 0)]
+    tips = [RefWithHeadCommit("refs/heads/feature", "a" * 40, 0)]
     changes = plan_previews(source, PreviewSettings(host="x"), tips, idle_leader.ledger.state, 0)
     assert [preview.gates for preview, _ in changes.to_create] == [None]
 

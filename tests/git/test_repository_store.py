@@ -8,10 +8,14 @@ from pathlib import Path
 import pytest
 
 from reconciler.errors import MillError, NotFound
-from reconciler.executor.storage import repository_store as stores
-from reconciler.executor.storage.images import DiskSpaceGuard
-from reconciler.executor.storage.repository_store import GitCommandError, RepositoryStore, run_git
-from reconciler.fsm.records import GitRef, HostedRepository
+from reconciler.executor.storage import git_repository_store as stores
+from reconciler.executor.storage.git_repository_store import (
+    GitCommandError,
+    RepositoryStore,
+    run_git,
+)
+from reconciler.executor.storage.image_rpc_messages import DiskSpaceGuard
+from reconciler.fsm.state_records import GitRef, HostedRepository
 from tests.git.git_fixtures import GitWorkTree as WorkTree
 from tests.git.git_fixtures import git
 

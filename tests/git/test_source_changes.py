@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from reconciler.executor.leader.admission.parser_pool import ParserPool
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.fsm import commands as c
-from reconciler.git.decide import SyncOptions
-from reconciler.git.forkserver import GitForkServer
-from reconciler.git.poll import RepositoryPoller
+from reconciler.git.reader_fork_server import GitForkServer
+from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.sync_decisions import SyncOptions
 from tests.api.admission_cluster import (  # noqa: F401
     MODULE_EVENT_LOOP,
     AdmissionCluster,
@@ -122,7 +122,7 @@ async def test_service_stays_if_its_move_is_reverted_while_the_owner_is_gated(
         head = repository.commit({"sites/blog.mill": None, "shop/blog.mill": BLOG})
         await node.sync("shop", head, "gated")
         assert not node.state.sources["shop"].redeploy_index
-        await node.ledger.propose(c.ApproveCommit("shop", head, "ada"))
+        await node.ledger.propose_command(c.ApproveCommit("shop", head, "ada"))
         source = await node.sync("shop", head)
     assert (node.identity_of("blog"), source.moves) == (blog, ())
 

@@ -10,10 +10,10 @@ import pytest
 from reconciler.errors import Conflict, NotFound
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import LogEntry, encode_log_entry
-from reconciler.fsm.events import Note
-from reconciler.fsm.records import Source
-from reconciler.git.decide import SyncOptions
-from reconciler.ledger.ledger import ProposalRejectedError
+from reconciler.fsm.events import ClusterEventData
+from reconciler.fsm.state_records import Source
+from reconciler.git.sync_decisions import SyncOptions
+from reconciler.ledger.replicated_state import ProposalRejectedError
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.git.leader_harness import SECRETS, WAIT_TIMEOUT_S, LeaderHarness, running_controller
 
@@ -290,7 +290,7 @@ async def test_force_push_over_http_is_deployed_and_recorded(
     messages = [
         e.data.message
         for e in leader.ledger.state.events_after(0)
-        if isinstance(e.data, Note) and e.data.kind == "source_rewritten"
+        if isinstance(e.data, ClusterEventData) and e.data.kind == "source_rewritten"
     ]
     assert messages == [f"main does not come from {old_head[:7]} any more"]
 
@@ -306,7 +306,7 @@ async def test_credentials_come_from_a_secret_and_stay_out_of_the_log(
     assert source.reason == (
         "the source's secret nothing does not exist; create it with: mill secret set nothing"
     )
-    assert b"s3cret" not in leader.replica.machine.dump()
+    assert b"s3cret" not in leader.replica.machine.serialize_snapshot()
 
 
 async def test_corrected_secret_triggers_immediate_poll(
@@ -321,7 +321,7 @@ async def test_corrected_secret_triggers_immediate_poll(
     source = await leader.wait_for_status("unreachable")
     assert "does not accept the source's credentials" in source.reason
     monkeypatch.setitem(SECRETS, "forge", "ada:s3cret")
-    await leader.ledger.propose(c.SetSecret("forge", b"nonce", b"sealed"))
+    await leader.ledger.propose_command(c.SetSecret("forge", b"nonce", b"sealed"))
     await leader.wait_for_status("synced", sha)
 
 
@@ -329,7 +329,7 @@ async def test_removed_source_is_no_longer_polled(
     leader: LeaderHarness, repository: GitWorkTree
 ) -> None:
     await leader.commit_and_add_source(repository)
-    await leader.ledger.propose(c.RemoveSource("app"))
+    await leader.ledger.propose_command(c.RemoveSource("app"))
     repository.commit({"web.mill": "ok two"})
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         while leader.sources.next_poll_time_ms("app") is not None:
@@ -351,7 +351,7 @@ async def test_source_removed_and_added_in_one_batch_starts_from_scratch(
     for command in (c.RemoveSource("app"), c.PutSource(replacement)):  # no task runs in between
         leader.replica.index += 1
         leader.replica.machine.apply(leader.replica.index, encode_log_entry(LogEntry(0, command)))
-    leader.ledger.on_applied(leader.replica.index)
+    leader.ledger.notify_state_changed(leader.replica.index)
     await leader.wait_for_status("synced", sha)
     assert leader.executor.requested_commits == [sha, sha]
 

@@ -13,21 +13,21 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.git.location import (
-    GitCredentials,
-    GitLocation,
-    InvalidGitCredentialsError,
-    parse_location,
-)
-from reconciler.git.messages import (
+from reconciler.git.reader_messages import (
     BranchUnchanged,
     CommitManifests,
     GitQuery,
     GitReadLimits,
     RepositoryUnreachable,
 )
-from reconciler.git.poll import RepositoryPoller
-from reconciler.git.remote import fetch_pack
+from reconciler.git.remote_fetch import fetch_pack
+from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.repository_url import (
+    GitCredentials,
+    GitLocation,
+    InvalidGitCredentialsError,
+    parse_location,
+)
 from reconciler.git.ssh_keys import (
     PUBLISHED_HOST_KEYS,
     UnknownSshHostError,

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from reconciler.errors import Unprocessable
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_source_tags import MAX_SEEN_TAGS
-from reconciler.fsm.records import GitTag, ReleaseGates, Source
-from reconciler.git.decide import SyncOptions
-from reconciler.git.forkserver import GitForkServer
-from reconciler.git.location import parse_location
-from reconciler.git.messages import CommitManifests, RefListing
-from reconciler.git.poll import RepositoryPoller
+from reconciler.fsm.state_records import GitTag, ReleaseGates, Source
+from reconciler.git.reader_fork_server import GitForkServer
+from reconciler.git.reader_messages import CommitManifests, RefListing
+from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.repository_url import parse_location
+from reconciler.git.sync_decisions import SyncOptions
 from reconciler.git.tag_selection import find_deployed_tag, validate_tag_pattern
 from reconciler.git.webhooks import is_push_of_followed_tag
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
@@ -122,7 +122,7 @@ async def test_changed_pattern_or_repository_allows_a_lower_tag(
 ) -> None:
     async def change(**settings: str) -> None:
         source = replace(leader.app_source, **settings)
-        await leader.ledger.propose(
+        await leader.ledger.propose_command(
             c.UpdateSource(
                 source=source, settings=tuple(settings), preview_secret_ref="", summary=""
             )
@@ -171,7 +171,7 @@ async def test_deployed_tag_is_remembered_after_many_tags_that_were_not_deployed
     await idle_leader.add_source("file:///app", tags=PATTERN, applied="0")
     for number in range(MAX_SEEN_TAGS + 5):
         tag = GitTag(f"v1.0.{number}", str(number))
-        await idle_leader.ledger.propose(c.RecordSourceTag("app", tag))
+        await idle_leader.ledger.propose_command(c.RecordSourceTag("app", tag))
     assert len(idle_leader.app_source.seen_tags) == MAX_SEEN_TAGS + 1
     assert find_deployed_tag(idle_leader.app_source) == GitTag("v1.0.0", "0")
 
@@ -233,7 +233,7 @@ async def test_gated_tag_source_finds_a_new_tag_and_redeploys_its_running_one(
     async with running_controller(leader):
         await leader.add_source(server.url(repository), tags=PATTERN, poll_ms=10**7)
         await leader.wait_for_status("synced", running)
-        await leader.ledger.propose(c.SetReleaseGates("app", ReleaseGates(approval=True)))
+        await leader.ledger.propose_command(c.SetReleaseGates("app", ReleaseGates(approval=True)))
         waiting = release(repository, "v1.1.0", "ok2")
         leader.sources.sync_now("app", SyncOptions(discards=("web",)))
         await leader.wait_until(lambda state: len(state.deploys) == 2)

@@ -21,10 +21,10 @@ from pathlib import Path
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import encode_state_snapshot
-from reconciler.fsm.records import DeployTrigger, ServiceChange, Slot
-from reconciler.language.spec import Health, ServiceSpec, encode_canonical_spec, spec_hash
-from reconciler.ledger.ledger import Ledger, StateMachine
-from reconciler.raft.replica import Member, RaftReplica, RaftSettings
+from reconciler.fsm.state_records import DeployTrigger, ReplicaSlot, ServiceChange
+from reconciler.language.spec import HealthCheckSpec, ServiceSpec, encode_canonical_spec, spec_hash
+from reconciler.ledger.replicated_state import Ledger, StateMachine
+from reconciler.raft.async_replica import RaftMember, RaftReplica, RaftSettings
 from reconciler.util.clock import RealClock
 from tests.raft.certificates import ThrowawayCa
 from tests.raft.cluster import free_members
@@ -60,8 +60,8 @@ class DeployHistoryDriver:
     async def bootstrap(self) -> None:
         """Bootstrap the cluster and register its node."""
         await self.wait_for_leadership()
-        await self.ledger.propose(c.InitCluster("growing", "root", "0" * 64))
-        await self.ledger.propose(
+        await self.ledger.propose_command(c.InitCluster("growing", "root", "0" * 64))
+        await self.ledger.propose_command(
             c.RegisterNode(
                 name="node-1",
                 number=1,
@@ -77,12 +77,12 @@ class DeployHistoryDriver:
         """Propose all commands of one successful update, as the leader would."""
         self.clock.at_ms += DEPLOY_INTERVAL_MS
         self.deploy_count += 1
-        propose = self.ledger.propose
+        propose = self.ledger.propose_command
         spec = ServiceSpec(
             name="web",
             image=f"registry/web:v{self.deploy_count}",
             port=80,
-            health=Health(kind="tcp"),
+            health=HealthCheckSpec(kind="tcp"),
         )
         key = spec_hash(spec)
         await propose(c.StoreSpec(key, 0, 1, encode_canonical_spec(spec)))
@@ -98,7 +98,7 @@ class DeployHistoryDriver:
                         digest=f"sha256:{key}",
                         from_revision=live,
                         to_revision=(record.last_revision if record else 0) + 1,
-                        slots=(Slot("node-1"),),
+                        slots=(ReplicaSlot("node-1"),),
                     ),
                 ),
                 origin=DeployTrigger(),
@@ -130,7 +130,7 @@ class DeployHistoryDriver:
         return len(encode_state_snapshot(self.ledger.state))
 
 
-def make_raft_settings(directory: Path, member: Member) -> RaftSettings:
+def make_raft_settings(directory: Path, member: RaftMember) -> RaftSettings:
     """Return the Raft settings for a single voter with its data in `directory`."""
     ca = ThrowawayCa(directory)
     cert, key = ca.issue(member.name)
@@ -145,7 +145,7 @@ async def open_history(directory: Path) -> AsyncIterator[DeployHistoryDriver]:
     replica = RaftReplica(make_raft_settings(directory, member), machine)
     ledger = Ledger(replica, machine, clock)
     await replica.start()
-    replica.on_applied(ledger.on_applied)
+    replica.add_applied_callback(ledger.notify_state_changed)
     try:
         yield DeployHistoryDriver(ledger, clock)
     finally:
@@ -168,7 +168,7 @@ async def measure_startup(directory: Path) -> tuple[float, int]:
     replica = RaftReplica(make_raft_settings(directory, member), machine)
     ledger = Ledger(replica, machine, RealClock())
     await replica.start()
-    replica.on_applied(ledger.on_applied)
+    replica.add_applied_callback(ledger.notify_state_changed)
     while not replica.is_leader:
         await asyncio.sleep(0.001)
     elapsed_s = time.monotonic() - started_at

@@ -6,18 +6,18 @@ import textwrap
 from dataclasses import dataclass, field
 
 from reconciler.importers.kamal import import_compose_or_kamal
-from reconciler.importers.writer import ImportOptions, ImportResult
+from reconciler.importers.manifest_writer import ImportOptions, ImportResult
 from reconciler.language.read import read_manifest
 from reconciler.language.spec import (
-    AddressRef,
+    LiteralTextPart,
     SecretRef,
+    ServiceAddressRef,
     ServiceSpec,
     TaskSpec,
     Template,
-    Text,
     Workload,
 )
-from reconciler.language.toplevel import find_referenced_files
+from reconciler.language.top_level_blocks import find_referenced_files
 
 
 @dataclass
@@ -92,8 +92,8 @@ def env_as_text(spec: Workload) -> dict[str, str]:
 def template_as_text(template: Template) -> str:
     """Render a template with secrets as `<NAME>` and addresses as `NAME.mill`."""
     formatters = {
-        Text: lambda value: value.text,
+        LiteralTextPart: lambda value: value.text,
         SecretRef: lambda value: f"<{value.name}>",
-        AddressRef: lambda value: f"{value.service}.mill",
+        ServiceAddressRef: lambda value: f"{value.service}.mill",
     }
     return "".join(formatters[type(part)](part) for part in template)

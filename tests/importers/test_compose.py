@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from reconciler.errors import Malformed
-from reconciler.importers.writer import ImportOptions
+from reconciler.importers.manifest_writer import ImportOptions
 from reconciler.language.spec import (
-    Build,
     BuildArg,
     HeaderField,
-    Health,
+    HealthCheckSpec,
+    ImageBuildSpec,
     Route,
     ServiceSpec,
     TaskSpec,
@@ -172,8 +172,8 @@ def test_compose_build_becomes_build_block_unless_context_is_outside() -> None:
             build: {context: ./api, dockerfile: dev.Dockerfile, target: run, args: {NODE: 22}}
           other: {build: ../other}
     """)
-    assert by_name["web"].build == Build()
-    assert by_name["api"].build == Build(
+    assert by_name["web"].build == ImageBuildSpec()
+    assert by_name["api"].build == ImageBuildSpec(
         context="api", dockerfile="dev.Dockerfile", target="run", args=(BuildArg("NODE", "22"),)
     )
     assert by_name["other"].build is None
@@ -236,7 +236,7 @@ def test_healthcheck_converts_shell_exec_and_none_forms() -> None:
           retries: 5
 """
     )
-    assert web.health == Health(
+    assert web.health == HealthCheckSpec(
         kind="command",
         command=("/bin/sh", "-c", "curl -f http://localhost/ || exit 1"),
         interval_ms=90_000,
@@ -497,7 +497,7 @@ def test_short_and_long_syntax_of_a_key_are_merged() -> None:
         files=files,
     )["web"]
     assert isinstance(web, ServiceSpec)
-    assert web.build == Build(context="app", target="prod", args=(BuildArg("V", "3"),))
+    assert web.build == ImageBuildSpec(context="app", target="prod", args=(BuildArg("V", "3"),))
     assert env_as_text(web) == {"A": "1", "B": "2", "C": "y", "D": "12y", "OWN": "y"}
     assert (web.tmpfs, web.depends_on) == (("/run", "/tmp"), ("db", "other"))
     assert [(entry.name, entry.address) for entry in web.hosts] == [
@@ -520,7 +520,7 @@ def test_build_args_use_dotenv_values_and_omit_secrets() -> None:
     """
     files = {".env": "BASE=ruby:3.4\n"}
     web = import_specs(text, files=files)["web"]
-    assert web.build == Build(args=(BuildArg("BASE", "ruby:3.4"),))
+    assert web.build == ImageBuildSpec(args=(BuildArg("BASE", "ruby:3.4"),))
     assert env_as_text(web) == {"NAME": "myshop"}
     output = run_import(text, files=files).text
     assert "the build argument GEM_TOKEN could not be imported" in output
@@ -558,7 +558,7 @@ def test_extends_anchors_and_merge_keys_are_resolved() -> None:
         {"A": "1", "B": "2"},
         ("other",),
     )
-    assert by_name["other"].build == Build(context="common/img")
+    assert by_name["other"].build == ImageBuildSpec(context="common/img")
     assert (env_as_text(by_name["other"]), [file.path for file in by_name["other"].files]) == (
         {"C": "3"},
         ["/a"],

@@ -10,7 +10,7 @@ import pytest
 
 from reconciler.errors import Malformed
 from reconciler.language.read import read_manifest
-from reconciler.language.toplevel import find_referenced_files
+from reconciler.language.top_level_blocks import find_referenced_files
 from tests.importers.helpers import run_import
 from tests.importers.test_coverage import SERVICE_KEYS, expand_key_paths
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
-from reconciler.cli.commands.scaffold import import_
+from reconciler.cli.commands.new_and_import import import_compose_or_kamal_file
 from reconciler.cli.options import CliSettings
 from reconciler.language.read import read_manifest
 
@@ -30,7 +30,9 @@ services:
 def test_random_values_are_generated_unless_known_or_of_another_format(tmp_path: Path) -> None:
     (tmp_path / "compose.yml").write_text(TEMPLATE)
     (tmp_path / ".env").write_text("SERVICE_PASSWORD_ADMIN=already-in-use\n")
-    result = CliRunner().invoke(import_, [str(tmp_path / "compose.yml")], obj=CliSettings())
+    result = CliRunner().invoke(
+        import_compose_or_kamal_file, [str(tmp_path / "compose.yml")], obj=CliSettings()
+    )
     assert result.exit_code == 0, result.output
     reading = read_manifest({"app.mill": result.stdout.encode()})
     assert not reading.problems

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reconciler.errors import Malformed
-from reconciler.language.spec import Health, ServiceSpec
+from reconciler.language.spec import HealthCheckSpec, ServiceSpec
 from tests.importers.helpers import env_as_text, import_specs, run_import
 
 DEPLOY_YML = """
@@ -89,7 +89,7 @@ def test_proxy_settings_become_routes_and_health_check() -> None:
         3000,
         ["shop.test", "www.shop.test"],
     )
-    assert shop.health == Health(kind="http", path="/ready", interval_ms=3_000)
+    assert shop.health == HealthCheckSpec(kind="http", path="/ready", interval_ms=3_000)
 
 
 def test_app_env_and_secrets_apply_to_all_roles() -> None:

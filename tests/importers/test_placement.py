@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.language.spec import FolderMount
+from reconciler.language.spec import HostFolderMount
 from tests.importers.helpers import import_service, import_specs, run_import
 
 
@@ -35,8 +35,8 @@ def test_library_becomes_a_folder_and_other_directories_become_volumes() -> None
       db: {image: "postgres:16", volumes: ["/mnt/pg:/var/lib/postgresql/data"]}
     """
     specs = import_specs(text)
-    assert specs["player"].folders == (FolderMount("my-films", "/films", read_only=True),)
-    assert specs["fetcher"].folders == (FolderMount("my-films", "/out"),)
+    assert specs["player"].folders == (HostFolderMount("my-films", "/films", read_only=True),)
+    assert specs["fetcher"].folders == (HostFolderMount("my-films", "/out"),)
     assert [volume.path for volume in specs["player"].volumes] == ["/config"]
     assert specs["nested"].folders == specs["db"].folders == ()
     command = "mill folder set my-films '/mnt/nas/My Films' --nodes NODE --for player,fetcher"

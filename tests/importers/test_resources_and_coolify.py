@@ -2,7 +2,7 @@
 
 import pytest
 
-from reconciler.language.spec import SecretRef, Sysctl, Text
+from reconciler.language.spec import LiteralTextPart, SecretRef, Sysctl
 from tests.importers.helpers import import_service, run_import
 
 WEB = "services:\n  web:\n    image: web:1\n"
@@ -59,14 +59,17 @@ def test_coolify_urls_become_routes_and_values() -> None:
         (spec.port, route.host, route.path) for spec in (web, admin) for route in spec.routes
     ] == [(3000, "shop.example.com", "/"), (8080, "shop.example.com", "/admin")]
     env = {variable.key: variable.value for variable in web.env}
-    assert env["BASE"] == (Text("http://shop.example.com/api"),)
-    assert env["DOMAIN"] == (Text("shop.example.com"),)
+    assert env["BASE"] == (LiteralTextPart("http://shop.example.com/api"),)
+    assert env["DOMAIN"] == (LiteralTextPart("shop.example.com"),)
     assert isinstance(env["SALT"][0], SecretRef)
 
 
 def test_coolify_inline_file_keeps_its_text() -> None:
     (file,) = import_service(TEMPLATE).files
-    assert (file.content, file.mode) == ((Text('#!/bin/sh\necho "${HOME}" $$\n'),), "0555")
+    assert (file.content, file.mode) == (
+        (LiteralTextPart('#!/bin/sh\necho "${HOME}" $$\n'),),
+        "0555",
+    )
 
 
 def test_url_variable_outside_a_coolify_template_publishes_nothing() -> None:

@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 from reconciler.cli.main import cli
 from reconciler.cli.options import CliSettings
 from reconciler.language.read import read_manifest
-from reconciler.language.spec import Build, Manifest
+from reconciler.language.spec import ImageBuildSpec, Manifest
 
 SAMPLE_PROJECTS: dict[str, tuple[dict[str, str], str, int]] = {
     "flask": (
@@ -381,7 +381,7 @@ def test_detected_project_gets_valid_manifest_and_dockerfile(name: str, tmp_path
     assert line in (project_dir / "Dockerfile").read_text().splitlines()
     (service,) = read_generated_manifest(project_dir).services
     assert (service.name, service.port) == (name, port)
-    assert service.build == Build()
+    assert service.build == ImageBuildSpec()
     assert ".env" in (project_dir / ".dockerignore").read_text().split()
 
 
@@ -542,4 +542,4 @@ def test_existing_containerfile_is_named_in_every_build_block(tmp_path: Path) ->
     assert run_mill_new(tmp_path / "shop", files).exit_code == 0
     manifest = read_generated_manifest(tmp_path / "shop")
     builds = [workload.build for workload in (*manifest.services, *manifest.tasks)]
-    assert builds == [Build(dockerfile="Containerfile")] * 3
+    assert builds == [ImageBuildSpec(dockerfile="Containerfile")] * 3

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.importers.writer import looks_like_secret_variable
+from reconciler.importers.manifest_writer import looks_like_secret_variable
 from tests.importers.helpers import env_as_text, import_specs, run_import
 
 PASSWORD = "hunter2hunter2"

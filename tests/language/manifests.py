@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reconciler.language.read import ManifestReadResult, read_manifest
-from reconciler.language.source import Problem
+from reconciler.language.source_text_and_errors import Problem
 from reconciler.language.spec import ServiceSpec, TaskSpec
 
 SAMPLE_MANIFEST = """service "web" {

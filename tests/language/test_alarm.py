@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.language.blocks import ALARM_SCHEMA
+from reconciler.language.nested_blocks import ALARM_SCHEMA
 from reconciler.language.spec import AlarmSpec
 from tests.language.manifests import read_single_problem, read_texts
 
@@ -21,7 +21,7 @@ def test_alarm_accepts_example_value_of_every_attribute() -> None:
         *(field.spec_field for field in ALARM_SCHEMA.attributes.values()),
     }
     assert [reference.name for reference in result.references if reference.owner == "team"] == list(
-        alarm.secrets.values()
+        alarm.secret_names_by_attribute.values()
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reconciler.language.backups import RestoreMethod, infer_restore_method, parse_backup_location
-from reconciler.language.spec import ServiceSpec, can_share_containers
+from reconciler.language.spec import ServiceSpec, can_update_without_replacing_containers
 from tests.language.manifests import read_texts
 
 
@@ -110,6 +110,8 @@ def test_changing_backup_schedule_or_volume_size_keeps_containers() -> None:
             .services[0]
         )
 
-    assert can_share_containers(spec(""), spec('backup { schedule = "0 3 * * *" }'))
-    assert can_share_containers(spec(""), spec("", "2G"))
-    assert not can_share_containers(spec(""), spec("shared = true"))
+    assert can_update_without_replacing_containers(
+        spec(""), spec('backup { schedule = "0 3 * * *" }')
+    )
+    assert can_update_without_replacing_containers(spec(""), spec("", "2G"))
+    assert not can_update_without_replacing_containers(spec(""), spec("shared = true"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reconciler.language.read import ManifestReadResult, read_manifest
-from reconciler.language.spec import can_share_containers
+from reconciler.language.spec import can_update_without_replacing_containers
 
 
 def read_two_services(
@@ -49,7 +49,7 @@ def test_specs_differing_only_in_build_content_can_share_containers() -> None:
         for content in ("c1", "c2")
     )
     assert first != second
-    assert can_share_containers(first, second)
+    assert can_update_without_replacing_containers(first, second)
 
 
 @pytest.mark.parametrize(

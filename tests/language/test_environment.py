@@ -13,10 +13,15 @@ from reconciler.language.environment import (
     map_environment_hosts,
     rewrite_for_environment,
 )
-from reconciler.language.limits import NAME_RE, SECRET_NAME_RE
-from reconciler.language.preview import rewrite_for_preview
+from reconciler.language.name_and_size_limits import NAME_RE, SECRET_NAME_RE
+from reconciler.language.preview_rewriting import rewrite_for_preview
 from reconciler.language.read import read_manifest
-from reconciler.language.spec import AddressRef, Text, container_secret_names, referenced_resources
+from reconciler.language.spec import (
+    LiteralTextPart,
+    ServiceAddressRef,
+    container_secret_names,
+    referenced_resources,
+)
 from reconciler.language.suffixed_names import environment_secret_name
 from tests.language.test_preview import NAMESPACE
 
@@ -92,9 +97,9 @@ def test_environment_keeps_replicas_schedules_and_backups() -> None:
 def test_references_lead_to_the_environment() -> None:
     db, sso, web = rewrite().reading.manifest.services
     env = {variable.key: variable.value for variable in web.env}
-    assert env["DB"] == (AddressRef("db-staging"),)
-    assert env["SELF"] == (Text("https://staging.example.com/x"),)
-    assert env["MILL_ENVIRONMENT"] == (Text("staging"),)
+    assert env["DB"] == (ServiceAddressRef("db-staging"),)
+    assert env["SELF"] == (LiteralTextPart("https://staging.example.com/x"),)
+    assert env["MILL_ENVIRONMENT"] == (LiteralTextPart("staging"),)
     assert (web.depends_on, web.folders[0].name) == (("db-staging",), "media-staging")
     root, admin, docs = web.routes
     assert {route.host for route in web.routes} == {"staging.example.com"}

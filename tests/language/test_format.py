@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.language.format import format_manifest
-from reconciler.language.source import InvalidManifestError
+from reconciler.language.formatter import format_manifest
+from reconciler.language.source_text_and_errors import InvalidManifestError
 from tests.language.manifests import SAMPLE_MANIFEST, read_texts
 
 

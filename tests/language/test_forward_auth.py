@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.compat import min_data_format_version_for
 from reconciler.fsm.state import State
 from reconciler.language.read import ManifestReadResult
-from reconciler.plan.plan import dependents_of_removed_services, find_dangling_references
+from reconciler.plan.deploy_plan import dependents_of_removed_services, find_dangling_references
+from reconciler.versioned_structs import min_data_format_version_for
 from tests.edge.states import service_spec, with_live_service
 from tests.language.manifests import read_texts
 from tests.language.test_preview import read_as_preview, services_by_name

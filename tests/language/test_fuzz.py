@@ -7,9 +7,13 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reconciler.language.format import format_manifest
+from reconciler.language.formatter import format_manifest
 from reconciler.language.read import ManifestReadResult, read_manifest
-from reconciler.language.source import InvalidManifestError, normalize_newlines, transcode_to_utf8
+from reconciler.language.source_text_and_errors import (
+    InvalidManifestError,
+    normalize_newlines,
+    transcode_to_utf8,
+)
 from tests.language.manifests import SAMPLE_MANIFEST
 from tests.language.test_properties import manifest_texts
 from tests.support.fuzz import fuzz_settings, mutated

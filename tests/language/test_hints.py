@@ -14,9 +14,9 @@ from reconciler.language.schema import (
     SERVICE_MIGRATION_HINTS,
     TOP_LEVEL_MIGRATION_HINTS,
 )
-from reconciler.language.source import Problem
-from reconciler.language.spec import Text
-from reconciler.language.workloads import SERVICE_SCHEMA
+from reconciler.language.service_and_task_blocks import SERVICE_SCHEMA
+from reconciler.language.source_text_and_errors import Problem
+from reconciler.language.spec import LiteralTextPart
 from tests.language.manifests import read_texts, service_body_problem
 
 BODY_LINE = 3
@@ -121,7 +121,7 @@ def test_applying_hint_makes_value_valid(line: str) -> None:
 def test_foreign_service_keyword_gets_valid_replacement_hint(keyword: str) -> None:
     migration = SERVICE_MIGRATION_HINTS[keyword]
     for line in (f'{keyword} = "x"', f"{keyword} {{ }}"):
-        assert service_body_problem(line).hint == migration.hint
+        assert service_body_problem(line).hint == migration.format_hint
     rest = "" if migration.replacement.startswith(("image", "build")) else 'image = "a"'
     port = "" if migration.replacement.startswith("port") else "port = 1"
     assert read_texts(f'service "s" {{\n{rest}\n{port}\n{migration.replacement}\n}}').problems == ()
@@ -132,7 +132,7 @@ def test_foreign_route_keyword_gets_valid_replacement_hint(keyword: str) -> None
     migration, head = ROUTE_MIGRATION_HINTS[keyword], 'image = "a"; port = 1'
     assert keyword not in {*ROUTE_SCHEMA.attributes, *ROUTE_SCHEMA.blocks}
     for line in (f'{keyword} = "x"', f"{keyword} {{ }}"):
-        assert service_body_problem(f'route "a" {{ {line} }}', head).hint == migration.hint
+        assert service_body_problem(f'route "a" {{ {line} }}', head).hint == migration.format_hint
     other_file = 'service "web-next" { image = "a"; port = 1 }'
     assert (
         read_texts(
@@ -145,7 +145,8 @@ def test_foreign_route_keyword_gets_valid_replacement_hint(keyword: str) -> None
 @pytest.mark.parametrize("keyword", TOP_LEVEL_MIGRATION_HINTS)
 def test_foreign_top_level_keyword_gets_valid_replacement_hint(keyword: str) -> None:
     assert (
-        read_texts(f"{keyword} {{ }}").problems[0].hint == TOP_LEVEL_MIGRATION_HINTS[keyword].hint
+        read_texts(f"{keyword} {{ }}").problems[0].hint
+        == TOP_LEVEL_MIGRATION_HINTS[keyword].format_hint
     )
     assert read_texts(TOP_LEVEL_MIGRATION_HINTS[keyword].replacement).problems == ()
 
@@ -241,7 +242,7 @@ def test_undecodable_file_is_rejected_with_cause(data: bytes, cause: str) -> Non
 def test_env_number_or_bool_keeps_its_literal_text(literal: str, expected: str) -> None:
     text = f'variables {{ n = 007 }}\nservice "s" {{ image = "a"; env {{ A = {literal} }} }}'
     (spec,) = read_texts(text).require_valid().services
-    assert spec.env[0].value == (Text(expected),)
+    assert spec.env[0].value == (LiteralTextPart(expected),)
 
 
 @pytest.mark.parametrize("reference", ["var.n", '"${var.n}"'])

@@ -7,8 +7,8 @@ from __future__ import annotations
 import pytest
 
 from reconciler.language.read import SourcePosition, read_manifest
-from reconciler.language.source import InvalidManifestError
-from reconciler.language.spec import can_share_containers, spec_hash
+from reconciler.language.source_text_and_errors import InvalidManifestError
+from reconciler.language.spec import can_update_without_replacing_containers, spec_hash
 from tests.language.manifests import (
     SAMPLE_MANIFEST,
     problem_position,
@@ -334,7 +334,7 @@ def test_argument_order_changes_hash():
         for body in ('command = ["a", "b"]', 'command = ["b", "a"]')
     )
     assert spec_hash(first) != spec_hash(second)
-    assert not can_share_containers(first, second)
+    assert not can_update_without_replacing_containers(first, second)
 
 
 def test_more_than_1000_services_are_rejected():

@@ -2,10 +2,10 @@
 
 import pytest
 
-from reconciler.compat import min_data_format_version_for
 from reconciler.executor.leader.alloc_status import describe_container_exit
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.language.spec import Sysctl
+from reconciler.versioned_structs import min_data_format_version_for
 from tests.language.manifests import read_texts
 
 

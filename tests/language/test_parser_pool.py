@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from reconciler.errors import Unavailable
-from reconciler.executor.leader.admission.parser_pool import ParserPool
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.language.read import read_manifest
-from reconciler.language.source import MAX_MANIFEST_BYTES
+from reconciler.language.source_text_and_errors import MAX_MANIFEST_BYTES
 from tests.language.manifests import SAMPLE_MANIFEST
 
 SMALL_MANIFEST = {"app.mill": SAMPLE_MANIFEST.encode()}
@@ -31,20 +31,24 @@ async def reader():
 
 async def test_child_process_result_equals_in_process_result(reader):
     broken = {"a.mill": b"a =", "b.mill": b'service "x" { prt = 1 }\n'}
-    assert await reader.read(SMALL_MANIFEST) == read_manifest(SMALL_MANIFEST)
-    assert await reader.read(broken) == read_manifest(broken)
+    assert await reader.parse_manifest(SMALL_MANIFEST) == read_manifest(SMALL_MANIFEST)
+    assert await reader.parse_manifest(broken) == read_manifest(broken)
     with_variable = {"a.mill": b'variables { v = "1" }\nservice "s" { image = "i:${var.v}" }'}
-    assert await reader.read(with_variable, {"v": "2"}) == read_manifest(with_variable, {"v": "2"})
-    assert await reader.read(with_variable, {"v": "3"}) == read_manifest(with_variable, {"v": "3"})
+    assert await reader.parse_manifest(with_variable, {"v": "2"}) == read_manifest(
+        with_variable, {"v": "2"}
+    )
+    assert await reader.parse_manifest(with_variable, {"v": "3"}) == read_manifest(
+        with_variable, {"v": "3"}
+    )
 
 
 async def test_unchanged_files_are_served_from_cache(reader):
-    first = await reader.read(SMALL_MANIFEST)
+    first = await reader.parse_manifest(SMALL_MANIFEST)
     pid = reader.child_pid
     assert pid is not None
     os.kill(pid, signal.SIGSTOP)  # a cache miss would now hang
     try:
-        assert await reader.read(dict(SMALL_MANIFEST)) is first
+        assert await reader.parse_manifest(dict(SMALL_MANIFEST)) is first
     finally:
         os.kill(pid, signal.SIGCONT)
 
@@ -54,18 +58,18 @@ async def test_killed_child_process_is_replaced(reader):
     pid = reader.child_pid
     assert pid is not None
     os.kill(pid, signal.SIGKILL)
-    assert (await reader.read(SMALL_MANIFEST)).problems == ()
+    assert (await reader.parse_manifest(SMALL_MANIFEST)).problems == ()
     assert reader.child_pid not in {None, pid}
 
 
 async def test_cpu_limit_is_reported_as_problem_and_next_read_succeeds():
     reader = ParserPool(cpu_s=0.3)
     try:
-        result = await reader.read(EXPENSIVE_MANIFEST)
+        result = await reader.parse_manifest(EXPENSIVE_MANIFEST)
         assert [problem.message for problem in result.problems] == [
             "parsing the manifest exceeds the CPU time limit of 0.3 s"
         ]
-        assert (await reader.read(SMALL_MANIFEST)).problems == ()
+        assert (await reader.parse_manifest(SMALL_MANIFEST)).problems == ()
     finally:
         await reader.close()
 
@@ -82,29 +86,29 @@ async def test_memory_limit_is_reported_as_problem_and_next_read_succeeds(reader
         memory_bytes=peak_virtual_memory_bytes(reader.child_pid) + 6 * 1024**2, cpu_s=1
     )
     try:
-        result = await limited.read(EXPENSIVE_MANIFEST)
+        result = await limited.parse_manifest(EXPENSIVE_MANIFEST)
         # Near its memory limit a process may slow down so much that the CPU limit is hit first.
         assert len(result.problems) == 1
         assert result.problems[0].message.startswith("parsing the manifest exceeds the ")
-        assert (await limited.read(SMALL_MANIFEST)).problems == ()
+        assert (await limited.parse_manifest(SMALL_MANIFEST)).problems == ()
     finally:
         await limited.close()
 
 
 async def test_oversized_file_is_rejected_without_starting_child(reader):
-    result = await reader.read({"a.mill": b"x" * 10_000_000})
+    result = await reader.parse_manifest({"a.mill": b"x" * 10_000_000})
     assert "exceeds the limit of 256 KiB" in result.problems[0].message
     assert reader.child_pid is None
 
 
 async def test_cancelled_read_does_not_leak_its_result_to_next_read(reader):
     await reader.start()
-    pending = asyncio.create_task(reader.read(EXPENSIVE_MANIFEST))
+    pending = asyncio.create_task(reader.parse_manifest(EXPENSIVE_MANIFEST))
     await asyncio.sleep(0)
     pending.cancel()
     with pytest.raises(asyncio.CancelledError):
         await pending
-    assert await reader.read(SMALL_MANIFEST) == read_manifest(SMALL_MANIFEST)
+    assert await reader.parse_manifest(SMALL_MANIFEST) == read_manifest(SMALL_MANIFEST)
 
 
 LARGE_MANIFEST = {
@@ -123,9 +127,9 @@ async def test_small_manifest_is_not_blocked_by_stalled_large_one(reader):
     pid = reader.child_pid
     os.kill(pid, signal.SIGSTOP)  # simulate a manifest that uses its whole time limit
     try:
-        pending = asyncio.create_task(reader.read(LARGE_MANIFEST))
+        pending = asyncio.create_task(reader.parse_manifest(LARGE_MANIFEST))
         await asyncio.sleep(0)
-        assert (await reader.read(SMALL_MANIFEST)).problems == ()
+        assert (await reader.parse_manifest(SMALL_MANIFEST)).problems == ()
         assert not pending.done()
     finally:
         os.kill(pid, signal.SIGCONT)
@@ -137,13 +141,14 @@ async def test_cancelled_reads_are_dropped_and_busy_child_is_replaced(reader):
     pid = reader.child_pid
     os.kill(pid, signal.SIGSTOP)
     abandoned = [
-        asyncio.create_task(reader.read({**LARGE_MANIFEST, "x.mill": b"#%d" % n})) for n in range(8)
+        asyncio.create_task(reader.parse_manifest({**LARGE_MANIFEST, "x.mill": b"#%d" % n}))
+        for n in range(8)
     ]
     await asyncio.sleep(0)
     for task in abandoned:
         task.cancel()
     await asyncio.gather(*abandoned, return_exceptions=True)
-    assert len((await reader.read(LARGE_MANIFEST)).require_valid().services) == 4
+    assert len((await reader.parse_manifest(LARGE_MANIFEST)).require_valid().services) == 4
     assert reader.child_pid != pid  # the child was killed to abort the read in progress
 
 
@@ -151,7 +156,7 @@ async def test_concurrent_reads_each_get_their_own_result():
     reader = ParserPool()
     try:
         texts = [SAMPLE_MANIFEST.replace("web", f"web-{n}").encode() for n in range(8)]
-        results = await asyncio.gather(*(reader.read({"a.mill": text}) for text in texts))
+        results = await asyncio.gather(*(reader.parse_manifest({"a.mill": text}) for text in texts))
         assert [result.manifest.services[1].name for result in results] == [
             f"web-{n}" for n in range(8)
         ]
@@ -168,7 +173,7 @@ async def test_closed_pool_stops_child_and_rejects_reads():
     with pytest.raises(ProcessLookupError):
         os.kill(pid, 0)
     with pytest.raises(Unavailable):
-        await reader.read(SMALL_MANIFEST)
+        await reader.parse_manifest(SMALL_MANIFEST)
 
 
 async def test_child_exits_when_parent_closes_pipe(reader):

@@ -7,15 +7,21 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from reconciler.language.limits import NAME_RE
-from reconciler.language.preview import (
+from reconciler.language.name_and_size_limits import NAME_RE
+from reconciler.language.preview_rewriting import (
     PreviewManifest,
     PreviewNamespace,
     map_preview_hosts,
     rewrite_for_preview,
 )
 from reconciler.language.read import read_manifest
-from reconciler.language.spec import AddressRef, SecretRef, ServiceSpec, Template, Text
+from reconciler.language.spec import (
+    LiteralTextPart,
+    SecretRef,
+    ServiceAddressRef,
+    ServiceSpec,
+    Template,
+)
 from reconciler.language.suffixed_names import MAX_NAME_CHARS, suffixed_name
 
 NAMESPACE = PreviewNamespace(
@@ -70,9 +76,9 @@ def services_by_name(preview: PreviewManifest) -> dict[str, ServiceSpec]:
 def template_as_text(template: Template) -> str:
     return "".join(
         part.text
-        if isinstance(part, Text)
+        if isinstance(part, LiteralTextPart)
         else f"<{part.service}>"
-        if isinstance(part, AddressRef)
+        if isinstance(part, ServiceAddressRef)
         else f"({part.name})"
         for part in template
     )

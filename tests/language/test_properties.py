@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from reconciler.language.format import format_manifest
+from reconciler.language.formatter import format_manifest
 from reconciler.language.spec import spec_hash
 from tests.language.manifests import read_texts
 from tests.support.fault_points import TEST_EVERY_POINT

@@ -6,9 +6,15 @@ import pytest
 
 from reconciler.language.env_file import describe_missing_file
 from reconciler.language.read import ManifestReadResult, read_manifest
-from reconciler.language.source import Problem
-from reconciler.language.spec import SecretRef, ServiceSpec, Text, can_share_containers, spec_hash
-from reconciler.language.toplevel import find_referenced_files
+from reconciler.language.source_text_and_errors import Problem
+from reconciler.language.spec import (
+    LiteralTextPart,
+    SecretRef,
+    ServiceSpec,
+    can_update_without_replacing_containers,
+    spec_hash,
+)
+from reconciler.language.top_level_blocks import find_referenced_files
 
 
 def read_with_files(body: str, head: str = "", **files: bytes | str) -> ManifestReadResult:
@@ -45,7 +51,10 @@ def problem_with_files(body: str, **files: bytes | str) -> Problem:
 )
 def test_referenced_file_content_is_preserved_byte_for_byte(data: bytes) -> None:
     (file,) = read_service_with_files('file "/a" { from = "./a.conf" }', a_conf=data).files
-    content = file.data or "".join(p.text for p in file.content if isinstance(p, Text)).encode()
+    content = (
+        file.data
+        or "".join(p.text for p in file.content if isinstance(p, LiteralTextPart)).encode()
+    )
     assert content == data
 
 
@@ -55,7 +64,7 @@ def test_changed_file_content_changes_hash_and_replaces_containers() -> None:
         for data in ("1", "2", "1")
     )
     assert spec_hash(spec) == spec_hash(same) != spec_hash(other)
-    assert not can_share_containers(spec, other)
+    assert not can_update_without_replacing_containers(spec, other)
 
 
 def test_template_file_parses_references_and_keeps_other_text() -> None:
@@ -63,7 +72,11 @@ def test_template_file_parses_references_and_keeps_other_text() -> None:
         'file "/a" { from = "a.conf"; template = true }',
         a_conf="${HOME} ${secret(db.key)}\r\n$${x}",
     ).files
-    assert file.content == (Text("${HOME} "), SecretRef("db.key"), Text("\r\n$${x}"))
+    assert file.content == (
+        LiteralTextPart("${HOME} "),
+        SecretRef("db.key"),
+        LiteralTextPart("\r\n$${x}"),
+    )
 
 
 @pytest.mark.parametrize(
@@ -150,7 +163,9 @@ def test_conflicting_or_invalid_mount_is_reported_at_its_line(body: str, message
 def read_env_file_values(text: str, body: str = "", **extra_files: str) -> dict[str, str]:
     spec = read_service_with_files(f'env_file = "app.env"\n{body}', app_env=text, **extra_files)
     return {
-        variable.key: "".join(p.text if isinstance(p, Text) else f"<{p}>" for p in variable.value)
+        variable.key: "".join(
+            p.text if isinstance(p, LiteralTextPart) else f"<{p}>" for p in variable.value
+        )
         for variable in spec.env
     }
 
@@ -192,9 +207,9 @@ def test_env_block_overrides_env_files_and_later_file_wins() -> None:
         b_env="B=2\nC=2",
     )
     assert [(variable.key, variable.value) for variable in spec.env] == [
-        ("A", (Text("1"),)),
-        ("B", (Text("2"),)),
-        ("C", (Text("manifest"),)),
+        ("A", (LiteralTextPart("1"),)),
+        ("B", (LiteralTextPart("2"),)),
+        ("C", (LiteralTextPart("manifest"),)),
         ("x.y", (SecretRef("k"),)),
     ]
 

@@ -9,24 +9,28 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reconciler.language import blocks, container, routes
-from reconciler.language.blocks import BACKUP_SCHEMA
-from reconciler.language.build import BUILD_SCHEMA
+from reconciler.language import container_settings, nested_blocks, routes
+from reconciler.language.build_block import BUILD_SCHEMA
+from reconciler.language.nested_blocks import BACKUP_SCHEMA
 from reconciler.language.read import read_manifest
 from reconciler.language.schema import BlockSchema
+from reconciler.language.service_and_task_blocks import (
+    SERVICE_SCHEMA,
+    TASK_SCHEMA,
+    render_spec_fields,
+)
 from reconciler.language.spec import (
-    Backup,
-    Build,
     FileBlock,
-    Health,
-    Listen,
+    HealthCheckSpec,
+    ImageBuildSpec,
+    ListenPortSpec,
     Route,
     ServiceSpec,
     TaskSpec,
     Volume,
+    VolumeBackupSpec,
     encode_canonical_spec,
 )
-from reconciler.language.workloads import SERVICE_SCHEMA, TASK_SCHEMA, render_spec_fields
 from tests.language.manifests import read_texts
 
 TEST_DIR = Path(__file__).parent
@@ -35,11 +39,15 @@ TEST_DIR = Path(__file__).parent
 BLOCKS: dict[str, tuple[BlockSchema, str, dict[str, str]]] = {
     "service": (SERVICE_SCHEMA, "{}", {}),
     "task": (TASK_SCHEMA, "{}", {"schedule": '"* * * * *"', "run": '"before"'}),
-    "health": (blocks.HEALTH_SCHEMA, "health {{ {} }}", {}),
+    "health": (nested_blocks.HEALTH_SCHEMA, "health {{ {} }}", {}),
     "route": (routes.ROUTE_SCHEMA, 'route "a" {{ {} }}', {}),
-    "file": (container.FILE_SCHEMA, 'file "/a" {{ {} }}', {"content": '"a"'}),
+    "file": (container_settings.FILE_SCHEMA, 'file "/a" {{ {} }}', {"content": '"a"'}),
     "listen": (routes.LISTEN_SCHEMA, 'listen "tcp" {{ {} }}', {"port": "2222"}),
-    "volume": (blocks.VOLUME_SCHEMA, 'volume "v" {{ {} }}', {"path": '"/a"', "size": '"1G"'}),
+    "volume": (
+        nested_blocks.VOLUME_SCHEMA,
+        'volume "v" {{ {} }}',
+        {"path": '"/a"', "size": '"1G"'},
+    ),
     "build": (BUILD_SCHEMA, "build {{ {} }}", {}),
     "backup": (BACKUP_SCHEMA, 'volume "v" {{ path = "/a"; size = "1G"; backup {{ {} }} }}', {}),
 }
@@ -107,13 +115,13 @@ def test_attribute_example_is_valid_and_appears_in_plan(kind: str, name: str) ->
     [
         (ServiceSpec, SERVICE_SCHEMA, {"name", "guise", "environment"}),
         (TaskSpec, TASK_SCHEMA, {"name", "guise", "environment"}),
-        (Health, blocks.HEALTH_SCHEMA, {"kind"}),
+        (HealthCheckSpec, nested_blocks.HEALTH_SCHEMA, {"kind"}),
         (Route, routes.ROUTE_SCHEMA, {"host"}),
-        (Volume, blocks.VOLUME_SCHEMA, {"name"}),
-        (Backup, BACKUP_SCHEMA, set()),
-        (Build, BUILD_SCHEMA, {"content"}),
-        (FileBlock, container.FILE_SCHEMA, {"path"}),
-        (Listen, routes.LISTEN_SCHEMA, {"protocol"}),
+        (Volume, nested_blocks.VOLUME_SCHEMA, {"name"}),
+        (VolumeBackupSpec, BACKUP_SCHEMA, set()),
+        (ImageBuildSpec, BUILD_SCHEMA, {"content"}),
+        (FileBlock, container_settings.FILE_SCHEMA, {"path"}),
+        (ListenPortSpec, routes.LISTEN_SCHEMA, {"protocol"}),
     ],
     ids=lambda value: value.__name__ if isinstance(value, type) else "",
 )

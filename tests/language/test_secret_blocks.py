@@ -10,10 +10,10 @@ from collections.abc import Callable
 import pytest
 
 from reconciler.executor.leader.admission.sops_decryption import decrypt_sops_file
-from reconciler.language.format import format_manifest
+from reconciler.language.formatter import format_manifest
 from reconciler.language.read import read_manifest
 from reconciler.language.sops_file import SopsFileError, parse_sops_file
-from reconciler.language.toplevel import find_referenced_files
+from reconciler.language.top_level_blocks import find_referenced_files
 from tests.support.sops_files import fixture_private_key, read_fixture
 
 EVERY_KIND = read_fixture("every-kind.yaml")

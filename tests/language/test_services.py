@@ -5,17 +5,17 @@ from __future__ import annotations
 import pytest
 
 from reconciler.language.spec import (
-    AddressRef,
     EnvVar,
     FileBlock,
-    Health,
-    Listen,
+    HealthCheckSpec,
+    ListenPortSpec,
+    LiteralTextPart,
     Manifest,
     Route,
     SecretRef,
+    ServiceAddressRef,
     ServiceSpec,
     TaskSpec,
-    Text,
     Volume,
 )
 from tests.language.manifests import (
@@ -41,7 +41,7 @@ def test_sample_manifest_reads_into_expected_specs():
                 cpu_milli=1000,
                 memory_bytes=1_000_000_000,
                 env=(EnvVar("DATABASE_URL", (SecretRef("db.url"),)),),
-                health=Health(kind="http", path="/healthz", interval_ms=10_000),
+                health=HealthCheckSpec(kind="http", path="/healthz", interval_ms=10_000),
             ),
             ServiceSpec(
                 name="web",
@@ -50,7 +50,7 @@ def test_sample_manifest_reads_into_expected_specs():
                 replicas=2,
                 cpu_milli=500,
                 memory_bytes=512_000_000,
-                health=Health(kind="http", path="/health", interval_ms=5_000),
+                health=HealthCheckSpec(kind="http", path="/health", interval_ms=5_000),
                 routes=(Route(host="app.example.com", path="/"),),
             ),
         )
@@ -100,9 +100,20 @@ service "web" {
         stop_timeout_ms=1,
         pull="always",
         registry_auth="ghcr",
-        env=(EnvVar("PEER", (Text("http://"), AddressRef("api"), Text("/x"))),),
-        files=(FileBlock("/etc/web.toml", (Text("k="), SecretRef("web.key"), Text("\n")), "0440"),),
-        health=Health(
+        env=(
+            EnvVar(
+                "PEER",
+                (LiteralTextPart("http://"), ServiceAddressRef("api"), LiteralTextPart("/x")),
+            ),
+        ),
+        files=(
+            FileBlock(
+                "/etc/web.toml",
+                (LiteralTextPart("k="), SecretRef("web.key"), LiteralTextPart("\n")),
+                "0440",
+            ),
+        ),
+        health=HealthCheckSpec(
             kind="command",
             command=("check",),
             timeout_ms=1_000,
@@ -114,7 +125,10 @@ service "web" {
             Route(host="*"),
             Route(host="b.example.com", path="/api", websocket=True, strip_prefix=True, tls=True),
         ),
-        listens=(Listen(protocol="tcp", port=5432), Listen(protocol="udp", port=53)),
+        listens=(
+            ListenPortSpec(protocol="tcp", port=5432),
+            ListenPortSpec(protocol="udp", port=53),
+        ),
         volumes=(Volume(name="scratch", path="/scratch", ephemeral=True),),
     )
 
@@ -140,12 +154,14 @@ def test_task_attributes_are_set_in_spec():
 
 
 def test_default_health_check_is_tcp_with_port_and_running_without():
-    assert read_valid_service("port = 80").health == Health(kind="tcp")
-    assert read_valid_service().health == Health(kind="running")
-    assert read_valid_service('port = 80; health { interval = "1s" }').health == Health(
+    assert read_valid_service("port = 80").health == HealthCheckSpec(kind="tcp")
+    assert read_valid_service().health == HealthCheckSpec(kind="running")
+    assert read_valid_service('port = 80; health { interval = "1s" }').health == HealthCheckSpec(
         kind="tcp", interval_ms=1000
     )
-    assert read_valid_service("port = 80; health { tcp = true }").health == Health(kind="tcp")
+    assert read_valid_service("port = 80; health { tcp = true }").health == HealthCheckSpec(
+        kind="tcp"
+    )
 
 
 @pytest.mark.parametrize(

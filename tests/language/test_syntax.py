@@ -11,7 +11,12 @@ import hcl2
 import pytest
 
 from reconciler.language.read import read_manifest
-from reconciler.language.source import MAX_FILE_BYTES, Problem, format_problem, format_problems
+from reconciler.language.source_text_and_errors import (
+    MAX_FILE_BYTES,
+    Problem,
+    format_problem,
+    format_problems,
+)
 from tests.language.manifests import (
     problem_position,
     read_single_problem,
@@ -142,7 +147,11 @@ def test_heredoc_is_decoded(source, expected):
 
 def test_heredoc_can_contain_references():
     spec = read_valid_service('file "/f" {\ncontent = <<-E\n    key=${secret(a.b)}\n    E\n}')
-    assert [type(part).__name__ for part in spec.files[0].content] == ["Text", "SecretRef", "Text"]
+    assert [type(part).__name__ for part in spec.files[0].content] == [
+        "LiteralTextPart",
+        "SecretRef",
+        "LiteralTextPart",
+    ]
 
 
 @pytest.mark.parametrize("body", ["${ x", "%{ if }", "${secret(a)", "${nothing}"])
@@ -280,13 +289,13 @@ def test_omitted_problems_are_counted_in_output():
 
 def test_importing_language_does_not_import_hcl_parser():
     code = (
-        "import sys, reconciler.language.read, reconciler.language.format\n"
+        "import sys, reconciler.language.read, reconciler.language.formatter\n"
         "sys.exit(any(name in sys.modules for name in ('hcl2', 'lark')))"
     )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
 def test_warm_writes_grammar_cache():
-    code = "from reconciler.language.read import warm; warm()"
+    code = "from reconciler.language.read import warm_parser_cache; warm_parser_cache()"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
     assert (Path(hcl2.__file__).parent / ".lark_cache.bin").stat().st_size > 100_000

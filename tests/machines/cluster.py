@@ -29,7 +29,7 @@ from reconciler.api.token_formats import derive_root_token
 from reconciler.machine.installation import NodeInstallation, find_agent_pid
 from reconciler.machine.join import purge_node
 from reconciler.net.netns import run_in_namespace
-from reconciler.net.sockets import create_ipv4_socket_in_netns
+from reconciler.net.socket_handover import create_ipv4_socket_in_netns
 from reconciler.util.processes import iter_command_lines
 from tests.images.build import publish_demo_images
 from tests.images.compile import HOST_ARCH
@@ -180,7 +180,7 @@ class LabCluster:
         """Simulate a power failure: remove the machine's processes, namespaces and files
         in /run.
         """
-        tag, data = self.installation(number).tag, str(self.data_dir(number))
+        tag, data = self.installation(number).resource_name_tag, str(self.data_dir(number))
         process = self.agents.pop(number)
         for pid in self.processes(number):
             with contextlib.suppress(ProcessLookupError):
@@ -197,7 +197,7 @@ class LabCluster:
 
     def processes(self, number: int) -> list[int]:
         """Return the PIDs of the node's processes and containers, excluding the registry."""
-        tag = self.installation(number).tag
+        tag = self.installation(number).resource_name_tag
         names = [
             self.lab.machine(number).netns,
             *map(str, Path("/run/netns").glob(f"mill-{tag}-*")),
@@ -329,7 +329,7 @@ class LabCluster:
     def containers(self, number: int) -> dict[str, int]:
         """Return the init PID of each container on a machine, by allocation ID."""
         allocs_dir = self.data_dir(number) / "allocs"
-        layout = self.installation(number).load_config().layout
+        layout = self.installation(number).load_config().network_layout
         netns_paths = {
             path.name: Path(layout.container_netns_path(path.name)) for path in allocs_dir.iterdir()
         }
@@ -344,7 +344,7 @@ class LabCluster:
 
     def run_in_alloc_network(self, number: int, alloc: str, argv: list[str]) -> str:
         """Run `argv` in an allocation's network namespace and return its output."""
-        path = self.installation(number).load_config().layout.container_netns_path(alloc)
+        path = self.installation(number).load_config().network_layout.container_netns_path(alloc)
         result = subprocess.run(
             ["nsenter", f"--net={path}", "--", *argv],
             capture_output=True,

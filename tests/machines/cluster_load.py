@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
-from reconciler.net.sockets import create_ipv4_socket_in_netns
+from reconciler.net.socket_handover import create_ipv4_socket_in_netns
 from tests.machines.callers import WriteResult
 from tests.machines.cluster import LabCluster
 

@@ -44,7 +44,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
 
-from reconciler.edge.dns.messages import RESOLV_CONF, parse_resolv_conf
+from reconciler.edge.dns.control_messages import RESOLV_CONF, parse_resolv_conf
 from reconciler.net import netns as namespace
 from tests.machines.wire import DelayRelay
 

@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from reconciler.executor.agent.logfile import read_tail
+from reconciler.executor.agent.logfile import read_last_lines
 from tests.machines.callers import assert_no_write_lost, background_clients
 from tests.machines.cluster import ROOT, LabCluster, create_demo_registry, lab_cluster
 from tests.upgrade.versions import FIRST_RELEASE_COMMIT, create_next_version, extract_release
@@ -137,7 +137,7 @@ def under_load(machines: LabCluster, count: int) -> Iterator[dict[str, dict[str,
     load.spawn_reader("requests", 0, "requests", *addresses)
     for alloc, row in steady.items():
         number = int(row["node"].removeprefix("node-"))
-        layout = machines.installation(number).load_config().layout
+        layout = machines.installation(number).load_config().network_layout
         load.spawn_reader(
             f"names-{alloc}",
             number,
@@ -159,7 +159,7 @@ def under_load(machines: LabCluster, count: int) -> Iterator[dict[str, dict[str,
     assert_no_write_lost(machines, 1, *clients.values())
     assert clients[count].failed_requests() == []
     for alloc, row in steady.items():
-        lines = read_tail(
+        lines = read_last_lines(
             machines.data_dir(int(row["node"].removeprefix("node-"))) / "logs" / alloc, 100_000
         )
         ticks = [int(line.line.split()[1]) for line in lines if line.line.startswith("tick ")]

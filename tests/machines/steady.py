@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 
 import dns.message
 
-from reconciler.net.sockets import create_ipv4_socket_in_netns
+from reconciler.net.socket_handover import create_ipv4_socket_in_netns
 from tests.end_to_end.load import generate_load
 
 HOST = "app.example.com"

@@ -85,7 +85,7 @@ def test_join_agent_and_leave_survive_repeated_sigkill(make_machines: LabCluster
         "10.42.2",
     }, "who joined has the prefix of the cluster"
     assert [len(machines.responding_allocs(number)) for number in (1, 2)] == [2, 2]
-    tag = machines.installation(2).tag
+    tag = machines.installation(2).resource_name_tag
     assert (
         kill_and_retry_until_done(machines, 2, 1.25 if TEST_EVERY_POINT else 1.5, "leave", *data)
         > 1

@@ -22,7 +22,7 @@ def test_leader_leaves_under_load_without_failed_requests_or_leftovers(
     machines.deploy_successfully(1, MANIFEST_WITHOUT_SECRET)
     leader = machines.leader()
     via = leader % 3 + 1
-    tag = machines.installation(leader).tag
+    tag = machines.installation(leader).resource_name_tag
     url = f"http://{machines.lab.machine(via).address}/"
     load = machines.lab.spawn(
         via,

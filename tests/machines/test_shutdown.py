@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.machine.agent import (
+from reconciler.machine.agent_main import (
     count_connections,
     is_machine_shutting_down,
     plan_alloc_stop_order,

@@ -55,7 +55,7 @@ class LabNetwork:
 
     def set_peers(self, number: int, *numbers: int) -> None:
         hosts = {peer: self.hosts[peer] for peer in numbers}
-        self.run_on(number, node_network.ensure_peers(self.nodes[number], hosts))
+        self.run_on(number, node_network.ensure_routes_to_peer_nodes(self.nodes[number], hosts))
 
     def create_container(self, number: int, alloc: str = "web-aaaaaa") -> str:
         address = f"10.77.{number}.10"

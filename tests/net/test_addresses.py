@@ -7,15 +7,15 @@ from ipaddress import IPv4Address, IPv4Network
 import pytest
 
 from reconciler.errors import Malformed
-from reconciler.net.addresses import AddressPlan, parse_cluster_prefix, suggest_free_prefix
+from reconciler.net.addresses import ClusterAddressPlan, parse_cluster_prefix, suggest_free_prefix
 
 WITH_DEFAULT_AND_CUSTOM_PREFIX = pytest.mark.parametrize(
-    "addresses", [AddressPlan(), AddressPlan("10.42.0.0/16")]
+    "addresses", [ClusterAddressPlan(), ClusterAddressPlan("10.42.0.0/16")]
 )
 
 
 @WITH_DEFAULT_AND_CUSTOM_PREFIX
-def test_addresses_are_unique_and_within_their_networks(addresses: AddressPlan) -> None:
+def test_addresses_are_unique_and_within_their_networks(addresses: ClusterAddressPlan) -> None:
     numbers = range(1, addresses.max_node_number + 1)
     hosts = {IPv4Address(addresses.node_subnet_address(n, h)) for n in numbers for h in (1, 2, 254)}
     overlay = {IPv4Address(addresses.overlay_address(n)) for n in numbers}
@@ -55,8 +55,8 @@ def test_addresses_are_unique_and_within_their_networks(addresses: AddressPlan) 
     ],
 )
 def test_route_overlapping_cluster_network_is_detected(route: str, cluster_range: str) -> None:
-    assert AddressPlan().find_overlapping_routes([route]) == [(route, cluster_range)]
-    assert AddressPlan("10.42.0.0/16").find_overlapping_routes([route]) == (
+    assert ClusterAddressPlan().find_overlapping_routes([route]) == [(route, cluster_range)]
+    assert ClusterAddressPlan("10.42.0.0/16").find_overlapping_routes([route]) == (
         [(route, "10.42.0.0/16")] if route == "10.0.0.0/8" else []
     )
 
@@ -73,7 +73,7 @@ def test_route_overlapping_cluster_network_is_detected(route: str, cluster_range
     ],
 )
 def test_unrelated_route_is_not_an_overlap(route: str) -> None:
-    assert AddressPlan().find_overlapping_routes([route]) == []
+    assert ClusterAddressPlan().find_overlapping_routes([route]) == []
 
 
 def test_suggested_prefix_does_not_overlap_routes() -> None:

@@ -5,9 +5,9 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from reconciler.git.location import parse_location
-from reconciler.git.messages import BranchUnchanged, RepositoryUnreachable
-from reconciler.git.poll import RepositoryPoller
+from reconciler.git.reader_messages import BranchUnchanged, RepositoryUnreachable
+from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.repository_url import parse_location
 from reconciler.oci.registry import resolve_image_digest
 from reconciler.oci.registry_session import ImagePullError
 from tests.git.git_fixtures import GitServer, GitWorkTree

@@ -16,8 +16,13 @@ from pathlib import Path
 import pytest
 
 from reconciler.net import node_network
+from reconciler.net.machine_network import (
+    SlirpUplink,
+    _find_slirp_pids,
+    missing_slirp_packages,
+    stop_slirp,
+)
 from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace, delete_link
-from reconciler.net.uplink import SlirpUplink, _find_slirp_pids, missing_slirp_packages, stop_slirp
 from reconciler.util.processes import wait_for_exit
 from tests.machines.lab import OUTSIDE_ADDRESS, Lab
 from tests.net.lab_network import LabNetwork, bind_socket, observed_source_address

@@ -13,7 +13,11 @@ from typing import Any
 import pytest
 
 from reconciler.net import netns as namespace
-from reconciler.net.firewall import BlockingFirewall, find_forwarding_block, find_inbound_port_block
+from reconciler.net.firewall import (
+    BlockingFirewall,
+    find_firewall_blocking_forwarding,
+    find_firewall_blocking_inbound_ports,
+)
 
 pytestmark = pytest.mark.skipif(
     os.geteuid() != 0 or not shutil.which("iptables-restore"), reason="needs root and iptables"
@@ -133,7 +137,9 @@ def machine() -> Iterator[str]:
 
 def find_forwarding_blocker(machine: str, program: str, rules: str) -> BlockingFirewall | None:
     """Load the rules and return the firewall that drops outbound container traffic, if any."""
-    return run_with_rules(machine, program, rules, lambda: find_forwarding_block("mmillup", "eth0"))
+    return run_with_rules(
+        machine, program, rules, lambda: find_firewall_blocking_forwarding("mmillup", "eth0")
+    )
 
 
 def find_tunnel_blocker(machine: str, program: str, rules: str) -> BlockingFirewall | None:
@@ -142,7 +148,7 @@ def find_tunnel_blocker(machine: str, program: str, rules: str) -> BlockingFirew
         machine,
         program,
         rules,
-        lambda: find_inbound_port_block(
+        lambda: find_firewall_blocking_inbound_ports(
             "eth0", "192.0.2.1", "192.0.2.2", [("udp", range(4403, 4405))]
         ),
     )

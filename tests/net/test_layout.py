@@ -18,9 +18,9 @@ def test_interface_names_contain_tag_and_fit_length_limit(
 ) -> None:
     layout = NodeNetworkLayout(tag, f"node-{number}", number)
     for name in (
-        layout.bridge,
+        layout.bridge_name,
         layout.hub_veth_name,
-        layout.uplink,
+        layout.uplink_interface_name,
         layout.container_veth_name(alloc),
     ):
         assert tag in name

@@ -132,7 +132,7 @@ def test_invalid_peer_address_does_not_block_other_peers(lab_network: LabNetwork
     lab_network.set_peers(1)
     hosts = {2: lab_network.hosts[2], 3: "machine-three.example"}
     with pytest.raises(ValueError, match=r"machine-three\.example"):
-        lab_network.run_on(1, node_network.ensure_peers(lab_network.nodes[1], hosts))
+        lab_network.run_on(1, node_network.ensure_routes_to_peer_nodes(lab_network.nodes[1], hosts))
     assert (
         observed_source_address(
             lab_network.create_container(1), lab_network.create_container(2), "10.77.2.10"
@@ -155,7 +155,7 @@ def test_renumbered_node_fails_with_leave_hint_and_starts_after_sweep(
     lab_network.run_on(1, node_network.ensure_node_network(renumbered))
     lab_network.set_peers(1, 2)
     lab_network.run_on(
-        2, node_network.ensure_peers(lab_network.nodes[2], {7: lab_network.hosts[1]})
+        2, node_network.ensure_routes_to_peer_nodes(lab_network.nodes[2], {7: lab_network.hosts[1]})
     )
     web = lab_network.create_container(2)
     assert (
@@ -183,7 +183,9 @@ def test_renumbered_node_fails_with_leave_hint_and_starts_after_sweep(
 def test_ensure_node_repairs_lost_network_configuration(node_pair: NodePair, loss: str) -> None:
     network, web, api = node_pair
     layout = network.nodes[1]
-    result = network.lab.run(1, loss.format(uplink=layout.uplink, node=layout.node_netns).split())
+    result = network.lab.run(
+        1, loss.format(uplink=layout.uplink_interface_name, node=layout.node_netns).split()
+    )
     assert result.returncode == 0, result.stderr
     network.run_on(1, node_network.ensure_node_network(layout))
     network.set_peers(1, 2)
@@ -197,12 +199,12 @@ def test_ensure_node_repairs_lost_network_configuration(node_pair: NodePair, los
 # its exit code.
 AGENT_SCRIPT = """
 import asyncio, os, sys
-from reconciler.net.addresses import AddressPlan
+from reconciler.net.addresses import ClusterAddressPlan
 from reconciler.net import node_network
 from reconciler.net.netns import NodeNetworkLayout, TunnelOverlay
 async def main():
     await node_network.ensure_node_network({layout!r})
-    await node_network.ensure_peers({layout!r}, {peers!r})
+    await node_network.ensure_routes_to_peer_nodes({layout!r}, {peers!r})
 for line in sys.stdin:
     os.environ["LAST"] = line.strip()
     if not os.fork():

@@ -94,7 +94,9 @@ def test_outbound_traffic_is_masqueraded_and_inbound_is_blocked(lab_network: Lab
     add_route = ["ip", "route", "add", "10.77.1.0/24", "via", lab_network.hosts[1]]
     assert lab_network.lab.run(0, add_route).returncode == 0
     assert not can_deliver_datagram(hub, web, "10.77.1.10", BLOCKED_TIMEOUT_S)
-    lab_network.lab.run(1, ["nft", "flush", "chain", "ip", lab_network.nodes[1].table, "inward"])
+    lab_network.lab.run(
+        1, ["nft", "flush", "chain", "ip", lab_network.nodes[1].nftables_table_name, "inward"]
+    )
     assert can_deliver_datagram(hub, web, "10.77.1.10")
 
 
@@ -151,7 +153,9 @@ def test_tunnel_drops_packets_from_non_peers(lab_network: LabNetwork) -> None:
     assert can_deliver_datagram(second_netns, web, "10.77.1.10")
     lab_network.set_peers(1)
     assert not can_deliver_datagram(second_netns, web, "10.77.1.10", BLOCKED_TIMEOUT_S)
-    lab_network.lab.run(1, ["nft", "flush", "chain", "ip", lab_network.nodes[1].table, "tunnel"])
+    lab_network.lab.run(
+        1, ["nft", "flush", "chain", "ip", lab_network.nodes[1].nftables_table_name, "tunnel"]
+    )
     assert can_deliver_datagram(second_netns, web, "10.77.1.10")
 
 

@@ -140,7 +140,7 @@ async def test_node_is_unreachable_while_its_link_is_down(
     first, second = nodes
     web = await node_network.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
     with closing(listen(web, "0.0.0.0", 80)):
-        await node_network.disconnect_from_hub(first)
+        await node_network.disconnect_from_dev_hub_bridge(first)
         with pytest.raises(OSError, match=r"timed out|No route"):
             connect_from(second.node_netns_path, "10.77.1.10", 80, timeout_s=0.3)
         assert connect_from(first.node_netns_path, "10.77.1.10", 80)
@@ -265,7 +265,7 @@ async def test_failed_step_reports_command_and_namespace(tag: str) -> None:
     layout = NodeNetworkLayout(tag, "node-1", 1)
     await node_network.ensure_dev_hub_bridge(layout)
     with pytest.raises(NetworkSetupError, match=f"link set {layout.hub_veth_name} down") as caught:
-        await node_network.disconnect_from_hub(layout)
+        await node_network.disconnect_from_dev_hub_bridge(layout)
     assert caught.value.at == layout.hub_netns
 
 
@@ -276,7 +276,7 @@ async def test_ipv6_options_are_omitted_on_kernel_without_ipv6(
     monkeypatch.setattr(network_command, "IPV6_PROC_PATH", tmp_path / "if_inet6")
     layout = NodeNetworkLayout(tag, "node-1", 1)
     await node_network.ensure_node_network(layout)
-    output = ip("-n", layout.node_netns, "-details", "link", "show", layout.bridge)
+    output = ip("-n", layout.node_netns, "-details", "link", "show", layout.bridge_name)
     assert "UP" in output
     assert "addrgenmode none" not in output
     await node_network.ensure_container_network(layout, "web-1", "10.77.1.2")
@@ -290,7 +290,7 @@ async def test_container_link_is_set_up_and_removed_without_running_a_program(
 ) -> None:
     layout = NodeNetworkLayout(tag, "node-1", 1)
     await node_network.ensure_node_network(layout)
-    ip("-n", layout.node_netns, "link", "set", layout.bridge, "mtu", "1400")
+    ip("-n", layout.node_netns, "link", "set", layout.bridge_name, "mtu", "1400")
     with monkeypatch.context() as patch:
         patch.setenv("PATH", "")
         await node_network.ensure_container_network(layout, "web-1", "10.77.1.2")
@@ -303,7 +303,7 @@ async def test_container_link_is_set_up_and_removed_without_running_a_program(
     assert "inet 10.77.1.2/24" in container_end
     assert "inet6" not in container_end
     assert "default via 10.77.1.1 dev eth0" in ip(*inside, "route")
-    node_ends = ip("-n", layout.node_netns, "address", "show", "master", layout.bridge)
+    node_ends = ip("-n", layout.node_netns, "address", "show", "master", layout.bridge_name)
     assert layout.container_veth_name("web-1") in node_ends
     assert layout.container_veth_name("web-2") not in node_ends
     assert "mtu 1400" in node_ends
@@ -315,7 +315,7 @@ async def test_link_created_by_version_0_6_is_kept_and_can_be_removed(tag: str) 
     await node_network.ensure_node_network(layout)
     name, link = layout.container_netns("web-1"), layout.container_veth_name("web-1")
     ip("netns", "add", name)
-    await network_command.run_ip(
+    await network_command.run_ip_commands(
         name,
         f"link add eth0 address 02:4d:0a:4d:01:02 type veth peer name {link} "
         f"netns {layout.node_netns}",
@@ -324,8 +324,8 @@ async def test_link_created_by_version_0_6_is_kept_and_can_be_removed(tag: str) 
         "link set eth0 addrgenmode none up",
         "route replace default via 10.77.1.1",
     )
-    await network_command.run_ip(
-        layout.node_netns, f"link set {link} addrgenmode none master {layout.bridge} up"
+    await network_command.run_ip_commands(
+        layout.node_netns, f"link set {link} addrgenmode none master {layout.bridge_name} up"
     )
     index = ip("-n", layout.node_netns, "link", "show", link).partition(":")[0]
     netns = await node_network.ensure_container_network(layout, "web-1", "10.77.1.2")
@@ -339,6 +339,6 @@ async def test_link_created_by_version_0_6_is_kept_and_can_be_removed(tag: str) 
 async def test_missing_bridge_is_named_in_the_error(tag: str) -> None:
     layout = NodeNetworkLayout(tag, "node-1", 1)
     await node_network.ensure_node_network(layout)
-    ip("-n", layout.node_netns, "link", "del", layout.bridge)
-    with pytest.raises(NetworkSetupError, match=f"bridge {layout.bridge}: No such device"):
+    ip("-n", layout.node_netns, "link", "del", layout.bridge_name)
+    with pytest.raises(NetworkSetupError, match=f"bridge {layout.bridge_name}: No such device"):
         await node_network.ensure_container_network(layout, "web-1", "10.77.1.2")

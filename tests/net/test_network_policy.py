@@ -12,8 +12,8 @@ from contextlib import ExitStack, closing
 import pytest
 
 from reconciler.net import node_network
+from reconciler.net.machine_network import ensure_network_policy
 from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
-from reconciler.net.uplink import ensure_network_policy
 from reconciler.node.network_sync import NetworkPolicyController
 from tests.edge.states import FakeLedger
 from tests.fsm.machine import make_cluster, make_service

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reconciler.net.outbound import (
+from reconciler.net.external_http import (
     InvalidProxyError,
     is_loopback,
-    proxy_for,
-    retry_after_s,
+    parse_retry_after_s,
+    proxy_url_for,
     system_ssl_context,
 )
 
@@ -41,7 +41,7 @@ PROXY = "http://proxy.example:3128"
 def test_proxy_variables_work_in_either_case_and_skip_loopback(
     environment: dict[str, str], url: str, proxy: str
 ) -> None:
-    assert proxy_for(url, environment) == proxy
+    assert proxy_url_for(url, environment) == proxy
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_proxy_variables_work_in_either_case_and_skip_loopback(
 )
 def test_no_proxy_is_interpreted_like_curl(exceptions: str, host: str, direct: bool) -> None:
     for name in ("no_proxy", "NO_PROXY"):
-        proxy = proxy_for(f"https://{host}/v2/", {"HTTPS_PROXY": PROXY, name: exceptions})
+        proxy = proxy_url_for(f"https://{host}/v2/", {"HTTPS_PROXY": PROXY, name: exceptions})
         assert (proxy == "") is direct
 
 
@@ -83,7 +83,7 @@ def test_no_proxy_is_interpreted_like_curl(exceptions: str, host: str, direct: b
 )
 def test_invalid_proxy_error_omits_password(proxy: str) -> None:
     with pytest.raises(InvalidProxyError) as caught:
-        proxy_for("https://r.example/", {"https_proxy": proxy})
+        proxy_url_for("https://r.example/", {"https_proxy": proxy})
     assert "secret" not in str(caught.value)
     assert caught.value.hint
 
@@ -132,7 +132,7 @@ def test_loopback_is_detected_without_dns_lookup(host: str, expected: bool) -> N
 def test_retry_after_is_parsed_as_seconds_or_date(
     status: int, headers: dict[str, str], wait_s: float
 ) -> None:
-    assert retry_after_s(status, headers) == wait_s
+    assert parse_retry_after_s(status, headers) == wait_s
 
 
 def test_new_root_certificate_is_trusted_immediately(
@@ -153,10 +153,10 @@ def test_new_root_certificate_is_trusted_immediately(
 
 @given(st.sampled_from([413, 429, 503]), st.text(max_size=40), st.text(max_size=40))
 def test_retry_after_is_bounded_for_any_header(status: int, retry_after: str, date: str) -> None:
-    assert 0 <= retry_after_s(status, {"Retry-After": retry_after, "Date": date}) <= 86_400
+    assert 0 <= parse_retry_after_s(status, {"Retry-After": retry_after, "Date": date}) <= 86_400
 
 
 @given(st.text(max_size=40), st.text(max_size=40))
 def test_arbitrary_proxy_settings_raise_only_the_proxy_error(proxy: str, exceptions: str) -> None:
     with contextlib.suppress(InvalidProxyError):
-        proxy_for("https://r.example/", {"https_proxy": proxy, "no_proxy": exceptions})
+        proxy_url_for("https://r.example/", {"https_proxy": proxy, "no_proxy": exceptions})

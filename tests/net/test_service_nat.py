@@ -10,9 +10,9 @@ from itertools import pairwise
 
 import pytest
 
+from reconciler.net.machine_network import ensure_network_policy
 from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
 from reconciler.net.service_nat import ServiceNat, delete_stale_udp_flows, ensure_service_nat
-from reconciler.net.uplink import ensure_network_policy
 from tests.net.test_network_policy import (
     DEFAULT_ON_NODE_1,
     DEFAULT_ON_NODE_2,

@@ -6,7 +6,7 @@ import socket
 import subprocess
 import sys
 
-from reconciler.net.sockets import duplicate_bound_sockets
+from reconciler.net.socket_handover import duplicate_bound_sockets
 
 SOCKET_CHURN_SCRIPT = """
 import socket

@@ -104,7 +104,10 @@ class WireGuardLab:
     def switch_to_generation(self, number: int, generation: int) -> None:
         hosts = {peer: self.lab_network.hosts[peer] for peer in (1, 2)}
         self.lab_network.run_on(
-            number, node_network.ensure_peers(self.lab_network.nodes[number], hosts, generation)
+            number,
+            node_network.ensure_routes_to_peer_nodes(
+                self.lab_network.nodes[number], hosts, generation
+            ),
         )
 
 

@@ -43,17 +43,17 @@ def test_node_does_not_import_unneeded_modules() -> None:
         [sys.executable, "-c", NODE_IMPORTS_SCRIPT], check=True, capture_output=True
     )
     loaded = set(json.loads(result.stdout))
-    assert "reconciler.node.node" in loaded
+    assert "reconciler.node.node_server" in loaded
     assert not loaded & UNNEEDED_MODULES
 
 
 STOP_OVERDUE_SCRIPT = """
 import sys
 from pathlib import Path
-from reconciler.executor.agent import lease, logwriter
+from reconciler.executor.agent import logwriter, singleton_lease as lease
 home = Path(sys.argv[1])
 lease.write_lease_expiry(home / "lease", 0.0)
-lease.mark_leased(home, home / "lease", "/mill-none/none")
+lease.mark_alloc_to_kill_on_lease_expiry(home, home / "lease", "/mill-none/none")
 before = set(sys.modules)
 lease.kill_if_lease_expired(home, 60.0)
 print(sorted(set(sys.modules) - before), "asyncio" in before)

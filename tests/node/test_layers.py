@@ -11,7 +11,7 @@ import reconciler
 PACKAGE = Path(reconciler.__file__).parent
 LAYERS = [
     {"errors", "version"},
-    {"compat", "util"},
+    {"versioned_structs", "util"},
     {"net", "companion", "pki", "raft", "buildkitd"},
     {"oci"},
     {"language"},
@@ -37,7 +37,7 @@ LEVEL = {name: level for level, names in enumerate(LAYERS) for name in names}
 PURE = {"language", "importers", "fsm", "plan"}
 PURE_MODULES = {"net.addresses", "oci.build_context", "oci.image_name_limits"}
 """The modules of other packages that pure packages may import."""
-AGENT_MODULES_FOR_LEADER = {"probe", "response_counts", "volumes"}
+AGENT_MODULES_FOR_LEADER = {"health_probes", "http_error_counts", "volumes"}
 
 
 def layer_of(module: str) -> str:

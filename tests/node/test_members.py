@@ -11,16 +11,16 @@ import pytest
 
 from reconciler.errors import MillError
 from reconciler.node.config import NodeConfig, PeerConfig, RaftMemberConfig
-from reconciler.node.members import (
+from reconciler.node.membership_tracking import (
     KNOWN_NODES_FILE,
     SavedNodeAddress,
     check_raft_log_exists,
     move_raft_log_aside_for_rejoin,
     peer_api_urls,
 )
-from reconciler.raft import journal, rejoin
-from reconciler.raft.config import Member, Membership
+from reconciler.raft import disk_and_quorum_recovery, journal
 from reconciler.raft.disk import OsDisk
+from reconciler.raft.settings_and_members import Membership, RaftMember
 
 OTHER_NODES = [
     SavedNodeAddress("node-4", "10.0.0.4:4400", "10.0.0.4:4401"),
@@ -68,7 +68,7 @@ def _save_node_addresses(config: NodeConfig, others: object) -> None:
 def _load_rejoin_membership(config: NodeConfig) -> Membership | None:
     disk = OsDisk(Path(config.data) / "log")
     try:
-        return rejoin.load_membership(disk)
+        return disk_and_quorum_recovery.load_membership(disk)
     finally:
         disk.close()
 
@@ -94,19 +94,19 @@ def test_node_with_lost_log_rejoins_through_saved_addresses(config: NodeConfig) 
     assert move_raft_log_aside_for_rejoin(config) == []
     assert _load_rejoin_membership(config) == Membership(
         (
-            Member("node-1", "10.0.0.1", 4401),
-            Member("node-4", "10.0.0.4", 4401),
-            Member("node-5", "fd00::5", 4401),
+            RaftMember("node-1", "10.0.0.1", 4401),
+            RaftMember("node-4", "10.0.0.4", 4401),
+            RaftMember("node-5", "fd00::5", 4401),
         )
     )
 
 
 def test_rejoin_prefers_membership_stored_with_raft_log(config: NodeConfig) -> None:
     stored = Membership(
-        (Member("node-1", "10.0.0.1", 4401), Member("node-9", "10.0.0.9", 4401)), index=7
+        (RaftMember("node-1", "10.0.0.1", 4401), RaftMember("node-9", "10.0.0.9", 4401)), index=7
     )
     disk = OsDisk(Path(config.data) / "log")
-    rejoin.store_membership(disk, stored)
+    disk_and_quorum_recovery.store_membership(disk, stored)
     disk.close()
     _save_node_addresses(config, OTHER_NODES)
     move_raft_log_aside_for_rejoin(config)
@@ -124,7 +124,9 @@ def test_missing_raft_log_of_former_member_is_rejected_with_rejoin_hint(config: 
     check_raft_log_exists(config)
 
 
-@pytest.mark.parametrize("name", [journal.JOURNAL_FILE, rejoin.REJOIN_MARKER_FILE])
+@pytest.mark.parametrize(
+    "name", [journal.JOURNAL_FILE, disk_and_quorum_recovery.REJOIN_MARKER_FILE]
+)
 def test_existing_or_rejoining_raft_log_is_accepted(config: NodeConfig, name: str) -> None:
     _save_node_addresses(config, OTHER_NODES)
     (Path(config.data) / "log" / name).write_bytes(b"")

@@ -9,7 +9,7 @@ import pytest
 
 OUT_OF_MEMORY_SCRIPT = """
 import asyncio, sys, structlog
-from reconciler.node.process import log_to
+from reconciler.node.process_lifecycle import configure_logging_to_stream
 
 async def swallowing():
     while True:
@@ -23,7 +23,7 @@ async def in_a_callback():
     asyncio.get_running_loop().call_soon(bytearray, 1 << 60)
     await asyncio.Event().wait()
 
-log_to(sys.stderr)
+configure_logging_to_stream(sys.stderr)
 asyncio.run({}())
 """
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from reconciler.executor.leader.nodes.operations import NodeOperations
+from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
 from reconciler.node.config import NodeConfig
-from reconciler.node.members import (
-    can_trust_removal_report,
+from reconciler.node.membership_tracking import (
+    can_trust_peer_reporting_own_removal,
     is_node_marked_removed,
     wait_until_out_of_cluster,
 )
@@ -36,13 +36,13 @@ class FakeMembership:
 
 def test_voter_with_leader_ignores_removal_report_from_peers() -> None:
     membership = FakeMembership()
-    assert not can_trust_removal_report("node-1", "node-1", membership), (
+    assert not can_trust_peer_reporting_own_removal("node-1", "node-1", membership), (
         "it leads, perhaps as the only voter"
     )
-    assert not can_trust_removal_report("node-2", "node-1", membership)
-    assert can_trust_removal_report(None, "node-1", membership)
+    assert not can_trust_peer_reporting_own_removal("node-2", "node-1", membership)
+    assert can_trust_peer_reporting_own_removal(None, "node-1", membership)
     membership.vote_released.set()
-    assert can_trust_removal_report("node-2", "node-1", membership)
+    assert can_trust_peer_reporting_own_removal("node-2", "node-1", membership)
 
 
 async def test_removed_node_runs_until_it_is_no_longer_voter(

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from reconciler.errors import Unprocessable
-from reconciler.git import worktree
-from reconciler.git.worktree import LocalBuildContext
+from reconciler.git import local_build_context
+from reconciler.git.local_build_context import LocalBuildContext
 from reconciler.oci.build_context import BuildContextChangedError
 from tests.git.git_fixtures import git
 from tests.oci.unpack_context import unpack_context
@@ -107,7 +107,7 @@ def test_context_that_does_not_match_its_hash_is_rejected(tmp_path: Path) -> Non
 def test_oversized_context_error_lists_its_largest_entries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worktree, "MAX_CONTEXT_BYTES", 1_000)
+    monkeypatch.setattr(local_build_context, "MAX_CONTEXT_BYTES", 1_000)
     app = write_files(tmp_path / "app", {"Dockerfile": "", "data/rows": "x" * 2_000, "a": "x"})
     with pytest.raises(Unprocessable, match=r"Largest entries: data \(2K\)"):
         LocalBuildContext(app, ["Dockerfile"])

@@ -6,7 +6,7 @@ import io
 import tarfile
 from pathlib import Path
 
-from reconciler.language.source import transcode_to_utf8
+from reconciler.language.source_text_and_errors import transcode_to_utf8
 from reconciler.oci.build_context import verify_and_repack_build_context
 
 

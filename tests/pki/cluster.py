@@ -11,11 +11,11 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.agent.server import AgentServer
-from reconciler.executor.agent.supervisor import AllocSupervisor
 from reconciler.executor.leader.nodes.ca import NodeCertificateIssuer, bootstrap_ca
-from reconciler.executor.leader.nodes.join import JoinOperations
-from reconciler.executor.rpc.channels import PeerCredentials
+from reconciler.executor.leader.nodes.join import NodeJoinOperations
+from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.rpc.messages import Heartbeat
 from reconciler.fsm import commands as c
 from reconciler.pki.certificates import (
@@ -26,7 +26,7 @@ from reconciler.pki.certificates import (
     issue_tls_identity,
     write_identity,
 )
-from reconciler.raft.config import Member
+from reconciler.raft.settings_and_members import RaftMember
 from tests.executor.world import MemoryImages, MemoryRuntime, SteppedClock
 from tests.support.fake_replica import memory_ledger
 from tests.support.ports import free_port
@@ -62,20 +62,20 @@ class PkiCluster:
         self.agents: dict[str, LoopbackAgent] = {}
         self.signer = CsrSigner(days)
         self.authority = NodeCertificateIssuer(self.ledger, self.signer, TEST_CLUSTER_KEY)
-        self.joining = JoinOperations(
+        self.joining = NodeJoinOperations(
             self.ledger,
             self.authority,
             self.signer,
-            lambda: ((Member("node-1", HOST, 4401), True),),
+            lambda: ((RaftMember("node-1", HOST, 4401), True),),
             self.ca.cert_pem,
         )
 
     async def actual_digest(self, nodes: int) -> None:
-        await self.ledger.propose(c.InitCluster("test", "t", "0" * 64))
+        await self.ledger.propose_command(c.InitCluster("test", "t", "0" * 64))
         await bootstrap_ca(self.ledger, self.ca.cert_pem, self.ca.key_pem, TEST_CLUSTER_KEY)
         for number in range(1, nodes + 1):
             agent = await self.update(f"node-{number}")
-            await self.ledger.propose(
+            await self.ledger.propose_command(
                 c.RegisterNode(
                     name=agent.name,
                     number=number,

@@ -17,16 +17,16 @@ from typing import Any, cast
 import structlog
 
 from reconciler.api.server.app import ApiServer
-from reconciler.api.server.backend import ApiBackend
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.tls import create_server_tls_context
+from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.agent.server import AgentServer
-from reconciler.executor.agent.supervisor import AllocSupervisor
 from reconciler.executor.leader.nodes.ca import NodeCertificateIssuer
 from reconciler.executor.rpc.messages import Heartbeat
 from reconciler.fsm import commands as c
-from reconciler.ledger.ledger import Ledger, StateHistory, StateMachine
+from reconciler.ledger.replicated_state import Ledger, StateHistory, StateMachine
 from reconciler.pki.certificates import CsrSigner, load_identity
-from reconciler.raft.replica import Member, RaftReplica, RaftSettings, RaftTimings
+from reconciler.raft.async_replica import RaftMember, RaftReplica, RaftSettings, RaftTimings
 from reconciler.util.clock import RealClock
 from tests.executor.world import MemoryImages, MemoryRuntime
 from tests.pki.cluster import HOST, TEST_CLUSTER_KEY
@@ -43,7 +43,7 @@ class ListeningNode:
     def __init__(
         self, directory: Path, name: str, ports: dict[str, tuple[int, int, int, int]]
     ) -> None:
-        members = tuple(Member(item, HOST, port[0]) for item, port in ports.items())
+        members = tuple(RaftMember(item, HOST, port[0]) for item, port in ports.items())
         me = next(member for member in members if member.name == name)
         node_dir = directory / name
         machine = StateMachine()
@@ -79,7 +79,7 @@ class ListeningNode:
         )
         unused = cast("Any", None)  # never used by these tests
         self.api = ApiServer(
-            ApiBackend(
+            ApiServerDependencies(
                 node=name,
                 ledger=self.ledger,
                 history=StateHistory(self.replica),
@@ -95,7 +95,7 @@ class ListeningNode:
 
     async def start(self) -> None:
         await self.replica.start()
-        self.replica.on_applied(self.ledger.on_applied)
+        self.replica.add_applied_callback(self.ledger.notify_state_changed)
         identity = self.identity
         await self.agent.start(
             f"{HOST}:{self.agent_port}",
@@ -117,9 +117,9 @@ class ListeningNode:
         await self.replica.stop()
 
     async def bootstrap(self, token_sha256: str, names: list[str]) -> None:
-        await self.ledger.propose(c.InitCluster("flooded", "t", token_sha256))
+        await self.ledger.propose_command(c.InitCluster("flooded", "t", token_sha256))
         for number, name in enumerate(names, 1):
-            await self.ledger.propose(
+            await self.ledger.propose_command(
                 c.RegisterNode(
                     name=name,
                     number=number,
@@ -134,7 +134,7 @@ class ListeningNode:
         """Return the seconds taken by `count` sequential commits."""
         started = time.perf_counter()
         for _ in range(count):
-            await self.ledger.propose(c.SetSecret("s", b"nonce", b"sealed"), timeout_s=30.0)
+            await self.ledger.propose_command(c.SetSecret("s", b"nonce", b"sealed"), timeout_s=30.0)
         return time.perf_counter() - started
 
     def status(self) -> dict[str, object]:

@@ -21,7 +21,7 @@ from reconciler.executor.leader.nodes.ca import (
     fetch_cluster_key,
     renew_node_certificate,
 )
-from reconciler.executor.rpc.channels import PeerCredentials
+from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.rpc.messages import (
     AGENT_SERVICE,
     SESSION_METHOD,
@@ -33,7 +33,7 @@ from reconciler.executor.rpc.messages import (
     decode_report,
     encode,
 )
-from reconciler.executor.rpc.peers import LOGS_RPC
+from reconciler.executor.rpc.peer_client import LOGS_RPC
 from reconciler.fsm import commands as c
 from reconciler.pki.certificates import (
     create_ca,
@@ -261,7 +261,7 @@ async def test_removed_node_is_disconnected_and_denied(two_nodes: PkiCluster) ->
         call = open_session(channel)
         await call.write(SessionHello(3, "node-2"))
         assert isinstance(await call.read(), NodeInventory)
-        await two_nodes.ledger.propose(c.RemoveNode("node-2"))
+        await two_nodes.ledger.propose_command(c.RemoveNode("node-2"))
         async with asyncio.timeout(60):
             assert await call.code() != grpc.StatusCode.OK
     code: object = grpc.StatusCode.UNAVAILABLE

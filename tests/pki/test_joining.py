@@ -21,8 +21,8 @@ from reconciler.executor.leader.nodes.ca import decrypt_cluster_ca
 from reconciler.executor.requests import JoinRequest, JoinTokenExpiredError, UnknownJoinTokenError
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import encode_state_snapshot
-from reconciler.fsm.records import Token
-from reconciler.ledger.ledger import Ledger, ProposalRejectedError
+from reconciler.fsm.state_records import Token
+from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.pki.certificates import (
     certificate_fingerprint,
     create_key_and_csr,
@@ -40,7 +40,7 @@ async def single_node(tmp_path: Path) -> AsyncIterator[PkiCluster]:
 async def create_join_token(ledger: Ledger, uses: int = 1) -> tuple[str, str]:
     """Create a join token and return its id and secret."""
     id_and_secret = f"join-{ledger.state.index}", f"secret-{ledger.state.index}"
-    await ledger.propose(
+    await ledger.propose_command(
         c.CreateToken(
             Token(
                 id=id_and_secret[0],
@@ -73,7 +73,7 @@ def join_request(
 async def test_join_returns_node_number_certificate_and_members(single_node: PkiCluster) -> None:
     token = await create_join_token(single_node.ledger)
     key, csr = create_key_and_csr("node-2", ("203.0.113.1",))
-    response = await single_node.joining.join(join_request(token, "node-2", csr))
+    response = await single_node.joining.admit_new_node(join_request(token, "node-2", csr))
     assert (response.cluster, response.number, response.ca) == (
         "test",
         2,
@@ -98,19 +98,21 @@ async def test_join_returns_node_number_certificate_and_members(single_node: Pki
 async def test_retried_join_with_same_key_does_not_consume_a_use(single_node: PkiCluster) -> None:
     token = await create_join_token(single_node.ledger)
     _, csr = create_key_and_csr("node-2")
-    first = await single_node.joining.join(join_request(token, "node-2", csr))
-    second = await single_node.joining.join(join_request(token, "node-2", csr))
+    first = await single_node.joining.admit_new_node(join_request(token, "node-2", csr))
+    second = await single_node.joining.admit_new_node(join_request(token, "node-2", csr))
     assert (first.number, second.number) == (2, 2)
     assert len(single_node.ledger.state.tokens[token[0]].joined) == 1
 
 
 async def test_used_token_rejects_another_key_under_any_name(single_node: PkiCluster) -> None:
     token = await create_join_token(single_node.ledger)
-    await single_node.joining.join(join_request(token, "node-2", create_key_and_csr("node-2")[1]))
+    await single_node.joining.admit_new_node(
+        join_request(token, "node-2", create_key_and_csr("node-2")[1])
+    )
     for name in ("node-2", "node-3"):
         replayed = join_request(token, name, create_key_and_csr(name)[1], "192.0.2.8")
         with pytest.raises(JoinTokenExpiredError) as caught:
-            await single_node.joining.join(replayed)
+            await single_node.joining.admit_new_node(replayed)
         assert "1 of 1 uses" in caught.value.what
         assert caught.value.hint
     assert sorted(single_node.ledger.state.nodes) == ["node-1", "node-2"]
@@ -121,12 +123,12 @@ async def test_token_with_two_uses_rejects_third_node(single_node: PkiCluster) -
     for number in (2, 3):
         name = f"node-{number}"
         csr = create_key_and_csr(name)[1]
-        response = await single_node.joining.join(
+        response = await single_node.joining.admit_new_node(
             join_request(token, name, csr, f"192.0.2.{number}")
         )
         assert response.number == number
     with pytest.raises(JoinTokenExpiredError):
-        await single_node.joining.join(
+        await single_node.joining.admit_new_node(
             join_request(token, "node-4", create_key_and_csr("node-4")[1], "192.0.2.4")
         )
 
@@ -139,7 +141,7 @@ async def test_wrong_secret_unknown_id_and_wrong_role_give_same_error(
     messages = set()
     for wrong in ((token_id, secret[:-1]), ("join-00000000", secret), ("t", secret), ("t", "")):
         with pytest.raises(UnknownJoinTokenError) as caught:
-            await single_node.joining.join(join_request(wrong, "node-2", csr))
+            await single_node.joining.admit_new_node(join_request(wrong, "node-2", csr))
         messages.add((caught.value.what, caught.value.hint))
     assert len(messages) == 1
 
@@ -148,7 +150,7 @@ async def test_join_token_expires_after_an_hour(single_node: PkiCluster) -> None
     token = await create_join_token(single_node.ledger)
     single_node.clock.step_ms = DEFAULT_JOIN_TOKEN_TTL_MS
     with pytest.raises(JoinTokenExpiredError, match="expired"):
-        await single_node.joining.join(
+        await single_node.joining.admit_new_node(
             join_request(token, "node-2", create_key_and_csr("node-2")[1])
         )
     assert list(single_node.ledger.state.nodes) == ["node-1"]
@@ -156,9 +158,9 @@ async def test_join_token_expires_after_an_hour(single_node: PkiCluster) -> None
 
 async def test_a_revoked_token_is_unknown(single_node: PkiCluster) -> None:
     token = await create_join_token(single_node.ledger)
-    await single_node.ledger.propose(c.RevokeToken(token[0]))
+    await single_node.ledger.propose_command(c.RevokeToken(token[0]))
     with pytest.raises(UnknownJoinTokenError):
-        await single_node.joining.join(
+        await single_node.joining.admit_new_node(
             join_request(token, "node-2", create_key_and_csr("node-2")[1])
         )
 
@@ -168,7 +170,7 @@ async def test_duplicate_node_name_is_rejected_without_consuming_a_use(
 ) -> None:
     token = await create_join_token(single_node.ledger)
     with pytest.raises(ProposalRejectedError, match="already used") as caught:
-        await single_node.joining.join(
+        await single_node.joining.admit_new_node(
             join_request(token, "node-1", create_key_and_csr("node-1")[1])
         )
     assert caught.value.status == 409
@@ -210,7 +212,7 @@ async def test_invalid_csr_is_rejected_without_consuming_a_use(
 ) -> None:
     token = await create_join_token(single_node.ledger)
     with pytest.raises(MillError, match=message) as caught:
-        await single_node.joining.join(join_request(token, "node-2", csr))
+        await single_node.joining.admit_new_node(join_request(token, "node-2", csr))
     assert caught.value.status == 422
     assert single_node.ledger.state.tokens[token[0]].joined == ()
     assert list(single_node.ledger.state.nodes) == ["node-1"]
@@ -239,15 +241,17 @@ async def test_invalid_node_fields_are_rejected_without_consuming_a_use(
     name = str(value) if field == "name" else "node-2"
     valid_request = join_request(token, name, create_key_and_csr(name)[1])
     with pytest.raises(Unprocessable):
-        await single_node.joining.join(replace(valid_request, **{field: value}))
+        await single_node.joining.admit_new_node(replace(valid_request, **{field: value}))
     assert single_node.ledger.state.tokens[token[0]].joined == ()
 
 
 async def test_address_of_another_node_is_rejected(single_node: PkiCluster) -> None:
     token = await create_join_token(single_node.ledger, uses=2)
-    await single_node.joining.join(join_request(token, "node-2", create_key_and_csr("node-2")[1]))
+    await single_node.joining.admit_new_node(
+        join_request(token, "node-2", create_key_and_csr("node-2")[1])
+    )
     with pytest.raises(ProposalRejectedError, match="is already used by node-2"):
-        await single_node.joining.join(
+        await single_node.joining.admit_new_node(
             join_request(token, "node-3", create_key_and_csr("node-3")[1])
         )
 
@@ -256,7 +260,7 @@ async def test_deposed_leader_rejects_join(single_node: PkiCluster) -> None:
     token = await create_join_token(single_node.ledger)
     single_node.replica.leading = False
     with pytest.raises(Unavailable):
-        await single_node.joining.join(
+        await single_node.joining.admit_new_node(
             join_request(token, "node-2", create_key_and_csr("node-2")[1])
         )
     assert list(single_node.ledger.state.nodes) == ["node-1"]

@@ -17,9 +17,9 @@ import grpc
 import pytest
 
 from reconciler.errors import Unavailable
-from reconciler.executor.leader.agent_pool import AgentPool
+from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.nodes.ca import CLUSTER_KEY_RPC, EmptyRequest, fetch_cluster_key
-from reconciler.executor.rpc.channels import PeerCredentials
+from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.rpc.messages import AGENT_SERVICE, encode
 from reconciler.node.certificate_renewal import NodeCertificateRenewer
 from reconciler.pki.certificates import (

@@ -17,7 +17,7 @@ import pytest
 from reconciler.executor.leader.nodes.ca import AgentRejectedError, fetch_cluster_key
 from reconciler.executor.rpc import tls_listener
 from reconciler.executor.rpc.tls_listener import MutualTlsListener, create_server_context
-from reconciler.net import acceptor
+from reconciler.net import connection_acceptor as acceptor
 from reconciler.pki.certificates import create_ca, issue_tls_identity
 from tests.pki.cluster import HOST, PkiCluster, closing_sockets
 from tests.pki.flood import GARBAGE, tls_client_hello

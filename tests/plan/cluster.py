@@ -5,23 +5,23 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass, field
 
-from reconciler.compat import FORMAT
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
 from reconciler.fsm.codec import LogEntry
-from reconciler.fsm.records import ENDED_STATUSES, DeployTrigger, ServiceChange
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import ENDED_STATUSES, DeployTrigger, ServiceChange
 from reconciler.language.spec import (
     EnvVar,
-    Health,
+    HealthCheckSpec,
     Route,
     SecretRef,
     ServiceSpec,
     encode_canonical_spec,
     spec_hash,
 )
+from reconciler.plan.deploy_plan import DeployPlan, make_deploy_plan
 from reconciler.plan.diff import MANUAL_OWNER, DesiredService
-from reconciler.plan.plan import DeployPlan, make_deploy_plan
+from reconciler.versioned_structs import FORMAT
 
 GIB = 1 << 30
 
@@ -33,7 +33,7 @@ def make_service(name: str, **fields: object) -> ServiceSpec:
         "port": 8080,
         "cpu_milli": 100,
         "memory_bytes": GIB // 8,
-        "health": Health(kind="tcp"),
+        "health": HealthCheckSpec(kind="tcp"),
     }
     return ServiceSpec(name=name, **{**defaults, **fields})
 

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from reconciler.language.spec import ServiceSpec
-from reconciler.plan.reservations import DeployResourceClaims, compute_deploy_claims
+from reconciler.plan.resource_reservations import (
+    DeployResourceClaims,
+    compute_deploy_resource_claims,
+)
 from tests.plan.cluster import PlanningCluster, make_routes, make_service, make_three_node_cluster
 
 
@@ -12,7 +15,9 @@ def plan_claims(
 ) -> DeployResourceClaims:
     planned = cluster.plan(*specs, **options)
     specs_by_hash = {diff.spec_hash: diff.spec for diff in planned.diffs if diff.spec is not None}
-    return compute_deploy_claims(planned.changes, planned.tasks, specs_by_hash, cluster.state)
+    return compute_deploy_resource_claims(
+        planned.changes, planned.tasks, specs_by_hash, cluster.state
+    )
 
 
 def test_deploys_with_unchanged_routes_conflict_only_on_same_service() -> None:

@@ -6,8 +6,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from reconciler.fsm.records import FieldChange, SecretPin
-from reconciler.language.spec import EnvVar, Health, Listen, Text
+from reconciler.fsm.state_records import FieldChange, PinnedSecretVersion
+from reconciler.language.spec import EnvVar, HealthCheckSpec, ListenPortSpec, LiteralTextPart
+from reconciler.plan.deploy_plan import make_deploy_plan
 from reconciler.plan.diff import (
     DesiredService,
     OwnershipConflictError,
@@ -15,7 +16,6 @@ from reconciler.plan.diff import (
     diff_services,
     outdated_secret_warnings,
 )
-from reconciler.plan.plan import make_deploy_plan
 from tests.plan.cluster import (
     fake_digest,
     make_routes,
@@ -52,7 +52,7 @@ def test_changed_field_shows_old_and_new_value():
     cluster.deploy(make_service("web", replicas=2, memory_bytes=512_000_000))
     plan = cluster.plan(
         make_service(
-            "web", replicas=3, memory_bytes=1 << 30, health=Health(kind="http", path="/up")
+            "web", replicas=3, memory_bytes=1 << 30, health=HealthCheckSpec(kind="http", path="/up")
         )
     )
     assert plan.diffs[0].changes == (
@@ -79,18 +79,18 @@ def test_moved_tag_is_an_image_update():
 def test_secret_appears_in_diff_only_by_name():
     cluster = make_three_node_cluster()
     cluster.set_secret("db.url")
-    cluster.deploy(make_service("web", env=(EnvVar("DB", (Text("$${x} plain"),)),)))
+    cluster.deploy(make_service("web", env=(EnvVar("DB", (LiteralTextPart("$${x} plain"),)),)))
     [service_diff] = cluster.plan(make_service("web", env=(make_secret_env("DB", "db.url"),))).diffs
     assert service_diff.changes == (FieldChange("env.DB", '"$$${x} plain"', '"${secret(db.url)}"'),)
-    assert service_diff.secrets == (SecretPin("db.url", 1),)
+    assert service_diff.secrets == (PinnedSecretVersion("db.url", 1),)
 
 
 def test_truncated_long_values_still_look_different():
     cluster = make_three_node_cluster()
     long = "x" * 5000
-    cluster.deploy(make_service("web", env=(EnvVar("A", (Text(long + "1"),)),)))
+    cluster.deploy(make_service("web", env=(EnvVar("A", (LiteralTextPart(long + "1"),)),)))
     [service_diff] = cluster.plan(
-        make_service("web", env=(EnvVar("A", (Text(long + "2"),)),))
+        make_service("web", env=(EnvVar("A", (LiteralTextPart(long + "2"),)),))
     ).diffs
     [change] = service_diff.changes
     assert change.old != change.new
@@ -106,7 +106,7 @@ def test_scaling_keeps_containers_and_their_secret_versions():
     cluster.set_secret("key")
     plan = cluster.deploy(replace(web, replicas=3))
     assert plan.diffs[0].keeps_containers
-    assert plan.diffs[0].secrets == (SecretPin("key", 1),)
+    assert plan.diffs[0].secrets == (PinnedSecretVersion("key", 1),)
     assert any("mill restart web" in warning for warning in plan.warnings)
     assert before.items() <= cluster.live_alloc_nodes("web").items()
     assert len(cluster.live_alloc_nodes("web")) == 3
@@ -138,7 +138,7 @@ def test_container_change_pins_latest_secret():
     cluster.deploy(web)
     cluster.set_secret("key")
     [service_diff] = cluster.plan(replace(web, user="1000")).diffs
-    assert service_diff.secrets == (SecretPin("key", 2),)
+    assert service_diff.secrets == (PinnedSecretVersion("key", 2),)
 
 
 def test_restart_replaces_all_containers_with_same_spec():
@@ -281,9 +281,9 @@ def test_route_can_move_between_services_in_one_deploy():
 
 def test_edge_port_of_another_service_conflicts():
     cluster = make_three_node_cluster()
-    cluster.deploy(make_service("db", listens=(Listen(protocol="tcp", port=5432),)))
+    cluster.deploy(make_service("db", listens=(ListenPortSpec(protocol="tcp", port=5432),)))
     with pytest.raises(RouteConflictError, match="tcp port 5432"):
-        cluster.plan(make_service("db2", listens=(Listen(protocol="tcp", port=5432),)))
+        cluster.plan(make_service("db2", listens=(ListenPortSpec(protocol="tcp", port=5432),)))
 
 
 def test_revision_numbers_increase_and_restart_at_one_after_removal():

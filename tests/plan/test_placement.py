@@ -6,16 +6,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reconciler.fsm.records import Allocation, Node, Slot
+from reconciler.fsm.state_records import Allocation, Node, ReplicaSlot
 from reconciler.plan.placement import (
     MAX_SHORTAGES,
     ExistingReplica,
     PlacementRequest,
-    keepable_replicas,
     place_replicas,
+    replicas_eligible_to_keep,
     select_replicas_to_keep,
 )
-from reconciler.plan.reservations import ADDRESSES_PER_NODE, NodeReservation
+from reconciler.plan.resource_reservations import ADDRESSES_PER_NODE, NodeReservation
 
 
 def make_node(name: str, cpu: int = 1000, memory: int = 1000, status: str = "ready") -> Node:
@@ -24,7 +24,7 @@ def make_node(name: str, cpu: int = 1000, memory: int = 1000, status: str = "rea
     )
 
 
-def node_names_of(slots: tuple[Slot, ...]) -> list[str]:
+def node_names_of(slots: tuple[ReplicaSlot, ...]) -> list[str]:
     return [slot.node for slot in slots]
 
 
@@ -125,7 +125,12 @@ def test_kept_allocs_retain_their_slots_and_new_ones_fill_gaps():
         reservations,
         {},
     ).slots["web"]
-    assert slots == (Slot("a", "web-a"), Slot("b"), Slot("c", "web-c"), Slot("a"))
+    assert slots == (
+        ReplicaSlot("a", "web-a"),
+        ReplicaSlot("b"),
+        ReplicaSlot("c", "web-c"),
+        ReplicaSlot("a"),
+    )
 
 
 def test_allocs_on_down_or_removed_nodes_cannot_be_kept():
@@ -161,12 +166,12 @@ def test_allocs_on_down_or_removed_nodes_cannot_be_kept():
         alloc("off", status="healthy"),
         alloc("away", status="healthy"),
     ]
-    assert [(s.node, s.is_healthy) for s in keepable_replicas(existing, nodes)] == [
+    assert [(s.node, s.is_healthy) for s in replicas_eligible_to_keep(existing, nodes)] == [
         ("up", True),
         ("out", False),
     ]
     ending = [alloc("up", status=status) for status in ("stopping", "stopped", "failed", "lost")]
-    assert keepable_replicas(ending, nodes) == ()
+    assert replicas_eligible_to_keep(ending, nodes) == ()
 
 
 def test_scale_down_drops_unhealthy_then_crowded_then_highest_id():
@@ -309,7 +314,9 @@ def assert_matches_reference_placement(requests, nodes, reservations, nodes_by_d
         )
 
 
-def _reference_placement(request, nodes, reservations, nodes_by_digest) -> tuple[Slot, ...] | None:
+def _reference_placement(
+    request, nodes, reservations, nodes_by_digest
+) -> tuple[ReplicaSlot, ...] | None:
     """Place a service by the documented rule, scanning every node for every replica."""
     free = {
         n.name: [n.cpu_milli, n.memory_bytes, ADDRESSES_PER_NODE]
@@ -344,12 +351,12 @@ def _reference_placement(request, nodes, reservations, nodes_by_digest) -> tuple
         free[name][2] -= 1
         count[name] += 1
         chosen.append(name)
-    slots: list[Slot | None] = [None] * request.replicas
+    slots: list[ReplicaSlot | None] = [None] * request.replicas
     moved = []
     for replica in sorted(retained, key=lambda s: (s.slot, s.alloc)):
         if replica.slot < request.replicas and slots[replica.slot] is None:
-            slots[replica.slot] = Slot(replica.node, replica.alloc)
+            slots[replica.slot] = ReplicaSlot(replica.node, replica.alloc)
         else:
-            moved.append(Slot(replica.node, replica.alloc))
-    rest = iter([*moved, *(Slot(name) for name in chosen)])
+            moved.append(ReplicaSlot(replica.node, replica.alloc))
+    rest = iter([*moved, *(ReplicaSlot(name) for name in chosen)])
     return tuple(slot if slot is not None else next(rest) for slot in slots)

@@ -10,17 +10,16 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import ENDED_STATUSES, DeployTrigger
+from reconciler.fsm.state_records import ENDED_STATUSES, DeployTrigger
 from reconciler.language.spec import (
-    AddressRef,
     EnvVar,
-    Health,
+    HealthCheckSpec,
     Route,
-    TrafficShare,
+    ServiceAddressRef,
+    TrafficSplitShare,
     encode_canonical_spec,
 )
-from reconciler.plan.diff import RouteConflictError
-from reconciler.plan.plan import (
+from reconciler.plan.deploy_plan import (
     CONTAINER_START_ALLOWANCE_MS,
     MAX_WARNINGS,
     InsufficientCapacityError,
@@ -28,7 +27,8 @@ from reconciler.plan.plan import (
     find_dangling_references,
     find_dependency_cycle,
 )
-from reconciler.plan.reservations import reservations_by_node
+from reconciler.plan.diff import RouteConflictError
+from reconciler.plan.resource_reservations import reservations_by_node
 from tests.plan.cluster import (
     PlanningCluster,
     fake_digest,
@@ -122,7 +122,7 @@ def test_draining_node_keeps_existing_replicas_and_gets_no_new_ones():
 def test_budget_sums_pulls_longest_chain_and_bake_time():
     cluster = make_three_node_cluster()
     cluster.deploy(make_service("db"))
-    slow = Health(kind="tcp", deadline_ms=90_000)
+    slow = HealthCheckSpec(kind="tcp", deadline_ms=90_000)
     plan = cluster.plan(
         make_service("db", user="new", bake_ms=7_000),
         make_service("api", depends_on=("db",), health=slow),
@@ -159,8 +159,8 @@ def test_dangling_references_are_reported():
         env=(
             make_secret_env("A", "there"),
             make_secret_env("B", "missing"),
-            EnvVar("C", (AddressRef("nowhere"),)),
-            EnvVar("D", (AddressRef("worker"),)),
+            EnvVar("C", (ServiceAddressRef("nowhere"),)),
+            EnvVar("D", (ServiceAddressRef("worker"),)),
         ),
     )
     references = [(d.kind, d.name) for d in find_dangling_references([web], cluster.state)]
@@ -176,7 +176,7 @@ def test_dangling_references_are_reported():
 def test_address_in_another_network_is_dangling():
     cluster = make_three_node_cluster()
     cluster.deploy(make_service("db", network="shop"))
-    env = (EnvVar("DB", (AddressRef("db"),)),)
+    env = (EnvVar("DB", (ServiceAddressRef("db"),)),)
     (reference,) = find_dangling_references([make_service("web", env=env)], cluster.state)
     assert "one is in none, the other in the network shop" in reference.message
     assert (
@@ -205,7 +205,7 @@ def test_cycle_through_live_service_is_detected():
 
 def test_plan_warns_about_changed_port_and_removed_dependency():
     cluster = make_three_node_cluster()
-    web = make_service("web", env=(EnvVar("API", (AddressRef("api"),)),))
+    web = make_service("web", env=(EnvVar("API", (ServiceAddressRef("api"),)),))
     cluster.deploy(web, make_service("api"))
     assert cluster.plan(web, make_service("api", port=9090)).warnings == (
         "web still uses the old port of api; apply the new one with: mill restart web",
@@ -341,7 +341,7 @@ def test_scaling_starts_and_stops_only_the_difference(before, after):
 
 def test_traffic_split_target_must_exist_and_have_a_port() -> None:
     cluster = PlanningCluster()
-    web = make_service("web", routes=(Route(host="a", split=(TrafficShare("new", 10),)),))
+    web = make_service("web", routes=(Route(host="a", split=(TrafficSplitShare("new", 10),)),))
     for others, expected in (
         ((), ["which does not exist"]),
         ((make_service("new", port=None),), ["which has no port"]),

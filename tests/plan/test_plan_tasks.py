@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger
+from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.spec import TaskSpec, encode_canonical_spec, spec_hash
+from reconciler.plan.deploy_plan import make_deploy_plan
 from reconciler.plan.diff import OwnershipConflictError
-from reconciler.plan.plan import make_deploy_plan
 from reconciler.plan.tasks import DesiredTask, NameConflictError
 from tests.plan.cluster import PlanningCluster, make_service, make_three_node_cluster
 

@@ -7,15 +7,15 @@ from msgspec.structs import replace
 
 from reconciler.errors import Unprocessable
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Preview, PreviewSettings, Source
-from reconciler.language.preview import PreviewNamespace
-from reconciler.language.spec import PreviewAlias, ServiceSpec, Volume
+from reconciler.fsm.state_records import Preview, PreviewSettings, Source
+from reconciler.language.preview_rewriting import PreviewNamespace
+from reconciler.language.spec import PreviewOriginalName, ServiceSpec, Volume
 from reconciler.plan.capacity import (
     PreviewQuotaExceededError,
     check_preview_limits,
     previews_to_evict,
 )
-from reconciler.plan.plan import InsufficientCapacityError
+from reconciler.plan.deploy_plan import InsufficientCapacityError
 from tests.plan.cluster import GIB, PlanningCluster, make_service
 
 PREVIEW_NAMESPACE = PreviewNamespace(
@@ -48,7 +48,7 @@ def cluster() -> PlanningCluster:
 def make_preview_service(slug: str, gib: int, **fields: object) -> ServiceSpec:
     return replace(
         make_service(f"web-{slug}", memory_bytes=gib * GIB, **fields),
-        guise=PreviewAlias(f"app-{slug}", "web"),
+        guise=PreviewOriginalName(f"app-{slug}", "web"),
     )
 
 

@@ -7,7 +7,11 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reconciler.plan.plan import critical_path_ms, dependency_levels, find_cycle
+from reconciler.plan.deploy_plan import (
+    find_cycle,
+    group_by_dependency_level,
+    longest_dependency_chain_duration_ms,
+)
 
 names = st.sampled_from([f"s{n}" for n in range(8)])
 graphs = st.dictionaries(names, st.lists(names, max_size=4, unique=True).map(tuple))
@@ -15,11 +19,11 @@ graphs = st.dictionaries(names, st.lists(names, max_size=4, unique=True).map(tup
 
 def test_each_level_depends_only_on_earlier_levels():
     graph = {"web": ("api", "cache"), "api": ("db",), "cache": (), "db": ()}
-    assert dependency_levels(graph) == (("cache", "db"), ("api",), ("web",))
+    assert group_by_dependency_level(graph) == (("cache", "db"), ("api",), ("web",))
 
 
 def test_external_dependency_counts_as_satisfied():
-    assert dependency_levels({"web": ("elsewhere",)}) == (("web",),)
+    assert group_by_dependency_level({"web": ("elsewhere",)}) == (("web",),)
 
 
 def test_cycle_is_reported_with_full_path():
@@ -31,7 +35,7 @@ def test_cycle_is_reported_with_full_path():
 def test_chain_of_1000_services_does_not_overflow_the_stack():
     chain = {f"s{n:04}": (f"s{n + 1:04}",) for n in range(1000)}
     assert find_cycle(chain) == ()
-    assert len(dependency_levels(chain)) == 1000
+    assert len(group_by_dependency_level(chain)) == 1000
     chain["s1000"] = ("s0000",)
     assert len(find_cycle(chain)) == 1002
 
@@ -39,12 +43,12 @@ def test_chain_of_1000_services_does_not_overflow_the_stack():
 def test_critical_path_is_longest_chain_not_total():
     graph = {"web": ("api", "cache"), "api": ("db",), "cache": (), "db": ()}
     weight = {"web": 10, "api": 20, "cache": 500, "db": 40}
-    assert critical_path_ms(graph, weight.__getitem__) == 510
+    assert longest_dependency_chain_duration_ms(graph, weight.__getitem__) == 510
 
 
 @given(graphs)
 def test_levels_contain_every_service_unless_there_is_a_cycle(graph):
-    placed = [name for level in dependency_levels(graph) for name in level]
+    placed = [name for level in group_by_dependency_level(graph) for name in level]
     assert len(placed) == len(set(placed))
     found_cycle = find_cycle(graph)
     acyclic = {
@@ -61,6 +65,8 @@ def test_levels_contain_every_service_unless_there_is_a_cycle(graph):
 
 @given(graphs)
 def test_no_service_starts_before_its_dependencies(graph):
-    level_of = {name: n for n, level in enumerate(dependency_levels(graph)) for name in level}
+    level_of = {
+        name: n for n, level in enumerate(group_by_dependency_level(graph)) for name in level
+    }
     for name, level in level_of.items():
         assert all(level_of[n] < level for n in graph[name] if n in level_of and n != name)

@@ -6,9 +6,9 @@ import random
 
 import pytest
 
-from reconciler.fsm.records import ServiceChange
+from reconciler.fsm.state_records import ServiceChange
 from reconciler.language.spec import ServiceSpec, Volume
-from reconciler.plan.plan import InsufficientCapacityError, make_deploy_plan
+from reconciler.plan.deploy_plan import InsufficientCapacityError, make_deploy_plan
 from tests.plan.cluster import (
     DesiredService,
     PlanningCluster,

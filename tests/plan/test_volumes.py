@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from reconciler.fsm import commands as c
 from reconciler.language.spec import Volume
 from reconciler.plan.capacity import find_node_for_replica
+from reconciler.plan.deploy_plan import REQUEST_DRAIN_ALLOWANCE_MS, InsufficientCapacityError
 from reconciler.plan.placement import CapacityShortage
-from reconciler.plan.plan import REQUEST_DRAIN_ALLOWANCE_MS, InsufficientCapacityError
 from reconciler.plan.volumes import (
     VolumeConflictError,
     unpersisted_data_warnings,

@@ -106,7 +106,7 @@ def count_unpacked(data: Path) -> int:
 
 
 async def prove(cluster: EndToEndCluster, app: Path, builds: int, payload_mib: int) -> None:
-    data = cluster.dev.data
+    data = cluster.dev.data_dir
     started_s, least_free = time.monotonic(), shutil.disk_usage(data).free
     for number in range(1, builds + 1):
         (app / "payload").write_bytes(os.urandom(payload_mib * MIB))
@@ -154,8 +154,8 @@ async def main() -> None:
             try:
                 await prove(cluster, app, options.builds, options.payload_mib)
             except AssertionError:
-                lines = (cluster.dev.data / "node-1/node.log").read_text().splitlines()
-                print(format_usage(cluster.dev.data), *lines[-30:], sep="\n")
+                lines = (cluster.dev.data_dir / "node-1/node.log").read_text().splitlines()
+                print(format_usage(cluster.dev.data_dir), *lines[-30:], sep="\n")
                 raise
 
 

@@ -22,10 +22,10 @@ from pathlib import Path
 
 import httpx
 
-from reconciler.api.address import base_url
+from reconciler.api.address import address_to_base_url
 from reconciler.api.client import Client
 from reconciler.api.types.rows import DeployRecord
-from reconciler.api.types.sources import SourceBody
+from reconciler.api.types.sources import AddSourceRequest
 from reconciler.errors import MillError
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.git.git_fixtures import GitWorkTree
@@ -98,8 +98,8 @@ async def run_pushes(
 
     Commits pushed to `unhealthy` at the same time must never go live.
     """
-    await client.add_source(SourceBody(name="ill", url=unhealthy.url, poll="1s"))
-    created = await client.add_source(SourceBody(name="app", url=app.url, poll="1h"))
+    await client.add_source(AddSourceRequest(name="ill", url=unhealthy.url, poll="1s"))
+    created = await client.add_source(AddSourceRequest(name="app", url=app.url, poll="1h"))
     assert isinstance(created.webhook_secret, str)
     iteration = 0
     async with httpx.AsyncClient() as forge:
@@ -115,7 +115,7 @@ async def run_pushes(
             signature = hmac.new(created.webhook_secret.encode(), body, hashlib.sha256).hexdigest()
 
             hook = (
-                base_url(cluster.dev.api_url(cluster.dev.node_names[iteration % 3]))
+                address_to_base_url(cluster.dev.api_url(cluster.dev.node_names[iteration % 3]))
                 + "/v1/hooks/app"
             )
 

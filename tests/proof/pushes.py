@@ -18,7 +18,7 @@ from pathlib import Path
 
 from reconciler.api.client import Client
 from reconciler.api.types.rows import DeployRecord
-from reconciler.api.types.sources import SourceBody
+from reconciler.api.types.sources import AddSourceRequest
 from reconciler.dev.cluster import find_node_pids
 from reconciler.errors import MillError
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster, try_start_node
@@ -45,7 +45,7 @@ async def main(kills: int) -> int:
             _push(app, registry, 0)
             addresses = [cluster.dev.api_url(name) for name in cluster.dev.node_names]
             async with Client(addresses, cluster.bootstrap.token) as client:
-                await client.add_source(SourceBody(name="app", url=app.url, poll="1s"))
+                await client.add_source(AddSourceRequest(name="app", url=app.url, poll="1s"))
                 await eventually(lambda: _is_synced(client, app.head()))
                 pushing = asyncio.create_task(_keep_pushing(app, registry))
                 for number in range(1, kills + 1):
@@ -110,7 +110,7 @@ async def kill_and_restart_leader(cluster: EndToEndCluster, client: Client) -> s
         return bool(leader)
 
     await eventually(has_leader)
-    (process,) = find_node_pids(str(cluster.dev.data / leader / "node.json"))
+    (process,) = find_node_pids(str(cluster.dev.data_dir / leader / "node.json"))
     os.kill(process, signal.SIGKILL)
 
     async def has_new_leader() -> bool:

@@ -13,8 +13,8 @@ import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from reconciler.raft.config import RaftTimings
-from reconciler.raft.replica import Member, RaftReplica, RaftSettings
+from reconciler.raft.async_replica import RaftMember, RaftReplica, RaftSettings
+from reconciler.raft.settings_and_members import RaftTimings
 from tests.raft.certificates import ThrowawayCa
 from tests.raft.member import RecordingMachine
 from tests.support.ports import free_port
@@ -24,10 +24,10 @@ ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 60.0  # generous: the machine may be busy with something else
 
 
-def free_members(count: int) -> tuple[Member, ...]:
+def free_members(count: int) -> tuple[RaftMember, ...]:
     """Return `count` members, each with a free loopback port."""
     return tuple(
-        Member(f"node-{number}", "127.0.0.1", free_port()) for number in range(1, count + 1)
+        RaftMember(f"node-{number}", "127.0.0.1", free_port()) for number in range(1, count + 1)
     )
 
 
@@ -45,7 +45,7 @@ class ReplicaCluster:
         self._timing = timing or RaftTimings()
         self.ca = ThrowawayCa(directory)
         self.members = free_members(count)
-        self.bootstrap_members: tuple[Member, ...] = ()  # empty means all members
+        self.bootstrap_members: tuple[RaftMember, ...] = ()  # empty means all members
         self.replicas: dict[str, RaftReplica] = {}
         self.machines: dict[str, RecordingMachine] = {}
 

@@ -41,9 +41,9 @@ class FaultyFile:
             raise
         self._file.write_at(offset, data)
 
-    def reserve(self, offset: int, length: int) -> None:
+    def preallocate(self, offset: int, length: int) -> None:
         self._faults.record_or_fail("reserve")
-        self._file.reserve(offset, length)
+        self._file.preallocate(offset, length)
 
     def sync(self) -> None:
         self._faults.record_or_fail("sync")
@@ -81,8 +81,8 @@ class FaultyDisk:
         self._faults.record_or_fail("sync_directory")
         self._disk.sync_directory()
 
-    def path_of(self, name: str) -> str:
-        return self._disk.path_of(name)
+    def full_path_of(self, name: str) -> str:
+        return self._disk.full_path_of(name)
 
     def close(self) -> None:
         self._disk.close()

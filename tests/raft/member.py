@@ -15,11 +15,11 @@ from pathlib import Path
 import msgspec
 
 from reconciler.errors import MillError
-from reconciler.raft.replica import (
+from reconciler.raft.async_replica import (
     AddLearner,
-    Member,
     MembershipChange,
     PromoteLearner,
+    RaftMember,
     RaftReplica,
     RaftSettings,
     RemoveMember,
@@ -40,10 +40,10 @@ class RecordingMachine:
         self.items.append((index, command))
         return len(self.items)
 
-    def dump(self) -> bytes:
+    def serialize_snapshot(self) -> bytes:
         return msgspec.msgpack.encode(self.items)
 
-    def load(self, snapshot: bytes) -> None:
+    def load_snapshot(self, snapshot: bytes) -> None:
         self.items = msgspec.msgpack.decode(snapshot, type=list[tuple[int, bytes]])
 
     def reset(self) -> None:
@@ -61,7 +61,7 @@ def build_settings(
     for item in members_arg.split(","):
         member, _, address = item.partition("=")
         host, _, port = address.rpartition(":")
-        members.append(Member(member, host, int(port)))
+        members.append(RaftMember(member, host, int(port)))
     me = next(member for member in members if member.name == name)
     return RaftSettings(
         directory / name,
@@ -85,7 +85,7 @@ async def handle_request(
                 return {"error": type(error).__name__}
             return {"index": index, "result": result}
         case {"add": [name, host, int(port)]}:
-            return await try_change(replica, AddLearner(Member(name, host, port)))
+            return await try_change(replica, AddLearner(RaftMember(name, host, port)))
         case {"promote": name}:
             return await try_change(replica, PromoteLearner(name))
         case {"remove": name}:
@@ -104,7 +104,7 @@ async def handle_request(
                 "leader": replica.leader,
                 "term": replica.term,
                 "applied": replica.applied_index,
-                "closed": replica.closed_reason,
+                "closed": replica.disk_failure_reason,
                 "voters": sorted(item.name for item in replica.membership.voters),
                 "members": replica.membership.index,
             }

@@ -15,8 +15,8 @@ import pytest
 from reconciler.errors import Unprocessable
 from reconciler.raft import journal
 from reconciler.raft import snapshot as archive
-from reconciler.raft.replica import RaftReplica
-from reconciler.raft.snapshot import IndexNotRetainedError, LogArchive, ReplayInput
+from reconciler.raft.async_replica import RaftReplica
+from reconciler.raft.snapshot import IndexNotRetainedError, LogArchive, SnapshotAndEntriesToReplay
 from tests.raft.cluster import ReplicaCluster, running_cluster
 from tests.support.wait import wait_until
 
@@ -31,7 +31,7 @@ def archived_files(directory: Path, kind: str) -> list[Path]:
     return sorted(paths, key=lambda path: int(path.name.split("-")[1]))
 
 
-def replay_items(past: ReplayInput) -> list[tuple[int, bytes]]:
+def replay_items(past: SnapshotAndEntriesToReplay) -> list[tuple[int, bytes]]:
     """Return the test machine's items after replaying `past`."""
     items = msgspec.msgpack.decode(past.base, type=list[tuple[int, bytes]]) if past.base else []
     return items + past.commands
@@ -79,7 +79,7 @@ async def test_history_at_any_index_matches_commands_up_to_it(tmp_path: Path) ->
     async with running_cluster(tmp_path, 3, SMALL_SNAPSHOT_BYTES) as cluster:
         leader, _, items = await write_until_snapshots(cluster)
         for index in (*range(1, leader.applied_index, 7), leader.applied_index):
-            past = await leader.history(index)
+            past = await leader.read_replay_input_for_index(index)
             assert replay_items(past) == [item for item in items if item[0] <= index]
             assert sum(len(command) for _, command in past.commands) <= 2 * SMALL_SNAPSHOT_BYTES
 
@@ -95,7 +95,7 @@ async def test_history_survives_restart_and_leader_change(tmp_path: Path) -> Non
         items += await write_commands_in_step(cluster, 300)
         for replica in cluster.replicas.values():
             for index in (1, 2, items[40][0], items[700][0], items[1200][0]):
-                past = await replica.history(index)
+                past = await replica.read_replay_input_for_index(index)
                 assert replay_items(past) == [item for item in items if item[0] <= index]
         for name in cluster.replicas:
             # Each archived journal starts at an archived snapshot, even the first after a restart.
@@ -117,7 +117,7 @@ async def test_history_is_readable_during_compaction(tmp_path: Path) -> None:
         number = 0
         while not writing.done():
             index = items[number * 37 % before][0]
-            past = await leader.history(index)
+            past = await leader.read_replay_input_for_index(index)
             assert replay_items(past) == [item for item in items if item[0] <= index]
             number += 1
         await writing
@@ -136,7 +136,7 @@ async def test_history_is_correct_after_crash_during_compaction(tmp_path: Path) 
         items += await write_commands(leader, 600)
         assert len(archived_files(tmp_path / "node-1", "journal")) > 3
         for index, _ in items[::11]:
-            past = await leader.history(index)
+            past = await leader.read_replay_input_for_index(index)
             assert replay_items(past) == [item for item in items if item[0] <= index]
     finally:
         await cluster.stop()
@@ -147,7 +147,7 @@ async def test_history_of_unapplied_index_is_rejected(tmp_path: Path) -> None:
         leader = await cluster.wait_for_leader()
         await leader.propose(b"x")
         with pytest.raises(Unprocessable, match="is not available"):
-            await leader.history(leader.applied_index + 1)
+            await leader.read_replay_input_for_index(leader.applied_index + 1)
 
 
 async def test_history_falls_back_to_older_snapshot_if_one_is_corrupt(tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ async def test_history_falls_back_to_older_snapshot_if_one_is_corrupt(tmp_path: 
         second = archived_files(directory, "snapshot")[1]
         index = int(second.name.partition("-")[2]) + 3
         second.write_bytes(second.read_bytes()[:-1] + b"~")
-        past = await leader.history(index)
+        past = await leader.read_replay_input_for_index(index)
         assert past.base_index == int(
             archived_files(directory, "snapshot")[0].name.partition("-")[2]
         )
@@ -170,7 +170,7 @@ async def test_archived_snapshot_with_wrong_index_is_ignored(tmp_path: Path) -> 
         index = int(second.name.partition("-")[2]) + 3
         second.unlink()
         second.write_bytes(third.read_bytes())
-        past = await leader.history(index)
+        past = await leader.read_replay_input_for_index(index)
         assert replay_items(past) == [item for item in items if item[0] <= index]
 
 
@@ -184,17 +184,19 @@ async def test_corrupt_or_missing_history_reports_next_available_index(tmp_path:
         content[200] ^= 0x10
         damaged.write_bytes(content)
         with pytest.raises(IndexNotRetainedError) as caught:
-            await leader.history(start_index - 1)
+            await leader.read_replay_input_for_index(start_index - 1)
         assert caught.value.oldest == start_index
-        assert replay_items(await leader.history(start_index)) == [
+        assert replay_items(await leader.read_replay_input_for_index(start_index)) == [
             i for i in items if i[0] <= start_index
         ]
         first.unlink()
         with pytest.raises(IndexNotRetainedError) as caught:
-            await leader.history(start_index)
+            await leader.read_replay_input_for_index(start_index)
         oldest = caught.value.oldest
         assert oldest == int(second.name.partition("-")[2])
-        assert replay_items(await leader.history(oldest)) == [i for i in items if i[0] <= oldest]
+        assert replay_items(await leader.read_replay_input_for_index(oldest)) == [
+            i for i in items if i[0] <= oldest
+        ]
 
 
 async def test_log_continues_if_archive_cannot_be_created(tmp_path: Path) -> None:
@@ -204,10 +206,12 @@ async def test_log_continues_if_archive_cannot_be_created(tmp_path: Path) -> Non
         (tmp_path / "node-1" / archive.ARCHIVE_DIR).write_bytes(b"in the way")
         items = await write_commands(leader, 600)
         with pytest.raises(IndexNotRetainedError) as caught:
-            await leader.history(2)
+            await leader.read_replay_input_for_index(2)
         oldest = caught.value.oldest
         assert oldest <= leader.applied_index
-        assert replay_items(await leader.history(oldest)) == [i for i in items if i[0] <= oldest]
+        assert replay_items(await leader.read_replay_input_for_index(oldest)) == [
+            i for i in items if i[0] <= oldest
+        ]
         assert not leader.fatal.done()
 
 
@@ -221,10 +225,12 @@ async def test_follower_restored_from_snapshot_reports_oldest_index(tmp_path: Pa
         await cluster.wait_for_agreement()
         replica = cluster.replicas[follower]
         with pytest.raises(IndexNotRetainedError) as caught:
-            await replica.history(items[100][0])
+            await replica.read_replay_input_for_index(items[100][0])
         oldest = caught.value.oldest
         assert items[100][0] < oldest <= replica.applied_index
-        assert replay_items(await replica.history(oldest)) == [i for i in items if i[0] <= oldest]
+        assert replay_items(await replica.read_replay_input_for_index(oldest)) == [
+            i for i in items if i[0] <= oldest
+        ]
 
 
 def populate_archive(directory: Path, count: int) -> None:

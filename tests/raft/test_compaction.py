@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from reconciler.raft import snapshot
+from reconciler.raft.async_replica import RaftReplica
 from reconciler.raft.consensus import CompactionPolicy
 from reconciler.raft.journal import Journal, RaftEntry
-from reconciler.raft.replica import RaftReplica
 from tests.raft.cluster import ReplicaCluster
 from tests.raft.member import RecordingMachine
 from tests.sim.disk import SimDisk

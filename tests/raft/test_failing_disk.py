@@ -12,7 +12,7 @@ import pytest
 
 from reconciler.errors import MillError
 from reconciler.raft import journal, snapshot
-from reconciler.raft.replica import (
+from reconciler.raft.async_replica import (
     LogClosedError,
     LogCorruptError,
     RaftReplica,
@@ -48,14 +48,16 @@ class ObservedReplica:
         self.acked: list[bytes] = []
         self.leadership_changes: list[bool] = []
         self.closed_reasons: list[str] = []
-        self.replica.on_leadership(lambda leading, _term: self.leadership_changes.append(leading))
-        self.replica.on_closed(self.closed_reasons.append)
+        self.replica.add_leadership_callback(
+            lambda leading, _term: self.leadership_changes.append(leading)
+        )
+        self.replica.add_log_closed_callback(self.closed_reasons.append)
 
     async def write_until_failure(self) -> None:
         """Propose the commands until one fails."""
         replica = self.replica
         await wait_until(
-            lambda: replica.is_leader or replica.closed_reason, "it leads, or is closed"
+            lambda: replica.is_leader or replica.disk_failure_reason, "it leads, or is closed"
         )
         for command in COMMANDS:
             try:
@@ -100,8 +102,8 @@ async def _fail_and_repair(settings: RaftSettings, number: int, code: int, label
     replica = observed.replica
     await replica.start()
     await observed.write_until_failure()
-    await wait_until(lambda: replica.closed_reason, f"closed: {label}")
-    assert replica.closed_reason == f"{os.strerror(code)} ({settings.directory})"
+    await wait_until(lambda: replica.disk_failure_reason, f"closed: {label}")
+    assert replica.disk_failure_reason == f"{os.strerror(code)} ({settings.directory})"
     assert not replica.is_leader
     assert observed.leadership_changes in ([], [True, False])
     for call in (replica.propose(b"refused"), replica.read_index()):
@@ -109,9 +111,11 @@ async def _fail_and_repair(settings: RaftSettings, number: int, code: int, label
             await call
     failed = len(faults.operations)
     await wait_until(lambda: len(faults.operations) > failed + 1, "it tries again")
-    assert replica.closed_reason
+    assert replica.disk_failure_reason
     faults.repair()
-    await wait_until(lambda: replica.is_leader and not replica.closed_reason, f"back: {label}")
+    await wait_until(
+        lambda: replica.is_leader and not replica.disk_failure_reason, f"back: {label}"
+    )
     assert observed.closed_reasons == [f"{os.strerror(code)} ({settings.directory})", ""]
     await replica.propose(b"after")
     _check_commands(observed.machine.commands, observed.acked, label)
@@ -159,11 +163,11 @@ async def test_cluster_continues_while_one_nodes_disk_fails(tmp_path: Path) -> N
             faults[name].fail_from(0, errno.EIO)
             with pytest.raises(MillError):
                 await leader.propose(b"failing %d" % number)
-            await wait_until(lambda leader=leader: leader.closed_reason, "closed")
+            await wait_until(lambda leader=leader: leader.disk_failure_reason, "closed")
             await (await cluster.wait_for_leader()).propose(b"without %d" % number)
             acked += [b"before %d" % number, b"without %d" % number]
             faults[name].repair()
-            await wait_until(lambda leader=leader: not leader.closed_reason, "open again")
+            await wait_until(lambda leader=leader: not leader.disk_failure_reason, "open again")
         await (await cluster.wait_for_leader()).propose(b"last")
         commands = await cluster.wait_for_agreement()
         assert [item for item in commands if not item.startswith(b"failing")] == [*acked, b"last"]
@@ -180,7 +184,7 @@ async def test_closed_log_stops_immediately(tmp_path: Path) -> None:
         settings, RecordingMachine(), lambda directory: FaultyDisk(directory, faults)
     )
     await replica.start()
-    assert replica.closed_reason
+    assert replica.disk_failure_reason
     await replica.stop()
     await _check_restarts_empty(settings)
 
@@ -206,13 +210,13 @@ async def test_corruption_found_on_reopen_keeps_log_closed_and_is_reported(
     faults.fail_from(0, errno.EIO)
     with pytest.raises(MillError):
         await replica.propose(b"failing")
-    await wait_until(lambda: replica.closed_reason, "closed")
+    await wait_until(lambda: replica.disk_failure_reason, "closed")
     file = settings.directory / name
     content = file.read_bytes()
     file.write_bytes(content[:40] + bytes([content[40] ^ 1]) + content[41:])
     faults.repair()
-    await wait_until(lambda: str(file) in replica.closed_reason, "the damaged file is named")
-    assert "byte" in replica.closed_reason
+    await wait_until(lambda: str(file) in replica.disk_failure_reason, "the damaged file is named")
+    assert "byte" in replica.disk_failure_reason
     with pytest.raises(LogClosedError, match="byte"):
         await replica.propose(b"refused")
     assert not replica.fatal.done()

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reconciler.compat import DECODE_ERRORS
 from reconciler.raft import journal, messages
-from reconciler.raft.config import Member, Membership
 from reconciler.raft.errors import LogCorruptError
 from reconciler.raft.journal import Journal, RaftEntry
+from reconciler.raft.settings_and_members import Membership, RaftMember
+from reconciler.versioned_structs import DECODE_ERRORS
 from tests.raft.test_journal import journal_bytes, make_entry, write_batches
 from tests.support.fuzz import fuzz_settings, mutated
 
@@ -82,7 +82,7 @@ MESSAGES: list[messages.RaftMessage] = [
     messages.PreVoteReply(4, False, 3),
     messages.HigherTermNotice(5),
     messages.TermRequest(0, 1),
-    messages.TermResponse(5, 1, Membership((Member("node-1", "10.0.0.1", 4401),))),
+    messages.TermResponse(5, 1, Membership((RaftMember("node-1", "10.0.0.1", 4401),))),
 ]
 
 
@@ -99,4 +99,4 @@ def test_valid_messages_and_journal_round_trip() -> None:
         messages.decode_raft_message(messages.encode_raft_message(message)) for message in MESSAGES
     ] == MESSAGES
     disk, _ = write_batches(4)
-    assert Journal(disk).slice_by_position(slice(None)) == ENTRIES[1]
+    assert Journal(disk).slice_entries_by_position(slice(None)) == ENTRIES[1]

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from reconciler.raft import messages
-from reconciler.raft.config import AddLearner, RaftTimings
 from reconciler.raft.consensus import RaftNode
 from reconciler.raft.pysyncobj_adapter import RaftPeer
+from reconciler.raft.settings_and_members import AddLearner, RaftTimings
 from reconciler.raft.transport import PING
 from tests.raft.cluster import ReplicaCluster
 from tests.support.wait import wait_until

@@ -58,7 +58,9 @@ def test_synced_entries_survive_power_cut() -> None:
     disk, _ = write_batches(4)
     disk.crash(random.Random(1))
     journal = Journal(disk)
-    assert journal.slice_by_position(slice(None)) == [make_entry(index) for index in range(1, 13)]
+    assert journal.slice_entries_by_position(slice(None)) == [
+        make_entry(index) for index in range(1, 13)
+    ]
 
 
 def test_term_and_vote_are_durable_when_store_vote_returns() -> None:
@@ -66,7 +68,7 @@ def test_term_and_vote_are_durable_when_store_vote_returns() -> None:
     Journal(disk).store_term_and_vote(7, "node-2")
     disk.crash(random.Random(1))
     journal = Journal(disk)
-    assert (journal.term, journal.vote) == (7, "node-2")
+    assert (journal.term, journal.voted_for) == (7, "node-2")
 
 
 def test_journal_torn_at_any_length_recovers_a_clean_prefix() -> None:
@@ -74,7 +76,7 @@ def test_journal_torn_at_any_length_recovers_a_clean_prefix() -> None:
     data = journal_bytes(disk)
     for length in range(ends[0], ends[-1] + 1):
         journal = Journal(disk_with_journal(data[:length] + bytes(64)))
-        entries = journal.slice_by_position(slice(None))
+        entries = journal.slice_entries_by_position(slice(None))
         assert entries == [make_entry(index + 1) for index in range(len(entries))]
         synced = sum(end <= length for end in ends[1:])
         assert len(entries) >= 3 * synced, "a whole batch before the tear is kept"
@@ -132,7 +134,7 @@ def test_torn_last_batch_loses_no_synced_entry(rng: random.Random, unsynced: int
         journal.sync()
     disk.broken = False
     disk.crash(rng)
-    entries = Journal(disk).slice_by_position(slice(None))
+    entries = Journal(disk).slice_entries_by_position(slice(None))
     assert entries[:9] == [make_entry(index) for index in range(1, 10)]
     assert [item.index for item in entries] == list(range(1, len(entries) + 1))
 
@@ -190,7 +192,9 @@ class JournalView:
 
 
 def view_of(journal: Journal) -> JournalView:
-    return JournalView(tuple(journal.slice_by_position(slice(None))), journal.term, journal.vote)
+    return JournalView(
+        tuple(journal.slice_entries_by_position(slice(None))), journal.term, journal.voted_for
+    )
 
 
 OPERATIONS = st.lists(

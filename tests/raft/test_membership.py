@@ -9,24 +9,24 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError
-from reconciler.raft import rejoin
-from reconciler.raft.config import RaftTimings
-from reconciler.raft.replica import (
+from reconciler.raft import disk_and_quorum_recovery
+from reconciler.raft.async_replica import (
     AddLearner,
     DemoteVoter,
     LeadershipTransferError,
     LearnerNotCaughtUpError,
     LogFailedError,
-    Member,
     Membership,
     MembershipChangeInProgressError,
     NoQuorumError,
     NotLeaderError,
     OutcomeUnknownError,
     PromoteLearner,
+    RaftMember,
     RaftReplica,
     RemoveMember,
 )
+from reconciler.raft.settings_and_members import RaftTimings
 from tests.raft.cluster import TIMEOUT_S, ReplicaCluster, free_members, running_cluster
 from tests.support.wait import wait_until
 
@@ -108,7 +108,7 @@ async def is_committed(cluster: ReplicaCluster, command: bytes) -> bool:
                 return command in cluster.machines[leader._settings.me.name].commands
 
 
-def member_names(members: tuple[Member, ...]) -> set[str]:
+def member_names(members: tuple[RaftMember, ...]) -> set[str]:
     return {item.name for item in members}
 
 
@@ -170,15 +170,15 @@ async def test_learner_replicates_and_its_absence_does_not_block_writes(tmp_path
         await wait_until(lambda: cluster.machines["node-2"].commands == [b"one"], "it follows")
         assert learner.leader == "node-1"
         assert not learner.membership.is_voter("node-2")
-        progress = (await cluster.wait_for_leader()).progress()["node-2"]
+        progress = (await cluster.wait_for_leader()).follower_progress()["node-2"]
         assert progress.connected
         assert progress.match_index > 0
-        assert learner.progress() == {}
+        assert learner.follower_progress() == {}
         with pytest.raises(NotLeaderError):
             await learner.propose(b"x")
         await cluster.stop("node-2")
         await write_once(cluster, b"two")
-        assert (await cluster.wait_for_leader()).progress()["node-2"].match_index > 0
+        assert (await cluster.wait_for_leader()).follower_progress()["node-2"].match_index > 0
         await cluster.start("node-2")
         assert await cluster.wait_for_agreement() == [b"one", b"two"]
     finally:
@@ -211,7 +211,8 @@ async def test_second_change_is_rejected_until_first_commits(tmp_path: Path) -> 
         await cluster.start("node-1", "node-2", "node-3")
         leader = await cluster.wait_for_leader()
         await wait_until(
-            lambda: all(item.connected for item in leader.progress().values()), "all connected"
+            lambda: all(item.connected for item in leader.follower_progress().values()),
+            "all connected",
         )
         first = asyncio.create_task(leader.change_membership(AddLearner(cluster.members[3])))
         second = asyncio.create_task(leader.change_membership(AddLearner(cluster.members[4])))
@@ -250,7 +251,7 @@ async def test_removal_is_rejected_if_it_loses_quorum_or_last_voter(tmp_path: Pa
         )
         await cluster.stop(stopped)
         await wait_until(
-            lambda: leader.progress()[stopped].last_response_age_s > 1.5, "it is missed"
+            lambda: leader.follower_progress()[stopped].last_response_age_s > 1.5, "it is missed"
         )
         with pytest.raises(MembershipChangeInProgressError, match="are responding"):
             await leader.change_membership(RemoveMember(follower))
@@ -319,7 +320,7 @@ async def test_transfer_to_unreachable_voter_fails(tmp_path: Path) -> None:
         leader = await cluster.wait_for_leader()
         follower = next(n for n, item in cluster.replicas.items() if item is not leader)
         await cluster.stop(follower)
-        await wait_until(lambda: not leader.progress()[follower].connected, "it is gone")
+        await wait_until(lambda: not leader.follower_progress()[follower].connected, "it is gone")
         with pytest.raises(LeadershipTransferError, match=follower):
             await leader.transfer_leadership(follower)
         with pytest.raises(NotLeaderError):
@@ -332,7 +333,7 @@ async def test_membership_callback_reports_each_change(tmp_path: Path) -> None:
     try:
         seen: list[Membership] = []
         await cluster.start()
-        cluster.replicas["node-2"].on_membership(seen.append)
+        cluster.replicas["node-2"].add_membership_callback(seen.append)
         await change_with_retry(cluster, AddLearner(cluster.members[1]))
         await change_with_retry(cluster, PromoteLearner("node-2"))
         await wait_until(lambda: seen and seen[-1].is_voter("node-2"), "node-2 votes, it is told")
@@ -354,9 +355,12 @@ async def test_lost_quorum_is_recovered_from_one_log(tmp_path: Path) -> None:
             await write_once(cluster, b"%d" % number + bytes(100))
         commands = await cluster.wait_for_agreement()
         await cluster.stop()
-        position = rejoin.read_last_log_position(tmp_path / "node-1")
+        position = disk_and_quorum_recovery.read_last_log_position(tmp_path / "node-1")
         assert (
-            rejoin.force_single_member_cluster(tmp_path / "node-1", cluster.members[0]) == position
+            disk_and_quorum_recovery.force_single_member_cluster(
+                tmp_path / "node-1", cluster.members[0]
+            )
+            == position
         )
         await cluster.start("node-1")
         await write_once(cluster, b"alone")
@@ -365,7 +369,9 @@ async def test_lost_quorum_is_recovered_from_one_log(tmp_path: Path) -> None:
         assert replica.term > position.term
         assert cluster.machines["node-1"].commands == [*commands, b"alone"]
         with pytest.raises(LogFailedError, match="another process"):
-            rejoin.force_single_member_cluster(tmp_path / "node-1", cluster.members[0])
+            disk_and_quorum_recovery.force_single_member_cluster(
+                tmp_path / "node-1", cluster.members[0]
+            )
         # The other nodes join again with empty directories, under their old names.
         for name in ("node-2", "node-3"):
             (tmp_path / name).rename(tmp_path / f"{name}-lost")
@@ -380,10 +386,10 @@ async def test_lost_quorum_is_recovered_from_one_log(tmp_path: Path) -> None:
 def test_recovery_fails_for_empty_or_rejoining_directory(tmp_path: Path) -> None:
     me = free_members(1)[0]
     with pytest.raises(LogFailedError, match="Raft log not found"):
-        rejoin.force_single_member_cluster(tmp_path / "empty", me)
-    rejoin.prepare_rejoin(tmp_path / "aside")
+        disk_and_quorum_recovery.force_single_member_cluster(tmp_path / "empty", me)
+    disk_and_quorum_recovery.prepare_rejoin(tmp_path / "aside")
     with pytest.raises(LogFailedError, match="waiting to rejoin"):
-        rejoin.force_single_member_cluster(tmp_path / "aside", me)
+        disk_and_quorum_recovery.force_single_member_cluster(tmp_path / "aside", me)
 
 
 async def test_bootstrap_node_rejoins_using_stored_membership(tmp_path: Path) -> None:
@@ -397,10 +403,12 @@ async def test_bootstrap_node_rejoins_using_stored_membership(tmp_path: Path) ->
             lambda: _stored_member_count(tmp_path / "node-1") == 3, "it keeps the members"
         )
         await cluster.stop("node-1")
-        rejoin.prepare_rejoin(tmp_path / "node-1")
+        disk_and_quorum_recovery.prepare_rejoin(tmp_path / "node-1")
         await cluster.start("node-1")
         await wait_until(
-            lambda: not (tmp_path / "node-1" / rejoin.REJOIN_MARKER_FILE).exists(),
+            lambda: (
+                not (tmp_path / "node-1" / disk_and_quorum_recovery.REJOIN_MARKER_FILE).exists()
+            ),
             "it has rejoined",
         )
         await write_once(cluster, b"two")
@@ -411,7 +419,7 @@ async def test_bootstrap_node_rejoins_using_stored_membership(tmp_path: Path) ->
 
 
 def _stored_member_count(directory: Path) -> int:
-    file = directory / rejoin.MEMBERS_FILE
+    file = directory / disk_and_quorum_recovery.MEMBERS_FILE
     return file.read_bytes().count(b"node-") if file.exists() else 0
 
 
@@ -420,14 +428,14 @@ async def test_reloaded_certificate_is_used_for_new_connections(tmp_path: Path) 
         await write_once(cluster, b"one")
         replica: RaftReplica = cluster.replicas["node-1"]
         cluster.ca.issue("node-1")
-        replica.reload_identity()
+        replica.reload_tls_certificate()
         await cluster.stop("node-2")
         await cluster.start("node-2")
         await write_once(cluster, b"two")
         cert_file, _ = cluster.ca.issue("node-1")
         cert_file.write_bytes(b"rot")
         with pytest.raises(LogFailedError, match="certificate"):
-            replica.reload_identity()
+            replica.reload_tls_certificate()
         cluster.ca.issue("node-1")  # the previous certificate stays in use, so node-2 can reconnect
         await cluster.stop("node-2")
         await cluster.start("node-2")

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.raft import journal, rejoin, snapshot
+from reconciler.raft import disk_and_quorum_recovery, journal, snapshot
+from reconciler.raft.async_replica import LogCorruptError, LogFailedError, Membership, RaftReplica
 from reconciler.raft.disk import OsDisk
 from reconciler.raft.journal import Journal
-from reconciler.raft.replica import LogCorruptError, LogFailedError, Membership, RaftReplica
 from tests.raft.cluster import ReplicaCluster, free_members, running_cluster
 from tests.raft.member import RecordingMachine
 from tests.support.wait import wait_until
@@ -37,12 +37,13 @@ async def test_node_with_corrupt_log_rejoins_from_peers(
         with pytest.raises(LogCorruptError) as caught:
             await RaftReplica(cluster.settings(name), RecordingMachine()).start()
         assert "--rejoin" in caught.value.hint
-        moved = rejoin.prepare_rejoin(tmp_path / name)
+        moved = disk_and_quorum_recovery.prepare_rejoin(tmp_path / name)
         assert str(file) + ".damaged-1" in moved
         assert not (tmp_path / name / snapshot.SNAPSHOT_FILE).exists()
         await cluster.start(name)
         await wait_until(
-            lambda: not (tmp_path / name / rejoin.REJOIN_MARKER_FILE).exists(), "it has rejoined"
+            lambda: not (tmp_path / name / disk_and_quorum_recovery.REJOIN_MARKER_FILE).exists(),
+            "it has rejoined",
         )
         await _write_range(cluster, 30, 40)
         assert len(await cluster.wait_for_agreement()) == 40
@@ -58,7 +59,7 @@ async def test_rejoining_node_waits_for_term_of_every_other_member(tmp_path: Pat
         await _write_range(cluster, 0, 5)
         lost, stopped = (cluster.name_of(item) for item in cluster.followers())
         await cluster.stop(lost, stopped)
-        rejoin.prepare_rejoin(tmp_path / lost)
+        disk_and_quorum_recovery.prepare_rejoin(tmp_path / lost)
         await cluster.start(lost)
         leader = next(item for name, item in cluster.replicas.items() if name != lost)
         await wait_until(lambda: not leader.is_leader, "its leader finds no majority")
@@ -68,10 +69,11 @@ async def test_rejoining_node_waits_for_term_of_every_other_member(tmp_path: Pat
         with pytest.raises(TimeoutError):
             await _wait_for_election(cluster, 4 * timing.election_max_s)
         assert leader.term == term
-        assert (tmp_path / lost / rejoin.REJOIN_MARKER_FILE).exists()
+        assert (tmp_path / lost / disk_and_quorum_recovery.REJOIN_MARKER_FILE).exists()
         await cluster.start(stopped)
         await wait_until(
-            lambda: not (tmp_path / lost / rejoin.REJOIN_MARKER_FILE).exists(), "it has rejoined"
+            lambda: not (tmp_path / lost / disk_and_quorum_recovery.REJOIN_MARKER_FILE).exists(),
+            "it has rejoined",
         )
         await _write_range(cluster, 5, 8)
         assert len(await cluster.wait_for_agreement()) == 8
@@ -85,7 +87,7 @@ async def _wait_for_election(cluster: ReplicaCluster, timeout_s: float) -> None:
 async def test_only_member_cannot_rejoin(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, 1) as cluster:
         await _write_range(cluster, 0, 3)
-    rejoin.prepare_rejoin(tmp_path / "node-1")
+    disk_and_quorum_recovery.prepare_rejoin(tmp_path / "node-1")
     with pytest.raises(LogFailedError, match="no other node"):
         await RaftReplica(cluster.settings("node-1"), RecordingMachine()).start()
 
@@ -94,7 +96,7 @@ async def test_running_log_is_not_moved_aside(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, 1) as cluster:
         await _write_range(cluster, 0, 3)
         with pytest.raises(LogFailedError, match="another process"):
-            rejoin.prepare_rejoin(tmp_path / "node-1")
+            disk_and_quorum_recovery.prepare_rejoin(tmp_path / "node-1")
         await _write_range(cluster, 3, 5)
 
 
@@ -103,18 +105,22 @@ def test_second_rejoin_keeps_files_moved_aside_by_first(tmp_path: Path) -> None:
         disk = OsDisk(tmp_path)
         Journal(disk).close()
         disk.close()
-        rejoin.prepare_rejoin(tmp_path)
+        disk_and_quorum_recovery.prepare_rejoin(tmp_path)
     names = {item.name for item in tmp_path.iterdir()}
-    assert {"journal.damaged-1", "journal.damaged-2", rejoin.REJOIN_MARKER_FILE} < names
+    assert {
+        "journal.damaged-1",
+        "journal.damaged-2",
+        disk_and_quorum_recovery.REJOIN_MARKER_FILE,
+    } < names
     assert journal.JOURNAL_FILE not in names
 
 
 def test_corrupt_stored_membership_is_ignored(tmp_path: Path) -> None:
     disk = OsDisk(tmp_path)
-    assert rejoin.load_membership(disk) is None
+    assert disk_and_quorum_recovery.load_membership(disk) is None
     membership = Membership(free_members(2), index=7)
-    rejoin.store_membership(disk, membership)
-    assert rejoin.load_membership(disk) == membership
-    (tmp_path / rejoin.MEMBERS_FILE).write_bytes(b"\x93rot")
-    assert rejoin.load_membership(disk) is None
+    disk_and_quorum_recovery.store_membership(disk, membership)
+    assert disk_and_quorum_recovery.load_membership(disk) == membership
+    (tmp_path / disk_and_quorum_recovery.MEMBERS_FILE).write_bytes(b"\x93rot")
+    assert disk_and_quorum_recovery.load_membership(disk) is None
     disk.close()

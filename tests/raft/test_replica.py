@@ -8,9 +8,7 @@ from pathlib import Path
 import pytest
 
 from reconciler.raft import journal, snapshot
-from reconciler.raft.config import RaftTimings
-from reconciler.raft.messages import MAX_COMMAND_BYTES
-from reconciler.raft.replica import (
+from reconciler.raft.async_replica import (
     MAX_PENDING_PROPOSALS,
     CommandTooLargeError,
     LogBusyError,
@@ -21,6 +19,8 @@ from reconciler.raft.replica import (
     OutcomeUnknownError,
     RaftReplica,
 )
+from reconciler.raft.messages import MAX_COMMAND_BYTES
+from reconciler.raft.settings_and_members import RaftTimings
 from tests.raft.cluster import ReplicaCluster, running_cluster
 from tests.raft.member import RecordingMachine
 from tests.support.wait import wait_until
@@ -96,7 +96,7 @@ async def test_on_applied_is_called_in_the_loop_on_every_node(tmp_path: Path) ->
                 assert asyncio.get_running_loop() is loop
                 seen[name].append(index)
 
-            replica.on_applied(record)
+            replica.add_applied_callback(record)
         index, _ = await (await cluster.wait_for_leader()).propose(b"x")
         await wait_until(
             lambda: all(index in item or max(item, default=0) >= index for item in seen.values()),
@@ -113,7 +113,7 @@ async def test_graceful_stop_transfers_leadership(tmp_path: Path) -> None:
         term = leader.term
         name = cluster.name_of(leader)
         changes: list[tuple[bool, int]] = []
-        leader.on_leadership(lambda leading, term: changes.append((leading, term)))
+        leader.add_leadership_callback(lambda leading, term: changes.append((leading, term)))
         await cluster.stop(name)
         assert [leading for leading, _ in changes] == [False]
         successor = await cluster.wait_for_leader()
@@ -183,7 +183,7 @@ async def test_empty_follower_catches_up_by_snapshot_while_cluster_serves(tmp_pa
         await cluster.start(absent)
         follower = cluster.replicas[absent]
         applied_indexes: list[int] = []
-        follower.on_applied(applied_indexes.append)
+        follower.add_applied_callback(applied_indexes.append)
         index, _ = await leader.propose(b"served")
         await follower.wait_applied(index, 30.0)
         assert (tmp_path / absent / snapshot.SNAPSHOT_FILE).exists()
@@ -296,6 +296,6 @@ async def test_cancellation_coinciding_with_result_is_not_lost(tmp_path: Path) -
         leader = await cluster.wait_for_leader()
         task = asyncio.create_task(leader.propose(b"x"))
         # Cancel in the same call that delivers the result, as happens when leadership is lost.
-        leader.on_applied(lambda _index: task.cancel())
+        leader.add_applied_callback(lambda _index: task.cancel())
         with pytest.raises(asyncio.CancelledError):
             await task

@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reconciler.raft import snapshot
-from reconciler.raft.config import Membership
 from reconciler.raft.errors import LogCorruptError, LogFailedError
+from reconciler.raft.settings_and_members import Membership
 from reconciler.raft.snapshot import SNAPSHOT_FILE, RaftSnapshot, SnapshotStore
 from tests.raft.cluster import running_cluster
 from tests.sim.disk import SimDisk

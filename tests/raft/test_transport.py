@@ -18,11 +18,11 @@ import pytest
 
 from reconciler.raft import messages
 from reconciler.raft import transport as transport_module
-from reconciler.raft.config import Membership, RaftTimings
-from reconciler.raft.poller import EpollPoller
-from reconciler.raft.replica import RaftReplica
+from reconciler.raft.async_replica import RaftReplica
+from reconciler.raft.settings_and_members import Membership, RaftTimings
+from reconciler.raft.socket_poller import EpollPoller
 from reconciler.raft.transport import TlsTransport
-from reconciler.util.aio import completes_within
+from reconciler.util.asyncio_helpers import completes_within
 from tests.pki.flood import tls_client_hello
 from tests.raft.certificates import ThrowawayCa
 from tests.raft.cluster import TIMEOUT_S, ReplicaCluster, running_cluster

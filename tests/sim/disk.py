@@ -31,7 +31,7 @@ class SimFile:
         _write_into(self.current, offset, data)
         self._writes.append((offset, bytes(data)))
 
-    def reserve(self, offset: int, length: int) -> None:
+    def preallocate(self, offset: int, length: int) -> None:
         self._disk.check_space()
         # Kept small: the real figure would only make each simulated crash copy megabytes.
         length = min(length, 4096)
@@ -173,7 +173,7 @@ class SimDisk:
                 del self._durable_names[name]
             self._changes.clear()
 
-    def path_of(self, name: str) -> str:
+    def full_path_of(self, name: str) -> str:
         return f"{self._name}/{name}"
 
     def crash(self, rng: random.Random) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-from reconciler.raft import config as configuration
-from reconciler.raft.config import Membership
+from reconciler.raft import settings_and_members as configuration
 from reconciler.raft.journal import CONFIGURATION, Journal, RaftEntry
 from reconciler.raft.messages import PreVote, RaftMessage, RequestVote, VoteGranted
+from reconciler.raft.settings_and_members import Membership
 
 
 class InvariantViolationError(AssertionError):
@@ -164,7 +164,7 @@ class RaftInvariants:
             if base.index > max(previous, self._members[-1].index if self._members else 0):
                 self._members.append(base)
         for at in range(max(previous + 1, journal.first_index + 1), index + 1):
-            entry = journal.entry(at)
+            entry = journal.get_entry(at)
             if entry is None:
                 break  # the commit index arrived before the entry
             if self._committed.setdefault(at, entry) != entry:
@@ -173,7 +173,7 @@ class RaftInvariants:
                 )
             if at > self.highest_committed and entry.command[:1] == CONFIGURATION:
                 self._members.append(configuration.decode_membership(entry.command[1:]))
-        entry = journal.entry(index)
+        entry = journal.get_entry(index)
         if index > self.highest_committed and entry is not None:
             if node.leads:
                 # A change may have begun in this very step, after the commit.
@@ -265,6 +265,6 @@ def _check_matching(node: ObservedNode, other: ObservedNode) -> None:
 
 
 def _slice(journal: Journal, low: int, high: int) -> list[RaftEntry]:
-    return journal.slice_by_position(
+    return journal.slice_entries_by_position(
         slice(low - journal.first_index, max(0, high - journal.first_index + 1))
     )

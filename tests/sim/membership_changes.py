@@ -6,7 +6,13 @@ survive are avoided: no member's disk is wiped, and no majority is decommissione
 
 from __future__ import annotations
 
-from reconciler.raft.config import AddLearner, DemoteVoter, Membership, PromoteLearner, RemoveMember
+from reconciler.raft.settings_and_members import (
+    AddLearner,
+    DemoteVoter,
+    Membership,
+    PromoteLearner,
+    RemoveMember,
+)
 from tests.sim.world import SimNode, SimRaftCluster, member
 
 MAX_MACHINES = 8

@@ -11,10 +11,10 @@ import logging
 import sys
 from collections.abc import Callable, Iterator
 
-from reconciler.raft import config as configuration
+from reconciler.raft import settings_and_members as configuration
 from reconciler.raft import snapshot
-from reconciler.raft.config import MembershipChange
 from reconciler.raft.consensus import RaftNode
+from reconciler.raft.disk_and_quorum_recovery import REJOIN_MARKER_FILE, RejoinProtocol
 from reconciler.raft.errors import NotLeaderError
 from reconciler.raft.journal import JOURNAL_FILE, Journal, RaftEntry
 from reconciler.raft.membership import ChangeCallback, MembershipManager
@@ -27,8 +27,8 @@ from reconciler.raft.messages import (
     SnapshotChunk,
 )
 from reconciler.raft.pysyncobj_adapter import RaftPeer, SyncObjJournal
-from reconciler.raft.rejoin import REJOIN_MARKER_FILE, RejoinProtocol
 from reconciler.raft.replication import LogReplication, ReadIndexTracker
+from reconciler.raft.settings_and_members import MembershipChange
 from reconciler.raft.snapshot import SnapshotStore
 from tests.sim import run as simulation
 from tests.sim.disk import SimDisk, SimFile
@@ -87,7 +87,7 @@ def apply_twice(replace: PatchFunction) -> None:
 
 def take_old_ack(replace: PatchFunction) -> None:
     """Accept an acknowledgement regardless of its term and request number."""
-    on_ack = LogReplication.on_ack
+    on_ack = LogReplication.on_follower_ack
 
     def any_term(replication: LogReplication, peer: RaftPeer, ack: AppendResponse) -> None:
         raft = replication._raft
@@ -96,7 +96,7 @@ def take_old_ack(replace: PatchFunction) -> None:
         now = AppendResponse(raft.term, number, next_index, ack.success, ack.reset)
         on_ack(replication, peer, now)
 
-    replace(LogReplication, "on_ack", any_term)
+    replace(LogReplication, "on_follower_ack", any_term)
 
 
 def truncate_without_conflict(replace: PatchFunction) -> None:
@@ -119,7 +119,7 @@ def install_older_snapshot(replace: PatchFunction) -> None:
 
 def commit_on_chunk(replace: PatchFunction) -> None:
     """Make a snapshot chunk commit whatever is in the follower's log."""
-    on_chunk = LogReplication.on_chunk
+    on_chunk = LogReplication.on_snapshot_chunk
 
     def commit(replication: LogReplication, peer: RaftPeer, chunk: SnapshotChunk) -> None:
         on_chunk(replication, peer, chunk)
@@ -127,12 +127,12 @@ def commit_on_chunk(replace: PatchFunction) -> None:
         if chunk.term == raft.term:
             raft.advance_commit_index(min(raft.journal.last_entry.index, chunk.index))
 
-    replace(LogReplication, "on_chunk", commit)
+    replace(LogReplication, "on_snapshot_chunk", commit)
 
 
 def commit_unverified(replace: PatchFunction) -> None:
     """Make a heartbeat commit to the end of the follower's log, matched or not."""
-    on_append = LogReplication.on_append
+    on_append = LogReplication.on_append_entries
 
     def commit(replication: LogReplication, peer: RaftPeer, message: AppendEntries) -> None:
         on_append(replication, peer, message)
@@ -140,7 +140,7 @@ def commit_unverified(replace: PatchFunction) -> None:
         if message.term == raft.term:
             raft.advance_commit_index(min(message.commit, raft.journal.last_entry.index))
 
-    replace(LogReplication, "on_append", commit)
+    replace(LogReplication, "on_append_entries", commit)
 
 
 def vote_for_the_short(replace: PatchFunction) -> None:
@@ -218,7 +218,7 @@ def keep_the_machine(replace: PatchFunction) -> None:
 
 def vote_with_an_empty_log(replace: PatchFunction) -> None:
     """Let a node that lost its disk vote immediately under its old name."""
-    replace(RejoinProtocol, "filter_message", lambda rejoin, peer, message: True)
+    replace(RejoinProtocol, "may_process_message", lambda rejoin, peer, message: True)
     replace(RejoinProtocol, "tick", _finish_rejoin)
 
 
@@ -242,11 +242,11 @@ def change_again_at_once(replace: PatchFunction) -> None:
     """Start a membership change before the previous one is committed."""
 
     def start(members: MembershipManager, change: MembershipChange, done: ChangeCallback) -> None:
-        raft, present = members._raft, members.latest
+        raft, present = members._raft, members.current_membership
         changed = configuration.apply_membership_change(present, change)
         if not raft.is_raft_leader or changed is present or not changed.is_voter(members.me):
             raise NotLeaderError(None)
-        entry = configuration.make_config_entry(
+        entry = configuration.make_membership_log_entry(
             changed, raft.journal.last_entry.index + 1, raft.term
         )
         raft.append_as_leader(entry, done)

@@ -14,9 +14,9 @@ import time
 import traceback
 from dataclasses import dataclass
 
-from reconciler.raft import pysyncobj_adapter, rejoin
-from reconciler.raft.config import Membership
-from reconciler.raft.rejoin import is_rejoining
+from reconciler.raft import disk_and_quorum_recovery, pysyncobj_adapter
+from reconciler.raft.disk_and_quorum_recovery import is_rejoining
+from reconciler.raft.settings_and_members import Membership
 from tests.sim import scenarios
 from tests.sim.disk import SimDisk
 from tests.sim.invariants import InvariantViolationError
@@ -120,7 +120,7 @@ def _can_lose_disk(cluster: SimRaftCluster, node: SimNode) -> bool:
     memberships = [cluster.invariants.previous_membership.get(name) for name in cluster.nodes]
     if not all(each is not None and len(each.voters) > 2 for each in memberships):
         return False
-    stored = rejoin.load_membership(node.disk) or Membership(node.founding)
+    stored = disk_and_quorum_recovery.load_membership(node.disk) or Membership(node.founding)
     current = cluster.invariants.members or Membership(node.founding)
     return any(current.get(each.name) for each in stored.all_members if each.name != node.name)
 
@@ -209,7 +209,8 @@ def _settle(cluster: SimRaftCluster, seed: int, steps: int) -> RaftSeedReport:
             )
         cluster.step()
         leader = next(
-            (node for node in cluster.live if node.raft and node.raft.is_ready_leader), None
+            (node for node in cluster.live if node.raft and node.raft.is_leader_with_applied_log),
+            None,
         )
         if leader is not None and not proposed:
             before = len(cluster.invariants.acked)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from typing import Protocol
 
-from reconciler.raft.config import RaftTimings
+from reconciler.raft.settings_and_members import RaftTimings
 from tests.sim.world import SimNode, SimRaftCluster
 
 

@@ -12,8 +12,8 @@ import pytest
 
 from reconciler.errors import MillError
 from reconciler.raft import pysyncobj_adapter
-from reconciler.raft.config import RaftTimings
 from reconciler.raft.errors import NotLeaderError
+from reconciler.raft.settings_and_members import RaftTimings
 from tests.sim.world import SimNode, SimRaftCluster
 
 MAX_STEPS = 1_000  # 10 ms each
@@ -40,7 +40,7 @@ def _wait_for_leader(cluster: SimRaftCluster) -> SimNode:
     for _ in range(MAX_STEPS):
         cluster.step()
         for node in cluster.live:
-            if not node.paused and node.raft is not None and node.raft.is_ready_leader:
+            if not node.paused and node.raft is not None and node.raft.is_leader_with_applied_log:
                 return node
     raise AssertionError("nobody leads")
 
@@ -134,7 +134,7 @@ def test_proposal_at_deposed_leader_gets_definite_outcome(seed: int, arrived: bo
     [(index, error)] = outcomes
     if arrived:
         assert error is None
-        entry = leader.journal.entry(index)
+        entry = leader.journal.get_entry(index)
         assert entry is not None
         assert entry.command.endswith(b"mine")
     else:

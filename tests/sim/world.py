@@ -8,13 +8,22 @@ from collections.abc import Callable
 import msgspec
 
 from reconciler.errors import MillError
-from reconciler.raft import messages, pysyncobj_adapter, rejoin
-from reconciler.raft.config import Member, Membership, MembershipChange, RaftTimings
-from reconciler.raft.consensus import RaftComponents, RaftNode
+from reconciler.raft import disk_and_quorum_recovery, messages, pysyncobj_adapter
+from reconciler.raft.consensus import RaftNode, RaftNodeDependencies
+from reconciler.raft.disk_and_quorum_recovery import (
+    is_rejoining,
+    move_log_aside,
+    open_verified_journal,
+)
 from reconciler.raft.errors import DiskFailedError
 from reconciler.raft.journal import Journal, RaftEntry
 from reconciler.raft.pysyncobj_adapter import PeerTransport, RaftPeer
-from reconciler.raft.rejoin import is_rejoining, move_log_aside, open_verified_journal
+from reconciler.raft.settings_and_members import (
+    Membership,
+    MembershipChange,
+    RaftMember,
+    RaftTimings,
+)
 from reconciler.raft.snapshot import SnapshotStore
 from tests.sim.disk import SimDisk
 from tests.sim.invariants import InvariantViolationError, RaftInvariants
@@ -37,7 +46,7 @@ class SimTransport(PeerTransport):
         self._node = node
         self.peers: frozenset[str] = frozenset()
 
-    def set_members(self, members: dict[str, Member]) -> None:
+    def set_members(self, members: dict[str, RaftMember]) -> None:
         self.peers = frozenset(members)
 
     def transmit(self, peer: RaftPeer, message: messages.RaftMessage) -> bool:
@@ -57,7 +66,7 @@ class SimTransport(PeerTransport):
     def has_buffer_space(self, peer: RaftPeer) -> bool:
         return peer in self.raft.connected_peers
 
-    def skip_next_wait(self) -> None:
+    def skip_next_poll_wait(self) -> None:
         """Do nothing, because the next simulation step comes anyway."""
 
 
@@ -79,10 +88,10 @@ class SimStateMachine:
         self.items.append((index, command))
         return len(self.items)
 
-    def dump(self) -> bytes:
+    def serialize_snapshot(self) -> bytes:
         return msgspec.msgpack.encode(self.items)
 
-    def load(self, snapshot: bytes) -> None:
+    def load_snapshot(self, snapshot: bytes) -> None:
         self.items = msgspec.msgpack.decode(snapshot, type=list[tuple[int, bytes]])
         self._invariants.on_snapshot_loaded(self._name, self.items)
 
@@ -93,7 +102,7 @@ class SimStateMachine:
 class SimNode:
     """A simulated machine whose disk outlives its process."""
 
-    def __init__(self, world: SimRaftCluster, name: str, founding: tuple[Member, ...]) -> None:
+    def __init__(self, world: SimRaftCluster, name: str, founding: tuple[RaftMember, ...]) -> None:
         self.world, self.name, self.founding = world, name, founding
         self.disk = SimDisk(name, world.rng)
         self.epoch = 0  # identifies the incarnation; a connection outlives neither end
@@ -120,7 +129,7 @@ class SimNode:
     @property
     def membership(self) -> Membership:
         assert self.raft is not None
-        return self.raft.members.latest
+        return self.raft.members.current_membership
 
     def membership_at(self, index: int) -> Membership:
         assert self.raft is not None
@@ -156,7 +165,7 @@ class SimNode:
     def _open(self, journal: Journal) -> None:
         self.epoch = self.world.incarnations = self.world.incarnations + 1
         self.journals[-1:] = [journal]
-        parts = RaftComponents(
+        parts = RaftNodeDependencies(
             journal,
             SnapshotStore(self.disk),
             self.machine,
@@ -186,7 +195,7 @@ class SimNode:
 
     def on_leadership_change(self, leading: bool, term: int) -> None: ...
 
-    def flush(self) -> None: ...
+    def publish_updates_to_event_loop(self) -> None: ...
 
 
 class SimRaftCluster:
@@ -284,7 +293,7 @@ class SimRaftCluster:
             if error is None:
                 self.invariants.on_read(node.name, acked_before, index)
 
-        node.raft.reads.request(done)
+        node.raft.reads.queue_linearizable_read(done)
 
     def change(self, node: SimNode, change: MembershipChange) -> None:
         """Request a membership change, and count it if it succeeds."""
@@ -299,7 +308,7 @@ class SimRaftCluster:
         assert node.raft is not None
         node.raft.transfer_leadership(to, lambda error: None)
 
-    def join(self, name: str, known_voters: tuple[Member, ...]) -> SimNode:
+    def join(self, name: str, known_voters: tuple[RaftMember, ...]) -> SimNode:
         """Start an empty node that knows the given voters."""
         node = self.nodes[name] = SimNode(self, name, known_voters)
         previous = self.decommissioned_journals.pop(name, [])
@@ -328,12 +337,12 @@ class SimRaftCluster:
             each.raft.members._queued_changes.clear()
         self.crash(node)
         node.journals = [*node.journals[-1:], *node.journals[-1:]]
-        stored_members = rejoin.load_membership(node.disk)
+        stored_members = disk_and_quorum_recovery.load_membership(node.disk)
         node.disk = SimDisk(node.name, self.rng)
         if (
             stored_members is not None
         ):  # an operator supplies the members, or only the journal was damaged
-            rejoin.store_membership(node.disk, stored_members)
+            disk_and_quorum_recovery.store_membership(node.disk, stored_members)
         move_log_aside(node.disk)
         self.restart(node)
 
@@ -445,7 +454,10 @@ class SimRaftCluster:
             return
         self.network.record_delivery(message)
         raft = node.raft
-        was_leader, is_non_member = node.leads, raft.members.latest.get(source.name) is None
+        was_leader, is_non_member = (
+            node.leads,
+            raft.members.current_membership.get(source.name) is None,
+        )
         peer = RaftPeer(source.name)
         self._run_on_node(
             node, lambda: raft.transport.receive(peer, messages.decode_raft_message(message.data))
@@ -476,8 +488,8 @@ class SimRaftCluster:
             self._skew_s = 0.0
 
 
-def member(name: str) -> Member:
-    return Member(name, "10.0.0.1", 4401)
+def member(name: str) -> RaftMember:
+    return RaftMember(name, "10.0.0.1", 4401)
 
 
 def _peers_of(node: SimNode) -> frozenset[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from reconciler.errors import Unavailable
-from reconciler.ledger.ledger import Ledger, StateMachine
+from reconciler.ledger.replicated_state import Ledger, StateMachine
 from reconciler.util.clock import Clock, RealClock
 
 
@@ -40,7 +40,7 @@ class MemoryReplica:
         index = len(self.entries)
         result = self.machine.apply(index, command)
         for ledger in self.ledgers:
-            ledger.on_applied(index)
+            ledger.notify_state_changed(index)
         return index, result
 
     async def read_index(self, timeout_s: float = 5.0) -> int:

@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployFailure, DeployTrigger, ServiceChange, Slot
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger, ReplicaSlot, ServiceChange
 from reconciler.language.spec import encode_canonical_spec, spec_hash
 from tests.api.cluster import (
     TOKENS,
@@ -64,13 +64,13 @@ async def record_failed_deploy(cluster: ApiTestCluster, text: str) -> str:
         spec_hash=spec_hash(deploys.spec("web")),
         to_revision=2,
         strategy="surge",
-        slots=(Slot("node-1"),),
+        slots=(ReplicaSlot("node-1"),),
     )
     deploy = await deploys.propose_deploy(
         (change,), DeployTrigger(kind="manual", author=text, subject=text, token="t-admin")
     )
     await deploys.schedule(deploy)
-    await ledger.propose(
+    await ledger.propose_command(
         c.RollBackDeploy(
             deploy,
             DeployFailure(
@@ -79,8 +79,10 @@ async def record_failed_deploy(cluster: ApiTestCluster, text: str) -> str:
         )
     )
     for alloc in ledger.state.allocs_of_deploy(deploy):
-        await ledger.propose(c.SetAllocStatus(alloc=alloc.id, status="stopped", was=alloc.status))
-    await ledger.propose(c.EndRollback(deploy, "rolled_back"))
+        await ledger.propose_command(
+            c.SetAllocStatus(alloc=alloc.id, status="stopped", was=alloc.status)
+        )
+    await ledger.propose_command(c.EndRollback(deploy, "rolled_back"))
     return deploy
 
 
@@ -90,8 +92,10 @@ async def start_concurrent_deploy(cluster: ApiTestCluster, name: str) -> str:
     """
     node = cluster.nodes[0]
     spec = node.deploys.spec(name)
-    await node.ledger.propose(c.StoreSpec(spec_hash(spec), 0, 1, encode_canonical_spec(spec)))
-    index = await node.ledger.propose(
+    await node.ledger.propose_command(
+        c.StoreSpec(spec_hash(spec), 0, 1, encode_canonical_spec(spec))
+    )
+    index = await node.ledger.propose_command(
         c.StartDeploy(
             changes=(
                 ServiceChange(
@@ -101,7 +105,7 @@ async def start_concurrent_deploy(cluster: ApiTestCluster, name: str) -> str:
                     to_revision=1,
                     spec_hash=spec_hash(spec),
                     strategy="surge",
-                    slots=(Slot("node-1"),),
+                    slots=(ReplicaSlot("node-1"),),
                 ),
             ),
             origin=DeployTrigger(kind="manual", subject=f"New {name}"),

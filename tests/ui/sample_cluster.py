@@ -10,7 +10,6 @@ import hashlib
 from collections.abc import Sequence
 
 from reconciler.api.types.rows import LogRow
-from reconciler.compat import FORMAT
 from reconciler.executor.agent.metrics import (
     STEP_DURATION_S,
     STEPS_PER_DAY,
@@ -18,23 +17,24 @@ from reconciler.executor.agent.metrics import (
     TimeSeries,
 )
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import (
+from reconciler.fsm.secret_encryption import encrypt_secret_value
+from reconciler.fsm.state_records import (
     AcmeAccount,
     AcmeOrder,
     BackupSnapshot,
     BackupStore,
     DeployFailure,
     DeployTrigger,
-    SealedText,
+    EncryptedText,
+    ReplicaSlot,
     ServiceChange,
-    Slot,
     Source,
     TaskChange,
 )
-from reconciler.fsm.sealing import encrypt_secret_value
 from reconciler.language.read import read_manifest
 from reconciler.language.spec import ServiceSpec, TaskSpec, encode_canonical_spec, spec_hash
 from reconciler.pki.certificates import issue_tls_identity
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import CLUSTER_CA, CLUSTER_KEY, ApiTestCluster
 
 MANIFEST = """
@@ -68,7 +68,7 @@ task "report" {
   schedule = "0 7 * * *"; timezone = "Europe/Berlin"
 }
 """
-SEALED, DAY_MS = SealedText(b"n" * 12, b"sealed"), 86_400_000
+SEALED, DAY_MS = EncryptedText(b"n" * 12, b"sealed"), 86_400_000
 NODES_BY_SERVICE = {"site": (2, 3), "search": (1,), "thumbs": (3,), "shop": (1, 2, 3), "db": (2,)}
 """The numbers of the nodes that run each service."""
 
@@ -87,7 +87,7 @@ class SampleCluster:
 
     async def populate(self) -> None:
         """Create the nodes, sources and history, leaving everything healthy."""
-        propose, untrusted_suffix = self.ledger.propose, self.untrusted_suffix
+        propose, untrusted_suffix = self.ledger.propose_command, self.untrusted_suffix
         for number in (1, 2, 3):
             existing = self.ledger.state.nodes.get(f"node-{number}")
             await propose(
@@ -157,7 +157,7 @@ class SampleCluster:
         """Deploy a commit and return the deploy's id. Without `finish`, stop before anything is
         healthy.
         """
-        state, propose = self.ledger.state, self.ledger.propose
+        state, propose = self.ledger.state, self.ledger.propose_command
         text = MANIFEST.replace("SITE", site).replace("SEARCH", search)
         manifest = read_manifest({"a.mill": text.encode()}).require_valid()
         changes, tasks = [], []
@@ -181,7 +181,9 @@ class SampleCluster:
                         from_revision=existing.live if existing else 0,
                         sourced=spec_hash(spec),
                         to_revision=existing.last_revision + 1 if existing else 1,
-                        slots=tuple(Slot(f"node-{item}") for item in NODES_BY_SERVICE[spec.name]),
+                        slots=tuple(
+                            ReplicaSlot(f"node-{item}") for item in NODES_BY_SERVICE[spec.name]
+                        ),
                     )
                 )
             else:
@@ -230,7 +232,7 @@ class SampleCluster:
         """Make the deploy's allocations healthy, switch the traffic and stop the
         old allocations.
         """
-        propose = self.ledger.propose
+        propose = self.ledger.propose_command
         for alloc in list(self.ledger.state.allocs_of_deploy(deploy)):
             self.cluster.clock.advance(0.8)
             await propose(
@@ -245,7 +247,7 @@ class SampleCluster:
 
     async def fail_deploy(self, deploy: str, service: str) -> None:
         """Roll back the deploy because `service` never becomes healthy."""
-        propose, state = self.ledger.propose, self.ledger.state
+        propose, state = self.ledger.propose_command, self.ledger.state
         failed = next(item for item in state.allocs_of_deploy(deploy) if item.service == service)
         for alloc in list(state.allocs_of_deploy(deploy)):
             self.cluster.clock.advance(0.9)
@@ -291,9 +293,9 @@ class SampleCluster:
 
     async def fail_node(self, node: str) -> None:
         """Mark a node as down and its allocations as lost."""
-        await self.ledger.propose(c.SetNodeStatus(node, "down"))
+        await self.ledger.propose_command(c.SetNodeStatus(node, "down"))
         for alloc in list(self.ledger.state.active_allocs_on_node(node)):
-            await self.ledger.propose(
+            await self.ledger.propose_command(
                 c.SetAllocStatus(
                     alloc=alloc.id, status="lost", was=alloc.status, reason=f"{node} is down"
                 )
@@ -301,7 +303,7 @@ class SampleCluster:
 
     async def back_up(self, volume: str) -> None:
         """Record three nightly backups and a verification of the latest."""
-        now_ms, propose = self.cluster.clock.wall_ms(), self.ledger.propose
+        now_ms, propose = self.cluster.clock.wall_ms(), self.ledger.propose_command
         snapshots = tuple(
             BackupSnapshot(id=f"s{days}", at_ms=now_ms - days * DAY_MS, bytes=400_000_000)
             for days in (2, 1, 0)
@@ -327,10 +329,10 @@ class SampleCluster:
     async def issue_certificate(self, host: str) -> None:
         """Record an ACME certificate for `host`."""
         begins_ms = self.cluster.clock.wall_ms() - 10 * DAY_MS
-        pair = SealedText(
+        pair = EncryptedText(
             b"n" * 12, encrypt_secret_value(CLUSTER_KEY, b"n" * 12, host, CERT_AND_KEY_PEM)
         )
-        await self.ledger.propose(
+        await self.ledger.propose_command(
             c.BeginCertificateOrder(
                 host,
                 AcmeOrder(
@@ -341,7 +343,7 @@ class SampleCluster:
                 ),
             )
         )
-        await self.ledger.propose(
+        await self.ledger.propose_command(
             c.StoreCertificate(
                 host=host,
                 order=f"https://ca.example/{host}",
@@ -355,7 +357,7 @@ class SampleCluster:
         """Record one scheduled run of a task that exits with `code`."""
         state, now_ms = self.ledger.state, self.cluster.clock.wall_ms()
         run = f"{task}-{state.index:06}"
-        await self.ledger.propose(
+        await self.ledger.propose_command(
             c.StartRun(
                 run=run,
                 name=task,
@@ -367,9 +369,9 @@ class SampleCluster:
                 next_due_ms=now_ms + 3_600_000,
             )
         )
-        await self.ledger.propose(c.SetRunStatus(run=run, status="running", was="pending"))
+        await self.ledger.propose_command(c.SetRunStatus(run=run, status="running", was="pending"))
         self.cluster.clock.advance(4)
-        await self.ledger.propose(
+        await self.ledger.propose_command(
             c.SetRunStatus(
                 run=run,
                 status="failed" if code else "stopped",
@@ -387,7 +389,7 @@ class SampleCluster:
         """Mark all stopping allocations as stopped."""
         for alloc in list(self.ledger.state.allocations.values()):
             if alloc.status == "stopping":
-                await self.ledger.propose(
+                await self.ledger.propose_command(
                     c.SetAllocStatus(alloc=alloc.id, status="stopped", was="stopping")
                 )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from reconciler.compat import FORMAT
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import ApiTestCluster
 from tests.ui.browser import launch_browser
 from tests.ui.sample_cluster import SampleCluster

@@ -183,7 +183,7 @@ async def test_pages_are_accessible_in_every_cluster_state(
         await start_concurrent_deploy(cluster, "shop")
 
     async def fail_node() -> None:
-        await node.ledger.propose(c.SetNodeStatus("node-1", "down"))
+        await node.ledger.propose_command(c.SetNodeStatus("node-1", "down"))
 
     async def lose_quorum() -> None:
         cluster.log.has_quorum = False

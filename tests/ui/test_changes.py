@@ -6,9 +6,15 @@ import os
 from typing import cast
 
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
-from reconciler.executor.leader.volumes.backups import BackupJobClient
+from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import BackupSnapshot, DeployTrigger, Preview, PreviewSettings, Source
+from reconciler.fsm.state_records import (
+    BackupSnapshot,
+    DeployTrigger,
+    Preview,
+    PreviewSettings,
+    Source,
+)
 from tests.api.cluster import CLUSTER_KEY, ApiTestCluster
 from tests.cli.test_why import FIRST_MANIFEST, deploy_manifest
 from tests.ui.conftest import sign_in
@@ -22,17 +28,17 @@ async def test_restore_is_listed_with_its_author_and_named_by_the_outage(
     ledger, browser = cluster.nodes[0].ledger, await sign_in(cluster)
     volume = ledger.state.volumes["db"]
     assert f"{volume.node} fails, db " in (await browser.get("/nodes")).text
-    await ledger.propose(
+    await ledger.propose_command(
         c.BeginBackupJob(job="r", kind="restore", volume="db", node=volume.node, by="dana")
     )
-    await ledger.propose(c.EndBackupJob(job="r", volume="db"))
+    await ledger.propose_command(c.EndBackupJob(job="r", volume="db"))
     for path in ("/", "/events"):
         assert "Dana" in (await browser.get(path)).text.partition("Restored volume db")[2]
     volumes = (await browser.get("/volumes")).text
     assert "by Dana" in volumes
     assert "last successful test restore" in volumes
     (alloc,) = ledger.state.active_allocs_of_service("db")
-    await ledger.propose(
+    await ledger.propose_command(
         c.SetAllocStatus(alloc=alloc.id, status="running", was="healthy", reason="503")
     )
     alarm = (await cluster.client().get("/v1/alarms")).json()["alarms"][0]
@@ -52,7 +58,7 @@ async def test_secret_change_records_the_token_name(cluster: ApiTestCluster) -> 
 
 
 async def test_restarted_service_keeps_its_commit(cluster: ApiTestCluster) -> None:
-    await cluster.nodes[0].ledger.propose(c.SetSecret("token", b"n" * 12, b"s"))
+    await cluster.nodes[0].ledger.propose_command(c.SetSecret("token", b"n" * 12, b"s"))
     await deploy_manifest(
         cluster,
         FIRST_MANIFEST,
@@ -76,7 +82,7 @@ async def test_previews_are_hidden_until_requested(cluster: ApiTestCluster) -> N
             Preview(of="app", ref="refs/heads/fix", slug="fix"),
         ),
     ):
-        await cluster.nodes[0].ledger.propose(command)
+        await cluster.nodes[0].ledger.propose_command(command)
     await deploy_manifest(
         cluster,
         FIRST_MANIFEST,
@@ -99,10 +105,12 @@ async def test_restore_warns_of_newer_secret_in_dialog_and_progress(
     cluster: ApiTestCluster,
 ) -> None:
     ledger = cluster.nodes[0].ledger
-    await ledger.propose(c.SetSecret("token", b"n" * 12, b"old"))
+    await ledger.propose_command(c.SetSecret("token", b"n" * 12, b"old"))
     await deploy_manifest(cluster, FIRST_MANIFEST, DeployTrigger())
-    await ledger.propose(c.BeginBackupJob(job="b", kind="backup", volume="data", node="node-1"))
-    await ledger.propose(
+    await ledger.propose_command(
+        c.BeginBackupJob(job="b", kind="backup", volume="data", node="node-1")
+    )
+    await ledger.propose_command(
         c.EndBackupJob(
             job="b",
             volume="data",
@@ -110,11 +118,13 @@ async def test_restore_warns_of_newer_secret_in_dialog_and_progress(
         )
     )
     cluster.clock.advance(60)
-    await ledger.propose(c.SetSecret("token", b"m" * 12, b"new"))
+    await ledger.propose_command(c.SetSecret("token", b"m" * 12, b"new"))
     page = (await (await sign_in(cluster)).get("/volumes")).text
     assert "Warning: secret token was set at " in page
-    await ledger.propose(c.BeginBackupJob(job="r", kind="restore", volume="data", node="node-1"))
-    await ledger.propose(c.EndBackupJob(job="r", volume="data"))
+    await ledger.propose_command(
+        c.BeginBackupJob(job="r", kind="restore", volume="data", node="node-1")
+    )
+    await ledger.propose_command(c.EndBackupJob(job="r", volume="data"))
     job = ledger.state.backups["data"].last
     assert job is not None
     operations = BackupOperations(

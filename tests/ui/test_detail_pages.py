@@ -11,18 +11,24 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.api.types.rows import LogRow
-from reconciler.compat import FORMAT
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import AlarmChange, DeployTrigger, SecretPin, ServiceChange, Slot
+from reconciler.fsm.state_records import (
+    AlarmChange,
+    DeployTrigger,
+    PinnedSecretVersion,
+    ReplicaSlot,
+    ServiceChange,
+)
 from reconciler.language.spec import (
     AlarmSpec,
     EnvVar,
+    LiteralTextPart,
     SecretRef,
-    Text,
     encode_canonical_spec,
     spec_hash,
 )
 from reconciler.ui.log_search import MAX_LINE_CHARS, MAX_LINES
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy, running_cluster
 from tests.ui.browser import LOW_CPU_FLAGS, launch_browser
 from tests.ui.conftest import XSS_PAYLOAD, same_origin_headers
@@ -63,11 +69,14 @@ async def read_main(client: httpx.AsyncClient, path: str, **query: str) -> str:
 async def hotfix_search(sample: SampleCluster) -> None:
     """Deploy `search` by hand, with more memory, a secret and a variable."""
     await sample.cluster.client().put("/v1/secrets/api-key", json={"value": SECRET_VALUE})
-    state, propose = sample.ledger.state, sample.ledger.propose
+    state, propose = sample.ledger.state, sample.ledger.propose_command
     spec = replace(
         state.live_spec("search"),
         memory_bytes=3_000_000_000,
-        env=(EnvVar("KEY", (SecretRef("api-key"),)), EnvVar("MOTD", (Text(XSS_PAYLOAD),))),
+        env=(
+            EnvVar("KEY", (SecretRef("api-key"),)),
+            EnvVar("MOTD", (LiteralTextPart(XSS_PAYLOAD),)),
+        ),
     )
     await propose(c.StoreSpec(spec_hash(spec), 0, 1, encode_canonical_spec(spec)))
     change = ServiceChange(
@@ -80,8 +89,8 @@ async def hotfix_search(sample: SampleCluster) -> None:
         diverged=True,
         from_revision=1,
         to_revision=2,
-        slots=(Slot("node-1"),),
-        secrets=(SecretPin("api-key", 1),),
+        slots=(ReplicaSlot("node-1"),),
+        secrets=(PinnedSecretVersion("api-key", 1),),
     )
     index = await propose(
         c.StartDeploy(changes=(change,), budget_ms=60_000, origin=DeployTrigger(author="ann"))
@@ -101,11 +110,11 @@ async def add_receiver(sample: SampleCluster) -> None:
     change = AlarmChange(
         alarm="ops", action="create", spec=AlarmSpec(name="ops", slack="slack-url")
     )
-    index = await sample.ledger.propose(
+    index = await sample.ledger.propose_command(
         c.StartDeploy(changes=(), origin=DeployTrigger(), budget_ms=60_000, alarms=(change,))
     )
     for step in (c.CommitDeploy, c.ConfirmDeployRoutes, c.FinishDeploy):
-        await sample.ledger.propose(step(f"d-{index}"))
+        await sample.ledger.propose_command(step(f"d-{index}"))
 
 
 async def test_log_page_merges_services_and_filters_by_pattern_and_time() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployFailure, DeployTrigger, TaskChange
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger, TaskChange
 from reconciler.language.spec import TaskSpec, encode_canonical_spec, spec_hash
 from tests.api.cluster import ApiTestCluster
 from tests.ui.conftest import sign_in
@@ -26,10 +26,10 @@ async def test_failed_deploy_of_task_is_not_called_unhealthy(
 ) -> None:
     ledger = cluster.nodes[0].ledger
     task = TaskSpec(name="migrate", image="registry.example.com/shop:1", run="before")
-    await ledger.propose(
+    await ledger.propose_command(
         c.StoreSpec(spec_hash(task), 0, 1, encode_canonical_spec(task), kind="task")
     )
-    index = await ledger.propose(
+    index = await ledger.propose_command(
         c.StartDeploy(
             changes=(),
             origin=DeployTrigger(),
@@ -47,8 +47,8 @@ async def test_failed_deploy_of_task_is_not_called_unhealthy(
             ),
         )
     )
-    await ledger.propose(c.RollBackDeploy(f"d-{index}", failure))
-    await ledger.propose(c.EndRollback(f"d-{index}", "rolled_back"))
+    await ledger.propose_command(c.RollBackDeploy(f"d-{index}", failure))
+    await ledger.propose_command(c.EndRollback(f"d-{index}", "rolled_back"))
     browser = await sign_in(cluster)
     assert f"{heading}</h1>" in (await browser.get(f"/deploys/d-{index}")).text
     assert ", for " not in (await browser.get("/deploys")).text

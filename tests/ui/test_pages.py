@@ -10,14 +10,14 @@ import pytest
 from msgspec.structs import force_setattr
 
 from reconciler.api.server.audit import AuditLog
-from reconciler.api.server.session import SESSION_TTL_MS
+from reconciler.api.server.browser_session import SESSION_TTL_MS
 from reconciler.api.types.tokens import AuditRow
-from reconciler.compat import FORMAT
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import AlarmChange, DeployTrigger, ServiceChange, Source
+from reconciler.fsm.state_records import AlarmChange, DeployTrigger, ServiceChange, Source
 from reconciler.language.spec import AlarmSpec
 from reconciler.ui import api_client, app
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy
 from tests.ui.conftest import (
     XSS_PAYLOAD,
@@ -110,7 +110,7 @@ async def test_pages_render_deploys_and_volumes_that_have_no_service(
     await sample.populate()
     ledger = cluster.nodes[0].ledger
     for kind in ("git", "manual"):
-        await ledger.propose(
+        await ledger.propose_command(
             c.StartDeploy(
                 changes=(),
                 origin=DeployTrigger(kind=kind, author="ann"),
@@ -122,9 +122,9 @@ async def test_pages_render_deploys_and_volumes_that_have_no_service(
         client = await sign_in(cluster)
         assert "no service is being deployed" in (await client.get("/")).text
         for step in (c.CommitDeploy, c.ConfirmDeployRoutes, c.FinishDeploy):
-            await ledger.propose(step(deploy))
+            await ledger.propose_command(step(deploy))
         assert (await client.get(f"/deploys/{deploy}")).status_code == 200
-    index = await ledger.propose(
+    index = await ledger.propose_command(
         c.StartDeploy(
             changes=(ServiceChange(service="thumbs", action="remove", from_revision=1),),
             origin=DeployTrigger(),
@@ -132,9 +132,9 @@ async def test_pages_render_deploys_and_volumes_that_have_no_service(
         )
     )
     for step in (c.CommitDeploy, c.ConfirmDeployRoutes):
-        await ledger.propose(step(f"d-{index}"))
+        await ledger.propose_command(step(f"d-{index}"))
     await sample.finish_stopping_allocations()
-    await ledger.propose(c.FinishDeploy(f"d-{index}"))
+    await ledger.propose_command(c.FinishDeploy(f"d-{index}"))
     for path in ("/", "/deploys", "/events", "/volumes"):
         response = await client.get(path)
         assert (response.status_code, "no service" in response.text) == (200, True), path
@@ -144,7 +144,7 @@ async def test_pages_render_deploys_and_volumes_that_have_no_service(
 
 
 async def test_overview_shows_the_most_severe_of_many_alarms(cluster: ApiTestCluster) -> None:
-    propose = cluster.nodes[0].ledger.propose
+    propose = cluster.nodes[0].ledger.propose_command
     for number in range(500):
         await propose(c.PutSource(Source(name=f"s-{number}", url="https://git.example.com/a.git")))
         await propose(
@@ -158,7 +158,7 @@ async def test_overview_shows_the_most_severe_of_many_alarms(cluster: ApiTestClu
 
 
 async def test_sources_page_shows_failure_reason_and_advice(cluster: ApiTestCluster) -> None:
-    propose, client = cluster.nodes[0].ledger.propose, await sign_in(cluster)
+    propose, client = cluster.nodes[0].ledger.propose_command, await sign_in(cluster)
     await propose(c.PutSource(Source(name="app", url="https://git.example.com/app.git")))
     for status, advice in (
         ("failing", "Fix the error and push."),
@@ -185,7 +185,7 @@ async def test_deploy_timeline_stays_complete_after_many_later_events(
     timeline = (await client.get(f"/deploys/{deploy}")).text.partition('class="fall"')[2]
     assert timeline
     for number in range(api_client.MAX_RECENT_EVENTS + 1):
-        await ledger.propose(c.SetSecret(f"s{number % 3}", b"n" * 12, b"x"))
+        await ledger.propose_command(c.SetSecret(f"s{number % 3}", b"n" * 12, b"x"))
     later_timeline = (await client.get(f"/deploys/{deploy}")).text.partition('class="fall"')[2]
     assert later_timeline.partition("</table>")[0] == timeline.partition("</table>")[0]
 
@@ -366,7 +366,7 @@ async def test_live_updates_end_when_the_token_is_revoked(cluster: ApiTestCluste
     async with client.stream("GET", "/stream?page=/") as stream:
         chunks = stream.aiter_text()
         await anext(chunks)
-        await cluster.nodes[0].ledger.propose(c.RevokeToken("t-read"))
+        await cluster.nodes[0].ledger.propose_command(c.RevokeToken("t-read"))
         text = "".join([chunk async for chunk in chunks])
     assert "event: over" in text
 

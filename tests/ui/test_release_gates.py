@@ -5,7 +5,7 @@ from __future__ import annotations
 import httpx
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import GateState, GateVerdict, GitTag, ReleaseGates, Source
+from reconciler.fsm.state_records import GateState, GateVerdict, GitTag, ReleaseGates, Source
 from tests.api.cluster import ApiTestCluster
 from tests.ui.conftest import XSS_PAYLOAD, same_origin_headers, sign_in
 
@@ -15,7 +15,7 @@ FIRST, SECOND = "a" * 40, "c" * 40
 
 async def add_source(cluster: ApiTestCluster, **fields: object) -> None:
     ledger = cluster.nodes[0].ledger
-    await ledger.propose(
+    await ledger.propose_command(
         c.PutSource(Source(name="prod", url="https://git.example.com/app.git", **fields))
     )
 
@@ -27,7 +27,7 @@ async def hold_at_gates(cluster: ApiTestCluster, commit: str) -> None:
         GateState("approval", False, "needs approval"),
     )
     verdict = GateVerdict(commit=commit, subject=XSS_PAYLOAD, author=XSS_PAYLOAD, states=states)
-    propose = cluster.nodes[0].ledger.propose
+    propose = cluster.nodes[0].ledger.propose_command
     await propose(c.RecordGateVerdict(source="prod", gates=GATES, verdict=verdict))
     await propose(c.RecordSourcePoll(name="prod", status="gated", head=commit))
 

@@ -11,8 +11,8 @@ import httpx
 import pytest
 from josepy.jwk import JWKOct
 
-from reconciler.api.server.session import SESSION_TTL_MS
-from reconciler.compat import FORMAT
+from reconciler.api.server.browser_session import SESSION_TTL_MS
+from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import ApiTestCluster
 from tests.ui.conftest import same_origin_headers
 from tests.ui.oidc_provider import CLIENT_SECRET, UNTRUSTED_KEY, FakeOidcProvider, run_oidc_provider

@@ -20,38 +20,41 @@ import msgspec
 
 import reconciler
 from reconciler.api import token_formats
-from reconciler.api.server import session
-from reconciler.edge.dns import messages
+from reconciler.api.server import browser_session
+from reconciler.edge.dns import control_messages
 from reconciler.errors import MillError
 from reconciler.executor.agent import logwriter, metrics
 from reconciler.executor.containerd import anonymous_volumes
 from reconciler.executor.rpc import messages as orders
-from reconciler.executor.rpc import peers
-from reconciler.fsm import receipts
-from reconciler.node import members, start_attempts
-from reconciler.raft import config as settings
+from reconciler.executor.rpc import peer_client
+from reconciler.fsm import deploy_receipts
+from reconciler.node import failed_start_tracking, membership_tracking
+from reconciler.raft import settings_and_members as settings
 
 Schema = dict[str, Any]
 PACKAGE = Path(reconciler.__file__).parent
 FORMATS: dict[str, object] = {
-    "dns process: request": messages.PublishZone | messages.StopDnsServer | messages.DrainDnsServer,
-    "dns process: response": messages.DnsHello | messages.ZoneAck,
-    "dns process: configuration": messages.DnsServerConfig,
-    "dns process: start failure": messages.BindFailure,
+    "dns process: request": control_messages.PublishZone
+    | control_messages.StopDnsServer
+    | control_messages.DrainDnsServer,
+    "dns process: response": control_messages.DnsControlHandshake
+    | control_messages.ZonePublishedAck,
+    "dns process: configuration": control_messages.DnsServerConfig,
+    "dns process: start failure": control_messages.BindFailure,
     "log process: request": logwriter.LogWriterRequest,
     "log process: response": logwriter.LogWriterResponse,
     "log process: configuration": logwriter.LogWriterConfig,
     "file: anonymous volume": anonymous_volumes.OrphanedVolumeMetadata,
-    "file: start attempts": start_attempts.StartAttempts,
-    "file: members": members.SavedNodeAddress,
+    "file: start attempts": failed_start_tracking.FailedAgentStartRecord,
+    "file: members": membership_tracking.SavedNodeAddress,
     "file: metrics": metrics._SavedSeries,
-    "file: receipt": receipts.Receipt,
-    "file: receipt seal": receipts.ReceiptsSignature,
+    "file: receipt": deploy_receipts.DeployReceipt,
+    "file: receipt seal": deploy_receipts.ReceiptsSignature,
     "raft: membership": settings.Membership,
     "token: join": token_formats.JoinToken,
     "token: login": token_formats.LoginCode,
-    "cookie: session": session.BrowserSession,
-    "cookie: pending sign-in": session.PendingSignIn,
+    "cookie: session": browser_session.BrowserSession,
+    "cookie: pending sign-in": browser_session.PendingSignIn,
 }
 
 
@@ -108,7 +111,7 @@ def describe_rpcs() -> Schema:
         value
         for module in import_all()
         for value in vars(module).values()
-        if isinstance(value, peers.RpcMethod)
+        if isinstance(value, peer_client.RpcMethod)
     }
     return {
         f"{orders.AGENT_SERVICE}/{method.name}": {
@@ -133,7 +136,7 @@ def describe() -> Schema:
     return {
         "rpcs": describe_rpcs(),
         "formats": {name: describe_type(annotation) for name, annotation in FORMATS.items()},
-        "cookies": {data.decode(): True for data in session.ASSOCIATED_DATA.values()},
+        "cookies": {data.decode(): True for data in browser_session.ASSOCIATED_DATA.values()},
         "problem types": describe_problem_types(),
         "log events": describe_log_events(),
     }

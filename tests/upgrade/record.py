@@ -123,7 +123,7 @@ def main(commit: str, version: str) -> None:
             output = _run_release_script(code, scripts / f"{script_name}.py")
             (destination / f"{script_name}.json").write_text(output)
         # Lower the threshold, so that the log has both a snapshot and later entries.
-        settings = code / "reconciler/raft/config.py"
+        settings = code / "reconciler/raft/settings_and_members.py"
         text, count = re.subn(
             r"snapshot_entries: int = [\d_]+", "snapshot_entries: int = 60", settings.read_text()
         )

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import msgspec
 
-from reconciler.ledger.ledger import StateMachine
+from reconciler.ledger.replicated_state import StateMachine
 from reconciler.raft.disk import OsDisk
-from reconciler.raft.rejoin import open_verified_journal
+from reconciler.raft.disk_and_quorum_recovery import open_verified_journal
 from reconciler.raft.snapshot import SnapshotStore
 
 
@@ -20,7 +20,7 @@ def main(log_dir: Path) -> None:
     disk, machine = OsDisk(log_dir), StateMachine()
     journal, stored = open_verified_journal(disk), SnapshotStore(disk).load()
     if stored is not None:
-        machine.load(stored.state)
+        machine.load_snapshot(stored.state)
     for entry in journal.copy_entries():
         if entry.command[:1] == b"\0" and entry.index > machine.state.index:
             machine.apply(entry.index, entry.command[1:])

@@ -17,7 +17,7 @@ import msgspec
 
 from reconciler.executor import requests
 from reconciler.executor.leader import cluster_backup
-from reconciler.executor.rpc import exec_frames, messages
+from reconciler.executor.rpc import exec_session_frames, messages
 from reconciler.fsm import codec
 from reconciler.fsm.state import State
 from reconciler.language.spec import Manifest
@@ -36,7 +36,7 @@ ROOTS = (
     messages.LogRequest,
     messages.LegacyLogLine,
     messages.ExecSessionRequest,
-    exec_frames.ControlFrame,
+    exec_session_frames.ControlFrame,
     requests.JoinRequest,
     requests.JoinResponse,
     wire.RaftMessage,

@@ -14,15 +14,15 @@ import pytest
 
 from reconciler.executor.leader.cluster_backup import decrypt_backup, restore_backup
 from reconciler.executor.rpc.messages import StartRequest, decode_request
-from reconciler.executor.storage.images import DiskSpaceGuard
-from reconciler.executor.storage.repository_store import RepositoryStore
-from reconciler.fsm.records import Secret
-from reconciler.fsm.sealing import KEY_BYTES, decrypt_secret_value
+from reconciler.executor.storage.git_repository_store import RepositoryStore
+from reconciler.executor.storage.image_rpc_messages import DiskSpaceGuard
+from reconciler.fsm.secret_encryption import KEY_BYTES, decrypt_secret_value
 from reconciler.fsm.state import State
-from reconciler.ledger.ledger import StateHistory, StateMachine
+from reconciler.fsm.state_records import Secret
+from reconciler.ledger.replicated_state import StateHistory, StateMachine
 from reconciler.node.config import load_node_config
 from reconciler.plan.diff import DesiredService, diff_services
-from reconciler.raft.replica import Member, RaftReplica, RaftSettings
+from reconciler.raft.async_replica import RaftMember, RaftReplica, RaftSettings
 from tests.support.fake_replica import memory_ledger
 from tests.support.ports import free_port
 from tests.upgrade.record import PASSPHRASE, SECRETS
@@ -56,7 +56,7 @@ def recorded_state(release: Path) -> dict[str, Any]:
 
 async def start_replica(node: Path) -> tuple[RaftReplica, StateMachine]:
     """Start a single-member Raft replica on the node's log."""
-    member = Member(load_node_config(node / "node.json").name, "127.0.0.1", free_port())
+    member = RaftMember(load_node_config(node / "node.json").name, "127.0.0.1", free_port())
     identity, machine = node / "identity", StateMachine()
     replica = RaftReplica(
         RaftSettings(
@@ -84,7 +84,7 @@ async def test_replaying_released_log_gives_recorded_state(
             list(find_differences(recorded_state, json.loads(msgspec.json.encode(state)), "state"))
             == []
         )
-        assert machine.dump()
+        assert machine.serialize_snapshot()
         middle = await StateHistory(replica).state_at(recorded_state["index"] // 2)
         assert middle.index <= recorded_state["index"] // 2
         assert middle.nodes.keys() <= state.nodes.keys()
@@ -134,7 +134,7 @@ async def test_stored_repositories_are_found_and_complete(
 def test_released_specs_diff_as_unchanged(recorded_state: dict[str, Any]) -> None:
     state = decode_recorded_state(recorded_state)
     desired = [
-        DesiredService(spec, service.revision(service.live).digest)
+        DesiredService(spec, service.find_revision(service.live).digest)
         for service in state.services.values()
         if (spec := state.live_spec(service.name)) is not None
     ]

@@ -9,12 +9,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reconciler.compat import UndecodableDataError
 from reconciler.fsm import codec
 from reconciler.fsm import commands as c
-from reconciler.ledger.ledger import StateMachine
+from reconciler.ledger.replicated_state import StateMachine
+from reconciler.raft.async_replica import RaftReplica
 from reconciler.raft.errors import OutcomeUnknownError
-from reconciler.raft.replica import RaftReplica
+from reconciler.versioned_structs import UndecodableDataError
 from tests.raft.cluster import ReplicaCluster
 from tests.support.wait import wait_until
 

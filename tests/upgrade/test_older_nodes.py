@@ -17,12 +17,16 @@ from typing import Any
 import msgspec
 import pytest
 
-from reconciler.compat import Stored, added_in, min_data_format_version_for
 from reconciler.executor.rpc import messages
 from reconciler.fsm import codec
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.language.spec import ServiceSpec, encode_canonical_spec
+from reconciler.versioned_structs import (
+    VersionedStruct,
+    added_in_format,
+    min_data_format_version_for,
+)
 from tests.fsm.machine import make_cluster, make_service
 from tests.fsm.test_codec import GOLDEN_DIR, GOLDEN_ENTRY_FILES, RENAMED_COMMANDS
 from tests.upgrade import shapes
@@ -174,10 +178,10 @@ def test_older_node_rejects_spec_that_uses_a_new_field(release_decoder: ReleaseD
     """This is why such a spec is not written while an older node is in the cluster."""
 
     class ServiceSpecOfTomorrow(ServiceSpec, frozen=True, forbid_unknown_fields=True, kw_only=True):
-        mood: str = added_in(99, "")
+        mood: str = added_in_format(99, "")
 
     spec = msgspec.convert(msgspec.to_builtins(make_service("web")), ServiceSpecOfTomorrow)
-    assert isinstance(spec, Stored)
+    assert isinstance(spec, VersionedStruct)
     assert release_decoder.decode(msgspec.msgpack.encode(spec), ServiceSpec).name == "web"
     extended = msgspec.structs.replace(spec, mood="good")
     assert min_data_format_version_for(extended).format == 99

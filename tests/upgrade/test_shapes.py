@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reconciler.compat import FORMAT, Stored, _literal_value_formats
+from reconciler.versioned_structs import FORMAT, VersionedStruct, _literal_value_formats
 from tests.upgrade import shapes
 
 pytestmark = pytest.mark.stored_data
@@ -54,7 +54,7 @@ def test_additions_since_a_release_declare_their_format_version(
     for name, current in CURRENT_SHAPES.items():
         kind = STRUCTS_BY_NAME[name]
         if name not in before:
-            if issubclass(kind, Stored) and current["tag"] is not None:
+            if issubclass(kind, VersionedStruct) and current["tag"] is not None:
                 assert release_format < kind.__since__ <= FORMAT, (
                     f"{name} is new: class {name}(…, since=…)"
                 )
@@ -79,7 +79,7 @@ def _check_new_field(
     name = f"{kind.__name__}.{field}"
     assert "default" in description, f"{name} is new and has no default: what is stored lacks it"
     config = kind.__struct_config__
-    if issubclass(kind, Stored):
+    if issubclass(kind, VersionedStruct):
         assert field in kind.__later__, (
             f"{name} is new: = later({FORMAT}, {description['default']})"
         )

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from reconciler.util.ticks import shorten_to_tick, time_to_next_tick_s
+from reconciler.util.aligned_timers import shorten_to_tick, time_to_next_tick_s
 
 
 @pytest.mark.parametrize(

@@ -20,59 +20,69 @@ from reconciler.api.client.connection import (
     WAIT_PARAM,
     ApiConnection,
     JsonApiConnection,
-    NoAnswer,
-    Refused,
+    NoResponseError,
+    RequestRejectedError,
     StallDiagnoser,
-    api_path,
+    build_api_path,
     decode_deploy_event,
     iter_sse_batches,
     iter_sse_messages,
 )
 from reconciler.api.client.image_push import ImagePush
-from reconciler.api.sse import DeployEvent, Step
-from reconciler.api.types.alarms import AlarmTested, Silence
-from reconciler.api.types.answers import Removed
-from reconciler.api.types.declared_secrets import SecretAssignment, SourceAgeKey
-from reconciler.api.types.folders import FolderAnswer, FolderList
-from reconciler.api.types.images import PruneAnswer
+from reconciler.api.sse import DeployEvent, ProgressEventData
+from reconciler.api.types.alarms import SilenceAlarmResponse, TestNotificationResponse
+from reconciler.api.types.answers import DeletedResourceResponse
+from reconciler.api.types.declared_secrets import AssignSecretToSourceResponse, SourceAgeKey
+from reconciler.api.types.folders import HostFolderList, HostFolderResponse
+from reconciler.api.types.images import PruneImagesResponse
 from reconciler.api.types.rows import (
-    CertificatesAnswer,
-    DeployAnswer,
+    CertificatesResponse,
+    ClusterStatusResponse,
     DeployList,
-    Detached,
-    EncryptionAnswer,
+    DeployPlanResponse,
+    DeployResponse,
+    DetachedDeployResponse,
     EventList,
     EventRow,
-    Files,
     ImageList,
     LogRow,
-    NodeAnswer,
+    ManifestFilesRequest,
     NodeList,
-    PlanAnswer,
-    RollbackBody,
+    NodeResponse,
+    NodeTrafficEncryptionResponse,
+    RollbackServiceRequest,
     RouteList,
-    RunAnswer,
-    ScaleBody,
-    SecretAnswer,
-    SecretBody,
+    ScaleServiceRequest,
     SecretList,
-    SecretSet,
-    ServiceAnswer,
+    SecretValueResponse,
     ServiceList,
-    StatusAnswer,
+    ServiceResponse,
+    SetSecretRequest,
+    SetSecretResponse,
+    TaskRunResponse,
 )
-from reconciler.api.types.sources import HookMade, SourceAnswer, SourceList, SourceRollbackBody
-from reconciler.api.types.tokens import Entry, PagesAnswer, TokenList, TokenMade
+from reconciler.api.types.sources import (
+    GitSourceResponse,
+    RollbackSourceRequest,
+    SourceList,
+    WebhookSecretResponse,
+)
+from reconciler.api.types.tokens import (
+    CreateTokenResponse,
+    LoginLinkResponse,
+    TokenList,
+    WebUiSettingsResponse,
+)
 from reconciler.api.types.volumes import (
-    Restored,
-    StoreAnswer,
-    StorePassword,
-    StoreSet,
-    VolumeAnswer,
-    VolumeKept,
+    AdoptedVolumeResponse,
+    BackupPasswordResponse,
+    BackupStoreResponse,
+    ClusterRestoreResponse,
+    SetBackupStoreResponse,
     VolumeList,
+    VolumeResponse,
 )
-from reconciler.executor.leader.rehearsal.verdict import RehearsalReport
+from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 
 if TYPE_CHECKING:
     from reconciler.api.client.exec_session import ExecClientSession
@@ -97,7 +107,7 @@ class DeployOptions:
     no_cache: bool = False
     environment: str | None = None
 
-    def params(self) -> list[tuple[str, str]]:
+    def to_query_params(self) -> list[tuple[str, str]]:
         """Return the options as query parameters."""
         params = [("prune", "true")] if self.prune else []
         params += [("strategy", self.strategy)] if self.strategy else []
@@ -106,6 +116,9 @@ class DeployOptions:
         params += [("timeout", self.timeout)] if self.timeout else []
         params += [("var", f"{name}={value}") for name, value in (self.variables or {}).items()]
         return params
+
+    # Earlier names, which scripts may use.
+    params = to_query_params
 
 
 class EndpointMethod(Generic[A]):
@@ -133,7 +146,9 @@ class EndpointMethod(Generic[A]):
     ) -> A:
         names = iter([item for item in args if isinstance(item, str)])
         body = next((item for item in args if isinstance(item, msgspec.Struct)), None)
-        path = api_path(*(next(names) if item == "{}" else item for item in self._path.split("/")))
+        path = build_api_path(
+            *(next(names) if item == "{}" else item for item in self._path.split("/"))
+        )
         assert not [*names], "what is no part of the path goes by its name"
         values = {
             name.rstrip("_"): value
@@ -153,74 +168,74 @@ class Client:
     """An API client for one cluster, given some node addresses and a token. Use it with `async
     with`.
 
-    Methods raise Refused (with the problem details), Unreachable or NoAnswer; `exit_code` maps
-    these to the CLI's exit codes.
+    Methods raise RequestRejectedError (with the problem details), ClusterUnreachableError or
+    NoResponseError; `exit_code_for_error` maps these to the CLI's exit codes.
     """
 
-    status = EndpointMethod("GET", "status", StatusAnswer)
+    status = EndpointMethod("GET", "status", ClusterStatusResponse)
     events = EndpointMethod("GET", "events", EventList)
     services = EndpointMethod("GET", "services", ServiceList)
-    service = EndpointMethod("GET", "services/{}", ServiceAnswer)
+    service = EndpointMethod("GET", "services/{}", ServiceResponse)
     nodes = EndpointMethod("GET", "nodes", NodeList)
-    silence_alarm = EndpointMethod("PUT", "alarms/{}/silence", Silence)
-    test_alarm = EndpointMethod("POST", "alarms/{}/test", AlarmTested)
-    undrain = EndpointMethod("POST", "nodes/{}/undrain", NodeAnswer)
-    label_node = EndpointMethod("PUT", "nodes/{}/labels/{}", NodeAnswer)
-    unlabel_node = EndpointMethod("DELETE", "nodes/{}/labels/{}", NodeAnswer)
-    folders = EndpointMethod("GET", "folders", FolderList)
-    set_folder = EndpointMethod("PUT", "folders/{}", FolderAnswer)
-    remove_folder = EndpointMethod("DELETE", "folders/{}", Removed)
-    encrypt = EndpointMethod("POST", "encryption", EncryptionAnswer)
-    remove_node = EndpointMethod("DELETE", "nodes/{}", Removed)
+    silence_alarm = EndpointMethod("PUT", "alarms/{}/silence", SilenceAlarmResponse)
+    test_alarm = EndpointMethod("POST", "alarms/{}/test", TestNotificationResponse)
+    undrain = EndpointMethod("POST", "nodes/{}/undrain", NodeResponse)
+    label_node = EndpointMethod("PUT", "nodes/{}/labels/{}", NodeResponse)
+    unlabel_node = EndpointMethod("DELETE", "nodes/{}/labels/{}", NodeResponse)
+    folders = EndpointMethod("GET", "folders", HostFolderList)
+    set_folder = EndpointMethod("PUT", "folders/{}", HostFolderResponse)
+    remove_folder = EndpointMethod("DELETE", "folders/{}", DeletedResourceResponse)
+    encrypt = EndpointMethod("POST", "encryption", NodeTrafficEncryptionResponse)
+    remove_node = EndpointMethod("DELETE", "nodes/{}", DeletedResourceResponse)
     volumes = EndpointMethod("GET", "volumes", VolumeList)
-    volume = EndpointMethod("GET", "volumes/{}", VolumeAnswer)
-    keep_volume = EndpointMethod("POST", "volumes/{}/keep", VolumeKept)
-    delete_volume = EndpointMethod("DELETE", "volumes/{}", Removed, idempotent=True)
+    volume = EndpointMethod("GET", "volumes/{}", VolumeResponse)
+    keep_volume = EndpointMethod("POST", "volumes/{}/keep", AdoptedVolumeResponse)
+    delete_volume = EndpointMethod("DELETE", "volumes/{}", DeletedResourceResponse, idempotent=True)
     tokens = EndpointMethod("GET", "tokens", TokenList)
-    begin_session = EndpointMethod("POST", "session", Entry)
-    create_token = EndpointMethod("POST", "tokens", TokenMade)
-    revoke_token = EndpointMethod("DELETE", "tokens/{}", Removed)
+    begin_session = EndpointMethod("POST", "session", LoginLinkResponse)
+    create_token = EndpointMethod("POST", "tokens", CreateTokenResponse)
+    revoke_token = EndpointMethod("DELETE", "tokens/{}", DeletedResourceResponse)
     routes = EndpointMethod("GET", "routes", RouteList)
     deploys = EndpointMethod("GET", "deploys", DeployList)
-    deploy_record = EndpointMethod("GET", "deploys/{}", DeployAnswer)
-    cancel = EndpointMethod("POST", "deploys/{}/cancel", DeployAnswer)
-    spawn = EndpointMethod("POST", "tasks/spawn", RunAnswer, idempotent=True)
-    run = EndpointMethod("GET", "tasks/{}", RunAnswer)
-    kill = EndpointMethod("DELETE", "tasks/{}", RunAnswer)
+    deploy_record = EndpointMethod("GET", "deploys/{}", DeployResponse)
+    cancel = EndpointMethod("POST", "deploys/{}/cancel", DeployResponse)
+    spawn = EndpointMethod("POST", "tasks/spawn", TaskRunResponse, idempotent=True)
+    run = EndpointMethod("GET", "tasks/{}", TaskRunResponse)
+    kill = EndpointMethod("DELETE", "tasks/{}", TaskRunResponse)
     images = EndpointMethod("GET", "images", ImageList)
-    prune_images = EndpointMethod("POST", "images/prune", PruneAnswer)
+    prune_images = EndpointMethod("POST", "images/prune", PruneImagesResponse)
     secrets = EndpointMethod("GET", "secrets", SecretList)
-    secret = EndpointMethod("GET", "secrets/{}", SecretAnswer)
-    delete_secret = EndpointMethod("DELETE", "secrets/{}", Removed, idempotent=True)
+    secret = EndpointMethod("GET", "secrets/{}", SecretValueResponse)
+    delete_secret = EndpointMethod("DELETE", "secrets/{}", DeletedResourceResponse, idempotent=True)
     sources = EndpointMethod("GET", "sources", SourceList)
-    source = EndpointMethod("GET", "sources/{}", SourceAnswer)
-    add_source = EndpointMethod("POST", "sources", SourceAnswer)
-    change_source = EndpointMethod("PUT", "sources/{}", SourceAnswer)
-    sync_source = EndpointMethod("POST", "sources/{}/sync", SourceAnswer)
-    set_gates = EndpointMethod("PUT", "sources/{}/gates", SourceAnswer)
-    remove_gates = EndpointMethod("DELETE", "sources/{}/gates", SourceAnswer)
-    approve_commit = EndpointMethod("POST", "sources/{}/approve", SourceAnswer)
-    plan_source = EndpointMethod("POST", "sources/{}/plan", PlanAnswer)
-    allow_preview = EndpointMethod("POST", "sources/{}/allow", SourceAnswer)
-    set_previews = EndpointMethod("PUT", "sources/{}/previews", SourceAnswer)
-    end_previews = EndpointMethod("DELETE", "sources/{}/previews", SourceAnswer)
-    suspend_source = EndpointMethod("POST", "sources/{}/suspend", SourceAnswer)
-    resume_source = EndpointMethod("POST", "sources/{}/resume", SourceAnswer)
+    source = EndpointMethod("GET", "sources/{}", GitSourceResponse)
+    add_source = EndpointMethod("POST", "sources", GitSourceResponse)
+    change_source = EndpointMethod("PUT", "sources/{}", GitSourceResponse)
+    sync_source = EndpointMethod("POST", "sources/{}/sync", GitSourceResponse)
+    set_gates = EndpointMethod("PUT", "sources/{}/gates", GitSourceResponse)
+    remove_gates = EndpointMethod("DELETE", "sources/{}/gates", GitSourceResponse)
+    approve_commit = EndpointMethod("POST", "sources/{}/approve", GitSourceResponse)
+    plan_source = EndpointMethod("POST", "sources/{}/plan", DeployPlanResponse)
+    allow_preview = EndpointMethod("POST", "sources/{}/allow", GitSourceResponse)
+    set_previews = EndpointMethod("PUT", "sources/{}/previews", GitSourceResponse)
+    end_previews = EndpointMethod("DELETE", "sources/{}/previews", GitSourceResponse)
+    suspend_source = EndpointMethod("POST", "sources/{}/suspend", GitSourceResponse)
+    resume_source = EndpointMethod("POST", "sources/{}/resume", GitSourceResponse)
     source_age_key = EndpointMethod("GET", "sources/{}/key", SourceAgeKey)
-    assign_secret = EndpointMethod("PUT", "secrets/{}/source", SecretAssignment)
-    make_webhook = EndpointMethod("POST", "sources/{}/webhook", HookMade)
-    discard_hotfix = EndpointMethod("POST", "hotfixes/{}/discard", Removed)
-    remove_source = EndpointMethod("DELETE", "sources/{}", Removed)
-    store = EndpointMethod("GET", "store", StoreAnswer)
-    set_store = EndpointMethod("PUT", "store", StoreSet)
-    store_password = EndpointMethod("GET", "store/password", StorePassword)
-    restore_from_store = EndpointMethod("POST", "store/restore", Restored)
-    forget_store = EndpointMethod("DELETE", "store", Removed)
-    show_pages = EndpointMethod("GET", "pages", PagesAnswer)
-    set_pages = EndpointMethod("PUT", "pages", PagesAnswer)
-    set_certificates = EndpointMethod("PUT", "certificates", CertificatesAnswer)
-    forget_certificates = EndpointMethod("DELETE", "certificates", Removed)
-    renew_certificate = EndpointMethod("POST", "certificates/{}/renew", CertificatesAnswer)
+    assign_secret = EndpointMethod("PUT", "secrets/{}/source", AssignSecretToSourceResponse)
+    make_webhook = EndpointMethod("POST", "sources/{}/webhook", WebhookSecretResponse)
+    discard_hotfix = EndpointMethod("POST", "hotfixes/{}/discard", DeletedResourceResponse)
+    remove_source = EndpointMethod("DELETE", "sources/{}", DeletedResourceResponse)
+    store = EndpointMethod("GET", "store", BackupStoreResponse)
+    set_store = EndpointMethod("PUT", "store", SetBackupStoreResponse)
+    store_password = EndpointMethod("GET", "store/password", BackupPasswordResponse)
+    restore_from_store = EndpointMethod("POST", "store/restore", ClusterRestoreResponse)
+    forget_store = EndpointMethod("DELETE", "store", DeletedResourceResponse)
+    show_pages = EndpointMethod("GET", "pages", WebUiSettingsResponse)
+    set_pages = EndpointMethod("PUT", "pages", WebUiSettingsResponse)
+    set_certificates = EndpointMethod("PUT", "certificates", CertificatesResponse)
+    forget_certificates = EndpointMethod("DELETE", "certificates", DeletedResourceResponse)
+    renew_certificate = EndpointMethod("POST", "certificates/{}/renew", CertificatesResponse)
 
     def __init__(
         self,
@@ -244,40 +259,40 @@ class Client:
         await self._connection.close()
 
     @property
-    def waiting_s(self) -> float:
+    def response_wait_seconds(self) -> float:
         """Return the seconds spent waiting for the current response to start, or 0 if there is
         none.
         """
-        return self._connection.waiting_s
+        return self._connection.response_wait_seconds
 
-    async def read(self, *path: str, params: QueryParams = ()) -> bytes:
+    async def get_raw_response(self, *path: str, params: QueryParams = ()) -> bytes:
         """Send a GET request and return the raw response body. `path` is the segments after /v1."""
-        return await self._connection.request("GET", api_path(*path), params=params)
+        return await self._connection.request("GET", build_api_path(*path), params=params)
 
-    def drain(self, node: str, timeout: str = "") -> AsyncGenerator[Step, None]:
+    def drain(self, node: str, timeout: str = "") -> AsyncGenerator[ProgressEventData, None]:
         """Drain a node and yield progress steps, reconnecting after a failover.
 
         The last step's phase is `done` or `failed`. After a reconnect, the steps restart at
         `draining`.
         """
         return self._api.follow_job_progress(
-            lambda: self._connection.open_with_retry(
+            lambda: self._connection.send_streaming_request_with_retry(
                 "POST",
-                api_path("nodes", node, "drain"),
+                build_api_path("nodes", node, "drain"),
                 params=[("timeout", timeout)] if timeout else [],
                 retry_timeout_s=STREAM_RECONNECT_TIMEOUT_S,
             )
         )
 
-    async def move_volume(self, name: str, to: str = "") -> AsyncGenerator[Step, None]:
+    async def move_volume(self, name: str, to: str = "") -> AsyncGenerator[ProgressEventData, None]:
         """Move a volume to another node and yield progress steps, reconnecting after a failover.
 
         The last step's phase is `done` or `failed`.
         """
         moving = self._api.follow_job_progress(
-            lambda: self._connection.open_with_retry(
+            lambda: self._connection.send_streaming_request_with_retry(
                 "POST",
-                api_path("volumes", name, "move"),
+                build_api_path("volumes", name, "move"),
                 params=[("to", to)] if to else [],
                 retry_timeout_s=STREAM_RECONNECT_TIMEOUT_S,
             )
@@ -289,14 +304,14 @@ class Client:
 
     async def plan(
         self, files: Mapping[str, str | bytes], options: DeployOptions | None = None
-    ) -> PlanAnswer:
+    ) -> DeployPlanResponse:
         """Return the changes that deploying these manifest files would make."""
         return await self._api.send(
             "POST",
             "/v1/plan",
-            PlanAnswer,
+            DeployPlanResponse,
             _build_files_body(files),
-            (options or DeployOptions()).params(),
+            (options or DeployOptions()).to_query_params(),
         )
 
     async def rehearse(
@@ -309,8 +324,8 @@ class Client:
 
         The callback `told` receives intermediate results.
         """
-        response = await self._api.open_idempotent(
-            "/v1/rehearse", _build_files_body(files), (options or DeployOptions()).params()
+        response = await self._api.send_idempotent_streaming_request(
+            "/v1/rehearse", _build_files_body(files), (options or DeployOptions()).to_query_params()
         )
         async with aclosing(iter_sse_messages(response)) as stream:
             async for message in stream:
@@ -318,7 +333,7 @@ class Client:
                 if message.event == "done":
                     return rehearsal
                 told(rehearsal)
-        raise NoAnswer(
+        raise NoResponseError(
             "the rehearsal was interrupted: the response ended before its result",
             hint="try again, or list the changes with: mill plan",
         )
@@ -332,10 +347,10 @@ class Client:
         `key` is the idempotency key; by default a random one is used.
         """
         options = options or DeployOptions()
-        return self._api.deploy(
+        return self._api.start_deploy_and_stream_events(
             "/v1/deploy",
             _build_files_body(files),
-            [*options.params(), *([WAIT_PARAM] if options.wait else [])],
+            [*options.to_query_params(), *([WAIT_PARAM] if options.wait else [])],
             key,
         )
 
@@ -345,7 +360,7 @@ class Client:
         options: DeployOptions | None = None,
         key: str = "",
         told: Callable[[DeployEvent], None] = lambda _event: None,
-    ) -> Detached:
+    ) -> DetachedDeployResponse:
         """Start a deploy and return without waiting for it to finish.
 
         While the deploy is queued, the callback `told` receives events that name the blocking
@@ -353,23 +368,26 @@ class Client:
         """
         options, key = options or DeployOptions(), key or secrets.token_hex(16)
         try:
-            response = await self._api.open_idempotent(
-                "/v1/deploy", _build_files_body(files), [*options.params(), ("detach", "true")], key
+            response = await self._api.send_idempotent_streaming_request(
+                "/v1/deploy",
+                _build_files_body(files),
+                [*options.to_query_params(), ("detach", "true")],
+                key,
             )
-        except Refused as refused:
+        except RequestRejectedError as refused:
             if not options.wait or refused.status != HTTPStatus.CONFLICT:
                 raise
         else:
             try:
-                return msgspec.json.decode(await response.aread(), type=Detached)
+                return msgspec.json.decode(await response.aread(), type=DetachedDeployResponse)
             finally:
                 await response.aclose()
         async with aclosing(self.deploy(files, options, key)) as events:
             async for event in events:
                 if event.step.phase == "started" and event.id is not None:
                     name = event.step.deploy
-                    return Detached(
-                        index=event.id, id=name, events=api_path("deploys", name, "events")
+                    return DetachedDeployResponse(
+                        index=event.id, id=name, events=build_api_path("deploys", name, "events")
                     )
                 told(event)
         raise AssertionError("internal error: the event stream ended without a final event")
@@ -378,8 +396,8 @@ class Client:
         """Replace the containers of one or more services in a single deploy, and yield
         its events.
         """
-        return self._api.deploy(
-            api_path("services", service, "restart"),
+        return self._api.start_deploy_and_stream_events(
+            build_api_path("services", service, "restart"),
             None,
             [*(("also", name) for name in more), WAIT_PARAM],
             key,
@@ -399,9 +417,9 @@ class Client:
 
         `hold` also pauses the automatic deploys of their git source.
         """
-        body = RollbackBody(to, hold or msgspec.UNSET, reason or msgspec.UNSET)
-        return self._api.deploy(
-            api_path("services", service, "rollback"),
+        body = RollbackServiceRequest(to, hold or msgspec.UNSET, reason or msgspec.UNSET)
+        return self._api.start_deploy_and_stream_events(
+            build_api_path("services", service, "rollback"),
             body,
             [*(("also", name) for name in also), WAIT_PARAM],
             key,
@@ -415,9 +433,9 @@ class Client:
 
         `to` is the commit, by default the previous one.
         """
-        return self._api.deploy(
-            api_path("sources", name, "rollback"),
-            SourceRollbackBody(to=to, reason=reason),
+        return self._api.start_deploy_and_stream_events(
+            build_api_path("sources", name, "rollback"),
+            RollbackSourceRequest(to=to, reason=reason),
             [WAIT_PARAM],
             key,
         )
@@ -426,15 +444,20 @@ class Client:
         self, service: str, replicas: int, key: str = ""
     ) -> AsyncGenerator[DeployEvent, None]:
         """Change a service's replica count with a deploy, and yield its events."""
-        return self._api.deploy(
-            api_path("services", service, "scale"), ScaleBody(replicas), [WAIT_PARAM], key
+        return self._api.start_deploy_and_stream_events(
+            build_api_path("services", service, "scale"),
+            ScaleServiceRequest(replicas),
+            [WAIT_PARAM],
+            key,
         )
 
-    def remove(self, services: Sequence[str], key: str = "") -> AsyncGenerator[DeployEvent, None]:
+    def remove_services(
+        self, services: Sequence[str], key: str = ""
+    ) -> AsyncGenerator[DeployEvent, None]:
         """Remove services permanently in a single deploy, and yield its events."""
         first, *more = services
-        return self._api.deploy(
-            api_path("services", first),
+        return self._api.start_deploy_and_stream_events(
+            build_api_path("services", first),
             None,
             [*(("also", name) for name in more), WAIT_PARAM],
             key,
@@ -465,10 +488,10 @@ class Client:
         """Stream the log lines of one or more services, tasks, allocations or runs.
 
         `grep` is a regular expression. With `since` or `until`, ended containers are included.
-        Raises NoAnswer if the stream breaks.
+        Raises NoResponseError if the stream breaks.
         """
         return _flatten_batches(
-            self.log_blocks(
+            self.stream_log_batches(
                 name,
                 follow=follow,
                 tail=tail,
@@ -479,7 +502,7 @@ class Client:
             )
         )
 
-    def log_blocks(
+    def stream_log_batches(
         self,
         name: str | Sequence[str],
         *,
@@ -497,17 +520,21 @@ class Client:
         params = [("previous", "true")] if previous else []
         params += [(key, value) for key, value in (("until", until), ("grep", grep)) if value]
         if len(names) == 1:
-            return self._stream_log_batches(api_path("logs", names[0]), params, follow, tail, since)
+            return self._stream_log_batches(
+                build_api_path("logs", names[0]), params, follow, tail, since
+            )
         params += [("name", log_name) for log_name in names]
         return self._stream_log_batches("/v1/logs", params, follow, tail, since)
 
-    def requests(
+    def stream_access_log(
         self, service: str = "", *, follow: bool = False, tail: int = 100, since: str = ""
     ) -> AsyncGenerator[LogRow, None]:
         """Stream the ingress access log, one row per HTTP request."""
-        return _flatten_batches(self.request_blocks(service, follow=follow, tail=tail, since=since))
+        return _flatten_batches(
+            self.stream_access_log_batches(service, follow=follow, tail=tail, since=since)
+        )
 
-    def request_blocks(
+    def stream_access_log_batches(
         self, service: str = "", *, follow: bool = False, tail: int = 100, since: str = ""
     ) -> AsyncGenerator[list[LogRow], None]:
         """Stream the ingress access log in batches of rows."""
@@ -520,21 +547,21 @@ class Client:
         params = [*params, ("tail", str(tail))]
         params += [("since", since)] if since else []
         params += [("follow", "true")] if follow else []
-        response = await self._connection.open_response("GET", path, params=params)
+        response = await self._connection.send_streaming_request("GET", path, params=params)
         async with aclosing(iter_sse_batches(response)) as batches:
             async for batch in batches:
                 yield [_log_row_decoder.decode(message.data) for message in batch]
 
-    def visit(
+    def open_exec_session(
         self, alloc: str, params: QueryParams
     ) -> AbstractAsyncContextManager[ExecClientSession]:
         """Open an exec session in an allocation's container, to run a command or copy files.
 
         `params` are the query parameters of `/v1/exec`.
         """
-        return self._connection.open_exec_session(api_path("exec", alloc), params)
+        return self._connection.open_exec_session(build_api_path("exec", alloc), params)
 
-    def pushing(self, repository: str, sent: Callable[[int], None]) -> ImagePush:
+    def create_image_uploader(self, repository: str, sent: Callable[[int], None]) -> ImagePush:
         """Return an uploader for an image repository in the cluster's registry.
 
         The callback `sent` receives the size of each uploaded chunk.
@@ -543,19 +570,23 @@ class Client:
 
     async def set_secret(
         self, name: str, value: str | None, registries: Sequence[str] = ()
-    ) -> SecretSet:
+    ) -> SetSecretResponse:
         """Set a secret. If `value` is None, only set the additional registries that may use it."""
-        body = SecretBody(UNSET if value is None else value, tuple(registries))
-        return await self._api.send_idempotent("PUT", api_path("secrets", name), SecretSet, body)
+        body = SetSecretRequest(UNSET if value is None else value, tuple(registries))
+        return await self._api.send_idempotent(
+            "PUT", build_api_path("secrets", name), SetSecretResponse, body
+        )
 
-    async def try_commit(self, source: str, commit: str) -> AsyncGenerator[DeployEvent, None]:
+    async def deploy_commit_preview(
+        self, source: str, commit: str
+    ) -> AsyncGenerator[DeployEvent, None]:
         """Deploy a temporary preview of a commit, and yield its events.
 
         Closing the generator removes the preview, and removing the preview ends the generator.
         """
-        response = await self._connection.open_with_retry(
+        response = await self._connection.send_streaming_request_with_retry(
             "POST",
-            api_path("sources", source, "try"),
+            build_api_path("sources", source, "try"),
             params=[("commit", commit)],
             retry_timeout_s=STREAM_RECONNECT_TIMEOUT_S,
         )
@@ -570,15 +601,15 @@ class Client:
             "GET", "/v1/backup", params=params, headers=_passphrase_header(passphrase)
         )
 
-    async def restore(self, data: bytes, passphrase: str) -> Restored:
+    async def restore(self, data: bytes, passphrase: str) -> ClusterRestoreResponse:
         """Restore a cluster backup. The cluster must be empty."""
         headers = {"content-type": "application/octet-stream", **_passphrase_header(passphrase)}
         response = await self._connection.request("POST", "/v1/restore", body=data, headers=headers)
-        return msgspec.json.decode(response, type=Restored)
+        return msgspec.json.decode(response, type=ClusterRestoreResponse)
 
-    def volume_job(
+    def run_volume_backup_job(
         self, volume: str, work: str, snapshot: str = "", *, from_volume: str | None = None
-    ) -> AsyncGenerator[Step, None]:
+    ) -> AsyncGenerator[ProgressEventData, None]:
         """Back up, restore or verify a volume, and yield progress steps, reconnecting after a
         failover.
 
@@ -589,12 +620,26 @@ class Client:
         params += [] if from_volume is None else [("from", from_volume)]
         key = secrets.token_hex(16)  # retries reuse the key, so they attach to the same job
         return self._api.follow_job_progress(
-            lambda: self._api.open_idempotent(api_path("volumes", volume, work), None, params, key)
+            lambda: self._api.send_idempotent_streaming_request(
+                build_api_path("volumes", volume, work), None, params, key
+            )
         )
 
+    # Earlier names, which scripts may use.
+    waiting_s = response_wait_seconds
+    read = get_raw_response
+    log_blocks = stream_log_batches
+    requests = stream_access_log
+    request_blocks = stream_access_log_batches
+    visit = open_exec_session
+    pushing = create_image_uploader
+    try_commit = deploy_commit_preview
+    volume_job = run_volume_backup_job
+    remove = remove_services
 
-def _build_files_body(files: Mapping[str, str | bytes]) -> Files:
-    return Files(
+
+def _build_files_body(files: Mapping[str, str | bytes]) -> ManifestFilesRequest:
+    return ManifestFilesRequest(
         {name: text for name, text in files.items() if isinstance(text, str)},
         {name: data for name, data in files.items() if isinstance(data, bytes)},
     )

@@ -31,16 +31,22 @@ from urllib.parse import quote
 
 import msgspec
 
-from reconciler.api.address import API_PORT, QueryParams, base_url
-from reconciler.api.fast_get import build_path_and_query
-from reconciler.api.sse import DeployEvent, InvalidEventStreamError, SseDecoder, SseMessage, Step
+from reconciler.api.address import API_PORT, QueryParams, address_to_base_url
+from reconciler.api.lightweight_http_get import build_path_and_query
+from reconciler.api.sse import (
+    DeployEvent,
+    InvalidEventStreamError,
+    ProgressEventData,
+    SseDecoder,
+    SseMessage,
+)
 from reconciler.api.tls import create_client_tls_context, describe_tls_error
 from reconciler.api.types.answers import Problem
 from reconciler.api.types.rows import EventRow
 from reconciler.api.types.tokens import REASON
-from reconciler.compat import DECODE_ERRORS
 from reconciler.errors import Malformed, MillError, Unavailable
-from reconciler.util.imports import TERMINAL_LIBRARIES, hide_modules
+from reconciler.util.optional_imports import TERMINAL_LIBRARIES, hide_modules
+from reconciler.versioned_structs import DECODE_ERRORS
 
 if TYPE_CHECKING:
     import httpx
@@ -79,7 +85,7 @@ WAIT_PARAM = ("wait", "true")
 StallDiagnoser = Callable[[], Awaitable[MillError | None]]
 
 
-class Refused(MillError):
+class RequestRejectedError(MillError):
     """The cluster rejected the request. `problem.errors` lists manifest errors, if any."""
 
     problem_type = "refused"
@@ -92,25 +98,25 @@ class Refused(MillError):
         self.problem = problem
 
 
-class Unreachable(Unavailable):
+class ClusterUnreachableError(Unavailable):
     """No address could be reached, so the request had no effect."""
 
     problem_type = "unreachable"
 
 
-class Untrusted(Unreachable):
+class UntrustedServerError(ClusterUnreachableError):
     """The server's certificate could not be verified, so the request was not sent."""
 
     problem_type = "untrusted"
 
 
-class NoAnswer(Unavailable):
+class NoResponseError(Unavailable):
     """The connection broke after the request was sent, so it may or may not have taken effect."""
 
     problem_type = "no-answer"
 
 
-def exit_code(error: MillError) -> int:
+def exit_code_for_error(error: MillError) -> int:
     """Return the CLI's exit code for an error (contracts: CLI)."""
     match error.status:
         case 400 | 405 | 413 | 415 | 422:
@@ -144,7 +150,7 @@ class ApiConnection:
         why: str = "",
     ) -> None:
         assert addresses, "a client needs an address"
-        self._base_urls = [base_url(address) for address in addresses]
+        self._base_urls = [address_to_base_url(address) for address in addresses]
         self._request_started_at: float | None = None
         self._diagnose_stall = lost
         # Loading the system's CAs takes 30 ms, so skip it if no address uses https.
@@ -165,7 +171,7 @@ class ApiConnection:
         await self._client.aclose()
 
     @property
-    def waiting_s(self) -> float:
+    def response_wait_seconds(self) -> float:
         """Return the seconds spent waiting for the current response to start, or 0 if there is
         none.
         """
@@ -192,20 +198,22 @@ class ApiConnection:
     ) -> bytes:
         """Send a request and return the body of its 2xx response.
 
-        Raises Refused, Unreachable or NoAnswer otherwise.
+        Raises RequestRejectedError, ClusterUnreachableError or NoResponseError otherwise.
         """
-        response = await self.open_response(method, path, params=params, body=body, headers=headers)
+        response = await self.send_streaming_request(
+            method, path, params=params, body=body, headers=headers
+        )
         try:
             return await response.aread()
         except httpx.HTTPError as error:
-            raise NoAnswer(
+            raise NoResponseError(
                 f"the connection to {_format_origin(response.url)} was lost during the response",
                 hint="check whether the request took effect before you retry it",
             ) from error
         finally:
             await response.aclose()
 
-    async def open_response(
+    async def send_streaming_request(
         self,
         method: str,
         path: str,
@@ -235,7 +243,7 @@ class ApiConnection:
         """
         from reconciler.api.client.exec_session import HandshakeRejectedError, connect_exec_session
 
-        failure: MillError = Unreachable("no cluster address is configured")
+        failure: MillError = ClusterUnreachableError("no cluster address is configured")
         async with contextlib.AsyncExitStack() as stack:
             for base in list(self._base_urls):
                 try:
@@ -243,7 +251,7 @@ class ApiConnection:
                     session = await stack.enter_async_context(connecting)
                 except HandshakeRejectedError as declined:
                     failure = (
-                        Refused(declined.problem)
+                        RequestRejectedError(declined.problem)
                         if declined.problem
                         else _unexpected_response_error(
                             base, declined.status, HTTPStatus(declined.status).phrase
@@ -252,7 +260,7 @@ class ApiConnection:
                     if declined.status != HTTPStatus.SERVICE_UNAVAILABLE:
                         raise failure from None
                 except (httpx.ConnectError, httpx.ConnectTimeout) as error:
-                    if not isinstance(failure, Refused):
+                    if not isinstance(failure, RequestRejectedError):
                         failure = _connect_error(base, error)
                 else:
                     yield session
@@ -281,7 +289,7 @@ class ApiConnection:
         body: bytes,
         headers: Mapping[str, str] | None,
     ) -> httpx.Response:
-        failure: MillError = Unreachable("no cluster address is configured")
+        failure: MillError = ClusterUnreachableError("no cluster address is configured")
         deadline_s = READ_RESPONSE_TIMEOUT_S if method == "GET" else WRITE_RESPONSE_TIMEOUT_S
         for base in list(self._base_urls):
             request = self._client.build_request(
@@ -296,7 +304,9 @@ class ApiConnection:
                 failure = await read_response_as_error(response)
             except (httpx.ConnectError, httpx.ConnectTimeout) as error:
                 self._deprioritize_address(base)
-                if not isinstance(failure, Refused):  # a node's error response is more informative
+                if not isinstance(
+                    failure, RequestRejectedError
+                ):  # a node's error response is more informative
                     failure = _connect_error(base, error)
                 continue
             except (httpx.HTTPError, TimeoutError) as error:
@@ -306,7 +316,7 @@ class ApiConnection:
                 raise failure
         raise failure
 
-    async def open_with_retry(
+    async def send_streaming_request_with_retry(
         self,
         method: str,
         path: str,
@@ -316,7 +326,8 @@ class ApiConnection:
         body: bytes = b"",
         headers: Mapping[str, str] | None = None,
     ) -> httpx.Response:
-        """Call `open_response`, retrying for up to `retry_timeout_s` while there is no leader.
+        """Call `send_streaming_request`, retrying for up to `retry_timeout_s` while there is no
+        leader.
 
         Use this only for repeatable requests: reads, and writes with an Idempotency-Key.
         """
@@ -345,6 +356,11 @@ class ApiConnection:
         self._base_urls.remove(base)
         self._base_urls.insert(0, base)
 
+    # Earlier names, which scripts may use.
+    waiting_s = response_wait_seconds
+    open_response = send_streaming_request
+    open_with_retry = send_streaming_request_with_retry
+
 
 async def is_node_alive(address: str, timeout_s: float) -> bool:
     """Return True if the health check at `address` succeeds.
@@ -356,7 +372,7 @@ async def is_node_alive(address: str, timeout_s: float) -> bool:
     async with httpx.AsyncClient(verify=False, trust_env=False, timeout=timeout) as client:  # noqa: S501
         try:
             async with asyncio.timeout(timeout_s):
-                return (await client.get(base_url(address) + "/healthz")).is_success
+                return (await client.get(address_to_base_url(address) + "/healthz")).is_success
         except (httpx.HTTPError, TimeoutError):
             return False
 
@@ -381,7 +397,7 @@ async def iter_sse_batches(response: httpx.Response) -> AsyncGenerator[list[SseM
                 return
             yield list(decoder.feed(chunk))
             if decoder.token_error:
-                raise Refused(
+                raise RequestRejectedError(
                     Problem(
                         type="about:blank",
                         title="Unauthorized",
@@ -391,7 +407,7 @@ async def iter_sse_batches(response: httpx.Response) -> AsyncGenerator[list[SseM
                     )
                 )
     except (httpx.HTTPError, TimeoutError, InvalidEventStreamError) as error:
-        raise NoAnswer(
+        raise NoResponseError(
             f"the stream from {_format_origin(response.url)} was interrupted: "
             f"{type(error).__name__}",
             hint="run the command again to continue",
@@ -400,7 +416,7 @@ async def iter_sse_batches(response: httpx.Response) -> AsyncGenerator[list[SseM
         await response.aclose()
 
 
-async def read_response_as_error(response: httpx.Response) -> Refused:
+async def read_response_as_error(response: httpx.Response) -> RequestRejectedError:
     """Read and close a non-2xx response, and return it as an error."""
     body = bytearray()
     try:
@@ -412,7 +428,7 @@ async def read_response_as_error(response: httpx.Response) -> Refused:
             return _convert_registry_error(
                 response, msgspec.json.decode(body, type=_RegistryErrorBody)
             )
-        return Refused(msgspec.json.decode(body, type=Problem))
+        return RequestRejectedError(msgspec.json.decode(body, type=Problem))
     except DECODE_ERRORS:
         # Not a mill problem document: the response came from a proxy or an overloaded server.
         return _unexpected_response_error(
@@ -433,14 +449,16 @@ class _RegistryErrorBody(msgspec.Struct):
     errors: list[_RegistryErrorItem]
 
 
-def _convert_registry_error(response: httpx.Response, body: _RegistryErrorBody) -> Refused:
+def _convert_registry_error(
+    response: httpx.Response, body: _RegistryErrorBody
+) -> RequestRejectedError:
     detail, _, hint = (body.errors[0].message if body.errors else response.reason_phrase).partition(
         "; "
     )
     # The registry also uses 403 for an invalid image, so that clients show the error without
     # retrying.
     is_image_error = any(item.code == "UNSUPPORTED" for item in body.errors)
-    return Refused(
+    return RequestRejectedError(
         Problem(
             type="about:blank",
             title=response.reason_phrase,
@@ -451,8 +469,8 @@ def _convert_registry_error(response: httpx.Response, body: _RegistryErrorBody) 
     )
 
 
-def _unexpected_response_error(base: str, status: int, phrase: str) -> Refused:
-    return Refused(
+def _unexpected_response_error(base: str, status: int, phrase: str) -> RequestRejectedError:
+    return RequestRejectedError(
         Problem(
             type="about:blank",
             title=phrase,
@@ -473,18 +491,18 @@ def _create_tls_context(ca: bytes) -> ssl.SSLContext:
         ) from error
 
 
-def _no_response_error(method: str, base: str, error: Exception) -> NoAnswer:
+def _no_response_error(method: str, base: str, error: Exception) -> NoResponseError:
     if method != "GET":
-        return NoAnswer(
+        return NoResponseError(
             f"no response from {base}: {type(error).__name__}",
             hint="check whether the request took effect before you retry it",
         )
     if isinstance(error, TimeoutError | httpx.TimeoutException):
-        return NoAnswer(
+        return NoResponseError(
             f"the request to {base} timed out",
             hint="check whether the node is stopped or overloaded, or use another with --address",
         )
-    return NoAnswer(
+    return NoResponseError(
         f"{base} closed the connection without a response",
         hint=f"{CHECK_ADDRESS_HINT}, and that the node is not shutting down",
     )
@@ -496,21 +514,23 @@ wrong.
 """
 
 
-def _connect_error(base: str, error: httpx.TransportError) -> Unreachable:
+def _connect_error(base: str, error: httpx.TransportError) -> ClusterUnreachableError:
     reason = describe_tls_error(error)
     if reason:
         hint = (
             "check that it is a node of this cluster; set the cluster's CA with MILL_CA=FILE, "
             "or pass --context with the context that mill init or mill join wrote"
         )
-        return Untrusted(f"{base} is not trusted: {reason}", hint=clock_skew_hint(reason) or hint)
+        return UntrustedServerError(
+            f"{base} is not trusted: {reason}", hint=clock_skew_hint(reason) or hint
+        )
     if isinstance(error, httpx.ConnectTimeout):
-        return Unreachable(
+        return ClusterUnreachableError(
             f"cannot connect to {base}: timed out",
             hint="check that the machine is up and its port is reachable from here, "
             "or use another node with --address",
         )
-    return Unreachable(
+    return ClusterUnreachableError(
         f"cannot connect to {base}: {describe_os_error(error)}",
         hint="check that the node is up, or use another with --address",
     )
@@ -593,13 +613,13 @@ class JsonApiConnection:
         """Send a write with an idempotency key, retrying across a failover, and decode the
         response.
         """
-        response = await self.open_idempotent(path, body, params, method=method)
+        response = await self.send_idempotent_streaming_request(path, body, params, method=method)
         try:
             return msgspec.json.decode(await response.aread(), type=response_type)
         finally:
             await response.aclose()
 
-    async def open_idempotent(
+    async def send_idempotent_streaming_request(
         self,
         path: str,
         body: msgspec.Struct | None,
@@ -613,7 +633,7 @@ class JsonApiConnection:
         content, headers = _encode_json_body(body)
         # The key makes it safe to retry after a lost response: there is still only one deploy.
         headers["idempotency-key"] = key or secrets.token_hex(16)
-        return await self._connection.open_with_retry(
+        return await self._connection.send_streaming_request_with_retry(
             method,
             path,
             params=params,
@@ -622,7 +642,7 @@ class JsonApiConnection:
             retry_timeout_s=ELECTION_RETRY_TIMEOUT_S,
         )
 
-    async def deploy(
+    async def start_deploy_and_stream_events(
         self,
         path: str,
         body: msgspec.Struct | None,
@@ -632,18 +652,18 @@ class JsonApiConnection:
     ) -> AsyncGenerator[DeployEvent, None]:
         """Start a deploy and yield its events until the terminal one.
 
-        With WAIT_PARAM, events also report the deploys that it is queued behind. Raises Refused if
-        the deploy is rejected, even after queueing.
+        With WAIT_PARAM, events also report the deploys that it is queued behind. Raises
+        RequestRejectedError if the deploy is rejected, even after queueing.
         """
         key = key or secrets.token_hex(16)
 
         async def send_request() -> httpx.Response:
             try:
-                return await self.open_idempotent(path, body, params, key, method)
-            except Refused as error:
+                return await self.send_idempotent_streaming_request(path, body, params, key, method)
+            except RequestRejectedError as error:
                 if WAIT_PARAM not in params or not _is_wait_unsupported(error):
                     raise
-            return await self.open_idempotent(
+            return await self.send_idempotent_streaming_request(
                 path, body, [param for param in params if param != WAIT_PARAM], key, method
             )
 
@@ -677,16 +697,18 @@ class JsonApiConnection:
         `resend` repeats the request for a queued deploy, which has no ID yet.
         """
         while True:
-            with suppress(NoAnswer):  # the deploy continues, and any node can resume its stream
+            with suppress(
+                NoResponseError
+            ):  # the deploy continues, and any node can resume its stream
                 async with aclosing(iter_sse_messages(response)) as stream:
                     async for message in stream:
                         event = decode_deploy_event(message)
                         if event.step.problem is not None:
-                            raise Refused(event.step.problem)
+                            raise RequestRejectedError(event.step.problem)
                         deploy_id = deploy_id or event.step.deploy
                         after = event.id or after
                         yield event
-                        if event.terminal:
+                        if event.is_final_event:
                             return
             await asyncio.sleep(RETRY_DELAYS_S[0])
             response = await (
@@ -697,21 +719,21 @@ class JsonApiConnection:
 
     async def _open_deploy_stream(self, deploy_id: str, after: int) -> httpx.Response:
         try:
-            return await self._connection.open_with_retry(
+            return await self._connection.send_streaming_request_with_retry(
                 "GET",
-                api_path("deploys", deploy_id, "events"),
+                build_api_path("deploys", deploy_id, "events"),
                 headers={"last-event-id": str(after)} if after else {},
                 retry_timeout_s=STREAM_RECONNECT_TIMEOUT_S,
             )
-        except (Unreachable, NoAnswer) as error:
-            raise Unreachable(
+        except (ClusterUnreachableError, NoResponseError) as error:
+            raise ClusterUnreachableError(
                 f"lost the event stream of {deploy_id}: {error.what}",
                 hint=f"the deploy continues; check it with: mill deploy-show {deploy_id}",
             ) from error
 
     async def follow_job_progress(
         self, open_stream: Callable[[], Awaitable[httpx.Response]]
-    ) -> AsyncGenerator[Step, None]:
+    ) -> AsyncGenerator[ProgressEventData, None]:
         """Yield the progress of a job that `open_stream` starts, or attaches to if it is already
         running.
 
@@ -719,11 +741,13 @@ class JsonApiConnection:
         """
         while True:
             response = await open_stream()
-            with suppress(NoAnswer):  # the job continues; repeating the request attaches to it
+            with suppress(
+                NoResponseError
+            ):  # the job continues; repeating the request attaches to it
                 async with aclosing(iter_sse_messages(response)) as stream:
                     async for message in stream:
                         event = decode_deploy_event(message)
-                        if event.terminal:
+                        if event.is_final_event:
                             yield msgspec.structs.replace(event.step, phase=event.event)
                             return
                         yield event.step
@@ -733,10 +757,10 @@ class JsonApiConnection:
         """Yield cluster events after log index `after`, then new events indefinitely."""
         while True:
             params = [("follow", "true")] + ([("after", str(after))] if after is not None else [])
-            response = await self._connection.open_with_retry(
+            response = await self._connection.send_streaming_request_with_retry(
                 "GET", "/v1/events", params=params, retry_timeout_s=STREAM_RECONNECT_TIMEOUT_S
             )
-            with suppress(NoAnswer):  # reconnect and resume after the last event
+            with suppress(NoResponseError):  # reconnect and resume after the last event
                 async with aclosing(iter_sse_messages(response)) as stream:
                     async for message in stream:
                         row = msgspec.json.decode(message.data, type=EventRow)
@@ -744,8 +768,12 @@ class JsonApiConnection:
                         yield row
             await asyncio.sleep(RETRY_DELAYS_S[0])
 
+    # Earlier names, which scripts may use.
+    open_idempotent = send_idempotent_streaming_request
+    deploy = start_deploy_and_stream_events
 
-def _is_wait_unsupported(error: Refused) -> bool:
+
+def _is_wait_unsupported(error: RequestRejectedError) -> bool:
     """Return True if an older node rejected the `wait` parameter, as can happen during an upgrade.
 
     Such a node rejects conflicting deploys instead of queueing them.
@@ -753,7 +781,7 @@ def _is_wait_unsupported(error: Refused) -> bool:
     return error.status == HTTPStatus.UNPROCESSABLE_ENTITY and "'wait'" in error.what
 
 
-def api_path(*segments: str) -> str:
+def build_api_path(*segments: str) -> str:
     """Build an API path from the segments after /v1."""
     return build_path_and_query(segments)
 
@@ -763,7 +791,7 @@ def decode_deploy_event(message: SseMessage) -> DeployEvent:
     return DeployEvent(
         int(message.id) if message.id else None,
         message.event,
-        msgspec.json.decode(message.data, type=Step),
+        msgspec.json.decode(message.data, type=ProgressEventData),
         message.data,
     )
 
@@ -772,3 +800,12 @@ def _encode_json_body(body: msgspec.Struct | None) -> tuple[bytes, dict[str, str
     if body is None:
         return b"", {}
     return msgspec.json.encode(body), {"content-type": "application/json"}
+
+
+# Earlier names, which scripts may import.
+exit_code = exit_code_for_error
+Refused = RequestRejectedError
+Unreachable = ClusterUnreachableError
+Untrusted = UntrustedServerError
+NoAnswer = NoResponseError
+api_path = build_api_path

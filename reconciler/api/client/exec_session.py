@@ -16,9 +16,9 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketExce
 
 from reconciler.api.address import QueryParams
 from reconciler.api.types.answers import Problem
-from reconciler.compat import DECODE_ERRORS
 from reconciler.errors import Malformed, MillError
-from reconciler.executor.rpc.exec_frames import MAX_FRAME_BYTES, decode_frame
+from reconciler.executor.rpc.exec_session_frames import MAX_FRAME_BYTES, decode_frame
+from reconciler.versioned_structs import DECODE_ERRORS
 
 OPEN_TIMEOUT_S = 20.0
 """The same timeout as for a read, because the leader must first record the session."""
@@ -33,7 +33,7 @@ MAX_QUEUED_FRAMES = 16
 
 class ExecClientSession:
     """An open exec websocket that sends and receives frames
-    (`reconciler/executor/rpc/exec_frames.py`).
+    (`reconciler/executor/rpc/exec_session_frames.py`).
     """
 
     def __init__(self, socket: _ActivityTrackingConnection) -> None:

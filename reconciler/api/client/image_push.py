@@ -11,9 +11,14 @@ from urllib.parse import quote
 
 import msgspec
 
-from reconciler.api.client.connection import ApiConnection, NoAnswer, Refused, Unreachable
+from reconciler.api.client.connection import (
+    ApiConnection,
+    ClusterUnreachableError,
+    NoResponseError,
+    RequestRejectedError,
+)
 from reconciler.api.types.rows import ImageRow
-from reconciler.compat import DECODE_ERRORS
+from reconciler.versioned_structs import DECODE_ERRORS
 
 # A layer that is compressed during the upload has no digest until the end. It is recognized by the
 # digest of its uncompressed content (`diff_id`), which the configs of earlier images list.
@@ -65,23 +70,23 @@ class ImagePush(msgspec.Struct):
     repository: str
     sent: Callable[[int], None] = msgspec.field(default=lambda _: None)
 
-    async def known(self) -> bool:
+    async def repository_exists(self) -> bool:
         """Return True if the image repository that is being pushed to exists in the cluster's
         registry.
         """
         return await self._exists("GET", self._path("tags", "list"))
 
-    async def has(self, digest: str) -> bool:
+    async def has_blob(self, digest: str) -> bool:
         """Return True if the cluster has the blob. The cluster then retains it until the manifest
         arrives.
         """
         return await self._exists("HEAD", self._path("blobs", digest))
 
-    async def blob(self, pieces: ChunkSource) -> tuple[str, int]:
+    async def upload_blob(self, pieces: ChunkSource) -> tuple[str, int]:
         """Upload a blob and return its digest and size."""
         return await self._with_retries(lambda: self._upload_blob(pieces))
 
-    async def manifest(self, reference: str, media_type: str, body: bytes) -> None:
+    async def upload_manifest(self, reference: str, media_type: str, body: bytes) -> None:
         """Upload a manifest, after all its blobs. The image is stored durably when this returns."""
 
         async def put_manifest() -> bytes:
@@ -94,7 +99,9 @@ class ImagePush(msgspec.Struct):
 
         await self._with_retries(put_manifest)
 
-    async def layers_there(self, images: Sequence[ImageRow]) -> Mapping[str, BlobDescriptor]:
+    async def list_existing_layers(
+        self, images: Sequence[ImageRow]
+    ) -> Mapping[str, BlobDescriptor]:
         """Return the image layers that the cluster's registry already has, keyed by their
         uncompressed digest (`diff_id`).
 
@@ -118,7 +125,7 @@ class ImagePush(msgspec.Struct):
                 config = msgspec.json.decode(
                     await self._get(row.name, "blobs", manifest.config.digest), type=_ImageConfig
                 )
-            except (Refused, *DECODE_ERRORS):
+            except (RequestRejectedError, *DECODE_ERRORS):
                 continue  # not readable with this token, or deleted: upload the layers
             if len(config.rootfs.diff_ids) == len(manifest.layers):
                 layers |= zip(config.rootfs.diff_ids, manifest.layers, strict=True)
@@ -127,7 +134,7 @@ class ImagePush(msgspec.Struct):
     async def _exists(self, method: str, path: str) -> bool:
         try:
             await self.connection.request(method, path)
-        except Refused as refused:
+        except RequestRejectedError as refused:
             if refused.status == HTTPStatus.NOT_FOUND:
                 return False
             raise
@@ -137,7 +144,9 @@ class ImagePush(msgspec.Struct):
         return await self.connection.request("GET", f"/v2/{repository}/{kind}/{quote(reference)}")
 
     async def _upload_blob(self, chunks: ChunkSource) -> tuple[str, int]:
-        response = await self.connection.open_response("POST", self._path("blobs", "uploads/"))
+        response = await self.connection.send_streaming_request(
+            "POST", self._path("blobs", "uploads/")
+        )
         await response.aclose()
         upload = self._path("blobs", f"uploads/{response.headers['docker-upload-uuid']}")
         digest, offset, source = hashlib.sha256(), 0, _coalesce_chunks(chunks())
@@ -168,9 +177,10 @@ class ImagePush(msgspec.Struct):
         for tries_left in reversed(range(MAX_UPLOAD_ATTEMPTS)):
             try:
                 return await work()
-            except (Refused, Unreachable, NoAnswer) as error:
+            except (RequestRejectedError, ClusterUnreachableError, NoResponseError) as error:
                 if not tries_left or (
-                    isinstance(error, Refused) and error.status not in _RETRYABLE_STATUSES
+                    isinstance(error, RequestRejectedError)
+                    and error.status not in _RETRYABLE_STATUSES
                 ):
                     raise
                 await asyncio.sleep(RETRY_DELAY_S)
@@ -178,6 +188,13 @@ class ImagePush(msgspec.Struct):
 
     def _path(self, kind: str, rest: str) -> str:
         return f"/v2/{self.repository}/{kind}/{quote(rest, safe='/:')}"
+
+    # Earlier names, which scripts may use.
+    known = repository_exists
+    has = has_blob
+    blob = upload_blob
+    manifest = upload_manifest
+    layers_there = list_existing_layers
 
 
 def _coalesce_chunks(chunks: Iterator[bytes]) -> Generator[bytes, None, None]:

@@ -18,11 +18,11 @@ from reconciler.api.client.connection import (
     read_response_as_error,
 )
 from reconciler.api.tls import describe_tls_error
-from reconciler.compat import DECODE_ERRORS
 from reconciler.errors import MillError, Unavailable
 from reconciler.executor.requests import JoinRequest, JoinResponse
 from reconciler.fsm.codec import LOCAL_VERSION
-from reconciler.language.render import format_approximate_duration
+from reconciler.language.value_formatting import format_approximate_duration
+from reconciler.versioned_structs import DECODE_ERRORS
 
 JOIN_REQUEST_TIMEOUT_S = 20.0
 FORMAT, VERSION = "mill-format", "mill-version"

@@ -1,4 +1,4 @@
 """The HTTP server: authentication, forwarding to the leader, audit log and OpenAPI.
 
-Runs on every node. Start with `app.py` and `endpoint.py`.
+Runs on every node. Start with `app.py` and `endpoint_definitions.py`.
 """

@@ -19,7 +19,7 @@ from starlette.responses import Response
 from starlette.types import Message, Receive, Scope, Send
 
 from reconciler.api.server import audit
-from reconciler.api.server.audit import AuditAction, audit_request
+from reconciler.api.server.audit import AuditAction, write_audit_record_for_request
 from reconciler.api.server.auth import (
     TokenLookup,
     check_token_may_call_endpoint,
@@ -28,8 +28,8 @@ from reconciler.api.server.auth import (
     unknown_token_error,
     wait_until_token_invalid,
 )
-from reconciler.api.server.backend import ApiBackend
-from reconciler.api.server.endpoint import (
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.endpoint_definitions import (
     STREAM_KEEPALIVE_INTERVAL_S,
     Endpoint,
     ForwardToLeaderError,
@@ -39,23 +39,30 @@ from reconciler.api.server.endpoint import (
     parse_query,
     read_body,
 )
-from reconciler.api.server.forward import FORWARDED_HEADER, LeaderForwarder
+from reconciler.api.server.error_responses import (
+    MethodNotAllowedError,
+    UpgradeRequiredError,
+    build_error_response,
+    client_address_for_rate_limit,
+    handle_internal_error,
+    path_not_found_error,
+)
 from reconciler.api.server.handlers import (
     alarms,
-    changes,
     cluster,
+    cluster_changes,
     declared_secrets,
+    deploy_history,
     deploys,
     health,
-    history,
     hotfixes,
     images,
     ingress_routes,
     logs,
     manifests,
     metrics,
+    node_labels_and_host_folders,
     nodes,
-    placement,
     previews,
     release_gates,
     secrets,
@@ -67,35 +74,28 @@ from reconciler.api.server.handlers import (
     webhooks,
 )
 from reconciler.api.server.handlers.git_http import GIT_PATH_PREFIX as GIT_ROOT
-from reconciler.api.server.handlers.git_http import GitServer, git_push_audit_action
-from reconciler.api.server.handlers.registry import (
+from reconciler.api.server.handlers.git_http import GitServer, describe_git_push_for_audit_log
+from reconciler.api.server.handlers.image_registry import (
     REGISTRY_PATH_PREFIX,
     RegistryServer,
-    image_audit_action,
+    describe_image_request_for_audit_log,
 )
-from reconciler.api.server.listener import EmbeddedUvicornServer
+from reconciler.api.server.leader_forwarding import FORWARDED_HEADER, LeaderForwarder
 from reconciler.api.server.openapi import create_openapi_endpoint
-from reconciler.api.server.problems import (
-    MethodNotAllowedError,
-    UpgradeRequiredError,
-    client_host,
-    handle_internal_error,
-    path_not_found_error,
-    problem_response,
-)
 from reconciler.api.server.responses import ClosingStreamingResponse
-from reconciler.api.server.web_ui import SHELL_PATH_PREFIX, WebUi, WebUiFactory
+from reconciler.api.server.uvicorn_server import EmbeddedUvicornServer
+from reconciler.api.server.web_ui_interface import SHELL_PATH_PREFIX, WebUi, WebUiFactory
 from reconciler.api.tls import replace_certificate
-from reconciler.compat import DECODE_ERRORS
 from reconciler.errors import MillError, Unavailable, printable
-from reconciler.executor.rpc.exec_frames import (
+from reconciler.executor.rpc.exec_session_frames import (
     EXIT_CONNECTION_LOST,
     ExitFrame,
     encode_control_frame,
 )
 from reconciler.fsm.commands import AnyCommand, BindSecretToRegistries, RestoreState, StoreSpec
-from reconciler.fsm.records import Token
-from reconciler.ledger.ledger import record_proposed_commands
+from reconciler.fsm.state_records import Token
+from reconciler.ledger.replicated_state import record_proposed_commands
+from reconciler.versioned_structs import DECODE_ERRORS
 
 log = structlog.get_logger()
 
@@ -119,7 +119,7 @@ _AUTH_FAILURE_STATUSES = (401, 403)
 _DOCUMENTED_ENDPOINTS = (
     *cluster.CALLS,
     *nodes.CALLS,
-    *placement.CALLS,
+    *node_labels_and_host_folders.CALLS,
     *health.CALLS,
     *alarms.CALLS,
     *deploys.CALLS,
@@ -138,8 +138,8 @@ _DOCUMENTED_ENDPOINTS = (
     *volumes.CALLS,
     *metrics.CALLS,
     *audit.CALLS,
-    *history.CALLS,
-    *changes.CALLS,
+    *deploy_history.CALLS,
+    *cluster_changes.CALLS,
     *images.CALLS,
     *manifests.CALLS,
 )
@@ -162,13 +162,15 @@ class ApiApp:
 
     def __init__(
         self,
-        backend: ApiBackend,
+        backend: ApiServerDependencies,
         heartbeat_s: float = STREAM_KEEPALIVE_INTERVAL_S,
         *,
         ui: WebUiFactory | None = None,
     ) -> None:
         closing = asyncio.Event()
-        self._ui = web_ui = ui(self.app, backend, closing, heartbeat_s) if ui else None
+        self._ui = web_ui = (
+            ui(self.handle_asgi_connection, backend, closing, heartbeat_s) if ui else None
+        )
         self.server_context = ServerContext(
             backend, closing, heartbeat_s, preload_ui=web_ui.preload if web_ui else None
         )
@@ -180,12 +182,12 @@ class ApiApp:
             "images": (
                 lambda path: path.startswith(f"{REGISTRY_PATH_PREFIX}/"),
                 registry.handle_request,
-                image_audit_action,
+                describe_image_request_for_audit_log,
             ),
             "repositories": (
                 lambda path: path.startswith(f"{GIT_ROOT}/"),
                 git.handle_request,
-                git_push_audit_action,
+                describe_git_push_for_audit_log,
             ),
         }
         """Handlers mounted next to the API endpoints, as (path predicate, handler, audit action
@@ -198,7 +200,7 @@ class ApiApp:
                 lambda _: None,
             )  # the UI acts through API calls, which are audited themselves
 
-    async def app(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def handle_asgi_connection(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one HTTP request or websocket connection. This is the ASGI 3.0 entry point."""
         if _is_private_path_via_ingress(scope, self._ui):
             await _reject_as_not_found(scope, receive, send)
@@ -221,7 +223,9 @@ class ApiApp:
         try:
             response = await handler(request)
         finally:
-            audit_request(self.server_context.backend, request, response, get_audit_action(request))
+            write_audit_record_for_request(
+                self.server_context.backend, request, response, get_audit_action(request)
+            )
         if response is None:
             return  # the client has disconnected
         if request.method == "HEAD" and isinstance(response, ClosingStreamingResponse):
@@ -248,7 +252,7 @@ class ApiApp:
             if authorized
             else None
         )
-        audit_request(
+        write_audit_record_for_request(
             self.server_context.backend,
             request,
             response,
@@ -272,7 +276,7 @@ class ApiApp:
             request.scope["mill.token"],
             parse_bearer_token(request.headers),
         )
-        await tasks.serve(
+        await tasks.relay_exec_websocket(
             self.server_context, admitted, exec_request, receive, send, token_invalidated
         )
 
@@ -304,7 +308,7 @@ class ApiApp:
         try:
             return await response
         except MillError as error:
-            return problem_response(error)
+            return build_error_response(error)
         except ClientDisconnect:
             return None
         except Exception as error:  # noqa: BLE001  # top-level handler; the error is logged
@@ -344,7 +348,7 @@ class ApiApp:
     def _route(self, request: Request) -> Endpoint:
         """Find the endpoint for a request, and record it and its path parameters in the scope."""
         scope = request.scope
-        matched = self.router.find(scope["path"])
+        matched = self.router.match_path(scope["path"])
         if matched is None:
             raise path_not_found_error(scope["path"])
         path, scope["path_params"] = matched
@@ -421,7 +425,7 @@ class ApiApp:
         """Count a failed authentication from the client. Return a rate limit error if there were
         too many.
         """
-        host = client_host(request)
+        host = client_address_for_rate_limit(request)
         rate_limit_error = self.server_context.auth_failures.rate_limit_error(host)
         self.server_context.auth_failures.record_failure(host)
         return rate_limit_error
@@ -454,9 +458,9 @@ class _Authenticator:
         presented = parse_bearer_token(request.headers)
         backend = self._server_context.backend
         ledger = backend.ledger
-        token = self._token_lookup.find(ledger.state.tokens.values(), presented)
+        token = self._token_lookup.find_by_secret_value(ledger.state.tokens.values(), presented)
         if token is None:
-            host = client_host(request)
+            host = client_address_for_rate_limit(request)
             rate_limit_error = self._server_context.auth_failures.rate_limit_error(host)
             if rate_limit_error is not None:
                 raise rate_limit_error
@@ -490,7 +494,7 @@ class ApiServer:
 
     def __init__(
         self,
-        backend: ApiBackend,
+        backend: ApiServerDependencies,
         heartbeat_s: float = STREAM_KEEPALIVE_INTERVAL_S,
         *,
         ui: WebUiFactory | None = None,
@@ -534,7 +538,7 @@ class ApiServer:
         if self._tls is not None:
             replace_certificate(self._tls, cert, key)
 
-    async def wait(self) -> None:
+    async def wait_until_stopped(self) -> None:
         """Wait until the server, or one of its listeners, has stopped."""
         assert self._running, "started first"
         ended, _ = await asyncio.wait(self._running, return_when=asyncio.FIRST_COMPLETED)
@@ -548,7 +552,7 @@ class ApiServer:
         is used would leave the outcome of a write unknown.
         """
         self.api.server_context.closing.set()
-        await self.api.server_context.forwarded_requests.wait_until_quiet(
+        await self.api.server_context.forwarded_requests.wait_until_requests_stop_arriving(
             FORWARD_QUIET_PERIOD_S, FORWARD_DRAIN_TIMEOUT_S
         )
         if self.api.server_context.exec_sessions:
@@ -565,7 +569,7 @@ class ApiServer:
             # with an explicit protocol; without it, each response waits 40 ms for a delayed ACK.
             if sock.family != socket.AF_UNIX:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        server = EmbeddedUvicornServer(self.api.app, tls)
+        server = EmbeddedUvicornServer(self.api.handle_asgi_connection, tls)
         task = asyncio.create_task(server.serve(sockets=sockets), name="api")
         self._running[task] = server
         ready = asyncio.create_task(server.ready.wait())
@@ -595,7 +599,7 @@ async def _reject_as_not_found(scope: Scope, receive: Receive, send: Send) -> No
         await receive()  # consume the initial websocket.connect
         await send({"type": "websocket.close"})
     else:
-        await problem_response(path_not_found_error(scope["path"]))(scope, receive, send)
+        await build_error_response(path_not_found_error(scope["path"]))(scope, receive, send)
 
 
 async def _send_shell_error(rejection: Response, send: Send) -> None:
@@ -645,7 +649,7 @@ def _listen_on_tcp(host: str, port: int) -> socket.socket:
 # -- routing by path segments, without trying each pattern in turn ---------------------------------
 
 
-class EndpointPath(msgspec.Struct, frozen=True):
+class PathTemplateEndpoints(msgspec.Struct, frozen=True):
     """A path template and its endpoints, by HTTP method."""
 
     template: str
@@ -667,17 +671,17 @@ class PathRouter:
             assert endpoint.method not in methods, f"{endpoint.method} {endpoint.path} twice"
             methods[endpoint.method] = endpoint
         self.routes = tuple(
-            EndpointPath(template, methods) for template, methods in by_path.items()
+            PathTemplateEndpoints(template, methods) for template, methods in by_path.items()
         )
         self._static_routes = {
             path.template: path for path in self.routes if "{" not in path.template
         }
-        self._parameterized_routes: dict[tuple[int, str], list[EndpointPath]] = {}
+        self._parameterized_routes: dict[tuple[int, str], list[PathTemplateEndpoints]] = {}
         for path in self.routes:
             if "{" in path.template:
                 self._parameterized_routes.setdefault(_bucket_key(path.segments), []).append(path)
 
-    def find(self, path: str) -> tuple[EndpointPath, dict[str, str]] | None:
+    def match_path(self, path: str) -> tuple[PathTemplateEndpoints, dict[str, str]] | None:
         """Return the route that matches a path and its path parameters, or None."""
         fixed = self._static_routes.get(path)
         if fixed is not None:

@@ -25,16 +25,16 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.backend import ApiBackend
-from reconciler.api.server.endpoint import Endpoint, QueryParam, RequestContext
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
 from reconciler.api.server.handlers.deploys import DEPLOY_HEADER
 from reconciler.api.server.handlers.logs import parse_time_param
 from reconciler.api.types.tokens import REASON, AuditList, AuditRow
-from reconciler.compat import DECODE_ERRORS
 from reconciler.errors import MillError
-from reconciler.executor.rpc import peers
-from reconciler.fsm.records import Token
+from reconciler.executor.rpc import peer_client
+from reconciler.fsm.state_records import Token
 from reconciler.util.clock import Clock, format_rfc3339
+from reconciler.versioned_structs import DECODE_ERRORS
 
 log = structlog.get_logger()
 
@@ -79,7 +79,7 @@ class AuditQueryResult(msgspec.Struct, frozen=True):
     error: str = ""
 
 
-AUDIT_QUERY_RPC = peers.RpcMethod("Audited", AuditQuery, AuditQueryResult, streaming=False)
+AUDIT_QUERY_RPC = peer_client.RpcMethod("Audited", AuditQuery, AuditQueryResult, streaming=False)
 
 
 class AuditLog:
@@ -92,7 +92,7 @@ class AuditLog:
         self._write_error = ""
 
     @property
-    def error(self) -> str:
+    def write_failure_warning(self) -> str:
         """Return the warning that the node reports while records cannot be written, or ""."""
         return (
             f"API calls are missing from the audit log: {self._write_error}"
@@ -203,15 +203,15 @@ AuditAction = tuple[str, str]
 """An audited action: its description, and the name of the affected object."""
 
 
-def is_audited(endpoint: Endpoint) -> bool:
+def is_endpoint_audited(endpoint: Endpoint) -> bool:
     """Return True if requests to an endpoint are audited: all except plain reads and exempt
     endpoints.
     """
     return not endpoint.audit_exempt and (endpoint.method != "GET" or endpoint.role != "read")
 
 
-def audit_request(
-    backend: ApiBackend,
+def write_audit_record_for_request(
+    backend: ApiServerDependencies,
     request: Request,
     response: Response | None,
     action: AuditAction | None,
@@ -224,7 +224,9 @@ def audit_request(
     """
     endpoint: Endpoint | None = request.scope.get("mill.call")
     token: Token | None = request.scope.get("mill.token")
-    if backend.audit is None or (action is None and (endpoint is None or not is_audited(endpoint))):
+    if backend.audit is None or (
+        action is None and (endpoint is None or not is_endpoint_audited(endpoint))
+    ):
         return
     address = _verify_forwarded_address(backend, request)
     if address == "":
@@ -245,7 +247,7 @@ def audit_request(
             node=backend.node,
             by=token.name if token else "",
             token=token.id if token else "",
-            address=address or client_address(request),
+            address=address or get_client_ip_address(request),
             method=request.method,
             path=endpoint.path if endpoint else request.scope["path"][:MAX_FIELD_CHARS],
             what=summary,
@@ -273,7 +275,7 @@ def _format_audited_params(request: Request, endpoint: Endpoint | None) -> str:
 
 
 def build_client_address_header(
-    backend: ApiBackend, request: Request, endpoint: Endpoint
+    backend: ApiServerDependencies, request: Request, endpoint: Endpoint
 ) -> tuple[str, str]:
     """Return the signed header that passes a forwarded request's client address to the leader for
     auditing.
@@ -282,11 +284,11 @@ def build_client_address_header(
     is empty.
     """
     audited_here = endpoint.public or request.scope.get("mill.token") is not None
-    address = "" if audited_here else client_address(request)
+    address = "" if audited_here else get_client_ip_address(request)
     return CLIENT_ADDRESS_HEADER, f"{_sign_address(backend, address)} {address}".rstrip()
 
 
-def _verify_forwarded_address(backend: ApiBackend, request: Request) -> str | None:
+def _verify_forwarded_address(backend: ApiServerDependencies, request: Request) -> str | None:
     """Return the signed client address from a forwarding node, or None if the request was not
     forwarded.
     """
@@ -297,13 +299,13 @@ def _verify_forwarded_address(backend: ApiBackend, request: Request) -> str | No
     return address if is_valid else None
 
 
-def _sign_address(backend: ApiBackend, address: str) -> str:
+def _sign_address(backend: ApiServerDependencies, address: str) -> str:
     return hmac.digest(
         backend.cluster_key, b"asked from " + address.encode(errors="replace"), "sha256"
     ).hex()
 
 
-def client_address(request: Request) -> str:
+def get_client_ip_address(request: Request) -> str:
     """Return the client's IP address, or "this machine" for a local client."""
     if request.client is not None and request.client.host:
         return request.client.host
@@ -336,13 +338,13 @@ def _object_name(request: Request, response: Response | None) -> str:
 
 async def list_audit_records(ctx: RequestContext) -> Response:
     """List the newest audit records of all nodes, oldest first."""
-    backend, state = ctx.backend, ctx.state
-    limit = ctx.query_int("limit", DEFAULT_ROWS)
+    backend, state = ctx.server_dependencies, ctx.local_cluster_state
+    limit = ctx.get_int_query_param("limit", DEFAULT_ROWS)
     query = AuditQuery(
         limit,
-        parse_time_param(ctx.query_text("since"), backend.clock.wall_ms()),
-        ctx.query_text("by"),
-        ctx.query_text("name"),
+        parse_time_param(ctx.get_str_query_param("since"), backend.clock.wall_ms()),
+        ctx.get_str_query_param("by"),
+        ctx.get_str_query_param("name"),
     )
 
     async def query_node(node: str) -> AuditQueryResult:

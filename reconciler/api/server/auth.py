@@ -13,15 +13,15 @@ from typing import Literal
 import msgspec
 from starlette.datastructures import Headers
 
-from reconciler.api.server.backend import ApiBackend
-from reconciler.api.server.endpoint import Endpoint
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.endpoint_definitions import Endpoint
+from reconciler.api.server.error_responses import ForbiddenError, UnauthorizedError
 from reconciler.api.server.permission_messages import describe_endpoint_action
-from reconciler.api.server.problems import ForbiddenError, UnauthorizedError
 from reconciler.api.sse import TOKEN_EXPIRED_MESSAGE, TOKEN_REVOKED_MESSAGE
 from reconciler.api.token_formats import ROOT_TOKEN_ID, derive_root_token
 from reconciler.errors import Unavailable
-from reconciler.fsm.records import Token, TokenPermission
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Token, TokenPermission
 
 AccessLevel = Literal["nothing", "read", "bound", "deploy", "admin"]
 """A caller's access level: no token, a token's role, or `bound` for a deploy token limited to some
@@ -113,7 +113,7 @@ class TokenLookup:
             id=ROOT_TOKEN_ID, sha256=hash_token(derive_root_token(cluster_key))
         )
 
-    def find(self, tokens: Iterable[Token], presented: str) -> Token | None:
+    def find_by_secret_value(self, tokens: Iterable[Token], presented: str) -> Token | None:
         """Return the token that matches `presented`, or None. Hashes are compared in constant time.
 
         Join tokens are not valid for the API.
@@ -140,7 +140,7 @@ MAX_UNKNOWN_TOKEN_CHECKS = 10
 
 
 async def wait_until_token_invalid(
-    backend: ApiBackend, token: Token | None, presented: str = ""
+    backend: ApiServerDependencies, token: Token | None, presented: str = ""
 ) -> str:
     """Wait until a token is revoked or expires, and return the reason.
 
@@ -150,7 +150,7 @@ async def wait_until_token_invalid(
     while True:
         tokens = backend.ledger.state.tokens
         if token is None:
-            token, checks = lookup.find(tokens.values(), presented), checks + 1
+            token, checks = lookup.find_by_secret_value(tokens.values(), presented), checks + 1
             if token is None and checks > MAX_UNKNOWN_TOKEN_CHECKS:
                 return TOKEN_REVOKED_MESSAGE
         elif token.id != ROOT_TOKEN_ID:  # the root token is not in the replicated state
@@ -194,7 +194,7 @@ def check_token_may_call_endpoint(endpoint: Endpoint, token: Token) -> None:
         return
     if has_permission(required_permission(endpoint), token):
         if endpoint.right is not None:
-            check_token_has_right(endpoint.right, token)
+            check_token_has_permission(endpoint.right, token)
         return
     if token.services:
         raise ForbiddenError(
@@ -209,7 +209,7 @@ def check_token_may_call_endpoint(endpoint: Endpoint, token: Token) -> None:
     )
 
 
-def check_token_has_right(right: TokenPermission, token: Token) -> None:
+def check_token_has_permission(right: TokenPermission, token: Token) -> None:
     """Raise a 403 error if the token was created without the given right (`exec` or `secrets`)."""
     if right in token.without:
         action = {"exec": "run commands in containers", "secrets": "read secrets"}[right]

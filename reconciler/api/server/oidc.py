@@ -17,16 +17,16 @@ from urllib.parse import quote, quote_plus, urlencode, urlsplit
 import msgspec
 
 from reconciler.api.address import is_loopback
-from reconciler.api.server.session import PendingSignIn
-from reconciler.compat import DECODE_ERRORS
+from reconciler.api.server.browser_session import PendingSignIn
 from reconciler.errors import MillError, Unprocessable, redact_url
-from reconciler.fsm.records import UI_ROLES, SignInProvider
-from reconciler.net.outbound import (
+from reconciler.fsm.state_records import UI_ROLES, SignInProvider
+from reconciler.net.external_http import (
     HttpRequestError,
     InvalidProxyError,
     InvalidUrlError,
-    outbound_client,
+    create_external_http_client,
 )
+from reconciler.versioned_structs import DECODE_ERRORS
 
 Claims = dict[str, Any]
 DISCOVERY_PATH = "/.well-known/openid-configuration"
@@ -210,7 +210,7 @@ async def exchange_code_for_claims(
             hint="sign in again",
         )
     claims = await _verify_id_token(provider, settings, tokens.id_token, pending.nonce, now_s)
-    incomplete = claim_values(claims, settings.claim) is None or (
+    incomplete = get_oidc_claim_values(claims, settings.claim) is None or (
         settings.claim in VERIFICATION_FLAGS
         and _verification_status(claims, settings.claim) is None
     )
@@ -266,7 +266,7 @@ def resolve_role_from_claims(settings: SignInProvider, claims: Claims) -> str:
     trusted = settings.claim not in VERIFICATION_FLAGS or _verification_status(
         claims, settings.claim
     )
-    granting = {"*", *((claim_values(claims, settings.claim) or ()) if trusted else ())}
+    granting = {"*", *((get_oidc_claim_values(claims, settings.claim) or ()) if trusted else ())}
     for role in UI_ROLES:
         if any(mapped_role == role and value in granting for mapped_role, value in settings.roles):
             return role
@@ -279,7 +279,7 @@ def resolve_role_from_claims(settings: SignInProvider, claims: Claims) -> str:
 def _explain_no_role(settings: SignInProvider, claims: Claims) -> tuple[str, str]:
     """Return why the claims grant no role, and what to do about it."""
     claim, issuer = settings.claim, settings.issuer
-    present = claim_values(claims, claim)
+    present = get_oidc_claim_values(claims, claim)
     if present and claim in VERIFICATION_FLAGS and not _verification_status(claims, claim):
         return (
             f"{issuer} has not verified the `{claim}` of this account",
@@ -288,7 +288,10 @@ def _explain_no_role(settings: SignInProvider, claims: Claims) -> tuple[str, str
     if (
         present is None
         and claim == "groups"
-        and (claims.get("hasgroups") or "groups" in (claim_values(claims, "_claim_names") or ()))
+        and (
+            claims.get("hasgroups")
+            or "groups" in (get_oidc_claim_values(claims, "_claim_names") or ())
+        )
     ):
         return (
             f"{issuer} left out `groups`, as Entra does for users with over 200 groups",
@@ -322,7 +325,7 @@ def user_display_name(claims: Claims) -> str:
     return "".join(char for char in str(user_name) if char.isprintable())[:60]
 
 
-def claim_values(claims: Claims, claim: str) -> tuple[str, ...] | None:
+def get_oidc_claim_values(claims: Claims, claim: str) -> tuple[str, ...] | None:
     """Return the values of a claim, or None if it is absent.
 
     A name with dots is tried literally, then as a nested path such as `realm_access.roles`.
@@ -419,7 +422,7 @@ async def _request_json(
     try:
         async with (
             asyncio.timeout(PROVIDER_TIMEOUT_S),
-            outbound_client() as client,
+            create_external_http_client() as client,
             client.stream(
                 method,
                 url,

@@ -11,13 +11,27 @@ from typing import assert_never, get_args
 import msgspec
 from starlette.responses import Response
 
-from reconciler.api.server.endpoint import Endpoint, Handler, QueryParam, RequestContext
-from reconciler.api.server.problems import PROBLEM_MEDIA_TYPE
+from reconciler.api.server.endpoint_definitions import Endpoint, Handler, QueryParam, RequestContext
+from reconciler.api.server.error_responses import PROBLEM_MEDIA_TYPE
+from reconciler.api.server.openapi_schema_names import (
+    RELEASED_SCHEMA_NAMES,
+    use_released_schema_names,
+)
 from reconciler.api.server.responses import EVENT_STREAM_MEDIA_TYPE
 from reconciler.api.types.answers import Problem
-from reconciler.api.types.rows import EventRow, Files, LogRow, NotBegun
-from reconciler.executor.leader.rehearsal.verdict import RehearsalReport
-from reconciler.executor.requests import BackupStep, DeployQueued, DrainStep, MoveStep
+from reconciler.api.types.rows import (
+    EventRow,
+    LogRow,
+    ManifestFilesRequest,
+    QueuedDeployRejectedEvent,
+)
+from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
+from reconciler.executor.requests import (
+    BackupJobProgress,
+    DeployQueued,
+    NodeDrainProgress,
+    VolumeMoveProgress,
+)
 from reconciler.fsm import events as e
 
 Schema = dict[str, object]
@@ -25,10 +39,14 @@ Schema = dict[str, object]
 OPENAPI_PATH = "/v1/openapi.json"
 _REF_TEMPLATE = "#/components/schemas/{name}"
 _STREAM_EVENT_TYPES: dict[str, tuple[type, ...]] = {
-    "deploy": (DeployQueued, *(kind for kind in get_args(e.Data) if kind is not e.Note), NotBegun),
-    "drain": (DrainStep,),
-    "backup": (BackupStep,),
-    "move": (MoveStep,),
+    "deploy": (
+        DeployQueued,
+        *(kind for kind in get_args(e.Data) if kind is not e.ClusterEventData),
+        QueuedDeployRejectedEvent,
+    ),
+    "drain": (NodeDrainProgress,),
+    "backup": (BackupJobProgress,),
+    "move": (VolumeMoveProgress,),
     "rehearsal": (RehearsalReport,),
     "EventRow": (EventRow,),
     "LogRow": (LogRow,),
@@ -66,7 +84,7 @@ _BODY_ERROR_STATUSES = (400, 413, 415, 422)
 def build_openapi_document(endpoints: Iterable[Endpoint]) -> Schema:
     """Build the OpenAPI document for these endpoints."""
     endpoints = tuple(endpoints)
-    structs: dict[type, None] = {Problem: None, Files: None}
+    structs: dict[type, None] = {Problem: None, ManifestFilesRequest: None}
     for endpoint in endpoints:
         for struct in (
             endpoint.response_type,
@@ -93,7 +111,7 @@ def build_openapi_document(endpoints: Iterable[Endpoint]) -> Schema:
         "paths": paths,
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
-            "schemas": schemas,
+            "schemas": use_released_schema_names(schemas),
         },
     }
 
@@ -145,7 +163,7 @@ def _describe_operation(endpoint: Endpoint) -> Schema:
                 "multipart/form-data": {
                     "schema": {"type": "object", "additionalProperties": {"type": "string"}}
                 },
-                "application/json": {"schema": _schema_ref(Files)},
+                "application/json": {"schema": _schema_ref(ManifestFilesRequest)},
             },
         }
     elif endpoint.upload_media_type:
@@ -268,4 +286,5 @@ def _error_statuses(endpoint: Endpoint) -> list[int]:
 
 
 def _schema_ref(struct: type) -> Schema:
-    return {"$ref": _REF_TEMPLATE.format(name=struct.__name__)}
+    name = RELEASED_SCHEMA_NAMES.get(struct.__name__, struct.__name__)
+    return {"$ref": _REF_TEMPLATE.format(name=name)}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reconciler.api.server.endpoint import Endpoint
+from reconciler.api.server.endpoint_definitions import Endpoint
 
 _ACTION_PHRASES = {
     "PUT /v1/alarms/{name}/silence": "silence an alarm",

@@ -16,13 +16,13 @@ from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
 from reconciler.api.server.auth import wait_until_token_invalid
-from reconciler.api.server.endpoint import RequestContext
-from reconciler.api.sse import encode_sse_event, with_keepalive
+from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.sse import add_keepalive_comments, encode_sse_event
 from reconciler.errors import MillError, Unavailable
-from reconciler.executor.requests import BackupStep, DrainStep, MoveStep
+from reconciler.executor.requests import BackupJobProgress, NodeDrainProgress, VolumeMoveProgress
 from reconciler.util.clock import format_rfc3339 as format_rfc3339  # noqa: PLC0414  # re-exported
 
-StepT = TypeVar("StepT", DrainStep, MoveStep, BackupStep)
+StepT = TypeVar("StepT", NodeDrainProgress, VolumeMoveProgress, BackupJobProgress)
 
 EVENT_STREAM_MEDIA_TYPE = "text/event-stream"
 _STREAM_HEADERS = {
@@ -46,7 +46,7 @@ def json_response(
     )
 
 
-def stale_read_flag(ctx: RequestContext) -> bool | UnsetType:
+def stale_read_response_field(ctx: RequestContext) -> bool | UnsetType:
     """Return the value of a response's `stale` field: True for a stale read, otherwise UNSET."""
     return True if ctx.allows_stale_read else UNSET
 
@@ -67,7 +67,7 @@ def event_stream_response(
         partial(wait_until_token_invalid, server_context.backend, ctx.token) if ctx.token else None
     )
     return ClosingStreamingResponse(
-        with_keepalive(
+        add_keepalive_comments(
             frames, server_context.closing, server_context.heartbeat_s, token_invalidated
         ),
         200,
@@ -103,7 +103,7 @@ async def encode_progress_events(
                 yield _encode_step(last)
     except MillError as error:
         failure: dict[str, object] = {"success": False, "reason": error.what}
-        if isinstance(last, DrainStep) and last.left >= 0:
+        if isinstance(last, NodeDrainProgress) and last.left >= 0:
             failure["left"] = last.left
         yield encode_sse_event("failed", failure)
     finally:
@@ -112,7 +112,7 @@ async def encode_progress_events(
                 await steps.aclose()
 
 
-def _encode_step(step: DrainStep | MoveStep | BackupStep) -> bytes:
+def _encode_step(step: NodeDrainProgress | VolumeMoveProgress | BackupJobProgress) -> bytes:
     fields: dict[str, object] = msgspec.to_builtins(step)
     if step.phase in ("done", "failed"):
         del fields["phase"]
@@ -120,7 +120,7 @@ def _encode_step(step: DrainStep | MoveStep | BackupStep) -> bytes:
     return encode_sse_event("progress", fields)
 
 
-def rfc3339_or_none(ms: int | None) -> str | None:
+def format_optional_timestamp(ms: int | None) -> str | None:
     """Format a time as RFC 3339, or return None for 0, which records use for "never"."""
     return format_rfc3339(ms) if ms else None
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from reconciler.api.server.problems import ForbiddenError
-from reconciler.fsm.records import Token
-from reconciler.fsm.sealing import (
+from reconciler.api.server.error_responses import ForbiddenError
+from reconciler.fsm.secret_encryption import (
     deploy_key_secret_name,
     generated_secret_names,
     webhook_secret_name,
 )
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Token
 
 
 def check_token_may_set_secret(

@@ -7,13 +7,13 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from reconciler.api.server.backend import ApiBackend
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.server.handlers.ingress_routes import live_route_rows
 from reconciler.errors import Conflict, Unprocessable
 from reconciler.fsm.apply_sources import workloads_owned_by_source
-from reconciler.fsm.records import Source
 from reconciler.fsm.state import State
-from reconciler.language.limits import NAME_RE
+from reconciler.fsm.state_records import Source
+from reconciler.language.name_and_size_limits import NAME_RE
 from reconciler.language.routes import normalize_host
 
 MAX_ENVIRONMENT_CHARS = 20
@@ -60,7 +60,7 @@ def with_validated_environment(
     return source
 
 
-def list_source_urls(state: State, backend: ApiBackend, source: str) -> tuple[str, ...]:
+def list_source_urls(state: State, backend: ApiServerDependencies, source: str) -> tuple[str, ...]:
     """Return one URL for each host that a source's services serve, sorted by host."""
     urls = {
         row.host: row.url

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from reconciler.api.server.endpoint import RequestContext
-from reconciler.api.server.problems import ForbiddenError
+from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.error_responses import ForbiddenError
 from reconciler.fsm.apply_sources import workloads_owned_by_source
 
 
@@ -14,7 +14,7 @@ def check_source_in_token_scope(ctx: RequestContext, name: str) -> None:
     That includes the removed services that a rollback could restore. A source that does not exist
     or owns nothing is outside the scope of every limited token.
     """
-    allowed, state = ctx.token.services if ctx.token else (), ctx.state
+    allowed, state = ctx.token.services if ctx.token else (), ctx.local_cluster_state
     if not allowed:
         return
     names = (
@@ -49,7 +49,7 @@ def check_token_may_resume_source(ctx: RequestContext, name: str) -> None:
     hold a source (pause it after a rollback), but only an admin can suspend one.
     """
     check_source_in_token_scope(ctx, name)
-    source = ctx.state.sources.get(name)
+    source = ctx.local_cluster_state.sources.get(name)
     if source and source.status == "suspended" and ctx.token and ctx.token.role != "admin":
         raise ForbiddenError(
             f"a token of role {ctx.token.role} may not resume source {name}, "

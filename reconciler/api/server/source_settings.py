@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from reconciler.api.server.endpoint import RequestContext, parse_bounded_duration_ms
+from reconciler.api.server.endpoint_definitions import RequestContext, parse_bounded_duration_ms
 from reconciler.api.server.handlers.webhooks import store_generated_secret
 from reconciler.api.server.source_environments import with_validated_environment
-from reconciler.api.types.sources import SourceBody
-from reconciler.compat import DataFormatRequirement
+from reconciler.api.types.sources import AddSourceRequest
 from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.fsm.codec import check_all_nodes_support_format
 from reconciler.fsm.commands import CreateHostedRepository, DeleteHostedRepository
-from reconciler.fsm.records import ForgeKind, ObjectFormat, Source
-from reconciler.fsm.sealing import deploy_key_secret_name
+from reconciler.fsm.secret_encryption import deploy_key_secret_name
 from reconciler.fsm.state import State
-from reconciler.git.forge import detect_forge
-from reconciler.git.location import (
+from reconciler.fsm.state_records import ForgeKind, ObjectFormat, Source
+from reconciler.git.allowed_commit_signers import normalize_allowed_signers
+from reconciler.git.commit_status_reporter import detect_forge
+from reconciler.git.repository_url import (
     HEAD,
     check_transport_safe_for_credentials,
     check_url_path_hides_no_credentials,
@@ -22,10 +22,10 @@ from reconciler.git.location import (
     split_manifest_path,
     validate_branch_name,
 )
-from reconciler.git.signers import normalize_allowed_signers
 from reconciler.git.ssh_keys import check_host_known, generate_deploy_key
 from reconciler.git.tag_selection import validate_tag_settings
-from reconciler.language.limits import NAME_RE
+from reconciler.language.name_and_size_limits import NAME_RE
+from reconciler.versioned_structs import DataFormatRequirement
 
 URL_USER_SINCE = 6
 """Nodes of older formats reject a URL with a user name."""
@@ -57,12 +57,13 @@ async def prepare_repository(
         )
     if location.user:
         check_all_nodes_support_format(
-            DataFormatRequirement(URL_USER_SINCE, "a user name in a source's URL"), ctx.state
+            DataFormatRequirement(URL_USER_SINCE, "a user name in a source's URL"),
+            ctx.local_cluster_state,
         )
     if location.kind == "ssh":
         await check_host_known(location, source.known_hosts)
         key_name = deploy_key_secret_name(source.name)
-        has_key = previous is not None and key_name in ctx.state.secrets
+        has_key = previous is not None and key_name in ctx.local_cluster_state.secrets
         if not source.secret_ref and not has_key:
             await store_generated_secret(ctx, key_name, generate_deploy_key(location))
     if location.kind == "own":
@@ -75,29 +76,31 @@ async def _ensure_hosted_repository(
     """Ensure that a source's cluster-hosted repository exists. It is created only if it has the
     source's name.
     """
-    existing = ctx.state.repositories.get(name)
+    existing = ctx.local_cluster_state.repositories.get(name)
     if existing is not None:
         if object_format in (None, existing.object_format):
             return
-        if existing.refs or name != source.name or source.name in ctx.state.sources:
+        if existing.refs or name != source.name or source.name in ctx.local_cluster_state.sources:
             raise Conflict(
                 f"repository {name} already exists and uses {existing.object_format}",
                 hint="omit --object-format, or choose another name",
             )
-        await ctx.backend.ledger.propose(DeleteHostedRepository(name))  # nothing was pushed to it
+        await ctx.server_dependencies.ledger.propose_command(
+            DeleteHostedRepository(name)
+        )  # nothing was pushed to it
     if name != source.name:
         raise NotFound(
             f"repository {name} not found in the cluster",
             hint=f"create it with: mill git add {name}",
         )
-    await ctx.backend.ledger.propose(
+    await ctx.server_dependencies.ledger.propose_command(
         CreateHostedRepository(
             name, "main" if source.branch == HEAD else source.branch, object_format or "sha1"
         )
     )
 
 
-def validate_source(state: State, body: SourceBody) -> Source:
+def validate_source(state: State, body: AddSourceRequest) -> Source:
     """Return a source with the settings in `body`. Raises Unprocessable if one is invalid."""
     if not NAME_RE.fullmatch(body.name):
         raise Unprocessable(
@@ -162,7 +165,7 @@ def validate_source(state: State, body: SourceBody) -> Source:
     )
 
 
-def _resolve_forge(state: State, body: SourceBody) -> tuple[ForgeKind, str]:
+def _resolve_forge(state: State, body: AddSourceRequest) -> tuple[ForgeKind, str]:
     """Return the kind and API URL of the forge that receives commit statuses, or two
     empty strings.
     """

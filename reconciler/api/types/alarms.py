@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from reconciler.api.types.answers import Answer
+from reconciler.api.types.answers import ApiResponse
 from reconciler.api.types.changes import ChangeRow
 
 
@@ -36,7 +36,7 @@ class AlarmRow(msgspec.Struct, frozen=True, kw_only=True):
     """The last change before the alarm started that may have caused it."""
 
 
-class ReceiverRow(msgspec.Struct, frozen=True, kw_only=True):
+class AlarmReceiverRow(msgspec.Struct, frozen=True, kw_only=True):
     """A receiver of alarm notifications, as configured by an `alarm` block in a manifest.
 
     `ways` lists its notification channels. `only` lists the kinds and severities that it is limited
@@ -49,15 +49,15 @@ class ReceiverRow(msgspec.Struct, frozen=True, kw_only=True):
     only: tuple[str, ...]
 
 
-class AlarmList(Answer, frozen=True, kw_only=True):
+class AlarmList(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/alarms`: each root cause followed by its effects, most severe first,
     and the receivers of notifications."""
 
     alarms: tuple[AlarmRow, ...]
-    receivers: tuple[ReceiverRow, ...] = ()
+    receivers: tuple[AlarmReceiverRow, ...] = ()
 
 
-class SilenceBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SilenceAlarmRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The request body that mutes an alarm's notifications for a period (`PUT
     /v1/alarms/{name}/silence`).
 
@@ -67,7 +67,7 @@ class SilenceBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     lasts: str = msgspec.field(name="for")
 
 
-class Silence(Answer, frozen=True, kw_only=True):
+class SilenceAlarmResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response that says until when an alarm's notifications are muted.
 
     `until` is null if notifications are sent again.
@@ -77,7 +77,7 @@ class Silence(Answer, frozen=True, kw_only=True):
     until: str | None
 
 
-class AlarmTested(Answer, frozen=True, kw_only=True):
+class TestNotificationResponse(ApiResponse, frozen=True, kw_only=True):
     """The result of a test notification. `ways` maps each channel to its error, or to "" on
     success."""
 
@@ -88,7 +88,7 @@ class AlarmTested(Answer, frozen=True, kw_only=True):
 # Metrics.
 
 
-class HostCurve(msgspec.Struct, frozen=True, kw_only=True):
+class HostTrafficTimeSeries(msgspec.Struct, frozen=True, kw_only=True):
     """The time series of HTTP request counts, failures and latency for one route host.
 
     There is one value per time step. `host` is "" for requests that match no route.
@@ -101,7 +101,7 @@ class HostCurve(msgspec.Struct, frozen=True, kw_only=True):
     slowest_tenth_ms: list[int]
 
 
-class ServiceCurve(msgspec.Struct, frozen=True, kw_only=True):
+class ServiceUsageTimeSeries(msgspec.Struct, frozen=True, kw_only=True):
     """The CPU (cores) and memory (bytes) time series of a service, summed over its replicas, with
     one value per step."""
 
@@ -110,7 +110,7 @@ class ServiceCurve(msgspec.Struct, frozen=True, kw_only=True):
     memory: list[int]
 
 
-class CurveAnswer(Answer, frozen=True, kw_only=True):
+class TimeSeriesResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response with the last day's time series of traffic and resource usage (`GET
     /v1/curves`).
 
@@ -120,12 +120,12 @@ class CurveAnswer(Answer, frozen=True, kw_only=True):
 
     from_: str = msgspec.field(name="from")
     step: int
-    hosts: tuple[HostCurve, ...]
-    services: tuple[ServiceCurve, ...]
+    hosts: tuple[HostTrafficTimeSeries, ...]
+    services: tuple[ServiceUsageTimeSeries, ...]
     silent: tuple[str, ...]
 
 
-class TopNode(msgspec.Struct, frozen=True, kw_only=True):
+class NodeResourceUsage(msgspec.Struct, frozen=True, kw_only=True):
     """The current resource usage of a node's containers, and the node's free memory and disk
     space."""
 
@@ -138,7 +138,7 @@ class TopNode(msgspec.Struct, frozen=True, kw_only=True):
     disk_free: int
 
 
-class TopAlloc(msgspec.Struct, frozen=True, kw_only=True):
+class AllocResourceUsage(msgspec.Struct, frozen=True, kw_only=True):
     """The current and reserved CPU and memory of an allocation or run, and its memory limit."""
 
     id: str
@@ -151,7 +151,7 @@ class TopAlloc(msgspec.Struct, frozen=True, kw_only=True):
     memory_limit: int = 0
 
 
-class TopHost(msgspec.Struct, frozen=True, kw_only=True):
+class HostTrafficStats(msgspec.Struct, frozen=True, kw_only=True):
     """The HTTP request counts and latency of one route host since the node processes started.
 
     `codes` counts the requests by status class. `slowest_tenth_ms` is the p90 latency.
@@ -163,14 +163,28 @@ class TopHost(msgspec.Struct, frozen=True, kw_only=True):
     slowest_tenth_ms: int
 
 
-class TopAnswer(Answer, frozen=True, kw_only=True):
+class ResourceUsageResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response with the current resource usage of nodes and allocations, and the traffic
     per host.
 
     Returned by `GET /v1/top`. `silent` lists the nodes whose data is missing.
     """
 
-    nodes: tuple[TopNode, ...]
-    allocations: tuple[TopAlloc, ...]
-    hosts: tuple[TopHost, ...]
+    nodes: tuple[NodeResourceUsage, ...]
+    allocations: tuple[AllocResourceUsage, ...]
+    hosts: tuple[HostTrafficStats, ...]
     silent: tuple[str, ...]
+
+
+# Earlier names, which scripts may import.
+AlarmTested = TestNotificationResponse
+Silence = SilenceAlarmResponse
+SilenceBody = SilenceAlarmRequest
+HostCurve = HostTrafficTimeSeries
+ServiceCurve = ServiceUsageTimeSeries
+CurveAnswer = TimeSeriesResponse
+TopNode = NodeResourceUsage
+TopAlloc = AllocResourceUsage
+TopHost = HostTrafficStats
+TopAnswer = ResourceUsageResponse
+ReceiverRow = AlarmReceiverRow

@@ -12,7 +12,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 
-class Answer(msgspec.Struct, frozen=True, kw_only=True):
+class ApiResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The base class of API responses.
 
     `index` is the Raft log index that the response reflects. `stale` is true if no quorum confirmed
@@ -46,7 +46,12 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     errors: tuple[ManifestError, ...] | UnsetType = UNSET
 
 
-class Removed(Answer, frozen=True, kw_only=True):
+class DeletedResourceResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response to a delete request, with the name of the object that was removed."""
 
     name: str
+
+
+# Earlier names, which scripts may import.
+Answer = ApiResponse
+Removed = DeletedResourceResponse

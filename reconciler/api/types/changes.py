@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from reconciler.api.types.answers import Answer
-from reconciler.fsm.changes import ChangeKind, ChangeStatus, DeployedCommit
+from reconciler.api.types.answers import ApiResponse
+from reconciler.fsm.change_history import ChangeKind, ChangeStatus, DeployedCommit
 
 
 class ChangeRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,7 +35,7 @@ class ChangeRow(msgspec.Struct, frozen=True, kw_only=True):
     gates_bypassed_by: str | UnsetType = UNSET
 
 
-class ChangeList(Answer, frozen=True, kw_only=True):
+class ChangeList(ApiResponse, frozen=True, kw_only=True):
     """The API response that lists the changes to the cluster, newest first (`GET /v1/changes`)."""
 
     changes: tuple[ChangeRow, ...]

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
-from reconciler.api.types.answers import Answer
+from reconciler.api.types.answers import ApiResponse
 
 
-class FolderBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class RegisterHostFolderRequest(
+    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
+):
     """The request body that registers a host directory for containers to mount (`PUT
     /v1/folders/{name}`).
 
@@ -21,7 +23,7 @@ class FolderBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     mount: str = ""
 
 
-class FolderRow(msgspec.Struct, frozen=True, kw_only=True):
+class HostFolderRow(msgspec.Struct, frozen=True, kw_only=True):
     """A host directory that is registered for containers to mount.
 
     `workloads` lists the services and tasks that may use it, and `used_by` those that do.
@@ -35,7 +37,7 @@ class FolderRow(msgspec.Struct, frozen=True, kw_only=True):
     used_by: tuple[str, ...]
 
 
-class FolderAnswer(FolderRow, frozen=True, kw_only=True):
+class HostFolderResponse(HostFolderRow, frozen=True, kw_only=True):
     """The API response that describes one host directory that is registered for containers to
     mount.
     """
@@ -43,9 +45,16 @@ class FolderAnswer(FolderRow, frozen=True, kw_only=True):
     index: int
 
 
-class FolderList(Answer, frozen=True, kw_only=True):
+class HostFolderList(ApiResponse, frozen=True, kw_only=True):
     """The API response that lists the registered host directories, sorted by name (`GET
     /v1/folders`).
     """
 
-    folders: tuple[FolderRow, ...]
+    folders: tuple[HostFolderRow, ...]
+
+
+# Earlier names, which scripts may import.
+FolderBody = RegisterHostFolderRequest
+FolderRow = HostFolderRow
+FolderAnswer = HostFolderResponse
+FolderList = HostFolderList

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from reconciler.api.types.answers import Answer
+from reconciler.api.types.answers import ApiResponse
 
 
 class PrunedImage(msgspec.Struct, frozen=True, kw_only=True):
@@ -18,7 +18,7 @@ class PrunedImage(msgspec.Struct, frozen=True, kw_only=True):
     bytes: int
 
 
-class PrunedNode(msgspec.Struct, frozen=True, kw_only=True):
+class NodeImagePruneResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of pruning unused images on one node.
 
     `unpacked` counts the unpacked images that it removed, from any registry. If `error` is set, the
@@ -32,10 +32,15 @@ class PrunedNode(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
 
 
-class PruneAnswer(Answer, frozen=True, kw_only=True):
+class PruneImagesResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response to an image prune: the images that were removed, and the result on each
     node.
     """
 
     images: tuple[PrunedImage, ...]
-    nodes: tuple[PrunedNode, ...]
+    nodes: tuple[NodeImagePruneResult, ...]
+
+
+# Earlier names, which scripts may import.
+PrunedNode = NodeImagePruneResult
+PruneAnswer = PruneImagesResponse

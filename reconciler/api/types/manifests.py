@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from reconciler.api.types.answers import Answer
+from reconciler.api.types.answers import ApiResponse
 
 
-class EffectiveManifest(Answer, frozen=True, kw_only=True):
+class EffectiveManifest(ApiResponse, frozen=True, kw_only=True):
     """The API response with a service's current settings, including defaults (`GET
     /v1/services/{name}/manifest`).
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from reconciler.fsm.records import GateKind
+from reconciler.fsm.state_records import GateKind
 
 
-class GatesBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class SetReleaseGatesRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The request body that changes a source's gates (`PUT /v1/sources/{name}/gates`).
 
     A field that is omitted keeps its value. An empty or false value turns that gate off.
@@ -21,7 +21,7 @@ class GatesBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     approval: bool | UnsetType = UNSET
 
 
-class GatesRow(msgspec.Struct, frozen=True, kw_only=True):
+class ReleaseGatesRow(msgspec.Struct, frozen=True, kw_only=True):
     """The conditions that a commit must meet before a source deploys it.
 
     `checks`: the names of the checks that must have passed at the forge. `after`: the source that
@@ -44,7 +44,7 @@ class GateStateRow(msgspec.Struct, frozen=True, kw_only=True):
     detail: str
 
 
-class WaitingCommitRow(msgspec.Struct, frozen=True, kw_only=True):
+class GatedCommitRow(msgspec.Struct, frozen=True, kw_only=True):
     """The commit that waits at a source's gates, and the state of each gate.
 
     `approved_by` is "" if the commit has no approval. `forge_unreachable_since` is null unless

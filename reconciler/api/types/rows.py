@@ -10,10 +10,10 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from reconciler.api.types.alarms import AlarmRow
-from reconciler.api.types.answers import Answer, Problem
+from reconciler.api.types.answers import ApiResponse, Problem
 from reconciler.api.types.changes import ChangeRow
 from reconciler.api.types.sources import SourceRow
-from reconciler.fsm.records import (
+from reconciler.fsm.state_records import (
     AllocStatus,
     ChangeAction,
     DeployOutcome,
@@ -22,12 +22,14 @@ from reconciler.fsm.records import (
     RunCause,
 )
 from reconciler.language.spec import ListenProtocol
-from reconciler.plan.view import AlarmPlan, SecretPlan, ServicePlan, TaskPlan
+from reconciler.plan.plan_json import AlarmPlan, SecretPlan, ServicePlan, TaskPlan
 
 # Manifests, plans and deploys.
 
 
-class Files(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class ManifestFilesRequest(
+    msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True
+):
     """The request body that uploads manifest files for a plan or deploy.
 
     `files` maps file names to the text of the manifests and of the files that they reference.
@@ -38,7 +40,7 @@ class Files(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     binary: dict[str, bytes] = {}
 
 
-class PlanAnswer(Answer, frozen=True, kw_only=True):
+class DeployPlanResponse(ApiResponse, frozen=True, kw_only=True):
     """The response of `POST /v1/plan`: the changes that a deploy would make."""
 
     services: tuple[ServicePlan, ...]
@@ -48,7 +50,7 @@ class PlanAnswer(Answer, frozen=True, kw_only=True):
     secrets: tuple[SecretPlan, ...] | UnsetType = UNSET
 
 
-class Detached(Answer, frozen=True, kw_only=True):
+class DetachedDeployResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response for a deploy that was started without waiting for it to finish.
 
     `events` is the path of its event stream.
@@ -58,7 +60,7 @@ class Detached(Answer, frozen=True, kw_only=True):
     events: str
 
 
-class NotBegun(msgspec.Struct, frozen=True, kw_only=True):
+class QueuedDeployRejectedEvent(msgspec.Struct, frozen=True, kw_only=True):
     """The terminal event of a queued deploy that was rejected before it started. Nothing was
     changed."""
 
@@ -69,7 +71,7 @@ class NotBegun(msgspec.Struct, frozen=True, kw_only=True):
     problem: Problem
 
 
-class DeployService(msgspec.Struct, frozen=True, rename={"from_": "from"}):
+class DeployServiceChangeRow(msgspec.Struct, frozen=True, rename={"from_": "from"}):
     """The change to one service in a deploy. `from` and `to` are revision numbers, or 0 for
     none."""
 
@@ -96,7 +98,7 @@ class DeployOrigin(msgspec.Struct, frozen=True, kw_only=True):
     gates_bypassed_by: str | UnsetType = UNSET
 
 
-class WhyRow(msgspec.Struct, frozen=True, kw_only=True):
+class SettingHistoryRow(msgspec.Struct, frozen=True, kw_only=True):
     """A setting of a service or task, and its last change.
 
     `before` is the previous value: "" if it was not set, null if it is unknown. `exact` is true if
@@ -117,7 +119,7 @@ class WhyRow(msgspec.Struct, frozen=True, kw_only=True):
     line: int | UnsetType = UNSET
 
 
-class WhyAnswer(Answer, frozen=True, kw_only=True):
+class SettingHistoryResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response that says when and by whom each setting of a service or task was last
     changed.
 
@@ -126,9 +128,9 @@ class WhyAnswer(Answer, frozen=True, kw_only=True):
     """
 
     name: str
-    settings: tuple[WhyRow, ...]
+    settings: tuple[SettingHistoryRow, ...]
     unread: tuple[str, ...]
-    earlier: tuple[WhyRow, ...] = ()
+    earlier: tuple[SettingHistoryRow, ...] = ()
     """If `field` was given: the earlier changes of those settings, newest first."""
     changes: tuple[ChangeRow, ...] = ()
     """Otherwise: recent restarts, restores and secret changes, newest first."""
@@ -155,22 +157,22 @@ class DeployRecord(msgspec.Struct, frozen=True, kw_only=True):
     started_at: str
     elapsed: float
     reason: str
-    services: tuple[DeployService, ...]
+    services: tuple[DeployServiceChangeRow, ...]
     origin: DeployOrigin
     reverted_by: str = ""
     reverts: str = ""
     logs: tuple[str, ...] = ()
-    tasks: tuple[DeployService, ...] = ()
+    tasks: tuple[DeployServiceChangeRow, ...] = ()
     building: tuple[str, ...] | UnsetType = UNSET
     build: str | UnsetType = UNSET
     failed_for: str | UnsetType = UNSET
     build_failed: bool | UnsetType = UNSET
     watched_requests: int | UnsetType = UNSET
-    secrets: tuple[DeployService, ...] | UnsetType = UNSET
+    secrets: tuple[DeployServiceChangeRow, ...] | UnsetType = UNSET
     warnings: tuple[str, ...] | UnsetType = UNSET
 
 
-class WatchRow(msgspec.Struct, frozen=True, kw_only=True):
+class PostDeployWatchRow(msgspec.Struct, frozen=True, kw_only=True):
     """A deploy whose new version is still being monitored for failures after traffic has switched
     to it.
 
@@ -183,14 +185,14 @@ class WatchRow(msgspec.Struct, frozen=True, kw_only=True):
     services: tuple[str, ...]
 
 
-class DeployAnswer(DeployRecord, frozen=True, kw_only=True):
+class DeployResponse(DeployRecord, frozen=True, kw_only=True):
     """The API response that describes one deploy (`GET /v1/deploys/{id}`)."""
 
     index: int
     stale: bool | UnsetType = UNSET
 
 
-class DeployList(Answer, frozen=True, kw_only=True):
+class DeployList(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/deploys`, newest first."""
 
     deploys: tuple[DeployRecord, ...]
@@ -199,7 +201,7 @@ class DeployList(Answer, frozen=True, kw_only=True):
 # Services and their routes.
 
 
-class Replicas(msgspec.Struct, frozen=True):
+class ReplicaCounts(msgspec.Struct, frozen=True):
     """The number of desired and of healthy replicas."""
 
     desired: int
@@ -232,7 +234,7 @@ class ServiceRow(msgspec.Struct, frozen=True, kw_only=True):
     image: str
     digest: str
     revision: int
-    replicas: Replicas
+    replicas: ReplicaCounts
     owner: str
     diverged: bool
     allocations: tuple[AllocationRow, ...]
@@ -279,7 +281,7 @@ class RouteRow(msgspec.Struct, frozen=True, kw_only=True):
     split: dict[str, int] | UnsetType = UNSET
 
 
-class PortRow(msgspec.Struct, frozen=True, kw_only=True):
+class PublishedPortRow(msgspec.Struct, frozen=True, kw_only=True):
     """A TCP or UDP port that every node listens on. `to` is the container port, and `address` the
     address on one node."""
 
@@ -290,15 +292,15 @@ class PortRow(msgspec.Struct, frozen=True, kw_only=True):
     address: str
 
 
-class RouteList(Answer, frozen=True, kw_only=True):
+class RouteList(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/routes`, sorted by host and path. `ports` is sorted by number, and
     absent if empty."""
 
     routes: tuple[RouteRow, ...]
-    ports: tuple[PortRow, ...] | UnsetType = UNSET
+    ports: tuple[PublishedPortRow, ...] | UnsetType = UNSET
 
 
-class ServiceAnswer(ServiceRow, frozen=True, kw_only=True):
+class ServiceResponse(ServiceRow, frozen=True, kw_only=True):
     """The response of `GET /v1/services/{name}`. `ended` lists recently finished allocations.
     `routes` and `ports` are absent if empty. `port` is the container port that the manifest
     declares, if any."""
@@ -309,18 +311,18 @@ class ServiceAnswer(ServiceRow, frozen=True, kw_only=True):
     ended: tuple[AllocationRow, ...]
     port: int | UnsetType = UNSET
     routes: tuple[RouteRow, ...] | UnsetType = UNSET
-    ports: tuple[PortRow, ...] | UnsetType = UNSET
+    ports: tuple[PublishedPortRow, ...] | UnsetType = UNSET
     waiting: str | UnsetType = UNSET
     """Why the service's `nodes`, devices or volumes leave no node for its missing replicas."""
 
 
-class ServiceList(Answer, frozen=True, kw_only=True):
+class ServiceList(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/services`, sorted by name."""
 
     services: tuple[ServiceRow, ...]
 
 
-class RollbackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class RollbackServiceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The request body for rolling a service back to an earlier revision.
 
     `to` is the target revision; null selects the latest revision that differs from the live one,
@@ -332,7 +334,7 @@ class RollbackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reason: str | UnsetType = UNSET
 
 
-class ScaleBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ScaleServiceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The request body that sets a service's number of replicas."""
 
     replicas: int
@@ -341,7 +343,7 @@ class ScaleBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 # Tasks and runs.
 
 
-class RunRow(msgspec.Struct, frozen=True, kw_only=True):
+class TaskRunRow(msgspec.Struct, frozen=True, kw_only=True):
     """A run of a one-off container. Its final status is `stopped` if it succeeded or was stopped,
     otherwise `failed` or `lost`.
 
@@ -367,7 +369,7 @@ class RunRow(msgspec.Struct, frozen=True, kw_only=True):
     piped: bool = False
 
 
-class RunAnswer(RunRow, frozen=True, kw_only=True):
+class TaskRunResponse(TaskRunRow, frozen=True, kw_only=True):
     """The API response that describes one run of a task or one-off command."""
 
     index: int
@@ -388,25 +390,25 @@ class TaskRow(msgspec.Struct, frozen=True, kw_only=True):
     schedule: str
     timezone: str
     next_due: str | None
-    last: RunRow | None
+    last: TaskRunRow | None
     missed: int
     missed_at: str | None
     missed_reason: str
 
 
-class TaskAnswer(TaskRow, frozen=True, kw_only=True):
+class TaskResponse(TaskRow, frozen=True, kw_only=True):
     """The response of `GET /v1/tasks/{id}` for a task, with its retained runs, newest first."""
 
     index: int
-    runs: tuple[RunRow, ...]
+    runs: tuple[TaskRunRow, ...]
     stale: bool | UnsetType = UNSET
 
 
-class TaskList(Answer, frozen=True, kw_only=True):
+class TaskList(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/tasks`: tasks sorted by name, and retained runs, newest first."""
 
     tasks: tuple[TaskRow, ...]
-    runs: tuple[RunRow, ...]
+    runs: tuple[TaskRunRow, ...]
 
 
 # Nodes, and encryption between them.
@@ -433,7 +435,7 @@ class DiskUse(msgspec.Struct, frozen=True):
     used: int
 
 
-class Advisory(msgspec.Struct, frozen=True):
+class MissingNodeFeatureNotice(msgspec.Struct, frozen=True):
     """A notice that a node's machine lacks an optional feature: image building or AppArmor.
 
     `kind` is `build` or `apparmor`. `command` provides the feature when it is run on that machine,
@@ -464,11 +466,11 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
     last_seen: str | None
     version: str = ""
     disk: DiskUse | UnsetType = UNSET
-    advisories: tuple[Advisory, ...] | UnsetType = UNSET
+    advisories: tuple[MissingNodeFeatureNotice, ...] | UnsetType = UNSET
     labels: tuple[str, ...] | UnsetType = UNSET
 
 
-class NodeList(Answer, frozen=True, kw_only=True):
+class NodeList(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/nodes`, sorted by name. `warnings` lists node problems, such as Raft
     log errors, full disks and mixed versions."""
 
@@ -476,14 +478,14 @@ class NodeList(Answer, frozen=True, kw_only=True):
     warnings: tuple[str, ...] | UnsetType = UNSET
 
 
-class NodeAnswer(NodeRow, frozen=True, kw_only=True):
+class NodeResponse(NodeRow, frozen=True, kw_only=True):
     """The API response that describes one node."""
 
     index: int
     stale: bool | UnsetType = UNSET
 
 
-class EncryptionRow(msgspec.Struct, frozen=True, kw_only=True):
+class NodeTrafficEncryptionStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Whether container traffic between nodes is encrypted. `generation` is the key generation, or
     0 if unencrypted. If `next_generation` differs, new keys are being distributed."""
 
@@ -492,7 +494,7 @@ class EncryptionRow(msgspec.Struct, frozen=True, kw_only=True):
     next_generation: int
 
 
-class EncryptionAnswer(EncryptionRow, frozen=True, kw_only=True):
+class NodeTrafficEncryptionResponse(NodeTrafficEncryptionStatus, frozen=True, kw_only=True):
     """The API response with the encryption status of traffic between nodes
     (`POST /v1/encryption`).
     """
@@ -504,7 +506,7 @@ class EncryptionAnswer(EncryptionRow, frozen=True, kw_only=True):
 # Secrets.
 
 
-class SecretBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SetSecretRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `PUT /v1/secrets/{name}`. `registries` adds hosts to which the secret may be sent
     as `registry_auth`. Without `value`, the value stays unchanged."""
 
@@ -515,7 +517,7 @@ class SecretBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return "SecretBody(value=***)"
 
 
-class SecretName(msgspec.Struct, frozen=True):
+class SecretListEntry(msgspec.Struct, frozen=True):
     """An entry in the list of secrets: the name, and the image registries that may receive it as
     credentials. If a git source declares it, `source` and `file` say where.
     """
@@ -526,20 +528,20 @@ class SecretName(msgspec.Struct, frozen=True):
     file: str | UnsetType = UNSET
 
 
-class SecretList(Answer, frozen=True, kw_only=True):
+class SecretList(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/secrets`, sorted by name."""
 
-    secrets: tuple[SecretName, ...]
+    secrets: tuple[SecretListEntry, ...]
 
 
-class SecretSet(Answer, frozen=True, kw_only=True):
+class SetSecretResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response after setting a secret, with its name and the version that was stored."""
 
     name: str
     version: int
 
 
-class SecretAnswer(Answer, frozen=True, kw_only=True):
+class SecretValueResponse(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/secrets/{name}`, with the value in plain text."""
 
     name: str
@@ -563,7 +565,7 @@ class EventRow(msgspec.Struct, frozen=True, kw_only=True):
     data: dict[str, object]
 
 
-class EventList(Answer, frozen=True, kw_only=True):
+class EventList(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/events`, oldest first."""
 
     events: tuple[EventRow, ...]
@@ -583,7 +585,7 @@ class LogRow(msgspec.Struct, frozen=True):
     line: str
 
 
-class AccessLine(msgspec.Struct, frozen=True, omit_defaults=True):
+class AccessLogRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """An access log entry, written when the request has finished. `visitor` is the client address,
     as reported by trusted proxies. `why` has Envoy's response code details. `service` is absent if
     the ingress itself responded."""
@@ -622,7 +624,7 @@ class ImageRow(msgspec.Struct, frozen=True, kw_only=True):
     used: bool
 
 
-class ImageList(Answer, frozen=True, kw_only=True):
+class ImageList(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/images`, newest first."""
 
     images: tuple[ImageRow, ...]
@@ -631,7 +633,7 @@ class ImageList(Answer, frozen=True, kw_only=True):
 # Cluster status and health checks.
 
 
-class StatusAnswer(Answer, frozen=True, kw_only=True):
+class ClusterStatusResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response with an overview of the cluster's nodes, services, sources, running deploys
     and warnings.
 
@@ -656,21 +658,21 @@ class StatusAnswer(Answer, frozen=True, kw_only=True):
     sources: tuple[SourceRow, ...]
     deploy: DeployRecord | None
     warnings: tuple[str, ...]
-    watch: WatchRow | None = None
-    encryption: EncryptionRow | UnsetType = UNSET
+    watch: PostDeployWatchRow | None = None
+    encryption: NodeTrafficEncryptionStatus | UnsetType = UNSET
     beside: tuple[DeployRecord, ...] = ()
-    watches: tuple[WatchRow, ...] = ()
+    watches: tuple[PostDeployWatchRow, ...] = ()
     alarms: tuple[AlarmRow, ...] | UnsetType = UNSET
 
 
-class Health(msgspec.Struct, frozen=True):
+class LivenessResponse(msgspec.Struct, frozen=True):
     """The response of `GET /healthz`: the node's process is alive."""
 
     status: str
     node: str
 
 
-class Ready(msgspec.Struct, frozen=True):
+class ReadinessResponse(msgspec.Struct, frozen=True):
     """The response of `GET /readyz`: the node is ready and knows the leader."""
 
     status: str
@@ -681,7 +683,7 @@ class Ready(msgspec.Struct, frozen=True):
 # Automatic certificates.
 
 
-class CertifiedRow(msgspec.Struct, frozen=True, kw_only=True):
+class HostCertificateRow(msgspec.Struct, frozen=True, kw_only=True):
     """A host with an automatic certificate. `authority`, `since` and `ends` describe its current
     certificate. `ordering` is true while a new one is being ordered. `error` explains why the last
     attempt failed."""
@@ -695,7 +697,7 @@ class CertifiedRow(msgspec.Struct, frozen=True, kw_only=True):
     next_try: str | UnsetType = UNSET
 
 
-class CertificatesAnswer(Answer, frozen=True, kw_only=True):
+class CertificatesResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response with the ACME settings and each host's certificate status (`GET
     /v1/certificates`).
 
@@ -713,5 +715,39 @@ class CertificatesAnswer(Answer, frozen=True, kw_only=True):
     addresses: tuple[str, ...]
     dns_task: str
     error: str
-    hosts: tuple[CertifiedRow, ...]
+    hosts: tuple[HostCertificateRow, ...]
     account: str = ""
+
+
+# Earlier names, which scripts may import.
+Files = ManifestFilesRequest
+PlanAnswer = DeployPlanResponse
+Detached = DetachedDeployResponse
+NotBegun = QueuedDeployRejectedEvent
+DeployService = DeployServiceChangeRow
+WhyRow = SettingHistoryRow
+WhyAnswer = SettingHistoryResponse
+WatchRow = PostDeployWatchRow
+DeployAnswer = DeployResponse
+Replicas = ReplicaCounts
+PortRow = PublishedPortRow
+ServiceAnswer = ServiceResponse
+RollbackBody = RollbackServiceRequest
+ScaleBody = ScaleServiceRequest
+RunRow = TaskRunRow
+RunAnswer = TaskRunResponse
+TaskAnswer = TaskResponse
+Advisory = MissingNodeFeatureNotice
+NodeAnswer = NodeResponse
+EncryptionRow = NodeTrafficEncryptionStatus
+EncryptionAnswer = NodeTrafficEncryptionResponse
+SecretBody = SetSecretRequest
+SecretName = SecretListEntry
+SecretSet = SetSecretResponse
+SecretAnswer = SecretValueResponse
+AccessLine = AccessLogRow
+StatusAnswer = ClusterStatusResponse
+Health = LivenessResponse
+Ready = ReadinessResponse
+CertifiedRow = HostCertificateRow
+CertificatesAnswer = CertificatesResponse

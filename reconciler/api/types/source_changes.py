@@ -8,7 +8,9 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 
-class ForgeChangeBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class CommitStatusSettingsUpdate(
+    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
+):
     """Changes to a source's forge settings. An empty `secret_ref` turns commit statuses off."""
 
     secret_ref: str | UnsetType = UNSET
@@ -16,7 +18,7 @@ class ForgeChangeBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     url: str | UnsetType = UNSET
 
 
-class SourceChangeBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class UpdateSourceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The request body that changes a git source (`PUT /v1/sources/{name}`).
 
     The fields are those of `POST /v1/sources`, and omitted ones stay unchanged. `variables` is
@@ -35,7 +37,7 @@ class SourceChangeBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     hosts: tuple[str, ...] | UnsetType = UNSET
     variables: dict[str, str | None] | UnsetType = UNSET
     known_hosts: str | UnsetType = UNSET
-    forge: ForgeChangeBody | UnsetType = UNSET
+    forge: CommitStatusSettingsUpdate | UnsetType = UNSET
     no_rewrites: bool | UnsetType = UNSET
     require_signed: str | UnsetType = UNSET
     privileged: bool | UnsetType = UNSET

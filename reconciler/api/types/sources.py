@@ -7,12 +7,12 @@ from typing import Literal
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from reconciler.api.types.answers import Answer
-from reconciler.api.types.release_gates import GatesRow, WaitingCommitRow
-from reconciler.fsm.records import FieldChange, SourceStatus
+from reconciler.api.types.answers import ApiResponse
+from reconciler.api.types.release_gates import GatedCommitRow, ReleaseGatesRow
+from reconciler.fsm.state_records import FieldChange, SourceStatus
 
 
-class ForgeBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class CommitStatusSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The settings for posting a source's commit statuses to its forge (a git host such as GitHub).
 
     `kind` and `url` (of its API) are needed only if they cannot be derived from the repository URL.
@@ -24,7 +24,7 @@ class ForgeBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     url: str = ""
 
 
-class SourceBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class AddSourceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The request body that adds a git source (`POST /v1/sources`). `poll` is a duration such as
     `10s`.
     """
@@ -39,7 +39,7 @@ class SourceBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     hosts: tuple[str, ...] = ()
     variables: dict[str, str] = {}
     known_hosts: str = ""
-    forge: ForgeBody | None = None
+    forge: CommitStatusSettings | None = None
     no_rewrites: bool = False
     require_signed: str = ""
     privileged: bool = False
@@ -55,7 +55,9 @@ class SourceBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Deploy nothing until the source is resumed, so that its gates can be set first."""
 
 
-class PreviewsBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ConfigurePreviewsRequest(
+    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
+):
     """The request body that configures a source's previews, which are temporary deploys of its
     branches.
 
@@ -78,7 +80,7 @@ class PreviewsBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     auth: str | UnsetType = UNSET
 
 
-class PreviewsRow(msgspec.Struct, frozen=True, kw_only=True):
+class PreviewSettingsRow(msgspec.Struct, frozen=True, kw_only=True):
     """The preview settings and status of a source. `running` lists the previews by source name, and
     `waiting` the branches that exceed the limit. `reason` explains why the last poll of the
     branches failed. `auth` is absent if previews have no password."""
@@ -107,7 +109,7 @@ class PreviewRow(msgspec.Struct, frozen=True, kw_only=True):
     urls: tuple[str, ...]
 
 
-class SourceRollbackBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class RollbackSourceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The request body that rolls a git source back to an earlier commit (`POST
     /v1/sources/{name}/rollback`).
 
@@ -119,7 +121,7 @@ class SourceRollbackBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
     reason: str = ""
 
 
-class HoldRow(msgspec.Struct, frozen=True, kw_only=True):
+class SourceDeployHoldRow(msgspec.Struct, frozen=True, kw_only=True):
     """A hold on a git source: its automatic deploys are paused because `services` were rolled back.
 
     `commit` is set if the whole source was rolled back.
@@ -139,7 +141,7 @@ class OutOfSyncRow(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
 
 
-class MovingRow(msgspec.Struct, frozen=True, kw_only=True):
+class PendingWorkloadMoveRow(msgspec.Struct, frozen=True, kw_only=True):
     """A service or task that a source has released, and keeps until source `to` deploys it."""
 
     name: str
@@ -177,14 +179,14 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     no_rewrites: bool = False
     require_signed: str = ""
     privileged: bool = False
-    previews: PreviewsRow | UnsetType = UNSET
+    previews: PreviewSettingsRow | UnsetType = UNSET
     preview: PreviewRow | UnsetType = UNSET
     kept_on: tuple[str, ...] | UnsetType = UNSET
     forge_problem: str | UnsetType = UNSET
-    hold: HoldRow | UnsetType = UNSET
-    moving: tuple[MovingRow, ...] | UnsetType = UNSET
-    gates: GatesRow | UnsetType = UNSET
-    gated: WaitingCommitRow | UnsetType = UNSET
+    hold: SourceDeployHoldRow | UnsetType = UNSET
+    moving: tuple[PendingWorkloadMoveRow, ...] | UnsetType = UNSET
+    gates: ReleaseGatesRow | UnsetType = UNSET
+    gated: GatedCommitRow | UnsetType = UNSET
     out_of_sync: tuple[OutOfSyncRow, ...] | UnsetType = UNSET
     tags: str | UnsetType = UNSET
     """The pattern of the tags that the source follows instead of `branch`."""
@@ -201,7 +203,7 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     """One URL for each host that the environment serves."""
 
 
-class SourceAnswer(SourceRow, frozen=True, kw_only=True):
+class GitSourceResponse(SourceRow, frozen=True, kw_only=True):
     """The API response that describes one git source.
 
     `webhook_secret` is returned only once, when it is created. `deploy_key` is the public key that
@@ -214,13 +216,13 @@ class SourceAnswer(SourceRow, frozen=True, kw_only=True):
     stale: bool | UnsetType = UNSET
 
 
-class SourceList(Answer, frozen=True, kw_only=True):
+class SourceList(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/sources`, sorted by name."""
 
     sources: tuple[SourceRow, ...]
 
 
-class HookMade(msgspec.Struct, frozen=True, kw_only=True):
+class WebhookSecretResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The API response with a source's new webhook signing secret, and the path that the git host
     must call.
 
@@ -232,7 +234,7 @@ class HookMade(msgspec.Struct, frozen=True, kw_only=True):
     webhook_secret: str
 
 
-class Taken(msgspec.Struct, frozen=True, kw_only=True):
+class WebhookAcceptedResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The API response to a webhook from a git host. `looks` is true if it triggered a poll of the
     source.
     """
@@ -255,9 +257,21 @@ class HotfixRow(msgspec.Struct, frozen=True, kw_only=True):
     changes: tuple[FieldChange, ...]
 
 
-class HotfixList(Answer, frozen=True, kw_only=True):
+class HotfixList(ApiResponse, frozen=True, kw_only=True):
     """The API response that lists the hotfixes (manual changes that override a git source), sorted
     by service.
     """
 
     hotfixes: tuple[HotfixRow, ...]
+
+
+# Earlier names, which scripts may import.
+ForgeBody = CommitStatusSettings
+SourceBody = AddSourceRequest
+PreviewsBody = ConfigurePreviewsRequest
+PreviewsRow = PreviewSettingsRow
+SourceRollbackBody = RollbackSourceRequest
+HoldRow = SourceDeployHoldRow
+SourceAnswer = GitSourceResponse
+HookMade = WebhookSecretResponse
+Taken = WebhookAcceptedResponse

@@ -7,10 +7,10 @@ from typing import Literal
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from reconciler.api.types.answers import Answer
+from reconciler.api.types.answers import ApiResponse
 
 
-class TokenBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class CreateTokenRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The request body that creates an API token or a join token (`POST /v1/tokens`).
 
     Set either `role`, or `join` with the number of `uses` (default 1). `services` limits a deploy
@@ -31,7 +31,7 @@ class TokenBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     issuer: str | UnsetType = UNSET
 
 
-class TokenMade(Answer, frozen=True, kw_only=True):
+class CreateTokenResponse(ApiResponse, frozen=True, kw_only=True):
     """A new token; no other response contains its secret value. `uses` is present only for join
     tokens. Named tokens also have `name` and `login`, the argument for `mill login`."""
 
@@ -71,13 +71,13 @@ class TokenRow(msgspec.Struct, frozen=True, kw_only=True):
     issuer: str | UnsetType = UNSET
 
 
-class TokenList(Answer, frozen=True, kw_only=True):
+class TokenList(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/tokens`, oldest first."""
 
     tokens: tuple[TokenRow, ...]
 
 
-class WhoAsks(Answer, frozen=True, kw_only=True):
+class CallerTokenResponse(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/token`: the caller's token. `name` is its ID if it has no name."""
 
     id: str
@@ -89,7 +89,7 @@ class WhoAsks(Answer, frozen=True, kw_only=True):
     set_secrets: bool | UnsetType = UNSET
 
 
-class Entry(Answer, frozen=True, kw_only=True):
+class LoginLinkResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response with a short-lived login link for the web UI (`POST /v1/session`).
 
     Until it expires, `path` on a node's address logs one browser in.
@@ -125,7 +125,7 @@ class AuditRow(msgspec.Struct, frozen=True, kw_only=True):
     why: str = ""
 
 
-class AuditList(Answer, frozen=True, kw_only=True):
+class AuditList(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/audit`, oldest first. `missing` maps each node whose records are
     incomplete to the reason."""
 
@@ -133,7 +133,7 @@ class AuditList(Answer, frozen=True, kw_only=True):
     missing: dict[str, str]
 
 
-class SignInBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class SingleSignOnSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """OpenID Connect settings. `secret` names the secret that holds the client secret. `roles` maps
     each role to the values of `claim` that grant it; `*` matches any value. `scopes` are requested
     in addition to `openid profile email`."""
@@ -146,7 +146,7 @@ class SignInBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     scopes: tuple[str, ...] = ()
 
 
-class PagesBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ConfigureWebUiRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The request body that sets the web UI's host name and single sign-on (`PUT /v1/pages`).
 
     Omitted fields stay unchanged. A `host` of "" removes the host, and a `sign_in` of null turns
@@ -154,10 +154,10 @@ class PagesBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """
 
     host: str | UnsetType = UNSET
-    sign_in: SignInBody | UnsetType | None = UNSET
+    sign_in: SingleSignOnSettings | UnsetType | None = UNSET
 
 
-class PagesAnswer(Answer, frozen=True, kw_only=True):
+class WebUiSettingsResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response with the web UI's host name and single sign-on settings (`GET /v1/pages`).
 
     `url` is the public URL of the web UI, or "" if it is served only at the node addresses. `back`
@@ -166,5 +166,15 @@ class PagesAnswer(Answer, frozen=True, kw_only=True):
 
     host: str
     url: str
-    sign_in: SignInBody | None
+    sign_in: SingleSignOnSettings | None
     back: tuple[str, ...]
+
+
+# Earlier names, which scripts may import.
+TokenBody = CreateTokenRequest
+TokenMade = CreateTokenResponse
+WhoAsks = CallerTokenResponse
+Entry = LoginLinkResponse
+SignInBody = SingleSignOnSettings
+PagesBody = ConfigureWebUiRequest
+PagesAnswer = WebUiSettingsResponse

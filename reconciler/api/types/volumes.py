@@ -7,10 +7,10 @@ from typing import Literal
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from reconciler.api.types.answers import Answer
+from reconciler.api.types.answers import ApiResponse
 
 
-class StoreAnswer(Answer, frozen=True, kw_only=True):
+class BackupStoreResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response with the backup store's location and the status of cluster backups (`GET
     /v1/store`).
 
@@ -28,7 +28,7 @@ class StoreAnswer(Answer, frozen=True, kw_only=True):
     without_image: tuple[str, ...] = ()
 
 
-class StoreBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class SetBackupStoreRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The request body that sets where backups are stored (`PUT /v1/store`).
 
     `key` is `ID:KEY` for S3 or a private key for SFTP; null keeps the current key. `password` opens
@@ -43,7 +43,7 @@ class StoreBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         return f"StoreBody({self.location!r}, ***)"
 
 
-class StorePassword(Answer, frozen=True, kw_only=True):
+class BackupPasswordResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response with the password that encrypts the backups (`GET /v1/store/password`).
 
     Keep the password outside the cluster.
@@ -52,7 +52,7 @@ class StorePassword(Answer, frozen=True, kw_only=True):
     password: str
 
 
-class StoreSet(Answer, frozen=True, kw_only=True):
+class SetBackupStoreResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response after setting the backup store's location.
 
     `password` is shown only once, and is "" if one already existed. `warnings` names the nodes that
@@ -64,7 +64,7 @@ class StoreSet(Answer, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
 
 
-class Restored(Answer, frozen=True, kw_only=True):
+class ClusterRestoreResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response after a cluster restore: the restored objects, and the backup's cluster and
     time.
 
@@ -133,14 +133,14 @@ class VolumeRow(msgspec.Struct, frozen=True, kw_only=True):
     copies: tuple[VolumeCopyRow, ...] = ()
 
 
-class VolumeList(Answer, frozen=True, kw_only=True):
+class VolumeList(ApiResponse, frozen=True, kw_only=True):
     """The response of `GET /v1/volumes`, sorted by name."""
 
     volumes: tuple[VolumeRow, ...]
-    left: tuple[LeftRow, ...] = ()
+    left: tuple[OrphanedVolumeDataRow, ...] = ()
 
 
-class LeftRow(msgspec.Struct, frozen=True, kw_only=True):
+class OrphanedVolumeDataRow(msgspec.Struct, frozen=True, kw_only=True):
     """Data that a container of `service` wrote at `path`, outside any volume. It is deleted at
     `until`."""
 
@@ -152,7 +152,7 @@ class LeftRow(msgspec.Struct, frozen=True, kw_only=True):
     until: str
 
 
-class VolumeKept(Answer, frozen=True, kw_only=True):
+class AdoptedVolumeResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response after turning data that a container left outside any volume into a volume.
 
     `line` is the manifest block that the service needs in order to use it, or "" if the service
@@ -165,7 +165,7 @@ class VolumeKept(Answer, frozen=True, kw_only=True):
     line: str
 
 
-class VolumeAnswer(VolumeRow, frozen=True, kw_only=True):
+class VolumeResponse(VolumeRow, frozen=True, kw_only=True):
     """The response of `GET /v1/volumes/{name}`, with the backups oldest first. `backup_failure`
     explains why the last backup failed."""
 
@@ -175,3 +175,14 @@ class VolumeAnswer(VolumeRow, frozen=True, kw_only=True):
     backup_failure: str = ""
     restore_warnings: tuple[str, ...] = ()
     """The secrets of its services that are newer than the newest backup, as sentences."""
+
+
+# Earlier names, which scripts may import.
+StoreAnswer = BackupStoreResponse
+StoreBody = SetBackupStoreRequest
+StorePassword = BackupPasswordResponse
+StoreSet = SetBackupStoreResponse
+Restored = ClusterRestoreResponse
+LeftRow = OrphanedVolumeDataRow
+VolumeKept = AdoptedVolumeResponse
+VolumeAnswer = VolumeResponse

@@ -23,7 +23,7 @@ from reconciler.cli.output import format_bytes, format_count, print_success, san
 from reconciler.errors import Conflict, Malformed, NotFound
 
 if TYPE_CHECKING:
-    from reconciler.api.types.volumes import Restored
+    from reconciler.api.types.volumes import ClusterRestoreResponse
 
 BACKUP_FILE_MAGIC = b"mill backup 1\n"
 MAX_BACKUP_BYTES = 64 << 20
@@ -47,7 +47,9 @@ _passphrase_file_option = click.option(
     "--stale", is_flag=True, help="Back up one node's possibly outdated state, if quorum is lost"
 )
 @pass_settings
-def backup(settings: CliSettings, file: Path, passphrase_file: Path | None, stale: bool) -> None:
+def back_up_cluster(
+    settings: CliSettings, file: Path, passphrase_file: Path | None, stale: bool
+) -> None:
     """Save the cluster's configuration to an encrypted file.
 
     The file holds services, secrets, sources and hosted git repositories. With its passphrase,
@@ -112,7 +114,7 @@ def backup(settings: CliSettings, file: Path, passphrase_file: Path | None, stal
 )
 @_passphrase_file_option
 @pass_settings
-def restore(
+def restore_cluster(
     settings: CliSettings,
     file: Path | None,
     store: bool,
@@ -159,7 +161,7 @@ def restore(
     )
 
 
-def _print_restore_result(settings: CliSettings, response: Restored) -> None:
+def _print_restore_result(settings: CliSettings, response: ClusterRestoreResponse) -> None:
     counts = ", ".join(
         format_count(len(names), noun)
         for names, noun in (

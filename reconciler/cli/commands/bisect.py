@@ -28,7 +28,7 @@ from reconciler.errors import Conflict, MillError, NotFound
 if TYPE_CHECKING:
     from reconciler.api.client import Client
     from reconciler.api.types.rows import RouteRow
-    from reconciler.api.types.sources import SourceAnswer
+    from reconciler.api.types.sources import GitSourceResponse
 
 EXIT_GOOD, EXIT_SKIP = 0, 125
 """Exit codes of a check, as in `git bisect run`. Any other code marks the commit as bad."""
@@ -58,7 +58,7 @@ class _BisectJob(NamedTuple):
 )
 @click.option("--bad", metavar="COMMIT", help="Commit known to fail (default: the deployed commit)")
 @pass_settings
-def bisect(
+def bisect_commits(
     settings: CliSettings, service: str, check: tuple[str, ...], good: str | None, bad: str | None
 ) -> None:
     """Find the first commit that fails a check.
@@ -137,7 +137,7 @@ def bisect(
     )
 
 
-def _check_source(service: str, source: SourceAnswer) -> None:
+def _check_source(service: str, source: GitSourceResponse) -> None:
     """Raise Conflict if the git source cannot deploy its commits as previews (temporary
     environments), which bisecting needs.
     """
@@ -154,7 +154,7 @@ def _check_source(service: str, source: SourceAnswer) -> None:
         )
 
 
-def service_url(routes: Sequence[RouteRow]) -> str:
+def find_service_http_url(routes: Sequence[RouteRow]) -> str:
     """Return the URL of the service's plainest HTTP route, or "" if it has no route.
 
     Prefers routes without a redirect, maintenance page or wildcard host, and then the shortest
@@ -242,19 +242,19 @@ async def _test_commit(
     The code is EXIT_SKIP if the commit cannot run. Returns None if the preview was removed
     meanwhile, for example after a leader change.
     """
-    from reconciler.api.client.connection import NoAnswer, Refused
+    from reconciler.api.client.connection import NoResponseError, RequestRejectedError
     from reconciler.api.sse import cancel_and_wait
     from reconciler.language.suffixed_names import suffixed_name
 
     try:
-        async with aclosing(client.try_commit(job.source, commit)) as events:
+        async with aclosing(client.deploy_commit_preview(job.source, commit)) as events:
             async for event in events:
                 if event.event == "failed":
                     return EXIT_SKIP, event.step.reason
-                if event.terminal:
+                if event.is_final_event:
                     break
             name = suffixed_name(job.service, commit[:SHORT_COMMIT_CHARS])
-            url = service_url((await client.service(name)).routes or ())
+            url = find_service_http_url((await client.service(name)).routes or ())
             if not url and job.routed:
                 return EXIT_SKIP, f"{job.service} has no route in this commit"
             if not url:  # a worker or a database is tested through the only entry point, if any
@@ -285,9 +285,9 @@ async def _test_commit(
                     process.kill()
                 await cancel_and_wait(check_exit)
                 await cancel_and_wait(preview_end)
-    except NoAnswer:
+    except NoResponseError:
         return None
-    except Refused as error:
+    except RequestRejectedError as error:
         if error.status not in UNTESTABLE_STATUSES:
             raise
         return EXIT_SKIP, f"{error}; {error.hint}" if error.hint else str(error)

@@ -15,7 +15,7 @@ from reconciler.errors import MillError
 
 
 @click.group("buildkit", cls=MillGroup)
-def buildkit() -> None:
+def buildkit_command_group() -> None:
     """Manage BuildKit, which builds images on this machine.
 
     Examples:
@@ -23,9 +23,9 @@ def buildkit() -> None:
     """
 
 
-@buildkit.command("install")
+@buildkit_command_group.command("install")
 @pass_settings
-def install(settings: CliSettings) -> None:
+def install_buildkit(settings: CliSettings) -> None:
     """Compile BuildKit and install it next to mill.
 
     Needed only after `pip install`: the Debian package includes BuildKit. Compiling needs Go and

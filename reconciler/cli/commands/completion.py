@@ -6,7 +6,7 @@ import json
 
 import click
 
-from reconciler.api import fast_get
+from reconciler.api import lightweight_http_get
 from reconciler.cli import contexts
 from reconciler.cli.options import CliSettings, MillCommand
 from reconciler.errors import MillError
@@ -15,7 +15,7 @@ from reconciler.errors import MillError
 @click.command("completion", cls=MillCommand)
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]), metavar="SHELL")
 @click.pass_context
-def completion(context: click.Context, shell: str) -> None:
+def print_completion_script(context: click.Context, shell: str) -> None:
     """Print a shell completion script.
 
     The script completes commands, options, contexts, and the names of the cluster's services and
@@ -64,12 +64,12 @@ def _fetch_names(context: click.Context, resource: str, prefix: str) -> list[str
     prompt.
     """
     try:
-        cluster = contexts.resolve_cluster(context.ensure_object(CliSettings))
-        body = fast_get.try_fast_get(
+        cluster = contexts.resolve_cluster_context(context.ensure_object(CliSettings))
+        body = lightweight_http_get.try_get_without_http_library(
             cluster.addresses,
             cluster.token,
             cluster.ca_pem(),
-            fast_get.build_path_and_query([resource], [("stale", "ok")]),
+            lightweight_http_get.build_path_and_query([resource], [("stale", "ok")]),
         )
         names = [row["name"] for row in json.loads(body)[resource]] if body else []
     except (MillError, ValueError, KeyError):

@@ -14,7 +14,7 @@ from reconciler.cli.contexts import run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.terminal import CHUNK_BYTES, read_stdin_chunk, relay_exec_session_io, write_all
 from reconciler.errors import MillError
-from reconciler.executor.rpc.exec_frames import STDOUT, ExitFrame
+from reconciler.executor.rpc.exec_session_frames import STDOUT, ExitFrame
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
@@ -59,7 +59,7 @@ def parse_copy_path(text: str) -> ContainerPath | str:
 @_node_option
 @_alloc_option
 @pass_settings
-def copy(settings: CliSettings, source: str, target: str, node: str, alloc: str) -> int:
+def copy_files(settings: CliSettings, source: str, target: str, node: str, alloc: str) -> int:
     """Copy files to or from a container.
 
     One of FROM and TO is SERVICE:PATH or ALLOCATION:PATH, and the other is a local path, or - for a
@@ -94,7 +94,7 @@ def copy(settings: CliSettings, source: str, target: str, node: str, alloc: str)
     async def work(client: Client) -> int:
         alloc_id = await resolve_allocation_id(settings, client, name, alloc=alloc, node=node)
         params = [("copy", direction), ("path", path)]
-        async with client.visit(alloc_id, params) as session:
+        async with client.open_exec_session(alloc_id, params) as session:
             exit_frame = await (_upload if direction == "in" else _download)(session, local)
         return _report_exit(exit_frame)
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
-from reconciler.api.transcript import DeployTranscript
+from reconciler.api.deploy_progress_text import DeployProgressFormatter
 from reconciler.cli.commands import manifests
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.contexts import run_with_client
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from reconciler.api.client import Client, DeployOptions
     from reconciler.api.sse import DeployEvent
-    from reconciler.executor.leader.rehearsal.verdict import RehearsalReport
+    from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 
     DeployEventStream = AsyncGenerator[DeployEvent, None]
 
@@ -86,7 +86,7 @@ def _manifest_options(command: F) -> F:
 @click.option("--no-wait", is_flag=True, help="Fail instead of waiting for a conflicting deploy")
 @click.option("--no-cache", is_flag=True, help="Rebuild every image without the build cache")
 @pass_settings
-def deploy(
+def deploy_manifests(
     settings: CliSettings,
     given: tuple[str, ...],
     paths: tuple[str, ...],
@@ -153,7 +153,7 @@ def deploy(
     "--post", is_flag=True, help="With --source: post the plan as a commit status on the git host"
 )
 @pass_settings
-def plan(
+def show_deploy_plan(
     settings: CliSettings,
     given: tuple[str, ...],
     paths: tuple[str, ...],
@@ -202,7 +202,7 @@ def plan(
 @click.command("rehearse", cls=MillCommand)
 @_manifest_options
 @pass_settings
-def rehearse(
+def rehearse_deploy(
     settings: CliSettings,
     given: tuple[str, ...],
     paths: tuple[str, ...],
@@ -280,7 +280,7 @@ def rehearse(
     help="With --hold: the reason for pausing the git source, shown in its status",
 )
 @pass_settings
-def rollback(
+def roll_back_services(
     settings: CliSettings,
     service: str,
     also: tuple[str, ...],
@@ -328,7 +328,7 @@ def _offer_hold(settings: CliSettings, services: tuple[str, ...]) -> bool:
 @click.argument("service", metavar="SERVICE...", shell_complete=complete_service_names)
 @click.argument("also", nargs=-1, metavar="", shell_complete=complete_service_names)
 @pass_settings
-def restart(settings: CliSettings, service: str, also: tuple[str, ...]) -> int:
+def restart_services(settings: CliSettings, service: str, also: tuple[str, ...]) -> int:
     """Replace the containers of services.
 
     Restarts all named services in one deploy, for example to pick up a changed secret. Each follows
@@ -348,7 +348,7 @@ def restart(settings: CliSettings, service: str, also: tuple[str, ...]) -> int:
 @click.command("scale", cls=MillCommand)
 @click.argument("target", metavar="SERVICE=N")
 @pass_settings
-def scale(settings: CliSettings, target: str) -> int:
+def scale_service(settings: CliSettings, target: str) -> int:
     """Set the number of replicas of a service.
 
     Arguments:
@@ -369,7 +369,7 @@ def scale(settings: CliSettings, target: str) -> int:
     "services", nargs=-1, required=True, metavar="NAME...", shell_complete=complete_service_names
 )
 @pass_settings
-def delete(settings: CliSettings, services: tuple[str, ...]) -> int:
+def delete_services(settings: CliSettings, services: tuple[str, ...]) -> int:
     """Delete services, tasks and alarms.
 
     Their secrets and volumes are kept. A service that another one depends on can only be deleted
@@ -382,7 +382,7 @@ def delete(settings: CliSettings, services: tuple[str, ...]) -> int:
       mill delete web
       mill delete web db
     """
-    return follow_deploy_stream(settings, lambda client: client.remove(services))
+    return follow_deploy_stream(settings, lambda client: client.remove_services(services))
 
 
 def _build_deploy_request(
@@ -446,7 +446,7 @@ def _confirm_prune(
 def _deploy_detached(
     settings: CliSettings, texts: dict[str, str | bytes], options: DeployOptions
 ) -> int:
-    transcript = DeployTranscript()
+    transcript = DeployProgressFormatter()
 
     def on_event(event: DeployEvent) -> None:
         for line in () if settings.quiet else transcript.format_event(event):
@@ -475,7 +475,7 @@ def follow_deploy_stream(
     """Start a deploy with `start`, print its progress, and return the exit code: 0 if deployed, 1
     if failed, or 130 after Ctrl-C, in which case the deploy continues.
     """
-    transcript = DeployTranscript()
+    transcript = DeployProgressFormatter()
     try:
         return run_with_client(
             settings,
@@ -500,12 +500,15 @@ def follow_deploy_stream(
 
 
 async def _print_deploy_events(
-    settings: CliSettings, client: Client, stream: DeployEventStream, transcript: DeployTranscript
+    settings: CliSettings,
+    client: Client,
+    stream: DeployEventStream,
+    transcript: DeployProgressFormatter,
 ) -> int:
     code = 1
-    with open_deploy_display(settings) as draw:
+    with open_deploy_progress_display(settings) as draw:
         async with contextlib.aclosing(
-            iter_deploy_events_with_lines(client, stream, transcript)
+            iter_deploy_events_with_formatted_text(client, stream, transcript)
         ) as events:
             async for event, event_lines in events:
                 lines = event_lines
@@ -517,13 +520,13 @@ async def _print_deploy_events(
                     print_json_line(_event_to_dict(event))
                 elif not settings.quiet or event.event == "failed":
                     draw(event, lines)
-                if event.terminal:
+                if event.is_final_event:
                     code = 0 if event.event == "done" else 1
     return code
 
 
-async def iter_deploy_events_with_lines(
-    client: Client, stream: DeployEventStream, transcript: DeployTranscript
+async def iter_deploy_events_with_formatted_text(
+    client: Client, stream: DeployEventStream, transcript: DeployProgressFormatter
 ) -> AsyncGenerator[tuple[DeployEvent, list[str]], None]:
     """Yield each deploy event together with the lines of text that describe it to the user."""
     async with contextlib.aclosing(stream) as events:
@@ -551,7 +554,7 @@ async def _describe_rollback(client: Client, deploy_id: str) -> list[str]:
     ]
 
 
-async def _fetch_address_lines(client: Client, transcript: DeployTranscript) -> list[str]:
+async def _fetch_address_lines(client: Client, transcript: DeployProgressFormatter) -> list[str]:
     """Return lines with the addresses of the services that the deploy created or changed."""
     if not transcript.changed_services:
         return []
@@ -611,7 +614,7 @@ def print_plain_deploy_lines(_event: DeployEvent, lines: list[str]) -> None:
 
 
 @contextlib.contextmanager
-def open_deploy_display(settings: CliSettings) -> Iterator[DrawEvent]:
+def open_deploy_progress_display(settings: CliSettings) -> Iterator[DrawEvent]:
     """Yield a function that displays deploy events: as plain lines, or on a terminal with progress
     bars that disappear at the end.
     """
@@ -633,7 +636,7 @@ def open_deploy_display(settings: CliSettings) -> Iterator[DrawEvent]:
         refresh_per_second=REDRAWS_PER_S,
     )
     with progress:
-        yield DeployProgressView(console, progress).draw
+        yield DeployProgressView(console, progress).render_event
 
 
 class DeployProgressView:
@@ -644,7 +647,7 @@ class DeployProgressView:
         self._progress = progress
         self._bars: dict[str, TaskID] = {}
 
-    def draw(self, event: DeployEvent, lines: list[str]) -> None:
+    def render_event(self, event: DeployEvent, lines: list[str]) -> None:
         """Print the lines that describe a deploy event, and update the progress bars."""
         from rich.text import Text
 
@@ -675,7 +678,7 @@ class DeployProgressView:
                 self._remove_all_bars()
                 self._ensure_bar(f"rolling back: {step.reason}", "rollback")
             case _:
-                if event.terminal:
+                if event.is_final_event:
                     self._remove_all_bars()
 
     def _update_pull_bar(self, label: str, done: int | None, total: int | None) -> None:

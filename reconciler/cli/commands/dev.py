@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING
 import click
 
 from reconciler.api.client import Client
-from reconciler.api.transcript import DeployTranscript
+from reconciler.api.deploy_progress_text import DeployProgressFormatter
 from reconciler.api.types.rows import DeployRecord
-from reconciler.api.types.sources import SourceAnswer, SourceBody
+from reconciler.api.types.sources import AddSourceRequest, GitSourceResponse
 from reconciler.cli import contexts
 from reconciler.cli.contexts import ClusterContext
 from reconciler.cli.options import (
@@ -117,7 +117,7 @@ PrintMessage = Callable[[str], None]
 @click.option("--volumes", is_flag=True, help="With --reset: also delete the data of its volumes")
 @pass_settings
 @click.pass_context
-def dev(
+def run_dev_cluster(
     context: click.Context,
     settings: CliSettings,
     nodes: int,
@@ -179,7 +179,7 @@ def dev(
     return asyncio.run(_run_until_signal(options, source_url, echo, example))
 
 
-@dev.command("kill")
+@run_dev_cluster.command("kill")
 @click.argument("node")
 @click.option(
     "--data",
@@ -188,7 +188,7 @@ def dev(
     help="Data directory of the development cluster",
 )
 @click.pass_context
-def kill(context: click.Context, node: str, data: Path | None) -> None:
+def kill_dev_node(context: click.Context, node: str, data: Path | None) -> None:
     """Simulate a power failure of a development node.
 
     Stops its agent, ingress, DNS, containers and network link.
@@ -202,7 +202,7 @@ def kill(context: click.Context, node: str, data: Path | None) -> None:
     _send_node_command(context, "kill", node, data)
 
 
-@dev.command("start")
+@run_dev_cluster.command("start")
 @click.argument("node")
 @click.option(
     "--data",
@@ -216,7 +216,7 @@ def kill(context: click.Context, node: str, data: Path | None) -> None:
     help="Restore the node's lost or damaged Raft log from the other nodes",
 )
 @click.pass_context
-def start(context: click.Context, node: str, data: Path | None, rejoin: bool) -> None:
+def start_dev_node(context: click.Context, node: str, data: Path | None, rejoin: bool) -> None:
     """Start a stopped development node.
 
     Arguments:
@@ -291,7 +291,7 @@ async def _run_until_signal(
 async def _run_cluster(dev: DevCluster, source_url: str, echo: PrintMessage, example: bool) -> None:
     options = dev.options
     echo(f"starting {format_count(options.nodes, 'node')} in {options.data}...")
-    async with dev.running() as bootstrap:
+    async with dev.start_and_stop_on_exit() as bootstrap:
         addresses = tuple(dev.api_url(name) for name in dev.node_names)
         cluster = contexts.ClusterContext(
             addresses, bootstrap.token, data=str(options.data.resolve())
@@ -337,7 +337,7 @@ def _reset_cluster(options: DevClusterOptions, echo: PrintMessage, *, volumes: b
     log_only_warnings()
     dev = DevCluster(options, echo)
     volume_dirs = asyncio.run(dev.reset(volumes=volumes))
-    contexts.delete_context(f"dev-{dev.tag}")
+    contexts.delete_context(f"dev-{dev.resource_name_tag}")
     echo(f"deleted the cluster in {options.data}")
     for volume_dir in volume_dirs:
         echo(f"kept volume data: {volume_dir}")
@@ -445,7 +445,7 @@ async def deploy_example_service(
     echo("building the example image from this machine's Python...")
     images = await asyncio.to_thread(build_example_images)
     text = ensure_example_manifest(f"127.0.0.1:{legacy_port}/{EXAMPLE_NAME}:", echo)
-    transcript, done = DeployTranscript(), False
+    transcript, done = DeployProgressFormatter(), False
     try:
         async with Client(cluster.addresses, cluster.token) as client:
             await _push_example_images(client, images)
@@ -464,12 +464,12 @@ async def _push_example_images(client: Client, images: ExampleImages) -> None:
     """Upload every version of the example image, as `mill push` would."""
     from reconciler.dev.example_image import MANIFEST_MEDIA_TYPE
 
-    pusher = client.pushing(EXAMPLE_NAME, lambda _: None)
+    pusher = client.create_image_uploader(EXAMPLE_NAME, lambda _: None)
     for digest, data in images.blobs.items():
-        if not await pusher.has(digest):
-            await pusher.blob(partial(iter, [data]))
+        if not await pusher.has_blob(digest):
+            await pusher.upload_blob(partial(iter, [data]))
     for version, manifest in images.tags.items():
-        await pusher.manifest(version, MANIFEST_MEDIA_TYPE, manifest)
+        await pusher.upload_manifest(version, MANIFEST_MEDIA_TYPE, manifest)
 
 
 def ensure_example_manifest(legacy_prefix: str, echo: PrintMessage) -> str:
@@ -533,7 +533,7 @@ async def _ensure_source(client: Client, source_url: str, echo: PrintMessage) ->
     if existing is None:
         # Privileged is safe: the user who runs `mill dev` is already root on this machine.
         await client.add_source(
-            SourceBody(
+            AddSourceRequest(
                 name=REPOSITORY_NAME,
                 url=source_url,
                 branch=BRANCH,
@@ -552,7 +552,7 @@ async def _fetch_source_status(client: Client) -> str:
     return describe_source_status(source, deploys)
 
 
-def describe_source_status(source: SourceAnswer, deploys: tuple[DeployRecord, ...]) -> str:
+def describe_source_status(source: GitSourceResponse, deploys: tuple[DeployRecord, ...]) -> str:
     """Return a status line for a source's newest commit, or "" if there is no result yet."""
     commit = source.head[:SHORT_COMMIT_CHARS] or REPOSITORY_NAME
     match source.status:

@@ -28,7 +28,7 @@ def _last_agent_failure(installation: NodeInstallation, *, is_restarting: bool) 
     """Return an error that explains why the agent last exited, or None. Needs root. `is_restarting`
     means that an attempt is in progress, which does not count as a failure.
     """
-    from reconciler.node.start_attempts import load_start_attempts
+    from reconciler.node.failed_start_tracking import load_start_attempts
     from reconciler.util.clock import format_rfc3339
 
     last = load_start_attempts(installation.run_dir)
@@ -58,7 +58,7 @@ MACHINE_ALARM_KINDS = frozenset({"node", "log", "runtime", "machine", "disk", "m
 """The kinds of alarm that a machine's administrator can act on."""
 
 
-class DoctorFinding(NamedTuple):
+class DiagnosedNodeProblem(NamedTuple):
     """A problem that `mill doctor` found on a node, with the command that fixes it.
 
     `what` describes the problem, and `line` is the command to run on that node.
@@ -71,7 +71,7 @@ class DoctorFinding(NamedTuple):
 
 @click.command("doctor", cls=MillCommand)
 @pass_settings
-def doctor(settings: CliSettings) -> int:
+def diagnose_node_problems(settings: CliSettings) -> int:
     """Diagnose node problems and suggest fixes.
 
     Changes nothing, and exits with 1 if it finds a problem. A missing optional part, such as
@@ -105,16 +105,16 @@ def doctor(settings: CliSettings) -> int:
 
 def _diagnose_machine_and_cluster(
     settings: CliSettings,
-) -> tuple[list[DoctorFinding], list[DoctorFinding]]:
+) -> tuple[list[DiagnosedNodeProblem], list[DiagnosedNodeProblem]]:
     """Diagnose this machine and the selected cluster, if any. Returns the problems and the
     informational notes.
     """
     from reconciler.machine.installation import NodeInstallation
 
-    notes: list[DoctorFinding] = []
+    notes: list[DiagnosedNodeProblem] = []
     if _has_cluster(settings):
         installation = NodeInstallation(
-            Path(contexts.resolve_cluster(settings).data or MACHINE_DATA_DIR)
+            Path(contexts.resolve_cluster_context(settings).data or MACHINE_DATA_DIR)
         )
         try:
             findings = _diagnose_cluster(settings)
@@ -129,7 +129,7 @@ def _diagnose_machine_and_cluster(
     return findings, notes
 
 
-def _format_findings(findings: list[DoctorFinding], prefix: str = "") -> list[str]:
+def _format_findings(findings: list[DiagnosedNodeProblem], prefix: str = "") -> list[str]:
     return [
         line
         for finding in findings
@@ -142,7 +142,7 @@ def _format_findings(findings: list[DoctorFinding], prefix: str = "") -> list[st
 
 def _advisories_of_cluster(
     settings: CliSettings,
-) -> tuple[list[DoctorFinding], list[DoctorFinding]]:
+) -> tuple[list[DiagnosedNodeProblem], list[DiagnosedNodeProblem]]:
     """Find the optional components, such as BuildKit, that nodes lack. Returns them split into real
     problems and informational notes.
 
@@ -158,21 +158,22 @@ def _advisories_of_cluster(
     if blocked:
         images: ImageList = fetch_api_resource(settings, "images")
         blocked = any(image.name == "mill.built" and image.used for image in images.images)
-    problems: list[DoctorFinding] = []
-    notes: list[DoctorFinding] = []
+    problems: list[DiagnosedNodeProblem] = []
+    notes: list[DiagnosedNodeProblem] = []
     for name, node_advisories in advisories.items():
         for advisory in node_advisories:
             findings = problems if blocked and advisory.kind == "build" else notes
-            findings.append(DoctorFinding(name, advisory.message, advisory.command))
+            findings.append(DiagnosedNodeProblem(name, advisory.message, advisory.command))
     return problems, notes
 
 
-def _advisories_of_this_machine() -> list[DoctorFinding]:
+def _advisories_of_this_machine() -> list[DiagnosedNodeProblem]:
     from reconciler.node.host_warnings import find_missing_optional_features
 
     name = socket.gethostname().partition(".")[0]
     return [
-        DoctorFinding(name, fault.what, fault.line) for fault in find_missing_optional_features()
+        DiagnosedNodeProblem(name, fault.what, fault.line)
+        for fault in find_missing_optional_features()
     ]
 
 
@@ -192,10 +193,10 @@ def warn_if_firewall_blocks_peers(settings: CliSettings) -> None:
     from reconciler.node.diagnostics import PEERS_BLOCKED_FAULT, check_firewall
 
     installation = NodeInstallation(
-        Path(contexts.resolve_cluster(settings).data or MACHINE_DATA_DIR)
+        Path(contexts.resolve_cluster_context(settings).data or MACHINE_DATA_DIR)
     )
     if os.geteuid() == 0 and installation.config_path.exists():
-        for fault in asyncio.run(check_firewall(f"m{installation.tag}up")):
+        for fault in asyncio.run(check_firewall(f"m{installation.resource_name_tag}up")):
             if fault.name == PEERS_BLOCKED_FAULT:
                 warn(f"{fault.what}: {fault.line}", settings)
 
@@ -207,7 +208,7 @@ def _has_cluster(settings: CliSettings) -> bool:
     because a node is diagnosed through its cluster.
     """
     try:
-        contexts.resolve_cluster(settings)
+        contexts.resolve_cluster_context(settings)
     except Unavailable:
         if contexts.load_contexts().clusters or MACHINE_DATA_DIR.joinpath("node.json").exists():
             raise
@@ -215,7 +216,7 @@ def _has_cluster(settings: CliSettings) -> bool:
     return True
 
 
-def _diagnose_cluster(settings: CliSettings) -> list[DoctorFinding]:
+def _diagnose_cluster(settings: CliSettings) -> list[DiagnosedNodeProblem]:
     response: AlarmList = fetch_api_resource(settings, "alarms")
     findings = []
     for row in response.alarms:
@@ -226,13 +227,13 @@ def _diagnose_cluster(settings: CliSettings) -> list[DoctorFinding]:
                 )
                 # Removing a node only helps if it is gone for good, so keep the hint's condition.
                 line = f"{row.hint}: {row.line}" if row.kind == "node" else row.line or row.hint
-                findings.append(DoctorFinding(row.subject, description, line))
+                findings.append(DiagnosedNodeProblem(row.subject, description, line))
     return sorted(findings)
 
 
 def _diagnose_local_node(
-    installation: NodeInstallation, cluster_findings: list[DoctorFinding]
-) -> list[DoctorFinding]:
+    installation: NodeInstallation, cluster_findings: list[DiagnosedNodeProblem]
+) -> list[DiagnosedNodeProblem]:
     """Return the local reasons why this node is down, which the other nodes cannot see."""
     from reconciler.machine.installation import find_agent_pid
 
@@ -240,12 +241,12 @@ def _diagnose_local_node(
         return []
     name, running = installation.load_config().name, find_agent_pid(installation) is not None
     error = _last_agent_failure(installation, is_restarting=running)
-    findings = [DoctorFinding(name, error.what, error.hint)] if error else []
+    findings = [DiagnosedNodeProblem(name, error.what, error.hint)] if error else []
     if running and any(
         problem.node == name and problem.what.startswith("is down") for problem in cluster_findings
     ):
         findings += [
-            DoctorFinding(name, problem.what, problem.line)
+            DiagnosedNodeProblem(name, problem.what, problem.line)
             for problem in asyncio.run(_check_host(installation))
         ]
     return findings
@@ -253,12 +254,12 @@ def _diagnose_local_node(
 
 def _diagnose_stopped_agent(
     installation: NodeInstallation, error: MillError
-) -> list[DoctorFinding]:
+) -> list[DiagnosedNodeProblem]:
     """Return the problems that keep the local agent from running, if the cluster is unreachable.
     Re-raises `error` if there is no local explanation.
     """
     from reconciler.machine.installation import find_agent_pid
-    from reconciler.node.start_attempts import load_start_attempts
+    from reconciler.node.failed_start_tracking import load_start_attempts
 
     if os.geteuid() != 0 or not installation.config_path.exists():
         raise error
@@ -271,12 +272,12 @@ def _diagnose_stopped_agent(
         raise error
     name = installation.load_config().name
     return [
-        DoctorFinding(name, error.what, error.hint),
-        *(DoctorFinding(name, problem.what, problem.line) for problem in faults),
+        DiagnosedNodeProblem(name, error.what, error.hint),
+        *(DiagnosedNodeProblem(name, problem.what, problem.line) for problem in faults),
     ]
 
 
-def _diagnose_unjoined_machine(installation: NodeInstallation) -> list[DoctorFinding]:
+def _diagnose_unjoined_machine(installation: NodeInstallation) -> list[DiagnosedNodeProblem]:
     from reconciler.machine.installation import collect_init_errors
 
     name, blockers = (
@@ -286,9 +287,9 @@ def _diagnose_unjoined_machine(installation: NodeInstallation) -> list[DoctorFin
     if blockers and os.geteuid() != 0:
         raise blockers[0]  # only root can read the firewall rules
     return [
-        *(DoctorFinding(name, problem.what, problem.hint) for problem in blockers),
+        *(DiagnosedNodeProblem(name, problem.what, problem.hint) for problem in blockers),
         *(
-            DoctorFinding(name, problem.what, problem.line)
+            DiagnosedNodeProblem(name, problem.what, problem.line)
             for problem in asyncio.run(_check_host(installation))
         ),
     ]
@@ -296,7 +297,7 @@ def _diagnose_unjoined_machine(installation: NodeInstallation) -> list[DoctorFin
 
 async def _check_host(installation: NodeInstallation) -> list[MachineFault]:
     """Return the problems that this machine would have as a node."""
-    from reconciler.alarms.rules import resource_usage_alarms
+    from reconciler.alarms.rules import evaluate_resource_usage_alarms
     from reconciler.executor.agent.metrics import read_machine_usage
     from reconciler.executor.rpc.messages import MachineFault
     from reconciler.machine.installation import AGENT_PORT, API_PORT, LOG_PORT, find_agent_pid
@@ -321,9 +322,9 @@ async def _check_host(installation: NodeInstallation) -> list[MachineFault]:
         )
     )
     return [
-        *await run_preflight_checks(f"m{installation.tag}up", required_ports),
+        *await run_preflight_checks(f"m{installation.resource_name_tag}up", required_ports),
         *(
             MachineFault(problem.kind, problem.what.removeprefix(": "), problem.hint)
-            for problem in (resource_usage_alarms("", usage) if usage else ())
+            for problem in (evaluate_resource_usage_alarms("", usage) if usage else ())
         ),
     ]

@@ -18,7 +18,7 @@ from reconciler.cli.terminal import (
     terminal_size,
 )
 from reconciler.errors import Conflict, MillError, NotFound
-from reconciler.executor.rpc.exec_frames import ExitFrame
+from reconciler.executor.rpc.exec_session_frames import ExitFrame
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
@@ -37,7 +37,7 @@ _alloc_option = click.option(
 )
 
 
-class PassthroughCommand(MillCommand):
+class TrailingArgumentsCommand(MillCommand):
     """A click command that passes trailing arguments to another program. Its own options end at
     `--` or, as in similar tools, at the first positional argument after the name.
     """
@@ -46,7 +46,7 @@ class PassthroughCommand(MillCommand):
         """Parse mill's own options, and leave the arguments of the command to run in the container
         untouched.
         """
-        index = find_passthrough_args_index(args, self._options_with_values())
+        index = find_container_command_start_index(args, self._options_with_values())
         return super().parse_args(
             ctx, [*args[:index], "--", *args[index:][args[index : index + 1] == ["--"] :]]
         )
@@ -60,7 +60,7 @@ class PassthroughCommand(MillCommand):
         )
 
 
-def find_passthrough_args_index(args: Sequence[str], value_options: frozenset[str]) -> int:
+def find_container_command_start_index(args: Sequence[str], value_options: frozenset[str]) -> int:
     """Return the index in `args` at which the command to run in the container starts.
 
     Each option in `value_options` consumes the argument after it.
@@ -80,7 +80,7 @@ def find_passthrough_args_index(args: Sequence[str], value_options: frozenset[st
     return len(args)
 
 
-@click.command("exec", cls=PassthroughCommand)
+@click.command("exec", cls=TrailingArgumentsCommand)
 @click.argument("name", metavar="SERVICE|ALLOCATION", shell_complete=complete_service_names)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[-- COMMAND...]")
 @click.option(
@@ -106,7 +106,7 @@ def find_passthrough_args_index(args: Sequence[str], value_options: frozenset[st
 @click.option("-i", "--interactive", is_flag=True, hidden=True, expose_value=False)
 @click.option("-t", "--tty", is_flag=True, hidden=True, expose_value=False)
 @pass_settings
-def exec_(
+def exec_in_container(
     settings: CliSettings,
     name: str,
     command: tuple[str, ...],
@@ -151,7 +151,7 @@ def exec_(
 
     async def work(client: Client) -> int:
         alloc_id = await resolve_allocation_id(settings, client, name, alloc=alloc, node=node)
-        async with client.visit(alloc_id, params) as session:
+        async with client.open_exec_session(alloc_id, params) as session:
             exit_frame = await attach_stdio_to_exec_session(session, settings, terminal=terminal)
         return _report_exit(exit_frame)
 

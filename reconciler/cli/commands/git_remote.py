@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.api.address import base_url
+from reconciler.api.address import address_to_base_url
 from reconciler.cli import contexts
 from reconciler.cli.contexts import run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, RenamedOption, pass_settings
@@ -42,7 +42,7 @@ GIT_USERNAME = "mill"
     help="Name of the git remote",
 )
 @pass_settings
-def remote(settings: CliSettings, name: str, called: str) -> None:
+def add_git_remote(settings: CliSettings, name: str, called: str) -> None:
     """Add the cluster as a remote of this git repository.
 
     Afterwards, `git push mill main` deploys.
@@ -55,7 +55,7 @@ def remote(settings: CliSettings, name: str, called: str) -> None:
       mill git remote shop --remote-name production
     """
     git_dir = Path(run_git("rev-parse", "--path-format=absolute", "--git-common-dir"))
-    cluster = contexts.resolve_cluster(settings)
+    cluster = contexts.resolve_cluster_context(settings)
     remote_url = run_git("remote", "get-url", called, check=False)
     current_repository = (
         remote_url.rpartition("/git/")[2].removesuffix(".git") if "/git/" in remote_url else ""
@@ -66,8 +66,8 @@ def remote(settings: CliSettings, name: str, called: str) -> None:
 
         source = _select_hosted_source((await client.sources()).sources, name, current_repository)
         for address in cluster.addresses:
-            if await is_node_alive(base_url(address), LIVENESS_TIMEOUT_S):
-                return source, base_url(address)
+            if await is_node_alive(address_to_base_url(address), LIVENESS_TIMEOUT_S):
+                return source, address_to_base_url(address)
         raise Unavailable(
             "cannot choose a node to push the cluster's hosted repository to: no node is "
             "responding",
@@ -114,7 +114,7 @@ def remote(settings: CliSettings, name: str, called: str) -> None:
 @click.command("credential", cls=MillCommand, hidden=True)
 @click.argument("action")
 @pass_settings
-def credential(settings: CliSettings, action: str) -> None:
+def run_git_credential_helper(settings: CliSettings, action: str) -> None:
     """Supply the context's token to git.
 
     This is a credential helper, see gitcredentials(7). `mill git remote` configures git to call it.
@@ -130,13 +130,15 @@ def credential(settings: CliSettings, action: str) -> None:
         return  # the context already stores the token, and git reports a rejected one
     address = f"{request.get('protocol', '')}://{request.get('host', '')}"
     try:
-        cluster = contexts.resolve_cluster(
+        cluster = contexts.resolve_cluster_context(
             replace(settings, address="" if settings.context else address)
         )
     except MillError as error:
         click.echo(f"mill: {sanitize_line(str(error))}", err=True)
         return
-    if cluster.token and (not settings.context or address in map(base_url, cluster.addresses)):
+    if cluster.token and (
+        not settings.context or address in map(address_to_base_url, cluster.addresses)
+    ):
         click.echo(f"username={GIT_USERNAME}\npassword={cluster.token}")
 
 

@@ -41,7 +41,7 @@ from reconciler.errors import Malformed, MillError, NotFound
 if TYPE_CHECKING:
     from reconciler.api.client import Client
     from reconciler.api.client.image_push import BlobDescriptor, ChunkSource, ImagePush
-    from reconciler.api.types.images import PruneAnswer
+    from reconciler.api.types.images import PruneImagesResponse
     from reconciler.api.types.rows import ImageList, ImageRow
 
 
@@ -59,7 +59,7 @@ _LAYER_MEDIA_TYPE = "application/vnd.oci.image.layer.v1.tar+gzip"
 
 @click.group("images", cls=MillGroup, invoke_without_command=True)
 @click.pass_context
-def images(context: click.Context) -> None:
+def list_images(context: click.Context) -> None:
     """List pushed and built images.
 
     Examples:
@@ -80,7 +80,7 @@ def images(context: click.Context) -> None:
     )
 
 
-@images.command("prune")
+@list_images.command("prune")
 @click.option(
     "--all",
     "all_tags",
@@ -91,7 +91,7 @@ def images(context: click.Context) -> None:
     "--build-cache", is_flag=True, help="Also remove the build cache of nodes that are not building"
 )
 @pass_settings
-def prune(settings: CliSettings, all_tags: bool, build_cache: bool) -> int:
+def prune_images(settings: CliSettings, all_tags: bool, build_cache: bool) -> int:
     """Remove unused images from all nodes.
 
     Keeps the images that a container or a retained revision needs. The cluster also prunes
@@ -105,7 +105,7 @@ def prune(settings: CliSettings, all_tags: bool, build_cache: bool) -> int:
       docs/images.md#cleanup
     """
     print_notice(settings, "  removing unused images...", err=True)
-    response: PruneAnswer = run_with_client(
+    response: PruneImagesResponse = run_with_client(
         settings, lambda client: client.prune_images(all=all_tags, build_cache=build_cache)
     )
     print_success(settings, response, lambda: _format_pruned(response))
@@ -118,7 +118,7 @@ def prune(settings: CliSettings, all_tags: bool, build_cache: bool) -> int:
     return 1 if failed else 0
 
 
-def _format_pruned(response: PruneAnswer) -> list[str]:
+def _format_pruned(response: PruneImagesResponse) -> list[str]:
     names = [
         f"{image.name}:{image.tag}" if image.tag else f"{image.name}@{image.digest[:DIGEST_CHARS]}"
         for image in response.images
@@ -152,7 +152,7 @@ def _image_row(row: ImageRow) -> tuple[str, ...]:
 @click.argument("image")
 @click.argument("name", required=False)
 @pass_settings
-def push(settings: CliSettings, image: str, name: str | None) -> None:
+def push_image(settings: CliSettings, image: str, name: str | None) -> None:
     """Upload a local image to the cluster.
 
     The cluster stores the image on two nodes, so no external registry is needed. Manifests refer to
@@ -206,7 +206,7 @@ def is_saved_image_path(image: str) -> bool:
 
 def parse_image_name(text: str, path: str) -> tuple[str, str]:
     """Return the repository and tag to use in the cluster, without any registry prefix."""
-    from reconciler.language.build import split_repository_and_tag
+    from reconciler.language.build_block import split_repository_and_tag
 
     if not text:
         raise Malformed(
@@ -314,21 +314,21 @@ async def _push_image(
     tag: str,
 ) -> ImageRow:
     progress = PushProgress(settings, f"{repository}:{tag}")
-    pusher = client.pushing(repository, progress.add_sent_bytes)
+    pusher = client.create_image_uploader(repository, progress.add_sent_bytes)
     async with progress.report_in_background():
         if saved.config:
             manifests = [await _upload_layers_and_config(client, pusher, archive, saved, progress)]
         else:
             for number, blob in enumerate(saved.blobs, 1):
                 progress.start_layer(number, len(saved.blobs))
-                if not await pusher.has(blob.digest):
-                    await pusher.blob(_raw_chunks(archive, blob))
+                if not await pusher.has_blob(blob.digest):
+                    await pusher.upload_blob(_raw_chunks(archive, blob))
             manifests = list(saved.manifests)
         *inner, (_, media_type, body) = manifests
         for child_digest, child_type, child_body in inner:
-            await pusher.manifest(child_digest, child_type, child_body)
+            await pusher.upload_manifest(child_digest, child_type, child_body)
         progress.activity = "storing in the cluster"
-        await pusher.manifest(tag, media_type, body)
+        await pusher.upload_manifest(tag, media_type, body)
     row = next(
         item
         for item in (await client.images()).images
@@ -358,28 +358,28 @@ async def _upload_layers_and_config(
     """
     from reconciler.api.client.image_push import BlobDescriptor
 
-    existing_layers = await pusher.layers_there((await client.images()).images)
+    existing_layers = await pusher.list_existing_layers((await client.images()).images)
     layers: list[BlobDescriptor] = []
     for number, blob in enumerate(saved.blobs, 1):
         progress.start_layer(number, len(saved.blobs))
         existing = existing_layers.get(blob.diff_id)
-        if existing is not None and await pusher.has(existing.digest):
+        if existing is not None and await pusher.has_blob(existing.digest):
             layers.append(existing)
         elif blob.digest:
-            if not await pusher.has(blob.digest):
-                await pusher.blob(_raw_chunks(archive, blob))
+            if not await pusher.has_blob(blob.digest):
+                await pusher.upload_blob(_raw_chunks(archive, blob))
             layers.append(BlobDescriptor(blob.media_type, blob.digest, blob.size))
         else:
             layers.append(
                 BlobDescriptor(
-                    _LAYER_MEDIA_TYPE, *await pusher.blob(_gzipped_chunks(archive, blob))
+                    _LAYER_MEDIA_TYPE, *await pusher.upload_blob(_gzipped_chunks(archive, blob))
                 )
             )
     config = BlobDescriptor(
         _CONFIG_MEDIA_TYPE, f"sha256:{hashlib.sha256(saved.config).hexdigest()}", len(saved.config)
     )
-    if not await pusher.has(config.digest):
-        await pusher.blob(lambda: iter([saved.config]))
+    if not await pusher.has_blob(config.digest):
+        await pusher.upload_blob(lambda: iter([saved.config]))
     return _build_manifest(config, layers)
 
 
@@ -397,7 +397,7 @@ def _build_manifest(config: BlobDescriptor, layers: list[BlobDescriptor]) -> tup
     return f"sha256:{hashlib.sha256(body).hexdigest()}", _MANIFEST_MEDIA_TYPE, body
 
 
-def _raw_chunks(archive: ImageArchive, blob: ArchiveBlob) -> ChunkSource:
+def _raw_chunks(archive: ImageArchive, blob: ImageArchiveBlob) -> ChunkSource:
     def chunks() -> Iterator[bytes]:
         with archive.open(blob.file) as stream:
             while chunk := stream.read(1 << 20):
@@ -406,7 +406,7 @@ def _raw_chunks(archive: ImageArchive, blob: ArchiveBlob) -> ChunkSource:
     return chunks
 
 
-def _gzipped_chunks(archive: ImageArchive, blob: ArchiveBlob) -> ChunkSource:
+def _gzipped_chunks(archive: ImageArchive, blob: ImageArchiveBlob) -> ChunkSource:
     """Return a source of the layer's gzipped chunks. The gzip header has no name or time, so every
     push produces the same bytes.
     """
@@ -523,7 +523,7 @@ class ImageArchive:
 
 
 @dataclass(frozen=True)
-class ArchiveBlob:
+class ImageArchiveBlob:
     """A layer or config file of a saved image. `diff_id` is the digest of the uncompressed bytes.
     `digest` is "" if the file is uncompressed, because the digest is then computed during the
     upload.
@@ -545,7 +545,7 @@ class SavedImage:
     """
 
     name: str
-    blobs: tuple[ArchiveBlob, ...]
+    blobs: tuple[ImageArchiveBlob, ...]
     config: bytes = b""
     manifests: tuple[tuple[str, str, bytes], ...] = field(default=())
 
@@ -585,7 +585,7 @@ def _read_docker_layout(archive: ImageArchive, requested_name: str) -> SavedImag
     )
 
 
-def _inspect_layer(archive: ImageArchive, file: str, diff_id: str) -> ArchiveBlob:
+def _inspect_layer(archive: ImageArchive, file: str, diff_id: str) -> ImageArchiveBlob:
     """Check whether a saved layer file is compressed, and if so compute its digest, size and media
     type.
 
@@ -595,14 +595,14 @@ def _inspect_layer(archive: ImageArchive, file: str, diff_id: str) -> ArchiveBlo
     with archive.open(file) as stream:
         head = stream.read(4)
         if not head.startswith((_GZIP_MAGIC, _ZSTD_MAGIC)):
-            return ArchiveBlob(file, diff_id)
+            return ImageArchiveBlob(file, diff_id)
         stream.seek(0)
         digest, size = hashlib.sha256(), 0
         while chunk := stream.read(1 << 20):
             digest.update(chunk)
             size += len(chunk)
     kind = "gzip" if head.startswith(_GZIP_MAGIC) else "zstd"
-    return ArchiveBlob(
+    return ImageArchiveBlob(
         file,
         diff_id,
         f"sha256:{digest.hexdigest()}",
@@ -626,7 +626,7 @@ def _read_oci_layout(archive: ImageArchive, requested_name: str) -> SavedImage:
     entry, name = _select_image(archive, candidates, requested_name)
     name = name if {"/", ":"} & set(name) else ""  # most tools write only a tag
     manifests: list[tuple[str, str, bytes]] = []
-    blobs: dict[str, ArchiveBlob] = {}
+    blobs: dict[str, ImageArchiveBlob] = {}
     _collect_manifests_and_blobs(archive, entry, manifests, blobs)
     return SavedImage(name, tuple(blobs.values()), manifests=tuple(manifests))
 
@@ -635,7 +635,7 @@ def _collect_manifests_and_blobs(
     archive: ImageArchive,
     entry: dict[str, Any],
     manifests: list[tuple[str, str, bytes]],
-    blobs: dict[str, ArchiveBlob],
+    blobs: dict[str, ImageArchiveBlob],
 ) -> None:
     digest, media_type = entry["digest"], entry.get("mediaType", "")
     body = archive.read_metadata_file(_blob_path(digest))
@@ -645,7 +645,7 @@ def _collect_manifests_and_blobs(
             _collect_manifests_and_blobs(archive, descriptor, manifests, blobs)
     else:
         for descriptor in (manifest["config"], *(manifest.get("layers") or [])):
-            blobs[descriptor["digest"]] = ArchiveBlob(
+            blobs[descriptor["digest"]] = ImageArchiveBlob(
                 _blob_path(descriptor["digest"]), "", descriptor["digest"], descriptor["size"]
             )
     manifests.append((digest, media_type, body))

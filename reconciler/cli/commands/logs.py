@@ -45,7 +45,7 @@ def _parse_time_option(_context: click.Context, option: click.Parameter, value: 
     """
     if value is None:
         return ""
-    from reconciler.language.limits import parse_duration_ms
+    from reconciler.language.name_and_size_limits import parse_duration_ms
 
     text = value.strip()
     if parse_duration_ms(text):
@@ -119,7 +119,7 @@ since_option = click.option(
     help="Show the ingress access log instead, for NAME or for all services",
 )
 @pass_settings
-def logs(
+def show_logs(
     settings: CliSettings,
     names: tuple[str, ...],
     follow: bool,
@@ -240,7 +240,7 @@ def _print_access_log(
         blocks = (
             follow_logs(client, service, tail, since, access=True)
             if follow
-            else client.request_blocks(service, tail=tail, since=since)
+            else client.stream_access_log_batches(service, tail=tail, since=since)
         )
         async with aclosing(blocks):
             async for rows in blocks:
@@ -271,11 +271,11 @@ async def _read_existing_logs(
     """Yield the existing log rows. If the cluster is too old to support `since`, filter them
     locally by this computer's clock.
     """
-    from reconciler.language.limits import parse_duration_ms
+    from reconciler.language.name_and_size_limits import parse_duration_ms
 
     try:
         async with aclosing(
-            client.log_blocks(
+            client.stream_log_batches(
                 name, tail=tail, previous=previous, since=since, until=until, grep=grep
             )
         ) as blocks:
@@ -291,7 +291,7 @@ async def _read_existing_logs(
         if ago_ms is None
         else (datetime.now(UTC) - timedelta(milliseconds=ago_ms)).isoformat()
     )
-    async with aclosing(client.log_blocks(name, tail=tail, previous=previous)) as blocks:
+    async with aclosing(client.stream_log_batches(name, tail=tail, previous=previous)) as blocks:
         async for rows in blocks:
             yield [row for row in rows if row.ts >= cutoff[:19]]
 
@@ -325,8 +325,8 @@ async def follow_logs(
 
     def read(tail: int, since: str) -> AsyncGenerator[list[LogRow], None]:
         if access:
-            return client.request_blocks(str(name), follow=True, tail=tail, since=since)
-        return client.log_blocks(name, follow=True, tail=tail, since=since, grep=grep)
+            return client.stream_access_log_batches(str(name), follow=True, tail=tail, since=since)
+        return client.stream_log_batches(name, follow=True, tail=tail, since=since, grep=grep)
 
     last: dict[str, str] = {}
     attempts = 0

@@ -24,20 +24,20 @@ from reconciler.cli.output import (
     sanitize_line,
 )
 from reconciler.errors import Malformed, Unprocessable
-from reconciler.language.source import (
+from reconciler.language.source_text_and_errors import (
     MAX_FILE_BYTES,
     MAX_MANIFEST_BYTES,
     UnreadableFileError,
     decode_source,
-    may_reference_files,
+    may_manifest_reference_other_files,
     transcode_to_utf8,
 )
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
-    from reconciler.git.worktree import LocalBuildContext
+    from reconciler.git.local_build_context import LocalBuildContext
     from reconciler.language.env_file import MissingFileReason
-    from reconciler.language.toplevel import ReferencedFile
+    from reconciler.language.top_level_blocks import ReferencedFile
 
 
 DEFAULT_MANIFEST_FILE = "mill.mill"
@@ -72,7 +72,7 @@ def add_manifest_path_options(command: F) -> F:
     help="Value for `${var.NAME}` (repeatable)",
 )
 @pass_settings
-def validate(
+def validate_manifests(
     settings: CliSettings, given: tuple[str, ...], paths: tuple[str, ...], pairs: tuple[str, ...]
 ) -> int:
     """Check manifests for errors.
@@ -125,7 +125,7 @@ def validate(
 )
 @click.argument("paths", nargs=-1, metavar="[PATH]...")
 @pass_settings
-def fmt(settings: CliSettings, paths: tuple[str, ...], check: bool) -> int:
+def format_manifest_files(settings: CliSettings, paths: tuple[str, ...], check: bool) -> int:
     """Format manifests.
 
     Rewrites the files in place. Comments and meaning are preserved.
@@ -137,8 +137,11 @@ def fmt(settings: CliSettings, paths: tuple[str, ...], check: bool) -> int:
       mill fmt
       mill fmt --check deploy/
     """
-    from reconciler.language.format import format_manifest
-    from reconciler.language.source import InvalidManifestError, find_size_limit_problem
+    from reconciler.language.formatter import format_manifest
+    from reconciler.language.source_text_and_errors import (
+        InvalidManifestError,
+        find_size_limit_problem,
+    )
 
     files = read_manifest_files(paths)
     changed: list[str] = []
@@ -298,9 +301,9 @@ def read_referenced_files(
     unavailable.
     """
     result, lacks = dict(files), dict[str, "MissingFileReason"]()
-    if not any(map(may_reference_files, files.values())):
+    if not any(map(may_manifest_reference_other_files, files.values())):
         return result, lacks  # the common case, which avoids importing the parser
-    from reconciler.language.toplevel import find_referenced_files
+    from reconciler.language.top_level_blocks import find_referenced_files
 
     references = find_referenced_files(files, variables)
     built, lacks = _scan_build_contexts(references)
@@ -318,7 +321,7 @@ def read_referenced_files(
 
 def _read_referenced_file(directory: Path, name: str) -> bytes | MissingFileReason:
     from reconciler.language.env_file import MissingFileReason, describe_missing_file
-    from reconciler.language.source import quote_for_message
+    from reconciler.language.source_text_and_errors import quote_for_message
 
     path = Path(name)
     try:
@@ -404,7 +407,7 @@ def _check_build_paths(build: ReferencedFile) -> None:
 
     Without a repository, they must be inside the manifest's directory.
     """
-    from reconciler.git.worktree import check_context_inside_root, repository_root
+    from reconciler.git.local_build_context import check_context_inside_root, repository_root
 
     directory = Path(build.file).parent
     root = repository_root(directory)
@@ -423,7 +426,7 @@ def _check_build_paths(build: ReferencedFile) -> None:
 
 
 def _scan_build_context(path: str, dockerfiles: Collection[str]) -> LocalBuildContext:
-    from reconciler.git.worktree import LocalBuildContext
+    from reconciler.git.local_build_context import LocalBuildContext
 
     directory = Path(path)
     if not directory.is_dir():
@@ -454,14 +457,14 @@ async def _upload_missing_contexts(
 
     for build_context in build_contexts:
         progress = PushProgress(settings, "build context", activity="uploading")
-        pusher = client.pushing(
+        pusher = client.create_image_uploader(
             build_context_repository_name(build_context.content_hash), progress.add_sent_bytes
         )
-        if await pusher.known():
+        if await pusher.repository_exists():
             continue
         async with progress.report_in_background():
-            digest, size = await pusher.blob(build_context.stream_chunks)
-            await pusher.blob(lambda: iter([EMPTY_CONFIG]))
+            digest, size = await pusher.upload_blob(build_context.stream_chunks)
+            await pusher.upload_blob(lambda: iter([EMPTY_CONFIG]))
             name, body = build_context_manifest(digest, size)
             progress.activity = "storing in the cluster"
-            await pusher.manifest(name, MANIFEST_MEDIA_TYPE, body)
+            await pusher.upload_manifest(name, MANIFEST_MEDIA_TYPE, body)

@@ -20,12 +20,12 @@ import msgspec
 from msgspec import Meta
 
 from reconciler.api.client import Client, DeployOptions
-from reconciler.api.transcript import DeployTranscript
-from reconciler.cli.commands.deploy import iter_deploy_events_with_lines
-from reconciler.cli.contexts import resolve_cluster
+from reconciler.api.deploy_progress_text import DeployProgressFormatter
+from reconciler.cli.api_session import run_with_client_async
+from reconciler.cli.commands.deploy import iter_deploy_events_with_formatted_text
+from reconciler.cli.contexts import resolve_cluster_context
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import attach_manifest_excerpts_to_errors, format_error
-from reconciler.cli.session import run_with_client_async
 from reconciler.errors import MillError
 from reconciler.version import VERSION
 
@@ -112,12 +112,12 @@ class ManifestToolArguments(ToolArguments, frozen=True):
     variables: Annotated[dict[str, str], Meta(description="Values for ${var.NAME}")] = {}
 
     @property
-    def files(self) -> dict[str, str | bytes]:
+    def manifest_files(self) -> dict[str, str | bytes]:
         """The manifest as the file mapping that the API expects."""
         return {"mill.mill": self.manifest}
 
     @property
-    def options(self) -> DeployOptions:
+    def deploy_options(self) -> DeployOptions:
         return DeployOptions(variables=self.variables, wait=True)
 
 
@@ -143,7 +143,9 @@ class ScaleToolArguments(ToolArguments, frozen=True):
 
 async def _get_json(client: Client, *path: str, limit: int = 0) -> dict[str, Any]:
     params = [("limit", str(limit))] if limit else []
-    result: dict[str, Any] = msgspec.json.decode(await client.read(*path, params=params))
+    result: dict[str, Any] = msgspec.json.decode(
+        await client.get_raw_response(*path, params=params)
+    )
     return result
 
 
@@ -207,20 +209,22 @@ TOOLS = {
     "plan": McpTool(
         "Show what deploying a manifest would change in each service. Changes nothing.",
         ManifestToolArguments,
-        lambda client, args: _await_as_dict(client.plan(args.files, args.options)),
+        lambda client, args: _await_as_dict(client.plan(args.manifest_files, args.deploy_options)),
     ),
     "rehearse": McpTool(
         "Simulate deploying a manifest, and report its duration, impact on traffic and worst case. "
         "Takes a few seconds. Changes nothing.",
         ManifestToolArguments,
-        lambda client, args: _await_as_dict(client.rehearse(args.files, args.options)),
+        lambda client, args: _await_as_dict(
+            client.rehearse(args.manifest_files, args.deploy_options)
+        ),
     ),
     "deploy": McpTool(
         "Deploy a manifest's services atomically; other services are unchanged. Returns once the "
         "deploy succeeds or is rolled back. If the client disconnects, the deploy continues: call "
         "`deploys` for its outcome.",
         ManifestToolArguments,
-        start_deploy=lambda client, args: client.deploy(args.files, args.options),
+        start_deploy=lambda client, args: client.deploy(args.manifest_files, args.deploy_options),
     ),
     "rollback": McpTool(
         "Deploy an earlier revision of a service, keeping its current replica count and secrets.",
@@ -237,7 +241,7 @@ TOOLS = {
 
 @click.command("mcp", cls=MillCommand)
 @pass_settings
-def mcp(settings: CliSettings) -> None:
+def run_mcp_server(settings: CliSettings) -> None:
     """Run a Model Context Protocol server for AI assistants.
 
     An editor starts this command and talks to it on standard input and output. The assistant has
@@ -258,7 +262,7 @@ def mcp(settings: CliSettings) -> None:
             hint=f"install it with: {sys.executable} -m pip install {MCP_REQUIREMENT}",
         ) from error
 
-    resolve_cluster(settings)  # fail at once if no cluster is selected
+    resolve_cluster_context(settings)  # fail at once if no cluster is selected
     if sys.stdin.isatty():
         click.echo(
             "MCP server listening on standard input (normally started by an MCP client); "
@@ -358,7 +362,7 @@ async def _call_tool(
     try:
         args = msgspec.convert(arguments, tool.arguments_type)
         with attach_manifest_excerpts_to_errors(
-            args.files if isinstance(args, ManifestToolArguments) else {}
+            args.manifest_files if isinstance(args, ManifestToolArguments) else {}
         ):
             response = await run_with_client_async(
                 settings, lambda client: _run_tool(client, tool, args, report_progress)
@@ -382,14 +386,14 @@ async def _run_tool(
     if tool.query is not None:
         return await tool.query(client, args)
     assert tool.start_deploy is not None
-    transcript, result = DeployTranscript(), dict[str, Any]()
+    transcript, result = DeployProgressFormatter(), dict[str, Any]()
     async with aclosing(
-        iter_deploy_events_with_lines(client, tool.start_deploy(client, args), transcript)
+        iter_deploy_events_with_formatted_text(client, tool.start_deploy(client, args), transcript)
     ) as events:
         async for event, lines in events:
             if lines:
                 await report_progress("\n".join(line.strip() for line in lines))
-            if event.terminal:
+            if event.is_final_event:
                 result = {"deploy": transcript.deploy_id, **msgspec.json.decode(event.data)}
     return result
 

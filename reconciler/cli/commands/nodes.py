@@ -11,16 +11,16 @@ from reconciler.cli.commands.completion import complete_node_names
 from reconciler.cli.contexts import (
     run_operation_with_progress,
     run_with_client,
-    send_change_and_print_result,
+    send_write_request_and_print_result,
 )
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import format_count, format_seconds, print_success, sanitize_line, warn
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
-    from reconciler.api.sse import Step
-    from reconciler.api.types.answers import Removed
-    from reconciler.api.types.rows import EncryptionRow
+    from reconciler.api.sse import ProgressEventData
+    from reconciler.api.types.answers import DeletedResourceResponse
+    from reconciler.api.types.rows import NodeTrafficEncryptionStatus
     from reconciler.api.types.volumes import VolumeRow
 
 
@@ -38,7 +38,7 @@ KEY_POLL_INTERVAL_S, MAX_KEY_POLLS = 0.5, 60
     help="Time limit after which the drain fails",
 )
 @pass_settings
-def drain(settings: CliSettings, node: str, timeout: str) -> int:
+def drain_node(settings: CliSettings, node: str, timeout: str) -> int:
     """Move all allocations off a node.
 
     Nothing new is scheduled on the node until `mill undrain`.
@@ -62,7 +62,7 @@ def drain(settings: CliSettings, node: str, timeout: str) -> int:
 @click.command("undrain", cls=MillCommand)
 @click.argument("node", shell_complete=complete_node_names)
 @pass_settings
-def undrain(settings: CliSettings, node: str) -> None:
+def undrain_node(settings: CliSettings, node: str) -> None:
     """Allow scheduling on a drained node again.
 
     Arguments:
@@ -71,7 +71,7 @@ def undrain(settings: CliSettings, node: str) -> None:
     Examples:
       mill undrain node-2
     """
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings,
         lambda client: client.undrain(node),
         lambda response: f"{sanitize_line(response.name)}: eligible for scheduling again",
@@ -85,7 +85,7 @@ def undrain(settings: CliSettings, node: str) -> None:
     help="Record that traffic between nodes is intentionally left unencrypted",
 )
 @pass_settings
-def encrypt(settings: CliSettings, off: bool) -> int:
+def configure_node_encryption(settings: CliSettings, off: bool) -> int:
     """Enable encryption between nodes, or rotate its keys.
 
     Gives all nodes new keys for the traffic between their containers.
@@ -97,8 +97,8 @@ def encrypt(settings: CliSettings, off: bool) -> int:
       docs/security.md#what-is-encrypted
     """
 
-    async def work(client: Client) -> EncryptionRow:
-        response: EncryptionRow = await client.encrypt(off=off)
+    async def work(client: Client) -> NodeTrafficEncryptionStatus:
+        response: NodeTrafficEncryptionStatus = await client.encrypt(off=off)
         for _ in range(MAX_KEY_POLLS):
             if response.generation == response.next_generation:
                 break
@@ -129,7 +129,7 @@ def encrypt(settings: CliSettings, off: bool) -> int:
 @click.command("remove", cls=MillCommand)
 @click.argument("node", shell_complete=complete_node_names)
 @pass_settings
-def remove(settings: CliSettings, node: str) -> None:
+def remove_node(settings: CliSettings, node: str) -> None:
     """Remove a drained or lost node from the cluster.
 
     The node must have no allocations left.
@@ -141,7 +141,7 @@ def remove(settings: CliSettings, node: str) -> None:
       mill remove node-3
     """
 
-    async def work(client: Client) -> tuple[Removed, list[VolumeRow]]:
+    async def work(client: Client) -> tuple[DeletedResourceResponse, list[VolumeRow]]:
         response = await client.remove_node(node)
         return response, [
             volume for volume in (await client.volumes()).volumes if volume.node == node
@@ -160,7 +160,7 @@ def remove(settings: CliSettings, node: str) -> None:
         )
 
 
-def format_drain_step(step: Step) -> list[str]:
+def format_drain_step(step: ProgressEventData) -> list[str]:
     """Format one progress event of a node drain as lines of text, in the same style as deploy
     progress.
     """

@@ -19,7 +19,7 @@ from reconciler.cli.contexts import run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import sanitize_line
 from reconciler.errors import Conflict, MillError
-from reconciler.executor.rpc.exec_frames import (
+from reconciler.executor.rpc.exec_session_frames import (
     FORWARD_CHUNK_BYTES,
     MAX_FORWARDED_CONNECTIONS,
     STDIN,
@@ -72,7 +72,9 @@ def parse_port_mapping(text: str) -> PortMapping:
     "--alloc", default="", metavar="ALLOCATION", help="Use this allocation of the service"
 )
 @pass_settings
-def forward(settings: CliSettings, service: str, ports: str | None, node: str, alloc: str) -> int:
+def forward_local_port(
+    settings: CliSettings, service: str, ports: str | None, node: str, alloc: str
+) -> int:
     """Forward a local TCP port to a service.
 
     Listens on 127.0.0.1 until you press Ctrl-C. Each new connection goes to a healthy allocation,
@@ -154,7 +156,7 @@ class _PortForwarder:
         Does not connect to the container's port.
         """
         try:
-            async with self._client.visit(allocation.id, self._params):
+            async with self._client.open_exec_session(allocation.id, self._params):
                 self._announce(allocation)
         except MillError as error:
             if error.status != HTTPStatus.UNPROCESSABLE_ENTITY:
@@ -199,7 +201,7 @@ class _PortForwarder:
             allocation = choose_running_allocation(
                 await self._client.service(self._service), alloc=self._alloc, node=self._node
             )
-            async with self._client.visit(allocation.id, self._params) as session:
+            async with self._client.open_exec_session(allocation.id, self._params) as session:
                 self._announce(allocation)
                 complete = await _relay(connection, session)
         except MillError as error:

@@ -9,18 +9,18 @@ import click
 from reconciler.cli.contexts import (
     fetch_api_resource,
     run_with_client,
-    send_change_and_print_result,
+    send_write_request_and_print_result,
 )
 from reconciler.cli.options import CliSettings, MillCommand, RenamedOption, pass_settings
 from reconciler.cli.output import format_table, print_json, print_lines, print_notice, sanitize_line
-from reconciler.cli.sync_status import sync_status
+from reconciler.cli.source_sync_status import format_sync_status
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
     from reconciler.api.types.sources import (
-        PreviewsBody,
-        PreviewsRow,
-        SourceAnswer,
+        ConfigurePreviewsRequest,
+        GitSourceResponse,
+        PreviewSettingsRow,
         SourceList,
         SourceRow,
     )
@@ -84,7 +84,9 @@ _PREVIEW_SETTING_NAMES = (
     "--off", is_flag=True, help="Disable previews, and delete the running ones with their data"
 )
 @pass_settings
-def previews(settings: CliSettings, /, name: str, off: bool, **given: str | int | None) -> None:
+def configure_previews(
+    settings: CliSettings, /, name: str, off: bool, **given: str | int | None
+) -> None:
     """Show or configure preview environments for branches.
 
     Each preview has its own services and data. Without options, lists the previews.
@@ -105,7 +107,7 @@ def previews(settings: CliSettings, /, name: str, off: bool, **given: str | int 
     if off and updates:
         raise click.UsageError("--off cannot be combined with other options")
 
-    async def work(client: Client) -> SourceAnswer:
+    async def work(client: Client) -> GitSourceResponse:
         if off:
             return await client.end_previews(name)
         return await client.set_previews(
@@ -142,7 +144,7 @@ def previews(settings: CliSettings, /, name: str, off: bool, **given: str | int 
     help="Commit that you reviewed; the approval fails if the branch has newer commits",
 )
 @pass_settings
-def allow(settings: CliSettings, name: str, pull_request: str, commit: str) -> None:
+def approve_preview(settings: CliSettings, name: str, pull_request: str, commit: str) -> None:
     """Approve the preview of a pull request.
 
     The approval covers the pull request's current commit. Also restarts a branch's expired preview.
@@ -154,7 +156,7 @@ def allow(settings: CliSettings, name: str, pull_request: str, commit: str) -> N
     Examples:
       mill git allow shop 17 --commit 9ec33af
     """
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings,
         lambda client: client.allow_preview(name, ref=pull_request, commit=commit),
         lambda _: (
@@ -172,27 +174,27 @@ def _parse_preview_option(key: str, value: str | int) -> object:
 
 
 def _merge_preview_settings(
-    current: PreviewsRow | object, updates: dict[str, object]
-) -> PreviewsBody:
+    current: PreviewSettingsRow | object, updates: dict[str, object]
+) -> ConfigurePreviewsRequest:
     """Return the current preview settings with the updates applied."""
     import msgspec
 
-    from reconciler.api.types.sources import PreviewsBody, PreviewsRow
+    from reconciler.api.types.sources import ConfigurePreviewsRequest, PreviewSettingsRow
 
     existing = (
         {key: getattr(current, key) for key in _PREVIEW_SETTING_NAMES}
-        if isinstance(current, PreviewsRow)
+        if isinstance(current, PreviewSettingsRow)
         else {}
     )
     if not existing and "host" not in updates:
         raise click.UsageError(
             "a preview host is required, for example: --host '*.preview.example.com'"
         )
-    return msgspec.convert(existing | updates, PreviewsBody)
+    return msgspec.convert(existing | updates, ConfigurePreviewsRequest)
 
 
 def _format_previews(
-    source: SourceAnswer, all_sources: SourceList, settings: CliSettings
+    source: GitSourceResponse, all_sources: SourceList, settings: CliSettings
 ) -> list[str]:
     config = source.previews
     if not config:
@@ -225,7 +227,7 @@ def _preview_row(source: SourceRow) -> tuple[str, ...]:
     return (
         source.name,
         branch,
-        sync_status(source),
+        format_sync_status(source),
         " ".join(urls) or "-",
         source.reason.replace("\n", "; "),
     )

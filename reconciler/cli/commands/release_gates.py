@@ -9,14 +9,14 @@ import click
 from reconciler.cli.contexts import (
     fetch_api_resource,
     run_with_client,
-    send_change_and_print_result,
+    send_write_request_and_print_result,
 )
 from reconciler.cli.options import CliSettings, pass_settings
 from reconciler.cli.output import print_result, print_success, sanitize_line
 
 if TYPE_CHECKING:
-    from reconciler.api.types.release_gates import GatesBody
-    from reconciler.api.types.sources import SourceAnswer, SourceRow
+    from reconciler.api.types.release_gates import SetReleaseGatesRequest
+    from reconciler.api.types.sources import GitSourceResponse, SourceRow
 
 
 @click.command("gate")
@@ -89,7 +89,7 @@ def configure_gates(
     if off and changes:
         raise click.UsageError("--off cannot be combined with other options")
     if not off and not changes:
-        source: SourceAnswer = fetch_api_resource(settings, "sources", name)
+        source: GitSourceResponse = fetch_api_resource(settings, "sources", name)
         print_result(settings, source, lambda: _format_gates_report(source))
         return
     changed = run_with_client(
@@ -109,12 +109,12 @@ def _split_check_names(values: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(filter(None, map(str.strip, names)))
 
 
-def _build_gates_body(changes: dict[str, object]) -> GatesBody:
+def _build_gates_body(changes: dict[str, object]) -> SetReleaseGatesRequest:
     import msgspec
 
-    from reconciler.api.types.release_gates import GatesBody
+    from reconciler.api.types.release_gates import SetReleaseGatesRequest
 
-    return msgspec.convert(changes, GatesBody)
+    return msgspec.convert(changes, SetReleaseGatesRequest)
 
 
 def _format_gates_report(source: SourceRow) -> list[str]:
@@ -173,7 +173,7 @@ def approve_commit(settings: CliSettings, name: str, commit: str | None) -> None
     """
     if commit == "":
         raise click.UsageError("--commit is empty; name a commit, or omit the option")
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings,
         lambda client: client.approve_commit(name, commit=commit),
         lambda source: _describe_approval(source, (commit or source.head).lower()),

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.contexts import fetch_api_resource, send_change_and_print_result
+from reconciler.cli.contexts import fetch_api_resource, send_write_request_and_print_result
 from reconciler.cli.options import CliSettings, MillGroup, RenamedOption, pass_settings
 from reconciler.cli.output import (
     format_count,
@@ -26,7 +26,12 @@ from reconciler.util import files
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
-    from reconciler.api.types.rows import CertificatesAnswer, CertifiedRow, SecretAnswer, SecretList
+    from reconciler.api.types.rows import (
+        CertificatesResponse,
+        HostCertificateRow,
+        SecretList,
+        SecretValueResponse,
+    )
 
 
 MAX_VALUE_BYTES = 2 * 1024 * 1024
@@ -34,7 +39,7 @@ MAX_VALUE_BYTES = 2 * 1024 * 1024
 
 
 @click.group("secret", cls=MillGroup)
-def secret() -> None:
+def secret_command_group() -> None:
     """Manage secrets.
 
     Manifests refer to a secret as `${secret(NAME)}`.
@@ -45,7 +50,7 @@ def secret() -> None:
     """
 
 
-@secret.command("set")
+@secret_command_group.command("set")
 @click.argument("name")
 @click.argument("value", required=False)
 @click.option(
@@ -57,7 +62,9 @@ def secret() -> None:
     "secret value is given, the current value is kept",
 )
 @pass_settings
-def set_(settings: CliSettings, name: str, value: str | None, registries: tuple[str, ...]) -> None:
+def set_secret(
+    settings: CliSettings, name: str, value: str | None, registries: tuple[str, ...]
+) -> None:
     """Create or update a secret.
 
     Arguments:
@@ -81,7 +88,7 @@ def set_(settings: CliSettings, name: str, value: str | None, registries: tuple[
     else:  # $(cat FILE) keeps the carriage return of a file saved on Windows
         new_value = value.removesuffix("\r")
         _warn_if_stripped(() if new_value == value else ("its final carriage return",), settings)
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings,
         lambda client: client.set_secret(name, new_value, registries),
         lambda response: (
@@ -94,10 +101,10 @@ def set_(settings: CliSettings, name: str, value: str | None, registries: tuple[
         warn(f"the value of {name} is empty", settings)
 
 
-@secret.command("get")
+@secret_command_group.command("get")
 @click.argument("name")
 @pass_settings
-def get(settings: CliSettings, name: str) -> None:
+def print_secret_value(settings: CliSettings, name: str) -> None:
     """Print the value of a secret.
 
     Arguments:
@@ -106,7 +113,7 @@ def get(settings: CliSettings, name: str) -> None:
     Examples:
       mill secret get db.password
     """
-    response: SecretAnswer = fetch_api_resource(settings, "secrets", name)
+    response: SecretValueResponse = fetch_api_resource(settings, "secrets", name)
     if settings.json:
         print_json(response)
     else:
@@ -116,9 +123,9 @@ def get(settings: CliSettings, name: str) -> None:
         )  # so that piping it back stores the same value
 
 
-@secret.command("list")
+@secret_command_group.command("list")
 @pass_settings
-def list_(settings: CliSettings) -> None:
+def list_secrets(settings: CliSettings) -> None:
     """List the names of all secrets.
 
     On a terminal, a secret that a git source declares is followed by that source and its file.
@@ -141,11 +148,11 @@ def list_(settings: CliSettings) -> None:
     )
 
 
-@secret.command("assign")
+@secret_command_group.command("assign")
 @click.argument("name")
 @click.argument("source")
 @pass_settings
-def assign_secret(settings: CliSettings, name: str, source: str) -> None:
+def assign_secret_to_git_source(settings: CliSettings, name: str, source: str) -> None:
     """Allow a git source to manage an existing secret.
 
     A source may write only new secrets and its own. Use this to move a secret that was set manually
@@ -161,19 +168,19 @@ def assign_secret(settings: CliSettings, name: str, source: str) -> None:
     See also:
       docs/secrets.md
     """
-    from reconciler.api.types.declared_secrets import SecretAssignmentBody
+    from reconciler.api.types.declared_secrets import AssignSecretToSourceRequest
 
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings,
-        lambda client: client.assign_secret(name, SecretAssignmentBody(source)),
+        lambda client: client.assign_secret(name, AssignSecretToSourceRequest(source)),
         lambda response: f"{response.name}: may now be declared by source {response.source}",
     )
 
 
-@secret.command("delete")
+@secret_command_group.command("delete")
 @click.argument("name")
 @pass_settings
-def delete(settings: CliSettings, name: str) -> None:
+def delete_secret(settings: CliSettings, name: str) -> None:
     """Delete an unused secret.
 
     Arguments:
@@ -182,7 +189,7 @@ def delete(settings: CliSettings, name: str) -> None:
     Examples:
       mill secret delete old.key
     """
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings,
         lambda client: client.delete_secret(name),
         lambda response: f"{response.name}: deleted",
@@ -198,7 +205,7 @@ def _check_secret_name(name: str) -> None:
     """Raise Malformed if the name is not a valid secret name in the manifest language. Runs before
     the prompt for a value.
     """
-    from reconciler.language.limits import SECRET_NAME_RE
+    from reconciler.language.name_and_size_limits import SECRET_NAME_RE
 
     if not SECRET_NAME_RE.fullmatch(name):
         raise Malformed(
@@ -248,7 +255,7 @@ MAX_FILE_BYTES = 64 * 1024
 
 @click.group("certificates", cls=MillGroup, invoke_without_command=True)
 @click.pass_context
-def certificates(context: click.Context) -> None:
+def show_certificates(context: click.Context) -> None:
     """Manage automatic HTTPS certificates.
 
     Without a command, shows the certificate authority and the status of each host.
@@ -259,11 +266,11 @@ def certificates(context: click.Context) -> None:
     """
     if context.invoked_subcommand is None:
         settings = context.ensure_object(CliSettings)
-        response: CertificatesAnswer = fetch_api_resource(settings, "certificates")
+        response: CertificatesResponse = fetch_api_resource(settings, "certificates")
         _print_certificates(settings, response)
 
 
-@certificates.command("set")
+@show_certificates.command("set")
 @click.argument("authority", required=False)
 @click.option(
     "--email",
@@ -330,7 +337,7 @@ def certificates(context: click.Context) -> None:
     help="File with the External Account Binding HMAC key, or - for standard input",
 )
 @pass_settings
-def set_authority(
+def configure_certificate_authority(
     settings: CliSettings,
     authority: str | None,
     contact: tuple[str, ...],
@@ -357,9 +364,9 @@ def set_authority(
     See also:
       docs/https.md
     """
-    from reconciler.executor.requests import CertificatesBody
+    from reconciler.executor.requests import ConfigureAcmeRequest
 
-    body = CertificatesBody(
+    body = ConfigureAcmeRequest(
         authority=authority,
         contact=contact or None,
         agree=agree,
@@ -372,7 +379,7 @@ def set_authority(
         customer=customer,
         customer_key=_read_text_file(key_file).strip() if key_file else None,
     )
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings,
         lambda client: client.set_certificates(body),
         lambda response: (
@@ -382,10 +389,10 @@ def set_authority(
     )
 
 
-@certificates.command("renew")
+@show_certificates.command("renew")
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
 @pass_settings
-def renew(settings: CliSettings, hosts: tuple[str, ...]) -> None:
+def renew_certificate(settings: CliSettings, hosts: tuple[str, ...]) -> None:
     """Renew certificates now.
 
     Use it after a key is compromised, or to retry a failed order immediately.
@@ -397,12 +404,12 @@ def renew(settings: CliSettings, hosts: tuple[str, ...]) -> None:
       mill certificates renew shop.example.com
     """
 
-    async def work(client: Client) -> CertificatesAnswer:
+    async def work(client: Client) -> CertificatesResponse:
         for host in hosts[:-1]:
             await client.renew_certificate(host)
         return await client.renew_certificate(hosts[-1])
 
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings,
         work,
         lambda _: "\n  ".join(
@@ -411,9 +418,9 @@ def renew(settings: CliSettings, hosts: tuple[str, ...]) -> None:
     )
 
 
-@certificates.command("forget")
+@show_certificates.command("forget")
 @pass_settings
-def forget(settings: CliSettings) -> None:
+def disable_automatic_certificates(settings: CliSettings) -> None:
     """Stop ordering and renewing certificates.
 
     Existing certificates are served until they expire.
@@ -421,14 +428,14 @@ def forget(settings: CliSettings) -> None:
     Examples:
       mill certificates forget
     """
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings,
         lambda client: client.forget_certificates(),
         lambda _: "automatic certificates are disabled",
     )
 
 
-def _print_certificates(settings: CliSettings, response: CertificatesAnswer) -> None:
+def _print_certificates(settings: CliSettings, response: CertificatesResponse) -> None:
     if settings.json:
         print_json(response)
         return
@@ -458,7 +465,7 @@ def _print_certificates(settings: CliSettings, response: CertificatesAnswer) -> 
         click.echo(f"account {sanitize_line(response.account)}")
 
 
-def _certificate_row(row: CertifiedRow) -> tuple[str, ...]:
+def _certificate_row(row: HostCertificateRow) -> tuple[str, ...]:
     status = row.error or ("requesting a new certificate" if row.ordering else "")
     return (row.host, row.authority or "cluster CA", str(row.ends or "")[:10] or "-", status or "-")
 

@@ -7,17 +7,33 @@ from typing import TYPE_CHECKING, Literal
 
 import click
 
-from reconciler.cli.commands.git_key import print_source_age_key
-from reconciler.cli.commands.git_remote import HOSTED_URL_SCHEME, credential, remote
-from reconciler.cli.commands.previews import allow, previews
+from reconciler.cli.branch_and_tag_formatting import (
+    describe_followed_refs,
+    format_commit_with_tag,
+    format_followed_ref_lines,
+)
+from reconciler.cli.commands.git_age_key import print_source_age_key
+from reconciler.cli.commands.git_remote import (
+    HOSTED_URL_SCHEME,
+    add_git_remote,
+    run_git_credential_helper,
+)
+from reconciler.cli.commands.git_rollback import rollback_source, wait_until_commit_deployed
+from reconciler.cli.commands.git_set import change_source, copy_source_options
+from reconciler.cli.commands.previews import approve_preview, configure_previews
 from reconciler.cli.commands.release_gates import approve_commit, configure_gates, format_gates
-from reconciler.cli.commands.rollback import rollback_source, wait
-from reconciler.cli.commands.source_changes import change_source, copy_source_options
 from reconciler.cli.commands.status import SOURCE_HEADERS, format_source_table_row
 from reconciler.cli.contexts import (
     fetch_api_resource,
     run_with_client,
-    send_change_and_print_result,
+    send_write_request_and_print_result,
+)
+from reconciler.cli.git_source_setup import (
+    format_webhook_instructions,
+    load_known_hosts,
+    print_repository_setup,
+    read_optional_file,
+    resolve_local_path,
 )
 from reconciler.cli.options import CliSettings, MillGroup, RenamedOption, pass_settings
 from reconciler.cli.output import (
@@ -28,27 +44,15 @@ from reconciler.cli.output import (
     print_table,
     sanitize_line,
 )
-from reconciler.cli.source_refs import (
-    describe_followed_refs,
-    format_commit_with_tag,
-    format_followed_ref_lines,
-)
-from reconciler.cli.source_setup import (
-    format_webhook_instructions,
-    load_known_hosts,
-    print_repository_setup,
-    read_optional_file,
-    resolve_local_path,
-)
-from reconciler.cli.sync_status import describe_drift, sync_status
+from reconciler.cli.source_sync_status import describe_out_of_sync_services, format_sync_status
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
-    from reconciler.api.types.sources import ForgeBody, SourceAnswer, SourceList
+    from reconciler.api.types.sources import CommitStatusSettings, GitSourceResponse, SourceList
 
 
 @click.group("git", cls=MillGroup)
-def git() -> None:
+def git_command_group() -> None:
     """Manage the git repositories that the cluster deploys.
 
     A source is a branch of a repository. The cluster deploys its manifests whenever the branch
@@ -60,19 +64,19 @@ def git() -> None:
     """
 
 
-git.add_command(rollback_source)
-git.add_command(wait)
-git.add_command(change_source)
-git.add_command(configure_gates)
-git.add_command(approve_commit)
-git.add_command(previews)
-git.add_command(allow)
-git.add_command(remote)
-git.add_command(print_source_age_key)
-git.add_command(credential)
+git_command_group.add_command(rollback_source)
+git_command_group.add_command(wait_until_commit_deployed)
+git_command_group.add_command(change_source)
+git_command_group.add_command(configure_gates)
+git_command_group.add_command(approve_commit)
+git_command_group.add_command(configure_previews)
+git_command_group.add_command(approve_preview)
+git_command_group.add_command(add_git_remote)
+git_command_group.add_command(print_source_age_key)
+git_command_group.add_command(run_git_credential_helper)
 
 
-@git.command("add")
+@git_command_group.command("add")
 @click.argument("name")
 @click.argument("url", default="")
 @click.option(
@@ -186,7 +190,7 @@ git.add_command(credential)
     help="Deploy nothing until `mill git resume`, so that you can set release gates first",
 )
 @pass_settings
-def add(
+def add_git_source(
     settings: CliSettings,
     name: str,
     url: str,
@@ -227,12 +231,12 @@ def add(
     """
     from msgspec import UNSET
 
-    from reconciler.api.types.sources import SourceBody
+    from reconciler.api.types.sources import AddSourceRequest
     from reconciler.cli.commands import manifests
 
     if environment == "":  # an unset shell variable must not deploy to production
         raise click.UsageError("--environment requires a name, such as staging")
-    body = SourceBody(
+    body = AddSourceRequest(
         name=name,
         url=resolve_local_path(url) if url else HOSTED_URL_SCHEME + name,
         branch=branch,
@@ -280,13 +284,13 @@ def add(
         print_lines([f"  {name} is suspended; to start deploying, run: mill git resume {name}"])
 
 
-copy_source_options(add)
+copy_source_options(add_git_source)
 
 
-@git.command("webhook")
+@git_command_group.command("webhook")
 @click.argument("name")
 @pass_settings
-def webhook(settings: CliSettings, name: str) -> None:
+def create_webhook_secret(settings: CliSettings, name: str) -> None:
     """Generate a webhook secret for a source.
 
     Replaces the previous secret, and prints the settings to enter at the forge.
@@ -309,17 +313,17 @@ def webhook(settings: CliSettings, name: str) -> None:
     )
 
 
-def _build_forge_body(kind: str, url: str, secret: str) -> ForgeBody | None:
-    from reconciler.api.types.sources import ForgeBody
+def _build_forge_body(kind: str, url: str, secret: str) -> CommitStatusSettings | None:
+    from reconciler.api.types.sources import CommitStatusSettings
 
     if (kind or url) and not secret:
         raise click.UsageError("--forge and --forge-url require --forge-token NAME")
-    return ForgeBody(secret_ref=secret, kind=kind, url=url) if secret else None
+    return CommitStatusSettings(secret_ref=secret, kind=kind, url=url) if secret else None
 
 
-@git.command("list")
+@git_command_group.command("list")
 @pass_settings
-def list_(settings: CliSettings) -> None:
+def list_git_sources(settings: CliSettings) -> None:
     """List sources and their sync status.
 
     Examples:
@@ -336,10 +340,10 @@ def list_(settings: CliSettings) -> None:
     )
 
 
-@git.command("show")
+@git_command_group.command("show")
 @click.argument("name")
 @pass_settings
-def show(settings: CliSettings, name: str) -> None:
+def show_git_source(settings: CliSettings, name: str) -> None:
     """Show a source's sync status and errors.
 
     Arguments:
@@ -348,11 +352,11 @@ def show(settings: CliSettings, name: str) -> None:
     Examples:
       mill git show shop
     """
-    response: SourceAnswer = fetch_api_resource(settings, "sources", name)
+    response: GitSourceResponse = fetch_api_resource(settings, "sources", name)
     print_result(settings, response, lambda: _format_source_details(response))
 
 
-@git.command("sync")
+@git_command_group.command("sync")
 @click.argument("name")
 @click.option("--allow-empty", is_flag=True, help="Deploy even if that removes every service")
 @click.option("--retry", is_flag=True, help="Retry a commit that was rolled back")
@@ -368,7 +372,7 @@ def show(settings: CliSettings, name: str) -> None:
     "--now", is_flag=True, help="Deploy the newest commit despite its release gates (admin)"
 )
 @pass_settings
-def sync(
+def sync_git_source(
     settings: CliSettings,
     name: str,
     allow_empty: bool,
@@ -404,10 +408,10 @@ def sync(
     )
 
 
-@git.command("suspend")
+@git_command_group.command("suspend")
 @click.argument("name")
 @pass_settings
-def suspend(settings: CliSettings, name: str) -> None:
+def suspend_git_source(settings: CliSettings, name: str) -> None:
     """Pause syncing a source.
 
     Its services keep running. No commit is deployed until `mill git resume`.
@@ -425,10 +429,10 @@ def suspend(settings: CliSettings, name: str) -> None:
     )
 
 
-@git.command("resume")
+@git_command_group.command("resume")
 @click.argument("name")
 @pass_settings
-def resume(settings: CliSettings, name: str) -> None:
+def resume_git_source(settings: CliSettings, name: str) -> None:
     """Resume syncing a suspended or held source.
 
     Arguments:
@@ -437,7 +441,7 @@ def resume(settings: CliSettings, name: str) -> None:
     Examples:
       mill git resume shop
     """
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings,
         lambda client: client.resume_source(name),
         lambda response: (
@@ -453,12 +457,12 @@ def resume(settings: CliSettings, name: str) -> None:
 
 
 def _update_source(
-    settings: CliSettings, work: Callable[[Client], Awaitable[SourceAnswer]], message: str
+    settings: CliSettings, work: Callable[[Client], Awaitable[GitSourceResponse]], message: str
 ) -> None:
     """Send an API request that changes a git source, and print `message` followed by the source's
     name.
     """
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings,
         work,
         lambda response: (
@@ -467,7 +471,7 @@ def _update_source(
     )
 
 
-@git.command("remove")
+@git_command_group.command("remove")
 @click.argument("name")
 @click.option(
     "--prune",
@@ -475,7 +479,7 @@ def _update_source(
     help="Also delete its services, tasks and alarms; volumes keep their data",
 )
 @pass_settings
-def remove(settings: CliSettings, name: str, prune: bool) -> None:
+def remove_git_source(settings: CliSettings, name: str, prune: bool) -> None:
     """Remove a source.
 
     Its services keep running unless you give --prune.
@@ -487,14 +491,14 @@ def remove(settings: CliSettings, name: str, prune: bool) -> None:
       mill git remove shop
       mill git remove staging --prune
     """
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings,
         lambda client: client.remove_source(name, prune=prune),
         lambda response: f"{sanitize_line(response.name)}: removed",
     )
 
 
-def _format_environment_info(source: SourceAnswer) -> list[str]:
+def _format_environment_info(source: GitSourceResponse) -> list[str]:
     """Format the lines of `mill git show` about the source's environment, if it has one."""
     if not source.environment:
         return []
@@ -508,7 +512,7 @@ def _format_environment_info(source: SourceAnswer) -> list[str]:
     return list(map(sanitize_line, lines))
 
 
-def _format_preview_info(source: SourceAnswer) -> list[str]:
+def _format_preview_info(source: GitSourceResponse) -> list[str]:
     """Format the lines of `mill git show` about preview environments: the source's parent and URLs
     if it is a preview, and its running previews.
     """
@@ -528,12 +532,16 @@ def _format_preview_info(source: SourceAnswer) -> list[str]:
     return output
 
 
-def _format_source_details(source: SourceAnswer) -> list[str]:
+def _format_source_details(source: GitSourceResponse) -> list[str]:
     since = f" since {source.since} ({format_age(source.since)})" if source.since else ""
-    if sync_status(source) != source.status:
+    if format_sync_status(source) != source.status:
         since = ""  # the time is that of the stored status
-    output = [f"{sanitize_line(source.name)}: {sync_status(source)}{since}"]
-    output += [f"  {sanitize_line(describe_drift(source))}"] if describe_drift(source) else []
+    output = [f"{sanitize_line(source.name)}: {format_sync_status(source)}{since}"]
+    output += (
+        [f"  {sanitize_line(describe_out_of_sync_services(source))}"]
+        if describe_out_of_sync_services(source)
+        else []
+    )
     labels = ["  reason     ", *["             "] * source.reason.count("\n")]
     labeled_lines = zip(labels, source.reason.split("\n"), strict=True)
     output += (

@@ -10,16 +10,17 @@ from typing import TYPE_CHECKING, cast
 
 import click
 
-from reconciler.api.transcript import format_port_address, format_route_address
-from reconciler.cli.commands.changes import format_cluster_change
+from reconciler.api.deploy_progress_text import format_port_address, format_route_address
+from reconciler.cli.branch_and_tag_formatting import format_commit_with_tag
+from reconciler.cli.commands.cluster_changes import format_cluster_change
 from reconciler.cli.commands.completion import complete_service_names
-from reconciler.cli.commands.history import describe_deploy_state, format_deploy_origin
+from reconciler.cli.commands.deploy_history import describe_deploy_state, format_deploy_origin
 from reconciler.cli.commands.logs import since_option
 from reconciler.cli.contexts import (
     fetch_api_resource,
     fetch_api_resource_or_stale,
     run_with_client,
-    send_change_and_print_result,
+    send_write_request_and_print_result,
 )
 from reconciler.cli.options import CliSettings, MillCommand, MillGroup, RenamedOption, pass_settings
 from reconciler.cli.output import (
@@ -39,8 +40,7 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
-from reconciler.cli.source_refs import format_commit_with_tag
-from reconciler.cli.sync_status import describe_drift, sync_status
+from reconciler.cli.source_sync_status import describe_out_of_sync_services, format_sync_status
 from reconciler.errors import NotFound
 
 if TYPE_CHECKING:
@@ -50,27 +50,27 @@ if TYPE_CHECKING:
     from reconciler.api.types.alarms import (
         AlarmList,
         AlarmRow,
-        AlarmTested,
-        Silence,
-        TopAnswer,
-        TopHost,
+        HostTrafficStats,
+        ResourceUsageResponse,
+        SilenceAlarmResponse,
+        TestNotificationResponse,
     )
     from reconciler.api.types.rows import (
         AllocationRow,
+        ClusterStatusResponse,
         DeployList,
         DeployRecord,
-        EncryptionRow,
         EventList,
         EventRow,
         NodeList,
         NodeRow,
+        NodeTrafficEncryptionStatus,
         RevisionRow,
         RouteList,
         RouteRow,
-        ServiceAnswer,
         ServiceList,
+        ServiceResponse,
         ServiceRow,
-        StatusAnswer,
     )
     from reconciler.api.types.sources import SourceRow
     from reconciler.api.types.tokens import AuditList, AuditRow
@@ -132,7 +132,7 @@ _limit_option = click.option(
     help="Exit with 1 if a critical or error alarm is active, or quorum is lost",
 )
 @pass_settings
-def status(settings: CliSettings, at: int | None, check: bool) -> None:
+def show_cluster_status(settings: CliSettings, at: int | None, check: bool) -> None:
     """Show an overview of the cluster.
 
     Examples:
@@ -143,7 +143,7 @@ def status(settings: CliSettings, at: int | None, check: bool) -> None:
     if check and at is not None:
         raise click.UsageError("--check tests the current state and cannot be used with --at")
     params = [("at", str(at))] if at is not None else [("alarms", "true")] if check else []
-    response: StatusAnswer
+    response: ClusterStatusResponse
     response, unresponsive = fetch_api_resource_or_stale(settings, "status", params=params)
     print_result(
         settings,
@@ -163,7 +163,7 @@ def _has_failure(active: Sequence[AlarmRow]) -> bool:
 
 @click.command("nodes", cls=MillCommand)
 @pass_settings
-def nodes(settings: CliSettings) -> None:
+def list_nodes(settings: CliSettings) -> None:
     """List nodes and their reserved resources.
 
     Examples:
@@ -193,7 +193,7 @@ def nodes(settings: CliSettings) -> None:
     help="Show only events after this Raft log index (event ID)",
 )
 @pass_settings
-def events(settings: CliSettings, follow: bool, limit: int, after: int | None) -> None:
+def list_cluster_events(settings: CliSettings, follow: bool, limit: int, after: int | None) -> None:
     """List cluster events, oldest first.
 
     Examples:
@@ -239,7 +239,7 @@ async def _follow_events(settings: CliSettings, client: Client, after: int | Non
 )
 @_limit_option
 @pass_settings
-def audit(settings: CliSettings, since: str, by: str, name: str, limit: int) -> None:
+def show_audit_log(settings: CliSettings, since: str, by: str, name: str, limit: int) -> None:
     """Show the audit log.
 
     Lists who changed something, read a secret or entered a container, oldest first.
@@ -289,7 +289,9 @@ def format_cluster_event(row: EventRow) -> str:
     return sanitize_line(f"{row.index:>6}  {row.at}  {row.deploy or '-':<6}  {summary}")
 
 
-def _format_status(response: StatusAnswer, unresponsive: frozenset[str], width: int) -> list[str]:
+def _format_status(
+    response: ClusterStatusResponse, unresponsive: frozenset[str], width: int
+) -> list[str]:
     leader = f"led by {response.leader}" if response.leader else "no leader"
     if response.leader in unresponsive:
         leader = f"no leader (previously {response.leader})"
@@ -331,7 +333,7 @@ def _format_status(response: StatusAnswer, unresponsive: frozenset[str], width: 
     return output
 
 
-def _format_encryption(row: EncryptionRow | UnsetType) -> str:
+def _format_encryption(row: NodeTrafficEncryptionStatus | UnsetType) -> str:
     """Describe the encryption between nodes, or return "" if they do not run on
     separate machines.
     """
@@ -373,10 +375,10 @@ def format_source_table_row(row: SourceRow) -> tuple[str, ...]:
     message = row.reason or (" ".join(row.preview.urls) if row.preview else "")
     if row.environment and not message:
         message = " ".join((f"environment {row.environment}", *(row.urls or ())))
-    message = "; ".join(filter(None, (describe_drift(row), message)))
+    message = "; ".join(filter(None, (describe_out_of_sync_services(row), message)))
     return (
         row.name,
-        sync_status(row),
+        format_sync_status(row),
         format_age(row.since),
         format_commit_with_tag(row.applied[:SHORT_COMMIT_CHARS], row.applied_tag),
         format_commit_with_tag(row.head[:SHORT_COMMIT_CHARS], row.tag),
@@ -390,7 +392,7 @@ def format_source_table_row(row: SourceRow) -> tuple[str, ...]:
 @click.command("services", cls=MillCommand)
 @click.argument("name", required=False, shell_complete=complete_service_names)
 @pass_settings
-def services(settings: CliSettings, name: str | None) -> None:
+def list_services(settings: CliSettings, name: str | None) -> None:
     """List services, or show one in detail.
 
     Arguments:
@@ -413,7 +415,7 @@ def services(settings: CliSettings, name: str | None) -> None:
 @click.command("ps", cls=MillCommand)
 @click.argument("names", nargs=-1, metavar="[SERVICE]...", shell_complete=complete_service_names)
 @pass_settings
-def ps(settings: CliSettings, names: tuple[str, ...]) -> None:
+def list_allocations(settings: CliSettings, names: tuple[str, ...]) -> None:
     """List allocations (containers).
 
     Arguments:
@@ -462,7 +464,7 @@ def ps(settings: CliSettings, names: tuple[str, ...]) -> None:
 
 @click.command("routes", cls=MillCommand)
 @pass_settings
-def routes(settings: CliSettings) -> None:
+def list_routes(settings: CliSettings) -> None:
     """List HTTP routes and published ports.
 
     Shows the service and the address of each, and when certificates expire.
@@ -568,7 +570,7 @@ def format_service_table_row(row: ServiceRow) -> tuple[str, ...]:
 
 
 def _show_service(settings: CliSettings, name: str) -> None:
-    response: ServiceAnswer = fetch_api_resource(settings, "services", name)
+    response: ServiceResponse = fetch_api_resource(settings, "services", name)
     if settings.json:
         print_json(response)
     elif settings.quiet:
@@ -592,7 +594,7 @@ def _show_service(settings: CliSettings, name: str) -> None:
         )
 
 
-def _format_service_details(service: ServiceAnswer, last: DeployRecord | None) -> list[str]:
+def _format_service_details(service: ServiceResponse, last: DeployRecord | None) -> list[str]:
     commit = (
         f'{service.commit[:SHORT_COMMIT_CHARS]} "{service.subject}", ' if service.commit else ""
     )
@@ -658,7 +660,7 @@ def _alloc_row(service: ServiceRow, row: AllocationRow) -> tuple[str, ...]:
     help="Exit with 1 if a critical or error alarm is active, even a silenced one",
 )
 @click.pass_context
-def alarms(context: click.Context, check: bool) -> None:
+def list_alarms(context: click.Context, check: bool) -> None:
     """List active alarms.
 
     Shows each problem with its start, its impact and a suggested fix, most severe first.
@@ -675,7 +677,7 @@ def alarms(context: click.Context, check: bool) -> None:
             raise click.exceptions.Exit(1)
 
 
-@alarms.command("silence")
+@list_alarms.command("silence")
 @click.argument("name")
 @click.option(
     "--for",
@@ -687,7 +689,7 @@ def alarms(context: click.Context, check: bool) -> None:
 )
 @click.option("--off", is_flag=True, help="End the silence now")
 @pass_settings
-def silence(settings: CliSettings, name: str, lasts: str, off: bool) -> None:
+def silence_alarm(settings: CliSettings, name: str, lasts: str, off: bool) -> None:
     """Mute an alarm's notifications for a while.
 
     Arguments:
@@ -697,24 +699,24 @@ def silence(settings: CliSettings, name: str, lasts: str, off: bool) -> None:
       mill alarms silence service:web --for 30m
       mill alarms silence service:web --off
     """
-    from reconciler.api.types.alarms import SilenceBody
+    from reconciler.api.types.alarms import SilenceAlarmRequest
 
-    def format_result(response: Silence) -> str:
+    def format_result(response: SilenceAlarmResponse) -> str:
         if response.until is None:
             return f"{sanitize_line(name)}: notifications resumed"
         return f"{sanitize_line(name)}: notifications silenced until {response.until}"
 
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings,
-        lambda client: client.silence_alarm(name, SilenceBody("0" if off else lasts)),
+        lambda client: client.silence_alarm(name, SilenceAlarmRequest("0" if off else lasts)),
         format_result,
     )
 
 
-@alarms.command("test")
+@list_alarms.command("test")
 @click.argument("name")
 @pass_settings
-def test(settings: CliSettings, name: str) -> int:
+def send_test_notification(settings: CliSettings, name: str) -> int:
     """Send a test notification through each channel.
 
     Arguments:
@@ -723,7 +725,9 @@ def test(settings: CliSettings, name: str) -> int:
     Examples:
       mill alarms test oncall
     """
-    response: AlarmTested = run_with_client(settings, lambda client: client.test_alarm(name))
+    response: TestNotificationResponse = run_with_client(
+        settings, lambda client: client.test_alarm(name)
+    )
     print_result(
         settings,
         response,
@@ -784,7 +788,7 @@ TOP_HOST_HEADERS = ("HOST", "REQUESTS/S", "FAILED/S", "P90 LATENCY")
     "terminal, otherwise 1)",
 )
 @pass_settings
-def top(settings: CliSettings, count: int | None) -> None:
+def show_resource_usage(settings: CliSettings, count: int | None) -> None:
     """Show live resource usage.
 
     Lists nodes, services and hosts, busiest first. Press Ctrl-C to quit.
@@ -794,10 +798,10 @@ def top(settings: CliSettings, count: int | None) -> None:
       mill top -n 1
     """
     remaining = count or (None if settings.is_interactive else 1)
-    previous: TopAnswer | None = None
+    previous: ResourceUsageResponse | None = None
     previous_at = 0.0
     while True:
-        response: TopAnswer = fetch_api_resource(settings, "top")
+        response: ResourceUsageResponse = fetch_api_resource(settings, "top")
         now = time.monotonic()
         if settings.json:
             print_json_line(response)
@@ -813,7 +817,10 @@ def top(settings: CliSettings, count: int | None) -> None:
 
 
 def _format_top(
-    response: TopAnswer, previous: TopAnswer | None, elapsed_s: float, width: int
+    response: ResourceUsageResponse,
+    previous: ResourceUsageResponse | None,
+    elapsed_s: float,
+    width: int,
 ) -> list[str]:
     output = format_table(
         TOP_NODE_HEADERS,
@@ -868,7 +875,7 @@ def _format_top(
 
 
 def _host_traffic_row(
-    current: TopHost, previous: TopHost | None, elapsed_s: float
+    current: HostTrafficStats, previous: HostTrafficStats | None, elapsed_s: float
 ) -> tuple[str, ...]:
     """Return the `mill top` row for one HTTP host name: its request rate, failure rate and latency.
 

@@ -31,8 +31,14 @@ from reconciler.errors import MillError, Unprocessable
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
-    from reconciler.api.types.rows import RunAnswer, RunRow, TaskAnswer, TaskList, TaskRow
-    from reconciler.executor.requests import RunBody
+    from reconciler.api.types.rows import (
+        TaskList,
+        TaskResponse,
+        TaskRow,
+        TaskRunResponse,
+        TaskRunRow,
+    )
+    from reconciler.executor.requests import StartTaskRunRequest
 
 TASK_HEADERS = ("TASK", "RUNS", "NEXT", "LAST", "RESULT", "MISSED", "OWNER")
 RUN_HEADERS = ("RUN", "STATUS", "NODE", "AGE", "DURATION", "EXIT", "TRIGGER", "COMMAND", "REASON")
@@ -135,7 +141,7 @@ class _RunCommand(MillCommand):
 @_env_option
 @_timeout_option
 @pass_settings
-def run(
+def run_task_and_wait(
     settings: CliSettings,
     name: str,
     command: tuple[str, ...],
@@ -160,7 +166,7 @@ def run(
       mill run web -- python manage.py shell
     """
     from reconciler.cli.terminal import are_stdin_and_stdout_terminals
-    from reconciler.executor.requests import RunBody
+    from reconciler.executor.requests import StartTaskRunRequest
 
     terminal = (
         bool(command)
@@ -168,7 +174,7 @@ def run(
         and are_stdin_and_stdout_terminals()
     )
     env = ({"TERM": os.environ.get("TERM") or "xterm"} if terminal else {}) | env
-    body = RunBody(
+    body = StartTaskRunRequest(
         task=name, command=command, env=env, timeout=timeout, terminal=terminal, volumes=volumes
     )
     if terminal:
@@ -190,7 +196,7 @@ def run(
 @_env_option
 @_timeout_option
 @pass_settings
-def spawn(
+def start_background_task(
     settings: CliSettings,
     task: str | None,
     command: tuple[str, ...],
@@ -213,13 +219,13 @@ def spawn(
       mill spawn report
       mill spawn --image alpine:3 --wait -- echo hello
     """
-    from reconciler.executor.requests import RunBody
+    from reconciler.executor.requests import StartTaskRunRequest
 
     if not task and not image:
         raise click.UsageError("specify a task, or an image with --image")
     if image and task:  # with --image, the first argument is part of the command
         command, task = (task, *command), None
-    body = RunBody(
+    body = StartTaskRunRequest(
         task=task or "",
         image=image,
         command=command,
@@ -234,7 +240,7 @@ def spawn(
 @click.command("kill", cls=MillCommand)
 @click.argument("runs", nargs=-1, required=True, metavar="RUN...")
 @pass_settings
-def kill(settings: CliSettings, runs: tuple[str, ...]) -> None:
+def stop_task_runs(settings: CliSettings, runs: tuple[str, ...]) -> None:
     """Stop task runs.
 
     Sends SIGTERM, and SIGKILL 10 seconds later.
@@ -246,7 +252,7 @@ def kill(settings: CliSettings, runs: tuple[str, ...]) -> None:
       mill kill report-k3x9q2
     """
 
-    async def work(client: Client) -> list[RunAnswer]:
+    async def work(client: Client) -> list[TaskRunResponse]:
         return [await client.kill(name) for name in runs]
 
     killed = run_with_client(settings, work)
@@ -260,7 +266,7 @@ def kill(settings: CliSettings, runs: tuple[str, ...]) -> None:
 @click.command("tasks", cls=MillCommand)
 @click.argument("name", required=False, shell_complete=complete_service_names)
 @pass_settings
-def tasks(settings: CliSettings, name: str | None) -> None:
+def list_tasks(settings: CliSettings, name: str | None) -> None:
     """List tasks, their schedules and last results.
 
     Arguments:
@@ -306,7 +312,7 @@ def _show_task(settings: CliSettings, name: str) -> None:
             lambda: [*_format_run_table(settings, runs), *_format_last_logs(runs)],
         )
         return
-    response: TaskAnswer = fetch_api_resource(settings, "tasks", name)
+    response: TaskResponse = fetch_api_resource(settings, "tasks", name)
     if settings.json:
         print_json(response)
         return
@@ -335,14 +341,16 @@ def _show_task(settings: CliSettings, name: str) -> None:
     )
 
 
-def _format_last_logs(runs: list[RunRow]) -> list[str]:
+def _format_last_logs(runs: list[TaskRunRow]) -> list[str]:
     return [f"    {sanitize_line(line)}" for line in (runs[0].logs or () if runs else ())]
 
 
 # -- a run and its output --------------------------------------------------------------------
 
 
-def _spawn_run(settings: CliSettings, body: RunBody, *, wait: bool, announce: bool) -> int:
+def _spawn_run(
+    settings: CliSettings, body: StartTaskRunRequest, *, wait: bool, announce: bool
+) -> int:
     async def work(client: Client) -> int:
         started = await client.spawn(body)
         if announce:
@@ -367,14 +375,14 @@ def _spawn_run(settings: CliSettings, body: RunBody, *, wait: bool, announce: bo
     return run_with_client(settings, work)
 
 
-def _run_with_pipes(settings: CliSettings, body: RunBody) -> int:
+def _run_with_pipes(settings: CliSettings, body: StartTaskRunRequest) -> int:
     """Start a run, connect standard input and output to it byte for byte, and return its
     exit code.
     """
     import msgspec
 
     from reconciler.cli.terminal import attach_stdio_to_exec_session, read_stdin_chunk
-    from reconciler.executor.rpc.exec_frames import EXIT_CONNECTION_LOST
+    from reconciler.executor.rpc.exec_session_frames import EXIT_CONNECTION_LOST
 
     def read_no_input() -> bytes:
         """Return empty bytes to signal the end of input.
@@ -392,7 +400,7 @@ def _run_with_pipes(settings: CliSettings, body: RunBody) -> int:
             started = await client.spawn(body)  # an older node rejects `piped`; other errors recur
         try:
             if started.piped and await _wait_until_started(client, started.id):
-                async with client.visit(started.id, [("attach", "true")]) as session:
+                async with client.open_exec_session(started.id, [("attach", "true")]) as session:
                     exit_frame = await attach_stdio_to_exec_session(
                         session,
                         settings,
@@ -429,7 +437,7 @@ async def _wait_until_started(client: Client, run_id: str) -> bool:
     return current.exit_code is not None or current.status not in FINISHED_STATUSES
 
 
-def _run_with_tty(settings: CliSettings, body: RunBody) -> int:
+def _run_with_tty(settings: CliSettings, body: StartTaskRunRequest) -> int:
     """Start a run, attach this terminal once it has started, and return its exit code."""
     from reconciler.cli.terminal import attach_stdio_to_exec_session, encode_terminal_resize_frame
 
@@ -438,7 +446,7 @@ def _run_with_tty(settings: CliSettings, body: RunBody) -> int:
         try:
             if not await _wait_until_started(client, started.id):
                 return _report_run_exit(settings, await client.run(started.id))
-            async with client.visit(started.id, [("attach", "true")]) as session:
+            async with client.open_exec_session(started.id, [("attach", "true")]) as session:
                 await session.send(encode_terminal_resize_frame())
                 exit_frame = await attach_stdio_to_exec_session(session, settings, terminal=True)
         except asyncio.CancelledError:
@@ -452,7 +460,7 @@ def _run_with_tty(settings: CliSettings, body: RunBody) -> int:
     return run_with_client(settings, work)
 
 
-def _print_started_run(settings: CliSettings, started: RunAnswer) -> None:
+def _print_started_run(settings: CliSettings, started: TaskRunResponse) -> None:
     print_result(
         settings,
         started,
@@ -464,7 +472,7 @@ def _print_started_run(settings: CliSettings, started: RunAnswer) -> None:
     )
 
 
-async def _wait_until_finished(client: Client, run_id: str) -> RunAnswer:
+async def _wait_until_finished(client: Client, run_id: str) -> TaskRunResponse:
     while (
         current := await client.run(run_id, wait=LONG_POLL_TIMEOUT)
     ).status not in FINISHED_STATUSES:
@@ -472,7 +480,7 @@ async def _wait_until_finished(client: Client, run_id: str) -> RunAnswer:
     return current
 
 
-async def _follow_run_logs(settings: CliSettings, client: Client, run_id: str) -> RunAnswer:
+async def _follow_run_logs(settings: CliSettings, client: Client, run_id: str) -> TaskRunResponse:
     """Print a run's logs until it finishes, and return its final state. Reconnects if a node goes
     away.
     """
@@ -495,7 +503,7 @@ async def _follow_run_logs(settings: CliSettings, client: Client, run_id: str) -
         await asyncio.sleep(RECONNECT_DELAY_S)
 
 
-def _report_run_exit(settings: CliSettings, finished: RunAnswer) -> int:
+def _report_run_exit(settings: CliSettings, finished: TaskRunResponse) -> int:
     """Return a finished run's exit code, with a warning if it failed. A failure without a code
     returns 1.
     """
@@ -528,13 +536,13 @@ def _format_schedule(row: TaskRow) -> str:
     return when or "on demand"
 
 
-def _format_run_result(run: RunRow) -> str:
+def _format_run_result(run: TaskRunRow) -> str:
     if run.status not in FINISHED_STATUSES:
         return run.status
     return "ok" if run.exit_code == 0 and run.status == "stopped" else run.reason or run.status
 
 
-def _format_run_table(settings: CliSettings, runs: list[RunRow]) -> list[str]:
+def _format_run_table(settings: CliSettings, runs: list[TaskRunRow]) -> list[str]:
     return format_table(
         RUN_HEADERS,
         [
@@ -558,7 +566,7 @@ def _format_run_table(settings: CliSettings, runs: list[RunRow]) -> list[str]:
     )
 
 
-def _format_run_duration(row: RunRow) -> str:
+def _format_run_duration(row: TaskRunRow) -> str:
     if not row.started_at or not row.ended_at:
         return "-"
     duration = datetime.fromisoformat(row.ended_at) - datetime.fromisoformat(row.started_at)

@@ -17,7 +17,7 @@ from reconciler.cli.contexts import (
     load_contexts,
     run_with_client,
     save_and_select_context,
-    send_change_and_print_result,
+    send_write_request_and_print_result,
 )
 from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
 from reconciler.cli.output import (
@@ -32,14 +32,19 @@ from reconciler.errors import Conflict, MillError, NotFound
 
 if TYPE_CHECKING:
     from reconciler.api.token_formats import LoginCode
-    from reconciler.api.types.rows import StatusAnswer
-    from reconciler.api.types.tokens import TokenList, TokenMade, TokenRow, WhoAsks
+    from reconciler.api.types.rows import ClusterStatusResponse
+    from reconciler.api.types.tokens import (
+        CallerTokenResponse,
+        CreateTokenResponse,
+        TokenList,
+        TokenRow,
+    )
 
 TOKEN_HEADERS = ("ID", "ROLE", "SERVICES", "CREATED", "USED", "EXPIRES")
 
 
 @click.group("token", cls=MillGroup)
-def token() -> None:
+def token_command_group() -> None:
     """Manage API tokens and join tokens.
 
     Examples:
@@ -48,7 +53,7 @@ def token() -> None:
     """
 
 
-@token.command("create")
+@token_command_group.command("create")
 @click.option(
     "--name",
     default="",
@@ -94,7 +99,7 @@ def token() -> None:
     help="Lifetime, such as 30d (default: 1h with --join, otherwise unlimited)",
 )
 @pass_settings
-def create(
+def create_token(
     settings: CliSettings,
     name: str,
     role: str | None,
@@ -121,7 +126,7 @@ def create(
     """
     from msgspec import UNSET
 
-    from reconciler.api.types.tokens import TokenBody
+    from reconciler.api.types.tokens import CreateTokenRequest
 
     if name and role is None and not join:
         role = "deploy"
@@ -139,7 +144,7 @@ def create(
         ("exec", no_exec),
         ("secrets", no_secrets),
     )
-    body = TokenBody(
+    body = CreateTokenRequest(
         role=cast(Literal["admin", "deploy", "read"] | None, role),
         services=services,
         join=join,
@@ -159,9 +164,9 @@ def create(
         warn_if_firewall_blocks_peers(settings)
 
 
-@token.command("list")
+@token_command_group.command("list")
 @pass_settings
-def list_(settings: CliSettings) -> None:
+def list_tokens(settings: CliSettings) -> None:
     """List tokens, oldest first.
 
     Shows IDs, names and roles, never the tokens themselves.
@@ -183,10 +188,10 @@ def list_(settings: CliSettings) -> None:
 
 
 # Extra arguments are rejected here because click's error would repeat a pasted login line.
-@token.command("revoke", context_settings={"allow_extra_args": True})
+@token_command_group.command("revoke", context_settings={"allow_extra_args": True})
 @click.argument("token_id", metavar="ID|NAME")
 @pass_settings
-def revoke(settings: CliSettings, token_id: str) -> None:
+def revoke_token(settings: CliSettings, token_id: str) -> None:
     """Revoke a token immediately.
 
     Arguments:
@@ -200,7 +205,7 @@ def revoke(settings: CliSettings, token_id: str) -> None:
     if context.args:
         raise click.UsageError("expected one token ID or name", context)
     token_id = _find_token_id(fetch_api_resource(settings, "tokens"), token_id)
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings,
         lambda client: client.revoke_token(token_id),
         lambda response: f"{sanitize_line(response.name)}: revoked",
@@ -230,7 +235,7 @@ def _find_token_id(listing: TokenList, id_or_name: str) -> str:
     return matches[0].id
 
 
-def _format_created_token(created: TokenMade) -> list[str]:
+def _format_created_token(created: CreateTokenResponse) -> list[str]:
     """Format a newly created token as two lines: a description, and the token or the command that
     uses it.
 
@@ -263,7 +268,7 @@ def _format_created_token(created: TokenMade) -> list[str]:
     ]
 
 
-def format_token_options(token: TokenMade | TokenRow | WhoAsks) -> str:
+def format_token_options(token: CreateTokenResponse | TokenRow | CallerTokenResponse) -> str:
     """Format how a token differs from its role as options, such as ` --no-exec`."""
     granted = " --set-secrets" if token.set_secrets else ""
     return granted + "".join(f" --no-{right}" for right in token.without or ())
@@ -289,7 +294,7 @@ MAX_LOGIN_INPUT_CHARS = 64 * 1024
 @click.command("login", cls=MillCommand)
 @click.argument("line", nargs=-1)
 @pass_settings
-def login(settings: CliSettings, line: tuple[str, ...]) -> None:
+def log_in(settings: CliSettings, line: tuple[str, ...]) -> None:
     """Log in to a cluster.
 
     Saves a context on this computer and makes it the current one.
@@ -362,7 +367,7 @@ def _verify_token(cluster: ClusterContext) -> None:
 
     from reconciler.api.client import Client
 
-    async def fetch_status() -> StatusAnswer:
+    async def fetch_status() -> ClusterStatusResponse:
         async with Client(cluster.addresses, cluster.token, cluster.ca_pem()) as client:
             return await client.status(stale=True)
 

@@ -14,11 +14,11 @@ from urllib.parse import urlsplit
 
 import click
 
-from reconciler.api.address import base_url
+from reconciler.api.address import address_to_base_url
 from reconciler.cli.contexts import (
     ClusterContext,
     fetch_api_resource,
-    resolve_cluster,
+    resolve_cluster_context,
     run_with_client,
 )
 from reconciler.cli.options import CliSettings, MillCommand, MillGroup, RenamedOption, pass_settings
@@ -27,7 +27,7 @@ from reconciler.errors import Unavailable
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
-    from reconciler.api.types.tokens import PagesAnswer, SignInBody
+    from reconciler.api.types.tokens import SingleSignOnSettings, WebUiSettingsResponse
 
 CHUNK_BYTES = 1 << 16
 CONNECT_TIMEOUT_S = 5.0
@@ -41,7 +41,7 @@ CONNECT_TIMEOUT_S = 5.0
     help="Print the sign-in link, valid for one minute, instead of opening it",
 )
 @pass_settings
-def open_(settings: CliSettings, printed: bool) -> None:
+def open_web_ui(settings: CliSettings, printed: bool) -> None:
     """Open the web UI in a browser.
 
     The browser is signed in with your token's role. For a remote cluster this command acts as a
@@ -55,12 +55,12 @@ def open_(settings: CliSettings, printed: bool) -> None:
     See also:
       docs/screen.md
     """
-    cluster = resolve_cluster(settings)
+    cluster = resolve_cluster_context(settings)
     entry = run_with_client(settings, lambda client: client.begin_session())
     local_url = next(
         (
             base
-            for base in map(base_url, cluster.addresses)
+            for base in map(address_to_base_url, cluster.addresses)
             if base.startswith("http:") and _is_listening(base)
         ),
         "",
@@ -118,7 +118,7 @@ async def _run_local_proxy(
 async def _connect_to_any_node(
     cluster: ClusterContext, tls_context: ssl.SSLContext
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    for base in map(base_url, cluster.addresses):
+    for base in map(address_to_base_url, cluster.addresses):
         url = urlsplit(base)
         with contextlib.suppress(OSError, TimeoutError):
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
@@ -142,7 +142,7 @@ async def _copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWrite
 
 @click.group("ui", cls=MillGroup, invoke_without_command=True)
 @click.pass_context
-def screen(context: click.Context) -> None:
+def show_web_ui_settings(context: click.Context) -> None:
     """Show or configure the web UI and single sign-on.
 
     Without a command, shows the web UI's addresses and who may sign in. To open it in a browser,
@@ -154,11 +154,11 @@ def screen(context: click.Context) -> None:
     """
     if context.invoked_subcommand is None:
         settings = context.ensure_object(CliSettings)
-        response: PagesAnswer = fetch_api_resource(settings, "pages")
+        response: WebUiSettingsResponse = fetch_api_resource(settings, "pages")
         print_result(settings, response, lambda: _format_ui_settings(response))
 
 
-@screen.command("set")
+@show_web_ui_settings.command("set")
 @click.option(
     "--host", metavar="NAME", help="Host name at which the ingress serves the web UI; '' for none"
 )
@@ -201,7 +201,7 @@ def screen(context: click.Context) -> None:
     help="Scope to request in addition to openid, profile and email (repeatable)",
 )
 @pass_settings
-def set_(
+def configure_web_ui(
     settings: CliSettings,
     host: str | None,
     issuer: str | None,
@@ -246,39 +246,41 @@ def set_(
             "nothing to set: pass --host, or --issuer with --client-id and a role mapping"
         )
 
-    async def work(api: Client) -> PagesAnswer:
+    async def work(api: Client) -> WebUiSettingsResponse:
         from msgspec import UNSET
 
-        from reconciler.api.types.tokens import PagesBody
+        from reconciler.api.types.tokens import ConfigureWebUiRequest
 
-        sign_in: SignInBody | Any | None = UNSET
+        sign_in: SingleSignOnSettings | Any | None = UNSET
         if issuer == "":
             sign_in = None
         elif updates or roles:
             sign_in = _merge_sign_in_settings((await api.show_pages()).sign_in, updates, roles)
-        return await api.set_pages(PagesBody(host=UNSET if host is None else host, sign_in=sign_in))
+        return await api.set_pages(
+            ConfigureWebUiRequest(host=UNSET if host is None else host, sign_in=sign_in)
+        )
 
     response = run_with_client(settings, work)
     print_result(settings, response, lambda: _format_ui_settings(response))
 
 
 def _merge_sign_in_settings(
-    current: SignInBody | None, updates: dict[str, Any], roles: Any
-) -> SignInBody:
+    current: SingleSignOnSettings | None, updates: dict[str, Any], roles: Any
+) -> SingleSignOnSettings:
     from msgspec.structs import replace
 
-    from reconciler.api.types.tokens import SignInBody
+    from reconciler.api.types.tokens import SingleSignOnSettings
 
     if current is None:
         if not {"issuer", "client"} <= updates.keys():
             raise click.UsageError(
                 "single sign-on is not configured: pass --issuer and --client-id first"
             )
-        return SignInBody(**updates, roles=roles)
+        return SingleSignOnSettings(**updates, roles=roles)
     return replace(current, **updates, roles=current.roles | roles)
 
 
-def _format_ui_settings(response: PagesAnswer) -> list[str]:
+def _format_ui_settings(response: WebUiSettingsResponse) -> list[str]:
     output = [
         f"  {sanitize_line(response.url)}"
         if response.url

@@ -14,7 +14,7 @@ from reconciler.cli.contexts import (
     fetch_api_resource,
     run_operation_with_progress,
     run_with_client,
-    send_change_and_print_result,
+    send_write_request_and_print_result,
 )
 from reconciler.cli.options import CliSettings, MillGroup, RenamedOption, pass_settings
 from reconciler.cli.output import (
@@ -33,12 +33,12 @@ from reconciler.cli.output import (
 from reconciler.errors import Malformed, NotFound
 
 if TYPE_CHECKING:
-    from reconciler.api.sse import Step
+    from reconciler.api.sse import ProgressEventData
     from reconciler.api.types.volumes import (
-        StoreAnswer,
-        VolumeAnswer,
-        VolumeKept,
+        AdoptedVolumeResponse,
+        BackupStoreResponse,
         VolumeList,
+        VolumeResponse,
         VolumeRow,
     )
 
@@ -51,7 +51,7 @@ _yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for con
 
 
 @click.group("volume", cls=MillGroup)
-def volume() -> None:
+def volume_command_group() -> None:
     """Manage persistent volumes and their backups.
 
     A volume outlives its containers and its service. `mill volume delete` removes its data.
@@ -62,9 +62,9 @@ def volume() -> None:
     """
 
 
-@volume.command("list")
+@volume_command_group.command("list")
 @pass_settings
-def list_(settings: CliSettings) -> None:
+def list_volumes(settings: CliSettings) -> None:
     """List volumes with their node and usage.
 
     Also lists orphaned data that containers wrote outside a volume.
@@ -109,11 +109,11 @@ def list_(settings: CliSettings) -> None:
         )
 
 
-@volume.command("keep")
+@volume_command_group.command("keep")
 @click.argument("left", metavar="ID")
 @click.argument("name", required=False)
 @pass_settings
-def keep(settings: CliSettings, left: str, name: str | None) -> None:
+def recover_orphaned_volume_data(settings: CliSettings, left: str, name: str | None) -> None:
     """Recover data that a container wrote outside a volume.
 
     Turns the orphaned data into a volume. If that volume already has data, the old data stays on
@@ -127,12 +127,12 @@ def keep(settings: CliSettings, left: str, name: str | None) -> None:
       mill volume keep db
       mill volume keep db pgdata
     """
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings, lambda client: client.keep_volume(left, as_=name), _format_recovered_volume
     )
 
 
-def _format_recovered_volume(result: VolumeKept) -> str:
+def _format_recovered_volume(result: AdoptedVolumeResponse) -> str:
     summary = f"volume {sanitize_line(result.name)}: kept on {sanitize_line(result.node)}"
     return (
         f"{summary}; add to service {sanitize_line(result.service)}: {sanitize_line(result.line)}"
@@ -141,10 +141,10 @@ def _format_recovered_volume(result: VolumeKept) -> str:
     )
 
 
-@volume.command("show")
+@volume_command_group.command("show")
 @click.argument("name")
 @pass_settings
-def show(settings: CliSettings, name: str) -> None:
+def show_volume(settings: CliSettings, name: str) -> None:
     """Show a volume's directory, older copies and backups.
 
     Arguments:
@@ -153,15 +153,15 @@ def show(settings: CliSettings, name: str) -> None:
     Examples:
       mill volume show db
     """
-    response: VolumeAnswer = fetch_api_resource(settings, "volumes", name)
+    response: VolumeResponse = fetch_api_resource(settings, "volumes", name)
     print_result(settings, response, lambda: _format_volume_details(response))
 
 
-@volume.command("move")
+@volume_command_group.command("move")
 @click.argument("name")
 @click.argument("node", required=False, shell_complete=complete_node_names)
 @pass_settings
-def move(settings: CliSettings, name: str, node: str | None) -> int:
+def move_volume(settings: CliSettings, name: str, node: str | None) -> int:
     """Move a volume and its service to another node.
 
     The service stops while its data is copied and verified. If the move fails, the service restarts
@@ -176,7 +176,7 @@ def move(settings: CliSettings, name: str, node: str | None) -> int:
     """
     copied_at = 0.0
 
-    def format_step(step: Step) -> list[str]:
+    def format_step(step: ProgressEventData) -> list[str]:
         nonlocal copied_at
         if step.phase == "copying":
             if time.monotonic() - copied_at < COPY_PROGRESS_INTERVAL_S:
@@ -192,11 +192,11 @@ def move(settings: CliSettings, name: str, node: str | None) -> int:
     )
 
 
-@volume.command("delete")
+@volume_command_group.command("delete")
 @click.argument("name")
 @_yes_option
 @pass_settings
-def delete(settings: CliSettings, name: str, yes: bool) -> None:
+def delete_volume(settings: CliSettings, name: str, yes: bool) -> None:
     """Delete a volume's data permanently.
 
     Also deletes its older copies, but keeps its backups. Fails while a service uses the volume.
@@ -213,14 +213,14 @@ def delete(settings: CliSettings, name: str, yes: bool) -> None:
     _delete_volume(settings, name, lost=False, outcome="deleted")
 
 
-@volume.command("forget")
+@volume_command_group.command("forget")
 @click.argument("name")
 @click.option(
     "--lost", is_flag=True, help="Confirm that the volume's node or disk is permanently gone"
 )
 @_yes_option
 @pass_settings
-def forget(settings: CliSettings, name: str, lost: bool, yes: bool) -> None:
+def mark_volume_as_lost(settings: CliSettings, name: str, lost: bool, yes: bool) -> None:
     """Mark a volume on a lost node as lost.
 
     The service that waits for the volume then starts with an empty one. To get the data back from a
@@ -251,7 +251,7 @@ def forget(settings: CliSettings, name: str, lost: bool, yes: bool) -> None:
 
 
 def _delete_volume(settings: CliSettings, name: str, *, lost: bool, outcome: str) -> None:
-    send_change_and_print_result(
+    send_write_request_and_print_result(
         settings,
         lambda client: client.delete_volume(name, lost=lost),
         lambda _: f"{sanitize_line(name)}: {outcome}",
@@ -303,7 +303,7 @@ _OLD_COPY_EXPLANATIONS = {
 }
 
 
-def _format_volume_details(row: VolumeAnswer) -> list[str]:
+def _format_volume_details(row: VolumeResponse) -> list[str]:
     output = [
         f"{row.name}: {row.status}" + (f", by {', '.join(row.services)}" if row.services else "")
     ]
@@ -335,7 +335,7 @@ def _format_volume_details(row: VolumeAnswer) -> list[str]:
     return [sanitize_line(line) for line in output]
 
 
-def format_volume_move_step(step: Step, volume: str) -> str:
+def format_volume_move_step(step: ProgressEventData, volume: str) -> str:
     """Format a step of a volume move as one line."""
     name, node, service = (
         sanitize_line(volume),
@@ -375,7 +375,7 @@ _snapshot_option = click.option(
 )
 
 
-@volume.command("store")
+@volume_command_group.command("store")
 @click.argument("location", required=False)
 @click.option(
     "--key-file",
@@ -407,7 +407,7 @@ _snapshot_option = click.option(
     help="Stop making backups; existing ones are kept",
 )
 @pass_settings
-def store(
+def configure_backup_store(
     settings: CliSettings,
     location: str | None,
     key_file: Path | None,
@@ -438,7 +438,7 @@ def store(
         response = run_with_client(settings, lambda client: client.store_password())
         print_result(settings, response, lambda: [response.password])
     elif forget:
-        send_change_and_print_result(
+        send_write_request_and_print_result(
             settings,
             lambda client: client.forget_store(),
             lambda _: "backup store unset; backups are disabled",
@@ -454,10 +454,10 @@ def store(
 def _set_backup_store(
     settings: CliSettings, location: str, key: str | None, password: str | None
 ) -> None:
-    from reconciler.api.types.volumes import StoreBody
+    from reconciler.api.types.volumes import SetBackupStoreRequest
 
-    body = StoreBody(location=location, key=key, password=password or "")
-    response = send_change_and_print_result(
+    body = SetBackupStoreRequest(location=location, key=key, password=password or "")
+    response = send_write_request_and_print_result(
         settings,
         lambda client: client.set_store(body),
         lambda result: f"backups are stored in {sanitize_line(result.location)}",
@@ -475,7 +475,7 @@ def _set_backup_store(
         warn(warning, settings)
 
 
-def _print_backup_store(settings: CliSettings, response: StoreAnswer) -> None:
+def _print_backup_store(settings: CliSettings, response: BackupStoreResponse) -> None:
     if settings.json:
         print_json(response)
     elif not response.location:
@@ -494,10 +494,10 @@ def _print_backup_store(settings: CliSettings, response: StoreAnswer) -> None:
             warn(f"the last attempt failed: {response.failure}", settings)
 
 
-@volume.command("backup")
+@volume_command_group.command("backup")
 @click.argument("name")
 @pass_settings
-def backup(settings: CliSettings, name: str) -> int:
+def back_up_volume(settings: CliSettings, name: str) -> int:
     """Back up a volume now.
 
     Arguments:
@@ -509,7 +509,7 @@ def backup(settings: CliSettings, name: str) -> int:
     return _run_volume_job(settings, name, "backup", "")
 
 
-@volume.command("restore")
+@volume_command_group.command("restore")
 @click.argument("name", required=False)
 @_snapshot_option
 @click.option(
@@ -526,7 +526,7 @@ def backup(settings: CliSettings, name: str) -> int:
 )
 @_yes_option
 @pass_settings
-def restore(
+def restore_volume(
     settings: CliSettings,
     name: str | None,
     snapshot: str,
@@ -563,7 +563,7 @@ def restore(
                 f"the services that use {name}.",
             )
         return _run_volume_job(settings, name, "restore", snapshot, from_volume)
-    backup_store: StoreAnswer = fetch_api_resource(settings, "store")
+    backup_store: BackupStoreResponse = fetch_api_resource(settings, "store")
     if not backup_store.volumes:
         raise NotFound(
             "nothing to restore: no volume has a backup that this cluster knows of",
@@ -575,11 +575,11 @@ def restore(
     )
 
 
-@volume.command("verify")
+@volume_command_group.command("verify")
 @click.argument("name")
 @_snapshot_option
 @pass_settings
-def verify(settings: CliSettings, name: str, snapshot: str) -> int:
+def verify_volume_backup(settings: CliSettings, name: str, snapshot: str) -> int:
     """Test a backup by restoring it to a temporary place.
 
     Running services are not affected. A dump is loaded into a temporary instance of the service,
@@ -603,7 +603,9 @@ def _run_volume_job(
 ) -> int:
     return run_operation_with_progress(
         settings,
-        lambda client: client.volume_job(volume, operation, snapshot, from_volume=from_volume),
+        lambda client: client.run_volume_backup_job(
+            volume, operation, snapshot, from_volume=from_volume
+        ),
         lambda step: [format_backup_job_step(step, volume, operation)],
         f"the {operation} of {volume} continues; check the result with: mill volume show {volume}",
     )
@@ -612,7 +614,7 @@ def _run_volume_job(
 _JOB_PAST_TENSE = {"backup": "backed up", "restore": "restored", "verify": "verified"}
 
 
-def format_backup_job_step(step: Step, volume: str, operation: str) -> str:
+def format_backup_job_step(step: ProgressEventData, volume: str, operation: str) -> str:
     """Format a step of a backup, restore or verification as one line."""
     name = sanitize_line(volume)
     match step.phase:

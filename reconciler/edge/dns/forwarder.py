@@ -18,8 +18,8 @@ import dns.message
 import dns.name
 import dns.rcode
 
-from reconciler.edge.dns.authority import servfail_response
-from reconciler.edge.dns.messages import RESOLV_CONF, Address, parse_resolv_conf
+from reconciler.edge.dns.control_messages import RESOLV_CONF, Address, parse_resolv_conf
+from reconciler.edge.dns.zone_resolver import servfail_response
 from reconciler.errors import Unavailable
 
 ATTEMPT_INTERVAL_S = 1.5

@@ -67,7 +67,7 @@ ACCESS_LOG: list[dict[str, Any]] = [
 ]
 
 
-def service_log_search_string(service: str) -> str:
+def access_log_filter_for_service(service: str) -> str:
     """Return a substring that occurs only in the log lines of this service's requests.
 
     Clients cannot forge it, because quotes in their input are escaped.

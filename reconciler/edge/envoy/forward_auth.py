@@ -89,7 +89,7 @@ changes nothing, so that the service's sign-in page or challenge reaches the cli
 """
 
 
-def strip_headers_config(names: Iterable[str]) -> dict[str, Any]:
+def build_strip_headers_filter_config(names: Iterable[str]) -> dict[str, Any]:
     """Build the per-route Envoy filter configuration that removes the named request headers.
 
     The names must have only letters, digits, `-` and `_`. CGI, WSGI and Rack read `Remote_User` as
@@ -107,7 +107,9 @@ def strip_headers_config(names: Iterable[str]) -> dict[str, Any]:
     }
 
 
-def forward_auth_config(target: ForwardAuthTarget, auth_headers: tuple[str, ...]) -> dict[str, Any]:
+def build_forward_auth_filter_config(
+    target: ForwardAuthTarget, auth_headers: tuple[str, ...]
+) -> dict[str, Any]:
     """Build the per-route Envoy configuration that asks an authentication service to approve each
     request.
 

@@ -31,7 +31,7 @@ from reconciler.edge.envoy.routes import (
     INGRESS_ROUTE_CONFIG,
     LOCAL_REPLY_CONFIG,
     MISSING_HOST_PLACEHOLDER,
-    cidr_range,
+    to_cidr_range,
 )
 from reconciler.edge.envoy.upstreams import (
     ADS_CONFIG_SOURCE,
@@ -40,13 +40,13 @@ from reconciler.edge.envoy.upstreams import (
     MAX_HEADER_COUNT,
     MAX_HEADERS_KB,
 )
-from reconciler.edge.table import (
+from reconciler.edge.routing_table import (
     MAX_DEDICATED_CHAINS,
     CertificateGroup,
     ChainAssignments,
     VirtualAddress,
 )
-from reconciler.ledger.host_certificates import TlsSite
+from reconciler.ledger.certificate_cache import CertificateWithHosts
 
 PROTO_MODULES = (
     early_pb2,
@@ -95,9 +95,11 @@ HTTP3_LISTENER = "http3"
 """The name of the HTTP/3 listener."""
 
 
-def http_listener(ingress: IngressConfig) -> Any:
+def build_http_listener(ingress: IngressConfig) -> Any:
     """Build the ingress listener for plain HTTP."""
-    inline = partial(connection_manager_filter, access_log_enabled=ingress.access_log_enabled)
+    inline = partial(
+        build_http_connection_manager_filter, access_log_enabled=ingress.access_log_enabled
+    )
     return _build_listener(
         "http",
         ingress.socket_address(ingress.http_port),
@@ -106,7 +108,9 @@ def http_listener(ingress: IngressConfig) -> Any:
     )
 
 
-def https_listener(ingress: IngressConfig, default_secret: str, hosts: ChainAssignments) -> bytes:
+def build_https_listener(
+    ingress: IngressConfig, default_secret: str, hosts: ChainAssignments
+) -> bytes:
     """Build the serialized HTTPS listener, which picks a certificate by SNI or uses
     `default_secret`.
     """
@@ -117,7 +121,9 @@ def https_listener(ingress: IngressConfig, default_secret: str, hosts: ChainAssi
     return _serialize_with_chains(listener, ingress, default_secret, hosts)
 
 
-def http3_listener(ingress: IngressConfig, default_secret: str, hosts: ChainAssignments) -> bytes:
+def build_http3_listener(
+    ingress: IngressConfig, default_secret: str, hosts: ChainAssignments
+) -> bytes:
     """Build the serialized HTTP/3 listener, on the UDP port with the HTTPS port's number."""
     listener = json_format.ParseDict(
         {
@@ -144,7 +150,7 @@ def _serialize_with_chains(
     """
     name = listener.name
     listener.filter_chain_matcher.CopyFrom(
-        filter_chain_matcher(name, ingress.trusted_proxies, hosts)
+        build_filter_chain_matcher(name, ingress.trusted_proxies, hosts)
     )
     serialized = listener.SerializeToString(deterministic=True)
     return b"".join(
@@ -173,7 +179,7 @@ def _serialize_tls_chains(
     for template in _chain_templates(name, ingress):
         chain = listener.filter_chains.add()
         chain.CopyFrom(template)
-        chain.ClearField("filter_chain_match")  # replaced by `filter_chain_matcher`
+        chain.ClearField("filter_chain_match")  # replaced by `build_filter_chain_matcher`
         if hosts:
             chain.name = certificate_filter_chain_name(template.name, certificates)
         chain.transport_socket.CopyFrom(transport)
@@ -189,16 +195,16 @@ def _chain_templates(name: str, ingress: IngressConfig) -> Any:
     For HTTP/3, Envoy requires inline filters, not ECDS.
     """
     make_filter = (
-        partial(connection_manager_filter, access_log_enabled=ingress.access_log_enabled)
+        partial(build_http_connection_manager_filter, access_log_enabled=ingress.access_log_enabled)
         if name == HTTP3_LISTENER
-        else ecds_filter_reference
+        else build_dynamic_filter_config_reference
     )
     return json_format.ParseDict(
         {"filter_chains": _filter_chains(name, ingress, make_filter)}, listener_pb2.Listener()
     ).filter_chains
 
 
-def vip_listener_name(address: VirtualAddress) -> str:
+def virtual_ip_listener_name(address: VirtualAddress) -> str:
     """Return the listener name for a virtual address.
 
     It contains the address, so a service that changes its port gets a new listener and nothing is
@@ -211,7 +217,7 @@ def build_virtual_ip_listener(address: VirtualAddress, *, exclusive: bool) -> An
     """Build the listener for a service's virtual address."""
     socket_address = {"address": address.ip, "port_value": address.port}
     return build_tcp_proxy_listener(
-        vip_listener_name(address), socket_address, address.service, exclusive=exclusive
+        virtual_ip_listener_name(address), socket_address, address.service, exclusive=exclusive
     )
 
 
@@ -236,7 +242,7 @@ def build_tcp_proxy_listener(
     )
 
 
-def tls_secret(name: str, chain_pem: bytes, key_pem: bytes) -> Any:
+def build_tls_secret(name: str, chain_pem: bytes, key_pem: bytes) -> Any:
     """Build the Envoy Secret for a certificate chain and its private key."""
     message = secret_pb2.Secret(name=name)
     message.tls_certificate.certificate_chain.inline_bytes = chain_pem
@@ -306,7 +312,7 @@ def _filter_chains(
     """Build one filter chain for direct clients and, if there are any, one for trusted proxies."""
     chains: list[dict[str, Any]] = [{"name": name, "filters": [make_filter(name)]}]
     if ingress.trusted_proxies:
-        networks = [cidr_range(text) for text in ingress.trusted_proxies]
+        networks = [to_cidr_range(text) for text in ingress.trusted_proxies]
         chains.append(
             {
                 "name": name + TRUSTED_PROXY_SUFFIX,
@@ -486,7 +492,7 @@ _TRUSTED_PROXY_OVERRIDES = {
 """
 
 
-def connection_manager_filter(
+def build_http_connection_manager_filter(
     name: str, *, access_log_enabled: bool, https_port: int = 0
 ) -> dict[str, Any]:
     """Build the HttpConnectionManager filter for the filter chains called `name`."""
@@ -503,7 +509,7 @@ def connection_manager_filter(
     return {"name": name, "typed_config": {**_CONNECTION_MANAGER_DEFAULTS, **overrides}}
 
 
-def ecds_filter_reference(name: str) -> dict[str, Any]:
+def build_dynamic_filter_config_reference(name: str) -> dict[str, Any]:
     """Build a filter whose configuration Envoy fetches by name over ECDS."""
     return {
         "name": name,
@@ -514,10 +520,12 @@ def ecds_filter_reference(name: str) -> dict[str, Any]:
     }
 
 
-def connection_manager_ecds_config(name: str, *, access_log_enabled: bool, https_port: int) -> Any:
+def build_dynamic_connection_manager_config(
+    name: str, *, access_log_enabled: bool, https_port: int
+) -> Any:
     """Build the TypedExtensionConfig that serves a connection manager over ECDS."""
     return json_format.ParseDict(
-        connection_manager_filter(
+        build_http_connection_manager_filter(
             name, access_log_enabled=access_log_enabled, https_port=https_port
         ),
         extension_pb2.TypedExtensionConfig(),
@@ -559,7 +567,7 @@ def certificate_filter_chain_name(name: str, certificates: tuple[str, ...]) -> s
     return f"{name}/{certificates[0]}"
 
 
-def filter_chain_matcher(name: str, trusted: tuple[str, ...], hosts: ChainAssignments) -> Any:
+def build_filter_chain_matcher(name: str, trusted: tuple[str, ...], hosts: ChainAssignments) -> Any:
     """Build the Envoy matcher that selects a TLS listener's filter chain by SNI name and by whether
     the peer is a trusted proxy.
 
@@ -571,7 +579,7 @@ def filter_chain_matcher(name: str, trusted: tuple[str, ...], hosts: ChainAssign
     custom_match = ip_pb2.IPMatcher()
     proxies = custom_match.range_matchers.add()
     for network in trusted:
-        json_format.ParseDict(cidr_range(network), proxies.ranges.add())
+        json_format.ParseDict(to_cidr_range(network), proxies.ranges.add())
     proxies.on_match.matcher.CopyFrom(_sni_matcher(name + TRUSTED_PROXY_SUFFIX, hosts))
     matcher = _build_matcher(network_inputs_pb2.SourceIPInput(), custom_match)
     matcher.on_no_match.matcher.CopyFrom(direct)
@@ -638,9 +646,9 @@ class TemporaryCertificateSlots:
         """The sites whose filter chains Envoy has, or None if that is unknown."""
         self._promoting = False
 
-    def assign_sites_to_chains_or_slots(
-        self, sites: Sequence[TlsSite], names: Sequence[str]
-    ) -> tuple[tuple[TlsSite, ...], dict[str, TlsSite | None]]:
+    def assign_certificates_to_filter_chains(
+        self, sites: Sequence[CertificateWithHosts], names: Sequence[str]
+    ) -> tuple[tuple[CertificateWithHosts, ...], dict[str, CertificateWithHosts | None]]:
         """Decide which TLS sites get their own filter chain and which are served from a temporary
         certificate slot.
 
@@ -681,7 +689,7 @@ class TemporaryCertificateSlots:
         """
         return any(self._site_by_slot.values())
 
-    def promote(self) -> None:
+    def move_to_permanent_filter_chains(self) -> None:
         """Give the certificates in temporary slots their own filter chains in the next Envoy
         update.
 
@@ -692,7 +700,9 @@ class TemporaryCertificateSlots:
             self._site_by_slot = dict.fromkeys(CERTIFICATE_SLOTS, "")
         self._promoting = True
 
-    def _fill_slots(self, certified: dict[str, TlsSite], names: Sequence[str]) -> set[str]:
+    def _fill_slots(
+        self, certified: dict[str, CertificateWithHosts], names: Sequence[str]
+    ) -> set[str]:
         """Put the certificates of new TLS sites into free temporary slots. Returns the names of the
         sites served from a slot, which need no filter chain yet.
         """
@@ -711,7 +721,7 @@ class TemporaryCertificateSlots:
             if (
                 (name in in_slots or free)
                 and _can_serve_from_slot(site, wildcards)
-                and group.try_add(site)
+                and group.add_if_compatible(site)
             ):
                 waiting.add(name)
                 if name not in in_slots:
@@ -720,7 +730,7 @@ class TemporaryCertificateSlots:
         return waiting
 
 
-def _can_serve_from_slot(site: TlsSite, wildcards: set[str]) -> bool:
+def _can_serve_from_slot(site: CertificateWithHosts, wildcards: set[str]) -> bool:
     """Return True if a TLS site's certificate can be served temporarily from the default filter
     chain.
 

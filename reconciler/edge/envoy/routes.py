@@ -29,8 +29,8 @@ from reconciler.edge.envoy.forward_auth import (
     FORWARD_AUTH_REPLY_MAPPERS,
     RESERVED_IDENTITY_HEADER,
     STRIP_HEADERS_FILTER,
-    forward_auth_config,
-    strip_headers_config,
+    build_forward_auth_filter_config,
+    build_strip_headers_filter_config,
 )
 from reconciler.edge.envoy.path_matching import (
     ACME_CHALLENGE_PATH,
@@ -43,8 +43,13 @@ from reconciler.edge.envoy.path_matching import (
     prefix_regex_with_optional_slash,
 )
 from reconciler.edge.envoy.upstreams import API_CLUSTER, MAX_EXTENDED_RETRIES, http_cluster_name
-from reconciler.edge.table import WEB_UI_SERVICE, AcmeChallengeResponse, HostRoutes, PathRoute
-from reconciler.language.limits import RequestRate, parse_request_rate
+from reconciler.edge.routing_table import (
+    WEB_UI_SERVICE,
+    AcmeChallengeResponse,
+    HostRoutes,
+    PathRoute,
+)
+from reconciler.language.name_and_size_limits import RequestRate, parse_request_rate
 from reconciler.language.routes import MAX_PAGE_BYTES, parse_redirect_target
 from reconciler.language.spec import HeaderField, Route
 from reconciler.pki.basic_auth import DENY_ALL_LOGIN
@@ -156,7 +161,7 @@ _VIRTUAL_HOST_TEMPLATE = json_format.ParseDict(
 )
 
 
-def virtual_host(
+def build_virtual_host(
     host: HostRoutes, https_port: int = 0, challenges: tuple[AcmeChallengeResponse, ...] = ()
 ) -> Any:
     """Build the Envoy VirtualHost with all routes of one host name. If `https_port` is set, routes
@@ -182,9 +187,9 @@ def virtual_host(
         if path.rules and (path.rules.redirect or path.rules.maintenance):
             route = message.routes.add()
             if path.rules.redirect:
-                route.redirect.CopyFrom(redirect_action(path.rules, path.path))
+                route.redirect.CopyFrom(build_redirect_action(path.rules, path.path))
             else:
-                route.CopyFrom(maintenance_route(path.rules.maintenance))
+                route.CopyFrom(build_maintenance_route(path.rules.maintenance))
             _set_path_match(route, path)
             apply_route_rules(route, path)
             continue
@@ -209,7 +214,7 @@ def serialize_virtual_host(virtual_host: Any) -> bytes:
     return serialized
 
 
-def route_configuration(hosts: Iterable[bytes], *, has_catch_all: bool) -> bytes:
+def build_route_configuration(hosts: Iterable[bytes], *, has_catch_all: bool) -> bytes:
     """Join serialized virtual hosts into the ingress RouteConfiguration.
 
     Concatenated protobuf messages are merged. `has_catch_all`: one of the hosts is `*`.
@@ -241,7 +246,7 @@ def _add_route_metadata(message: Any, host: HostRoutes) -> None:
         {
             "path": path.path,
             "guarded": is_route_access_restricted(path),
-            "filters": bool(route_filter_configs(path)),
+            "filters": bool(build_per_route_filter_configs(path)),
         }
         for path in host.paths
     ]
@@ -564,7 +569,7 @@ def is_route_access_restricted(path: PathRoute) -> bool:
     return rules is not None and bool(rules.allow or rules.auth or rules.forward_auth)
 
 
-def route_filter_configs(path: PathRoute) -> dict[str, Any]:
+def build_per_route_filter_configs(path: PathRoute) -> dict[str, Any]:
     """Return the configuration of each filter that the route enables, by filter name."""
     configs: dict[str, Any] = {}
     rules = path.rules
@@ -581,7 +586,7 @@ def route_filter_configs(path: PathRoute) -> dict[str, Any]:
                             "permissions": [{"any": True}],
                             # The client address from a trusted proxy, otherwise the peer address.
                             "principals": [
-                                {"remote_ip": cidr_range(network)} for network in rules.allow
+                                {"remote_ip": to_cidr_range(network)} for network in rules.allow
                             ],
                         }
                     },
@@ -601,9 +606,9 @@ def route_filter_configs(path: PathRoute) -> dict[str, Any]:
     stripped_headers = ["authorization"] if path.preview_auth else []
     if target := rules.forward_auth_target:
         stripped_headers += (RESERVED_IDENTITY_HEADER, *rules.auth_headers)
-        configs[FORWARD_AUTH_FILTER] = forward_auth_config(target, rules.auth_headers)
+        configs[FORWARD_AUTH_FILTER] = build_forward_auth_filter_config(target, rules.auth_headers)
     if stripped_headers:
-        configs[STRIP_HEADERS_FILTER] = strip_headers_config(stripped_headers)
+        configs[STRIP_HEADERS_FILTER] = build_strip_headers_filter_config(stripped_headers)
     if rules.max_body_bytes:
         configs[MAX_BODY_FILTER] = _script_arguments(bytes=str(rules.max_body_bytes))
         configs[COUNT_BODY_FILTER] = _body_limit_config(rules.max_body_bytes)
@@ -629,7 +634,7 @@ def route_filter_configs(path: PathRoute) -> dict[str, Any]:
 
 def apply_route_rules(route: Any, path: PathRoute) -> None:
     """Apply the manifest's filters, header changes and timeout to an Envoy route."""
-    settings, rules = route_filter_configs(path), path.rules
+    settings, rules = build_per_route_filter_configs(path), path.rules
     if rules is None:
         return
     if settings:
@@ -644,7 +649,7 @@ def apply_route_rules(route: Any, path: PathRoute) -> None:
         route.route.idle_timeout.FromMilliseconds(rules.timeout_ms)
 
 
-def redirect_action(rules: Route, path: str) -> Any:
+def build_redirect_action(rules: Route, path: str) -> Any:
     """Build the Envoy RedirectAction for a route that redirects.
 
     If the target has a path, it replaces the prefix `path` in any encoding.
@@ -668,7 +673,7 @@ def redirect_action(rules: Route, path: str) -> Any:
     return message
 
 
-def maintenance_route(text: str) -> Any:
+def build_maintenance_route(text: str) -> Any:
     """Build a route that answers every request with 503 and this text."""
     return json_format.ParseDict(
         {
@@ -809,7 +814,7 @@ def _retry_after_s(rate: RequestRate | None) -> int:
     return math.ceil(rate.per_ms / 1000 / rate.requests) if rate else 0
 
 
-def cidr_range(network: str) -> dict[str, Any]:
+def to_cidr_range(network: str) -> dict[str, Any]:
     """Convert a network or a single address to Envoy's CidrRange."""
     address, _, length = network.partition("/")
     return {"address_prefix": address, "prefix_len": int(length or (128 if ":" in address else 32))}

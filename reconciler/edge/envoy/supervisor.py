@@ -25,7 +25,6 @@ from reconciler.edge.envoy.process import (
     EnvoyError,
     EnvoyProcess,
 )
-from reconciler.edge.envoy.resources import serialize_xds_resource
 from reconciler.edge.envoy.xds import (
     ECDS,
     LDS,
@@ -37,14 +36,15 @@ from reconciler.edge.envoy.xds import (
     XdsPublishResult,
     XdsResources,
 )
+from reconciler.edge.envoy.xds_resources import serialize_xds_resource
 from reconciler.errors import MillError
-from reconciler.net.sockets import (
+from reconciler.net.socket_handover import (
     duplicate_bound_sockets,
     is_listening,
     set_reuse_port,
-    steer_reuseport_connections,
+    steer_new_connections_to_socket,
 )
-from reconciler.util.aio import wait_for_first_completed
+from reconciler.util.asyncio_helpers import wait_for_first_completed
 
 log = structlog.get_logger()
 
@@ -78,7 +78,7 @@ class EnvoySupervisor:
         self._serving, self._replaced = asyncio.Event(), asyncio.Event()
         self.error = self.outdated_reason = ""
 
-    async def recover(self) -> int:
+    async def adopt_running_envoy_processes(self) -> int:
         """Find the Envoy processes that survived an agent restart, and return the last Raft log
         index published to them, or 0.
         """
@@ -97,7 +97,7 @@ class EnvoySupervisor:
                 resources, ()
             )  # Envoy already has it; keep its connections
         await self._ads.start(
-            self._envoy.xds_socket, index, self._http3.substitute_current_listener(resources)
+            self._envoy.xds_socket, index, self._http3.keep_existing_listener_in_update(resources)
         )
         self._published_at = monotonic()
         self._http3_pending.set()
@@ -117,25 +117,28 @@ class EnvoySupervisor:
             await self._draining.ads.stop()
         await self._ads.stop()
 
-    async def publish(self, index: int, resources: XdsResources) -> XdsPublishResult:
+    async def publish_xds_resources(self, index: int, resources: XdsResources) -> XdsPublishResult:
         """Publish resources to Envoy and wait for its response."""
         async with self._publishing:
             self._save_index(index)
             self._newest = index, resources
             if self._http3.is_stale(resources):
                 self._http3_pending.set()
-            immediate = self._http3.substitute_current_listener(resources)
+            immediate = self._http3.keep_existing_listener_in_update(resources)
             try:
                 if self._draining is None:
-                    return await self._ads.publish(index, immediate)
+                    return await self._ads.publish_xds_resources(index, immediate)
                 publication, _ = await asyncio.gather(
-                    self._ads.publish(index, immediate), self._draining.publish(index, resources)
+                    self._ads.publish_xds_resources(index, immediate),
+                    self._draining.publish_xds_resources(index, resources),
                 )
                 return publication
             finally:
                 self._published_at = monotonic()
 
-    async def busy_ips(self, endpoints: Iterable[tuple[str, int]], services: set[str]) -> set[str]:
+    async def endpoint_ips_with_active_requests(
+        self, endpoints: Iterable[tuple[str, int]], services: set[str]
+    ) -> set[str]:
         """Return the IPs of the endpoints with active requests or connections.
 
         Raises EnvoyError.
@@ -150,12 +153,14 @@ class EnvoySupervisor:
         """Return the PIDs of the current and the draining Envoy."""
         return [pid for envoy in self._processes() if (pid := envoy.pid) is not None]
 
-    async def connected_clusters(self, prefix: str) -> set[str]:
+    async def upstreams_with_open_connections(self, prefix: str) -> set[str]:
         """Return the clusters with this name prefix that have open connections.
 
         Raises EnvoyError.
         """
-        clusters = [await envoy.connected_clusters(prefix) for envoy in self._processes()]
+        clusters = [
+            await envoy.upstreams_with_open_connections(prefix) for envoy in self._processes()
+        ]
         return set().union(*clusters)
 
     def _processes(self) -> list[EnvoyProcess]:
@@ -215,12 +220,12 @@ class EnvoySupervisor:
                 index, resources = self._newest
                 if self._draining is not None or not self._http3.is_stale(resources):
                     continue  # woken again when the draining Envoy exits
-                publication = await self._ads.publish(index, resources)
+                publication = await self._ads.publish_xds_resources(index, resources)
                 self._http3.record_envoy_response(resources, publication.nacks)
                 if self._http3.rejection:
                     log.warning("no_http3", reason=self._http3.rejection)
-                    await self._ads.publish(
-                        index, self._http3.substitute_current_listener(resources)
+                    await self._ads.publish_xds_resources(
+                        index, self._http3.keep_existing_listener_in_update(resources)
                     )
             self._on_change()
 
@@ -235,7 +240,7 @@ class EnvoySupervisor:
             await asyncio.sleep(remaining_s)
 
     @property
-    def is_http3_stale(self) -> bool:
+    def is_http3_listener_outdated(self) -> bool:
         """True if HTTP/3 is being served with an outdated listener."""
         return self._http3.current is not None and self._http3.is_stale(self._newest[1])
 
@@ -245,7 +250,7 @@ class EnvoySupervisor:
         warnings = []
         if reason := self._http3.rejection:
             warnings.append(f"HTTP/3 is unavailable, so clients use HTTP/2: {reason}")
-        if reason := self._ads.module_error:
+        if reason := self._ads.envoy_module_load_error:
             warnings.append(
                 "Envoy cannot load the module that corrects malformed HTTP responses, so they get "
                 f"502; reinstall mill on this node and restart it: {reason}"
@@ -260,7 +265,7 @@ class EnvoySupervisor:
                 index, resources = self._newest
                 successor_http3 = Http3ListenerState()
                 await handover.take_over_ports(
-                    index, successor_http3.substitute_current_listener(resources)
+                    index, successor_http3.keep_existing_listener_in_update(resources)
                 )
                 self._draining = DrainingEnvoy(self._envoy, self._ads)
                 self._envoy, self._ads = handover.envoy, handover.ads
@@ -339,11 +344,13 @@ class DrainingEnvoy(msgspec.Struct):
         """Resume serving xDS to this Envoy after an agent restart."""
         await self.ads.start(self.envoy.xds_socket, index, _without_listeners(resources))
 
-    async def publish(self, index: int, resources: XdsResources) -> None:
+    async def publish_xds_resources(self, index: int, resources: XdsResources) -> None:
         """Send the draining Envoy all xDS resources except listeners, so that its open connections
         use current routes.
         """
-        await self.ads.publish(index, _without_listeners(resources), DRAINING_ACK_TIMEOUT_S)
+        await self.ads.publish_xds_resources(
+            index, _without_listeners(resources), DRAINING_ACK_TIMEOUT_S
+        )
 
     async def drain_and_stop(self) -> None:
         """Wait for the connections to close, up to DRAIN_TIMEOUT_S, then stop this Envoy."""
@@ -365,7 +372,7 @@ class EnvoyHandover:
 
     def __init__(self, previous: EnvoyProcess) -> None:
         self.previous = previous
-        self.envoy = previous.in_sibling_directory(SUCCESSOR_SUFFIX)
+        self.envoy = previous.create_replacement_in_sibling_directory(SUCCESSOR_SUFFIX)
         self.ads = AdsServer()
 
     async def start(self, index: int, resources: XdsResources) -> None:
@@ -400,7 +407,7 @@ class EnvoyHandover:
                 # inherits the socket of one with the same address.
                 await self._publish_or_raise(index, _with_shared_ports(resources))
                 for sock in sockets:
-                    steer_reuseport_connections(sock, 0)
+                    steer_new_connections_to_socket(sock, 0)
                 await asyncio.sleep(ACCEPT_GRACE_S)
                 await self._publish_or_raise(index, resources)
             except BaseException:
@@ -408,7 +415,7 @@ class EnvoyHandover:
                     set_reuse_port(sock, shared=False)
                 raise
             for sock in sockets:
-                steer_reuseport_connections(sock, len(_inodes_at_same_address(sock, sockets)))
+                steer_new_connections_to_socket(sock, len(_inodes_at_same_address(sock, sockets)))
         self._swap_directories()
         log.info("envoy_succeeded", pid=self.envoy.pid, former=pid)
 
@@ -419,7 +426,9 @@ class EnvoyHandover:
         shutil.rmtree(self.envoy.directory, ignore_errors=True)
 
     async def _publish_or_raise(self, index: int, resources: XdsResources) -> None:
-        error = (await self.ads.publish(index, resources, PORT_TAKEOVER_TIMEOUT_S)).error
+        error = (
+            await self.ads.publish_xds_resources(index, resources, PORT_TAKEOVER_TIMEOUT_S)
+        ).error
         if error:
             raise EnvoyError(f"the new Envoy process did not accept the routes: {error}")
 
@@ -429,7 +438,7 @@ class EnvoyHandover:
         """
         directory = self.previous.directory
         self.previous.move_directory_to(
-            self.previous.in_sibling_directory(PREDECESSOR_SUFFIX).directory
+            self.previous.create_replacement_in_sibling_directory(PREDECESSOR_SUFFIX).directory
         )
         self.envoy.move_directory_to(directory)
 
@@ -439,8 +448,8 @@ async def recover_interrupted_envoy_upgrade(envoy: EnvoyProcess) -> DrainingEnvo
     it is still draining connections.
     """
     successor, predecessor = (
-        envoy.in_sibling_directory(SUCCESSOR_SUFFIX),
-        envoy.in_sibling_directory(PREDECESSOR_SUFFIX),
+        envoy.create_replacement_in_sibling_directory(SUCCESSOR_SUFFIX),
+        envoy.create_replacement_in_sibling_directory(PREDECESSOR_SUFFIX),
     )
     if successor.directory.exists() and not envoy.directory.exists():
         successor.move_directory_to(envoy.directory)  # it already has the ports
@@ -507,7 +516,7 @@ class Http3ListenerState:
         self.current: SerializedXdsResource | None = None
         self.rejection = ""
 
-    def substitute_current_listener(self, resources: XdsResources) -> XdsResources:
+    def keep_existing_listener_in_update(self, resources: XdsResources) -> XdsResources:
         """Return a copy of the xDS resources in which the HTTP/3 listener is replaced by the
         version that Envoy already runs, or omitted if it runs none.
         """

@@ -13,7 +13,7 @@ from google.protobuf import json_format
 from xds.type.v3 import typed_struct_pb2  # type: ignore[import-untyped]  # made by protoc
 
 from reconciler.edge.envoy.process import HTTP1_FIXUP_MODULE
-from reconciler.edge.table import UpstreamCluster, UpstreamProtocol
+from reconciler.edge.routing_table import UpstreamCluster, UpstreamProtocol
 
 PROTO_MODULES = (http_protocol_options_pb2, previous_hosts_pb2, typed_struct_pb2)
 """Protobuf modules that must be imported for the `@type` URLs below to resolve."""
@@ -30,7 +30,7 @@ API_CLUSTER = "api:hooks"
 
 CONNECT_TIMEOUT = "5s"
 """A busy program's accept queue may be full, and SYN is resent after 1 s and 3 s. Dead nodes are
-removed from the table before then; see `raw_ports.py`.
+removed from the table before then; see `tcp_udp_ports.py`.
 """
 
 HTTP_SOCKET_MARK = 0x4D
@@ -250,7 +250,7 @@ returns 503 at once without endpoints, but retries if a connection fails.
 """
 
 
-def load_assignment(upstream: UpstreamCluster, name: str, port: int = 0) -> Any:
+def build_cluster_load_assignment(upstream: UpstreamCluster, name: str, port: int = 0) -> Any:
     """Build the endpoint list (ClusterLoadAssignment) of the Envoy cluster `name`, with both
     serving and draining endpoints.
 

@@ -62,7 +62,7 @@ class SerializedXdsResource(NamedTuple):
     any_version_ok: bool = False
     fallback: SerializedXdsResource | None = None
 
-    def is_satisfied_by(self, version: str | None) -> bool:
+    def is_already_served_by(self, version: str | None) -> bool:
         """Return True if an Envoy that has `version` does not need this resource sent."""
         return version == self.version or (self.any_version_ok and version is not None)
 
@@ -93,7 +93,8 @@ class _ResourceBatch(NamedTuple):
 
 
 class DeltaXdsStream:
-    """The state of one xDS stream. After `receive` or `set_desired`, send `take_responses()`.
+    """The state of one xDS stream. After `receive` or `set_desired_resources`, send
+    `pop_pending_responses()`.
 
     At most one pushed response per type is unacknowledged, so responses cannot pile up.
     """
@@ -109,7 +110,7 @@ class DeltaXdsStream:
         self.module_error = ""
         """Why this Envoy cannot load the dynamic module; it then gets the fallback clusters."""
 
-    def set_desired(self, desired: XdsResources) -> None:
+    def set_desired_resources(self, desired: XdsResources) -> None:
         """Set the resources that Envoy should have.
 
         Resources that it rejected earlier are retried, because a port may be free by now.
@@ -127,12 +128,12 @@ class DeltaXdsStream:
             subscription.stale = None
 
     @property
-    def rejections(self) -> tuple[str, ...]:
+    def rejection_messages(self) -> tuple[str, ...]:
         """Envoy's error messages for rejected resources, sorted and without duplicates."""
         return tuple(sorted(set(self._rejected.values())))
 
     @property
-    def is_settled(self) -> bool:
+    def are_all_updates_acknowledged(self) -> bool:
         """True if Envoy has accepted or rejected every desired resource and nothing is left to
         send.
         """
@@ -166,7 +167,7 @@ class DeltaXdsStream:
         if names:
             self._subscribe(kind, subscription, names, first=first)
 
-    def take_responses(self) -> list[Any]:
+    def pop_pending_responses(self) -> list[Any]:
         """Return the responses that may be sent now, in order, and mark them as sent."""
         responses = []
         requested, self._requested = self._requested, []
@@ -227,7 +228,7 @@ class DeltaXdsStream:
             self.module_error = reason[:_MAX_REASON_CHARS]
             # Envoy may have accepted some of these clusters. Send all of them again as changes.
             self._subscriptions[CDS].versions.update(dict.fromkeys(sent.names, ""))
-            self.set_desired(self._desired)
+            self.set_desired_resources(self._desired)
             return
         for name in sent.names:
             self._rejected[sent.kind, name] = reason
@@ -264,7 +265,7 @@ class DeltaXdsStream:
         present = tuple(
             name
             for name in requested.names
-            if name in desired and not desired[name].is_satisfied_by(versions.get(name))
+            if name in desired and not desired[name].is_already_served_by(versions.get(name))
         )
         absent = tuple(name for name in requested.names if name not in desired)
         return [self._build_response(requested.kind, present, absent)] if present or absent else []
@@ -286,7 +287,7 @@ class DeltaXdsStream:
             name
             for name, packed in desired.items()
             if versions.get(name) != packed.version
-            and not packed.is_satisfied_by(versions.get(name))
+            and not packed.is_already_served_by(versions.get(name))
         )
         if subscription.wildcard:
             return tuple(new)
@@ -455,16 +456,16 @@ class AdsServer:
         self._lock = self._dir_fd = None
 
     @property
-    def connected(self) -> bool:
+    def is_envoy_connected(self) -> bool:
         """True if Envoy's stream is open."""
         return self._stream is not None
 
     @property
-    def module_error(self) -> str:
+    def envoy_module_load_error(self) -> str:
         """Why the connected Envoy runs without the dynamic module; empty if it has the module."""
         return self._stream.module_error if self._stream else ""
 
-    async def publish(
+    async def publish_xds_resources(
         self, index: int, resources: XdsResources, timeout_s: float = ACK_TIMEOUT_S
     ) -> XdsPublishResult:
         """Set the desired resources, and wait until Envoy accepts or rejects them.
@@ -474,20 +475,24 @@ class AdsServer:
         if index >= self._index:
             self._desired, self._index = resources, index
             if self._stream is not None:
-                self._stream.set_desired(resources)
+                self._stream.set_desired_resources(resources)
                 self._flush_responses(self._stream)
         try:
             async with asyncio.timeout(timeout_s):
                 stream = await self._wait_until_settled()
         except TimeoutError:
-            nacks = self._stream.rejections if self._stream else ()
-            return XdsPublishResult(index, acked=False, nacks=nacks, connected=self.connected)
-        return XdsPublishResult(index, acked=not stream.rejections, nacks=stream.rejections)
+            nacks = self._stream.rejection_messages if self._stream else ()
+            return XdsPublishResult(
+                index, acked=False, nacks=nacks, connected=self.is_envoy_connected
+            )
+        return XdsPublishResult(
+            index, acked=not stream.rejection_messages, nacks=stream.rejection_messages
+        )
 
     async def _wait_until_settled(self) -> DeltaXdsStream:
         while True:
             progress = self._progress
-            if self._stream is not None and self._stream.is_settled:
+            if self._stream is not None and self._stream.are_all_updates_acknowledged:
                 return self._stream
             await progress.wait()
 
@@ -532,7 +537,7 @@ class AdsServer:
         """Send the responses that are ready, and wake waiting publishers."""
         if stream is not self._stream:
             return
-        for response in stream.take_responses():
+        for response in stream.pop_pending_responses():
             self._send(response)
         self._wake()
 

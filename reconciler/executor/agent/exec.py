@@ -1,8 +1,8 @@
 """Serve exec sessions: run a command in a container, attach to a task run, or copy files.
 
 A session is one `ExecRequest` call between nodes: a request, then frames in both directions
-(`reconciler/executor/rpc/exec_frames.py`), ending with an exit frame. If the client disconnects,
-the command is terminated.
+(`reconciler/executor/rpc/exec_session_frames.py`), ending with an exit frame. If the client
+disconnects, the command is terminated.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from reconciler.executor.containerd.exec import (
     start_exec,
 )
 from reconciler.executor.containerd.rootfs import get_container_record
-from reconciler.executor.rpc.exec_frames import (
+from reconciler.executor.rpc.exec_session_frames import (
     EXIT_CONNECTION_LOST,
     OUTPUT_CHUNK_BYTES,
     STDERR,
@@ -59,7 +59,7 @@ from reconciler.executor.rpc.messages import (
     CopyOutRequest,
     ExecRequest,
     ExecSessionRequest,
-    ForwardPort,
+    PortForwardRequest,
 )
 
 log = structlog.get_logger()
@@ -95,7 +95,7 @@ class ClientDisconnectedError(Exception):
     """The client of an exec session has disconnected."""
 
 
-class ExecSessions:
+class ExecSessionManager:
     """Serves the sessions in which clients run commands in, attach to or copy files from one node's
     containers.
 
@@ -115,7 +115,7 @@ class ExecSessions:
         """Create the terminal or pipe FIFOs of an interactive container that is about to start."""
         return ExecFifos.create(self._directory, alloc, terminal=terminal)
 
-    async def offer_for_attach(
+    async def make_container_attachable(
         self, alloc: str, fifos: ExecFifos, pid: int, flush: FlushCallback | None
     ) -> None:
         """Offer a running container to the first client that attaches; stop it if none does."""
@@ -124,7 +124,7 @@ class ExecSessions:
         )
         self._spawn_cleanup(self._terminate_unless_attached(alloc, self._unattached[alloc]))
 
-    async def recover(self) -> None:
+    async def kill_leftover_commands(self) -> None:
         """Terminate the commands that a previous agent process left behind."""
         await kill_orphaned_execs(self._client, self._directory)
 
@@ -134,7 +134,7 @@ class ExecSessions:
         """Serve one exec session from its start until its command exits. The end of `frames` means
         that the client disconnected.
         """
-        if isinstance(request, ForwardPort):
+        if isinstance(request, PortForwardRequest):
             await self._forwarder.serve(request, frames, send)
             return
         if self._active_count >= MAX_EXEC_SESSIONS:
@@ -161,7 +161,7 @@ class ExecSessions:
         """Wait until the commands of closed sessions have exited, with a shortened grace period."""
         self._grace_s = SHUTDOWN_GRACE_S
         for command in self._unattached.values():
-            self._spawn_cleanup(command.release(has_exited=False, grace_s=self._grace_s))
+            self._spawn_cleanup(command.clean_up(has_exited=False, grace_s=self._grace_s))
         self._unattached.clear()
         if self._cleanup_tasks:
             await asyncio.wait(self._cleanup_tasks)
@@ -251,7 +251,7 @@ class ExecSessions:
             for task in (input_task, output_task):
                 task.cancel()
             await asyncio.gather(input_task, output_task, return_exceptions=True)
-            self._spawn_cleanup(command.release(has_exited=ended, grace_s=self._grace_s))
+            self._spawn_cleanup(command.clean_up(has_exited=ended, grace_s=self._grace_s))
 
     async def _explain_exit(self, alloc: str, code: int) -> str:
         """Return an explanation if the command was killed because its container stopped,
@@ -290,14 +290,14 @@ class ExecSessions:
 
     async def _terminate_once_started(self, starting: asyncio.Future[ExecProcess]) -> None:
         with contextlib.suppress(MillError):
-            await (await starting).release(has_exited=False, grace_s=self._grace_s)
+            await (await starting).clean_up(has_exited=False, grace_s=self._grace_s)
 
     async def _terminate_unless_attached(self, alloc: str, command: ExecProcess) -> None:
         deadline = asyncio.get_running_loop().time() + ATTACH_TIMEOUT_S
         while self._unattached.get(alloc) is command:
             if asyncio.get_running_loop().time() > deadline:
                 del self._unattached[alloc]
-                await command.release(has_exited=False, grace_s=self._grace_s)
+                await command.clean_up(has_exited=False, grace_s=self._grace_s)
                 return
             await asyncio.sleep(_POLL_INTERVAL_S)
 
@@ -422,7 +422,7 @@ async def _forward_output(
 
 MAX_COPY_ERROR_BYTES = 4096
 _COPY_CLEANUP_TIMEOUT_S = 2.0
-_TAR_WORKER_MODULE = "reconciler.executor.agent.tar_worker"
+_TAR_WORKER_MODULE = "reconciler.executor.agent.file_copy_worker"
 
 
 class ContainerCopyTarget(NamedTuple):
@@ -545,7 +545,7 @@ class BackupCommandRunner:
         self._client = client
         self._directory = directory
 
-    async def recover(self) -> None:
+    async def kill_leftover_commands(self) -> None:
         """Terminate the commands of a previous agent process, whose output is no longer read."""
         await kill_orphaned_execs(self._client, self._directory)
 
@@ -645,4 +645,4 @@ async def _clean_up_command(
 ) -> None:
     stderr.cancel()
     await asyncio.gather(stderr, return_exceptions=True)
-    await asyncio.shield(process.release(has_exited=ended))
+    await asyncio.shield(process.clean_up(has_exited=ended))

@@ -23,9 +23,9 @@ from reconciler.executor.rpc.messages import (
     ImageBackupRequest,
     ImageRestoreRequest,
 )
-from reconciler.executor.storage.images import list_manifest_parts
+from reconciler.executor.storage.image_rpc_messages import list_manifest_parts
 from reconciler.fsm.images import CLUSTER_REGISTRY_HOST
-from reconciler.fsm.records import BackupSnapshot
+from reconciler.fsm.state_records import BackupSnapshot
 from reconciler.oci.image import ImageRef, UnusableImageError, compute_digest, detect_media_type
 from reconciler.oci.registry import BlobStream, RawManifest
 from reconciler.oci.registry_session import ImagePullError
@@ -170,13 +170,13 @@ class ImageBackups:
             return BackupJobReport(
                 done=True, error="image not found in the backups", snapshots=available
             )
-        self._store.disk_guard.check(2 * request.size_bytes)
+        self._store.disk_guard.check_space_available(2 * request.size_bytes)
         on_progress("restoring an image from the backups")
         directory = self._staging_dir / request.digest.partition(":")[2]
         try:
             await restic.restore_directory(repository, snapshot.id, directory)
             image = f"{CLUSTER_REGISTRY_HOST}/{request.repository}@{request.digest}"
-            await self._store.fetch(
+            await self._store.copy_from_other_nodes(
                 request.repository,
                 request.digest,
                 RestoredImageSource(image, directory),
@@ -212,17 +212,19 @@ class RestoredImageSource:
     """
 
     def __init__(self, image: str, directory: Path) -> None:
-        self.ref = ImageRef.parse(image)
+        self.image_reference = ImageRef.parse(image)
         self._image = image
         self._directory = directory
 
-    def pull_error(self, reason: str, *, final: bool = True, wait_s: float = 0.0) -> ImagePullError:
+    def make_pull_error(
+        self, reason: str, *, final: bool = True, wait_s: float = 0.0
+    ) -> ImagePullError:
         """Return a pull error that is always final, because a retry would read the same files."""
         return ImagePullError(self._image, reason, final=True)
 
     async def resolve_digest(self, reference: str) -> str:
         """Reject resolving an image tag to a digest, because a backup stores no tags."""
-        raise self.pull_error(f"invalid image reference {reference}: expected a digest")
+        raise self.make_pull_error(f"invalid image reference {reference}: expected a digest")
 
     async def fetch_manifest(self, reference: str) -> RawManifest:
         """Return a manifest or index by its digest."""
@@ -230,18 +232,18 @@ class RestoredImageSource:
         try:
             return RawManifest(media_type=detect_media_type("", body), digest=reference, body=body)
         except UnusableImageError as error:
-            raise self.pull_error(str(error)) from error
+            raise self.make_pull_error(str(error)) from error
 
     async def fetch_small_blob(self, digest: str) -> bytes:
         """Read a manifest or config completely and verify its digest."""
         try:
             body = await asyncio.to_thread(self._blob_path(digest).read_bytes)
         except OSError as error:
-            raise self.pull_error(
+            raise self.make_pull_error(
                 f"cannot restore the image: blob {digest} not found in the backup"
             ) from error
         if compute_digest(body, digest) != digest:
-            raise self.pull_error(
+            raise self.make_pull_error(
                 f"the image manifest in the backup does not match its digest {digest}"
             )
         return body
@@ -259,7 +261,7 @@ class RestoredImageSource:
                 while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
                     yield chunk
         except OSError as error:
-            raise self.pull_error(
+            raise self.make_pull_error(
                 f"cannot restore the image: blob {digest} not found in the backup"
             ) from error
 

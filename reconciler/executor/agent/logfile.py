@@ -77,7 +77,7 @@ class LogFile:
         self._directory = directory
         self._file_bytes = file_bytes
         self._lost_lines = 0
-        last = read_tail(directory, 1)
+        last = read_last_lines(directory, 1)
         self._last_us = _parse_timestamp_us(last[0].ts) if last else 0
         self._open()
 
@@ -93,9 +93,13 @@ class LogFile:
         else:
             self._lost_lines += len(lines)
 
-    def mark_new_run(self) -> None:
-        """Record that later lines belong to a new run of the program; see `read_run_boundaries`."""
-        newest = [*read_run_boundaries(self._directory), _format_timestamp(self._last_us)][-2:]
+    def mark_container_restart(self) -> None:
+        """Record that later lines belong to a new run of the program; see
+        `read_container_restart_times`.
+        """
+        newest = [*read_container_restart_times(self._directory), _format_timestamp(self._last_us)][
+            -2:
+        ]
         temp_path = self._directory / f".{RUNS_FILE}"
         with suppress(OSError):  # on a full disk, readers fall back to the leader's clock
             temp_path.write_text("\n".join(newest))
@@ -161,7 +165,7 @@ class LogFollower:
         self._file: BinaryIO | None = None
 
     @property
-    def after(self) -> str:
+    def last_read_timestamp(self) -> str:
         """The timestamp of the last line that was read."""
         return self._after.decode()
 
@@ -220,7 +224,7 @@ class LogFollower:
             return True
 
 
-def find_tail_start(
+def find_start_of_last_lines(
     directory: Path, count: int, after: str = "", until: str = "~", containing: str = ""
 ) -> str:
     """Return the timestamp after which a reader must start to get only the last `count` lines of an
@@ -259,16 +263,18 @@ def extract_timestamps(block: bytes) -> list[str]:
     ]
 
 
-def has_no_lines_after(block: bytes, after: str) -> bool:
+def has_no_lines_after_timestamp(block: bytes, after: str) -> bool:
     """Return whether a block of log lines is non-empty and has no line with a timestamp later than
     `after`.
     """
     return b"" < _last_timestamp(block) <= after.encode()
 
 
-def read_tail(directory: Path, count: int, after: str = "", until: str = "~") -> list[LogLine]:
+def read_last_lines(
+    directory: Path, count: int, after: str = "", until: str = "~"
+) -> list[LogLine]:
     """Return the last `count` lines between two timestamps. All are held in memory at once."""
-    follower = LogFollower(directory, find_tail_start(directory, count, after, until))
+    follower = LogFollower(directory, find_start_of_last_lines(directory, count, after, until))
     lines: list[LogLine] = []
     try:
         while len(lines) < count and (block := follower.read()):
@@ -278,7 +284,7 @@ def read_tail(directory: Path, count: int, after: str = "", until: str = "~") ->
     return lines[:count]
 
 
-def read_tail_with_errors(directory: Path, count: int) -> list[LogLine]:
+def read_last_lines_including_stderr(directory: Path, count: int) -> list[LogLine]:
     """Return the last `count` log lines, making sure that they include the final stderr lines of
     the container's latest run.
 
@@ -287,9 +293,9 @@ def read_tail_with_errors(directory: Path, count: int) -> list[LogLine]:
     to half of the lines are reserved for stderr.
     """
     errors = _last_errors(
-        directory, (count + 1) // 2, after=max(read_run_boundaries(directory), default="")
+        directory, (count + 1) // 2, after=max(read_container_restart_times(directory), default="")
     )
-    others = [line for line in read_tail(directory, count) if line not in errors]
+    others = [line for line in read_last_lines(directory, count) if line not in errors]
     recent = others[max(0, len(others) + len(errors) - count) :]
     return sorted((*errors, *recent), key=lambda line: line.ts)
 
@@ -300,7 +306,7 @@ def _last_errors(directory: Path, count: int, after: str) -> list[LogLine]:
     with ExitStack() as stack:
         for file in _open_all(directory, stack):
             for block in _blocks_backwards(file):
-                if len(errors) >= count or has_no_lines_after(block, after):
+                if len(errors) >= count or has_no_lines_after_timestamp(block, after):
                     return errors[:count]
                 if b"Z stderr " in block:  # decoding 30 MB of stdout would take seconds
                     errors += [
@@ -325,7 +331,7 @@ def filter_log_lines(block: bytes, until: str, containing: str) -> bytes:
     )
 
 
-def read_run_boundaries(directory: Path) -> list[str]:
+def read_container_restart_times(directory: Path) -> list[str]:
     """Return the log timestamps that mark the container's two latest starts, oldest first, if they
     were recorded.
 

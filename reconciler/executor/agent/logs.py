@@ -17,27 +17,27 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from reconciler.companion import launch
+from reconciler.companion import process_launcher
 from reconciler.errors import MillError
 from reconciler.executor.agent import logwriter
-from reconciler.executor.agent.lease import mark_leased
 from reconciler.executor.agent.logfile import (
     LOG_FILE_NAMES,
     LogFollower,
     LogLine,
     extract_timestamps,
     filter_log_lines,
-    find_tail_start,
+    find_start_of_last_lines,
     format_notice_log_line,
-    has_no_lines_after,
+    has_no_lines_after_timestamp,
     iter_blocks_newest_first,
     parse_timestamp_s,
-    read_run_boundaries,
-    read_tail,
-    read_tail_with_errors,
+    read_container_restart_times,
+    read_last_lines,
+    read_last_lines_including_stderr,
 )
 from reconciler.executor.agent.logsearch import LogLineFilter
-from reconciler.util.ticks import sleep_until_next_tick
+from reconciler.executor.agent.singleton_lease import mark_alloc_to_kill_on_lease_expiry
+from reconciler.util.aligned_timers import sleep_until_next_tick
 
 RESPONSE_TIMEOUT_S = 10.0
 RETRY_DELAY_S = 0.02
@@ -77,14 +77,14 @@ class LogStore:
         self.upgrade_error = ""
         """Why an older log process could not be replaced, or ""."""
 
-    async def ensure_running(self) -> None:
+    async def ensure_log_writer_running(self) -> None:
         """Start the log writer process unless it is already running and responding. It reopens all
         attached FIFOs by itself.
 
         Raises LogProcessError if it cannot be started.
         """
         async with self._start_lock:
-            deadline = time.monotonic() + launch.START_TIMEOUT_S
+            deadline = time.monotonic() + process_launcher.START_TIMEOUT_S
             while not await asyncio.to_thread(self._is_responding):
                 if time.monotonic() > deadline:
                     raise LogProcessError(
@@ -95,7 +95,7 @@ class LogStore:
                 await self._start(take_over=False)
                 await asyncio.sleep(RETRY_DELAY_S)
 
-    async def supervise(self) -> None:
+    async def keep_log_writer_running(self) -> None:
         """Restart the log process whenever it exits, until cancelled.
 
         While it is down, containers block on their output and Envoy buffers its own.
@@ -103,7 +103,7 @@ class LogStore:
         while True:
             await sleep_until_next_tick(SUPERVISE_INTERVAL_S)
             with suppress(LogProcessError, OSError):
-                await self.ensure_running()
+                await self.ensure_log_writer_running()
 
     async def upgrade_log_process(self) -> None:
         """Replace a log process of another mill version without losing or splitting lines.
@@ -111,7 +111,7 @@ class LogStore:
         On failure the old process continues, and `upgrade_error` has the reason.
         """
         async with self._start_lock:
-            if not await launch.is_companion_outdated(self._companion):
+            if not await process_launcher.is_companion_process_outdated(self._companion):
                 return
             try:
                 await self._start(take_over=True)
@@ -122,15 +122,17 @@ class LogStore:
                 self.upgrade_error = ""
                 log.info("log_process_renewed")
 
-    def register_lease(self, alloc: str, lease_path: Path, cgroup: str) -> None:
+    def kill_alloc_on_lease_expiry(self, alloc: str, lease_path: Path, cgroup: str) -> None:
         """Make the log writer process kill an allocation when the node's singleton lease expires,
         even if the agent is down.
 
-        The allocation must be attached. Takes effect at the next `mark_new_run`.
+        The allocation must be attached. Takes effect at the next `mark_container_restart`.
         """
-        mark_leased(self._directory / _validate_alloc_id(alloc), lease_path, cgroup)
+        mark_alloc_to_kill_on_lease_expiry(
+            self._directory / _validate_alloc_id(alloc), lease_path, cgroup
+        )
 
-    async def attach(self, alloc: str) -> tuple[str, str]:
+    async def start_capturing_output(self, alloc: str) -> tuple[str, str]:
         """Start logging an allocation, and return the paths of its stdout and stderr FIFOs.
 
         Idempotent. Restarting the container in place needs no new call.
@@ -145,18 +147,18 @@ class LogStore:
             self._fifo_fds[alloc] = [os.open(path, flags) for path in paths]
         return str(paths[0]), str(paths[1])
 
-    async def mark_new_run(self, alloc: str) -> None:
+    async def mark_container_restart(self, alloc: str) -> None:
         """Record in an allocation's log that its container is starting again. Call this before each
         start of an attached container.
         """
         try:
-            await self._request(logwriter.NewRunRequest(_validate_alloc_id(alloc)))
+            await self._request(logwriter.MarkContainerRestartRequest(_validate_alloc_id(alloc)))
         except (
             LogProcessError
         ) as error:  # an older log process, which could not be replaced, lacks this request
             log.warning("run_not_noted", alloc=alloc, reason=error.what)
 
-    async def drain(self, alloc: str) -> None:
+    async def wait_until_output_logged(self, alloc: str) -> None:
         """Wait until the log has all output of a container that has exited.
 
         The shim may still be copying output when it reports the exit, and it does not signal when
@@ -180,16 +182,16 @@ class LogStore:
         A slow reader blocks the output. If the reader leaves, only logging continues.
         """
         await self._request(
-            logwriter.TapLogRequest(_validate_alloc_id(alloc), str(stdout), str(stderr))
+            logwriter.CopyOutputToFifosRequest(_validate_alloc_id(alloc), str(stdout), str(stderr))
         )
 
-    async def flush(self, alloc: str) -> None:
+    async def flush_output_to_attached_client(self, alloc: str) -> None:
         """Send an exited container's remaining output to its tap (the FIFOs that an attached client
         reads), and close the tap.
         """
-        await self._request(logwriter.FlushTapRequest(_validate_alloc_id(alloc)))
+        await self._request(logwriter.FlushOutputFifosRequest(_validate_alloc_id(alloc)))
 
-    async def detach(self, alloc: str) -> None:
+    async def stop_capturing_output(self, alloc: str) -> None:
         """Log the remaining output of an exited container and remove its FIFOs."""
         await self._request(logwriter.DetachLogRequest(_validate_alloc_id(alloc)))
         self._close_fifos(alloc)
@@ -212,31 +214,33 @@ class LogStore:
     ) -> list[LogLine]:
         """Return the last few lines, oldest first, or none if the allocation has no log."""
         return await asyncio.to_thread(
-            read_tail, self._directory / _validate_alloc_id(alloc), lines, after, until
+            read_last_lines, self._directory / _validate_alloc_id(alloc), lines, after, until
         )
 
-    async def tail_with_errors(self, alloc: str, lines: int) -> list[LogLine]:
+    async def tail_including_stderr(self, alloc: str, lines: int) -> list[LogLine]:
         """Return the last lines, oldest first, always including the last lines of stderr."""
         return await asyncio.to_thread(
-            read_tail_with_errors, self._directory / _validate_alloc_id(alloc), lines
+            read_last_lines_including_stderr, self._directory / _validate_alloc_id(alloc), lines
         )
 
-    async def read_run_boundaries(self, alloc: str) -> list[str]:
+    async def read_container_restart_times(self, alloc: str) -> list[str]:
         """Return the log timestamps that mark the container's two latest starts, oldest first, if
         they were recorded.
         """
         return await asyncio.to_thread(
-            read_run_boundaries, self._directory / _validate_alloc_id(alloc)
+            read_container_restart_times, self._directory / _validate_alloc_id(alloc)
         )
 
-    async def find_tail_start(
+    async def find_start_of_last_lines(
         self, alloc: str, lines: int, after: str = "", until: str = "~", containing: str = ""
     ) -> str:
         """Return the time after which the last `lines` lines that pass the filters were written."""
         directory = self._directory / _validate_alloc_id(alloc)
-        return await asyncio.to_thread(find_tail_start, directory, lines, after, until, containing)
+        return await asyncio.to_thread(
+            find_start_of_last_lines, directory, lines, after, until, containing
+        )
 
-    async def find_matching_tail_start(
+    async def find_start_of_last_matching_lines(
         self, alloc: str, lines: int, after: str, until: str, grep: str
     ) -> str:
         """Return the timestamp after which a reader must start to get the last `lines` log lines
@@ -246,7 +250,7 @@ class LogStore:
             matcher = stack.enter_context(closing(LogLineFilter(grep)))
             blocks = iter_blocks_newest_first(self._directory / _validate_alloc_id(alloc), stack)
             while (block := await asyncio.to_thread(next, blocks, None)) is not None:
-                if has_no_lines_after(block, after):
+                if has_no_lines_after_timestamp(block, after):
                     break
                 matches = extract_timestamps(
                     await matcher.select(filter_log_lines(block, until, ""))
@@ -276,12 +280,12 @@ class LogStore:
         matcher = LogLineFilter(grep)
         caught_up, notice_threshold_s = False, LAG_NOTICE_THRESHOLD_S
         try:
-            while follower.after <= until:
+            while follower.last_read_timestamp <= until:
                 # Check before reading: once the FIFO is gone, the files are complete.
                 ended = not logwriter.output_fifo_path(
                     self._directory, alloc, logwriter.STREAMS[0]
                 ).exists()
-                last = follower.after
+                last = follower.last_read_timestamp
                 block = await asyncio.to_thread(follower.read)
                 if not block:
                     if ended or not follow:
@@ -289,11 +293,15 @@ class LogStore:
                     caught_up, notice_threshold_s = True, LAG_NOTICE_THRESHOLD_S
                     await asyncio.sleep(FOLLOW_POLL_INTERVAL_S)
                     continue
-                lag_s = time.time() - parse_timestamp_s(follower.after) if caught_up else 0.0
+                lag_s = (
+                    time.time() - parse_timestamp_s(follower.last_read_timestamp)
+                    if caught_up
+                    else 0.0
+                )
                 if lag_s > notice_threshold_s:
                     notice_threshold_s = 2 * lag_s
                     yield format_notice_log_line(
-                        last or follower.after,
+                        last or follower.last_read_timestamp,
                         f"{lag_s:.0f} s behind: the container writes logs faster than "
                         "this client reads them",
                     )
@@ -313,7 +321,7 @@ class LogStore:
         try:
             reply = await asyncio.to_thread(self._send_request, request)
         except OSError:  # not running, or killed midway; all requests are idempotent
-            await self.ensure_running()
+            await self.ensure_log_writer_running()
             try:
                 reply = await asyncio.to_thread(self._send_request, request)
             except OSError as error:
@@ -362,7 +370,9 @@ class LogStore:
     async def _start(self, *, take_over: bool) -> None:
         config = logwriter.LogWriterConfig(str(self._directory), take_over)
         try:
-            async with launch.launch_companion(self._companion, self._process_label) as process:
+            async with process_launcher.spawn_companion_process(
+                self._companion, self._process_label
+            ) as process:
                 await process.start(msgspec.json.encode(config))
         except TimeoutError as error:
             raise LogProcessError(
@@ -370,7 +380,7 @@ class LogStore:
                 hint="check free disk space and the log of this node",
                 at=str(self._directory),
             ) from error
-        except launch.CompanionStartError as error:
+        except process_launcher.CompanionProcessStartError as error:
             reason = str(error).splitlines()[-1]
             raise LogProcessError(
                 f"cannot collect container logs: cannot start the log process: {reason}",

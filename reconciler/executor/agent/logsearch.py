@@ -1,7 +1,7 @@
 """Filters log lines by a user's pattern, in bounded time and memory.
 
 Python's `re` backtracks while it holds the GIL, so a regular expression never runs in the node's
-process. All searches share one child (`grep_worker.py`), a block at a time and in order of
+process. All searches share one child (`log_regex_worker.py`), a block at a time and in order of
 arrival. The child exists only while a search is open. Plain text is matched without it.
 """
 
@@ -14,8 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from reconciler.errors import Unprocessable
-from reconciler.executor.agent import grep_worker
-from reconciler.executor.agent.grep_worker import (
+from reconciler.executor.agent import log_regex_worker
+from reconciler.executor.agent.log_regex_worker import (
     REQUEST_HEADER,
     RESPONSE_HEADER,
     extract_log_message,
@@ -61,7 +61,7 @@ class _GrepProcess:
         if self._child is None or self._child.poll() is not None:
             self._stop()
             self._child = subprocess.Popen(
-                [sys.executable, "-I", "-S", grep_worker.__file__],
+                [sys.executable, "-I", "-S", log_regex_worker.__file__],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL,

@@ -6,7 +6,7 @@ writing, so a writer's exit is not an EOF and a restart in place needs no action
 is down, a container blocks once its pipe is full, but never sees a broken pipe, because the shim
 holds a read end too.
 
-It also kills singletons whose lease has expired while the agent is down (`lease.py`).
+It also kills singletons whose lease has expired while the agent is down (`singleton_lease.py`).
 
 Requests arrive on the Unix socket `DIR/.control`, one per connection (see `logs.py`). A newer
 version takes over by requesting a handover, in which unfinished lines are passed in a file.
@@ -31,19 +31,19 @@ from typing import assert_never
 
 import msgspec
 
-from reconciler.companion.directory import (
+from reconciler.companion.process_directory import (
     EXIT_TIMEOUT_S,
-    CompanionDirectory,
-    signal_ready_and_read_config,
-)
-from reconciler.compat import DECODE_ERRORS
-from reconciler.executor.agent.lease import (
-    LEASE_CHECK_INTERVAL_S,
-    is_alloc_leased,
-    kill_if_lease_expired,
+    CompanionProcessDirectory,
+    notify_parent_ready_and_read_config,
 )
 from reconciler.executor.agent.logfile import LineSplitter, LogFile
+from reconciler.executor.agent.singleton_lease import (
+    LEASE_CHECK_INTERVAL_S,
+    is_alloc_killed_on_lease_expiry,
+    kill_if_lease_expired,
+)
 from reconciler.util.files import owner_only_file_opener
+from reconciler.versioned_structs import DECODE_ERRORS
 
 PARTIAL_LINES_FILE = ".rests"
 """Passes unfinished lines to the next log process. No allocation ID starts with a dot."""
@@ -72,7 +72,7 @@ class DetachLogRequest(_AllocLogRequest, frozen=True, tag="Detach"):
     """A request to log the remaining output, including unfinished lines, and remove the FIFOs."""
 
 
-class NewRunRequest(_AllocLogRequest, frozen=True, tag="Begin"):
+class MarkContainerRestartRequest(_AllocLogRequest, frozen=True, tag="Begin"):
     """A request that the log writer finish the output of a container's previous run and mark its
     next start in the log.
     """
@@ -82,14 +82,14 @@ class DrainLogRequest(_AllocLogRequest, frozen=True, tag="Drain"):
     """A request to log all pending output of an exited container, including unfinished lines."""
 
 
-class TapLogRequest(_AllocLogRequest, frozen=True, tag="Tap"):
+class CopyOutputToFifosRequest(_AllocLogRequest, frozen=True, tag="Tap"):
     """A request to copy the container's output to two FIFOs that a client reads."""
 
     stdout: str
     stderr: str
 
 
-class FlushTapRequest(_AllocLogRequest, frozen=True, tag="Flush"):
+class FlushOutputFifosRequest(_AllocLogRequest, frozen=True, tag="Flush"):
     """A request to send an exited container's remaining output to its tap (the FIFOs that an
     attached client reads) and close the tap.
     """
@@ -131,10 +131,10 @@ class LogWriterResponse(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 LogWriterRequest = (
     AttachLogRequest
     | DetachLogRequest
-    | NewRunRequest
+    | MarkContainerRestartRequest
     | DrainLogRequest
-    | TapLogRequest
-    | FlushTapRequest
+    | CopyOutputToFifosRequest
+    | FlushOutputFifosRequest
     | RemoveLogRequest
     | PingLogWriterRequest
     | StopLogWriterRequest
@@ -144,10 +144,10 @@ PartialLines = dict[str, bytes]
 """Unfinished lines, keyed by the relative path of their FIFO."""
 
 
-def log_writer_process_handle(directory: Path) -> CompanionDirectory:
+def log_writer_process_handle(directory: Path) -> CompanionProcessDirectory:
     """Return the handle for finding and contacting the log process that serves a directory."""
     module = "reconciler.executor.agent.logwriter"  # __name__ is "__main__" in the process itself
-    return CompanionDirectory(
+    return CompanionProcessDirectory(
         directory, module, ".control", ".lock", ".trouble", socket.SOCK_SEQPACKET
     )
 
@@ -256,7 +256,7 @@ class LogWriter:
         self._register_reader(control, self._make_acceptor(control))
         for path in sorted(directory.glob(f"*/{STREAMS[0]}.fifo")):
             try:
-                self.attach(path.parent.name)
+                self.start_capturing_output(path.parent.name)
             except OSError as error:  # one broken directory must not stop the other logs
                 sys.stderr.write(f"{path}: {error}\n")
 
@@ -284,7 +284,7 @@ class LogWriter:
         """End the loop after the current iteration."""
         self._stopping = True
 
-    def hand_over(self) -> None:
+    def hand_over_to_next_process(self) -> None:
         """Save unfinished lines for the next process and stop. If saving fails, log them as they
         are.
         """
@@ -299,7 +299,7 @@ class LogWriter:
                 pipe.discard_partial_line()
         self.stop()
 
-    def attach(self, alloc: str) -> None:
+    def start_capturing_output(self, alloc: str) -> None:
         """Create the allocation's FIFOs, if they are missing, and start reading them."""
         if alloc in self._attached:
             return
@@ -320,7 +320,7 @@ class LogWriter:
         for stream in streams:
             self._register_reader(stream.pipe, partial(self._read, stream))
 
-    def detach(self, alloc: str) -> None:
+    def stop_capturing_output(self, alloc: str) -> None:
         """Log the allocation's remaining output and remove its FIFOs."""
         if alloc not in self._attached:
             return
@@ -329,16 +329,16 @@ class LogWriter:
         for stream in self._close(alloc):
             stream.unlink()
 
-    def mark_new_run(self, alloc: str) -> None:
+    def mark_container_restart(self, alloc: str) -> None:
         """Log the remaining output of a container's previous run, and mark its next start in the
         log.
         """
         self._track_lease(alloc)
         if alloc in self._attached:
-            self.drain(alloc)
-            self._attached[alloc][0].mark_new_run()
+            self.write_pending_output(alloc)
+            self._attached[alloc][0].mark_container_restart()
 
-    def drain(self, alloc: str) -> None:
+    def write_pending_output(self, alloc: str) -> None:
         """Log all pending output of an allocation, including unfinished lines."""
         for stream in self._attached.get(alloc, (None, ()))[1]:
             stream.drain()
@@ -353,7 +353,7 @@ class LogWriter:
         for stream, path in zip(self._attached[alloc][1], fifos, strict=True):
             stream.tap = _OutputTap(os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC))
 
-    def flush(self, alloc: str) -> None:
+    def flush_output_to_attached_client(self, alloc: str) -> None:
         """Send an allocation's remaining output to its taps (the FIFOs that an attached client
         reads), and close them.
         """
@@ -362,7 +362,7 @@ class LogWriter:
                 stream.drain()
                 self._finish_tap(stream)
 
-    def remove(self, alloc: str) -> None:
+    def delete_alloc_logs(self, alloc: str) -> None:
         """Stop logging the allocation and delete its files."""
         self._close(alloc)
         with suppress(FileNotFoundError):
@@ -415,7 +415,7 @@ class LogWriter:
         return streams
 
     def _track_lease(self, alloc: str) -> None:
-        if is_alloc_leased(self._directory / alloc):
+        if is_alloc_killed_on_lease_expiry(self._directory / alloc):
             self._leased.add(alloc)
 
     def _register_reader(self, source: int | socket.socket, callback: Callable[[], object]) -> None:
@@ -441,25 +441,25 @@ class LogWriter:
             request: LogWriterRequest = msgspec.msgpack.decode(message, type=LogWriterRequest)
             match request:
                 case AttachLogRequest(alloc):
-                    self.attach(alloc)
+                    self.start_capturing_output(alloc)
                 case DetachLogRequest(alloc):
-                    self.detach(alloc)
-                case NewRunRequest(alloc):
-                    self.mark_new_run(alloc)
+                    self.stop_capturing_output(alloc)
+                case MarkContainerRestartRequest(alloc):
+                    self.mark_container_restart(alloc)
                 case DrainLogRequest(alloc):
-                    self.drain(alloc)
-                case TapLogRequest(alloc, stdout, stderr):
+                    self.write_pending_output(alloc)
+                case CopyOutputToFifosRequest(alloc, stdout, stderr):
                     self.copy_output_to_fifos(alloc, (stdout, stderr))
-                case FlushTapRequest(alloc):
-                    self.flush(alloc)
+                case FlushOutputFifosRequest(alloc):
+                    self.flush_output_to_attached_client(alloc)
                 case RemoveLogRequest(alloc):
-                    self.remove(alloc)
+                    self.delete_alloc_logs(alloc)
                 case PingLogWriterRequest():
                     pass
                 case StopLogWriterRequest():
                     self.stop()
                 case HandOverLogsRequest():
-                    self.hand_over()
+                    self.hand_over_to_next_process()
                 case _:
                     assert_never(request)
         except (OSError, *DECODE_ERRORS) as error:
@@ -472,7 +472,7 @@ def main() -> int:
 
     Also returns 0 if another process already serves the directory. Errors go to standard error.
     """
-    config = msgspec.json.decode(signal_ready_and_read_config(), type=LogWriterConfig)
+    config = msgspec.json.decode(notify_parent_ready_and_read_config(), type=LogWriterConfig)
     directory = Path(config.folder)
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     companion = log_writer_process_handle(directory)
@@ -492,7 +492,7 @@ def main() -> int:
     return 0
 
 
-def _take_over(companion: CompanionDirectory, open_fifos: ExitStack) -> None:
+def _take_over(companion: CompanionProcessDirectory, open_fifos: ExitStack) -> None:
     """Stop the previous log process and lock the directory.
 
     All FIFOs are held open meanwhile, so that their content survives even if a container exits.
@@ -500,7 +500,7 @@ def _take_over(companion: CompanionDirectory, open_fifos: ExitStack) -> None:
     for path in companion.path.glob("*/*.fifo"):
         with suppress(FileNotFoundError):
             open_fifos.callback(os.close, os.open(path, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC))
-    previous = companion.find_process()
+    previous = companion.find_running_process()
     # A process too old to record its version supports only a stop, which ends partial lines.
     request = (
         HandOverLogsRequest()

@@ -17,21 +17,21 @@ from pathlib import Path
 
 import msgspec
 
-from reconciler.compat import DECODE_ERRORS
 from reconciler.errors import MillError
-from reconciler.executor.agent.logfile import LOG_FILE_NAMES, LogFollower, parse_log_lines
-from reconciler.executor.agent.response_counts import (
+from reconciler.executor.agent.http_error_counts import (
     RecentResponseCounter,
     ResponseCountsQuery,
     ResponseCountsReport,
 )
+from reconciler.executor.agent.logfile import LOG_FILE_NAMES, LogFollower, parse_log_lines
 from reconciler.executor.rpc.messages import MachineUsage
-from reconciler.executor.rpc.peers import RpcMethod
-from reconciler.fsm.hosts import live_service_specs
+from reconciler.executor.rpc.peer_client import RpcMethod
+from reconciler.fsm.certificate_hosts import live_service_specs
 from reconciler.fsm.state import State
+from reconciler.util.aligned_timers import sleep_until_next_tick
 from reconciler.util.clock import Clock, format_rfc3339
 from reconciler.util.files import read_kernel_file, write_private_file
-from reconciler.util.ticks import sleep_until_next_tick
+from reconciler.versioned_structs import DECODE_ERRORS
 
 STEP_DURATION_S, STEPS_PER_DAY = 300, 288
 """Time series cover one day, with a point every five minutes."""
@@ -153,7 +153,7 @@ class TimeSeriesRingBuffers(msgspec.Struct):
     width: int
     rows: dict[str, array[int]] = {}
 
-    def put(self, name: str, step: int, values: tuple[int, ...]) -> None:
+    def store_sample(self, name: str, step: int, values: tuple[int, ...]) -> None:
         """Store the values of the time series `name` for one time step. A new series is ignored
         once MAX_SERIES is reached.
         """
@@ -165,7 +165,7 @@ class TimeSeriesRingBuffers(msgspec.Struct):
         offset = step % STEPS_PER_DAY * self.width
         row[offset : offset + self.width] = array("I", [min(value, 2**32 - 1) for value in values])
 
-    def clear_step(self, step: int) -> None:
+    def clear_time_step(self, step: int) -> None:
         """Clear the day-old values at a time step's position in the ring buffers, and drop series
         that are then all zero.
         """
@@ -311,7 +311,7 @@ class MetricsCollector:
         0xx means that the client left early.
         """
         for host, counter in self._step_counts.items():
-            self._hosts.put(
+            self._hosts.store_sample(
                 host,
                 self._step,
                 (
@@ -369,7 +369,7 @@ class MetricsCollector:
                 total[0] += cpu_milli
                 total[1] += memory_bytes >> 20
             for service, (cpu_milli, memory_mib) in sums.items():
-                self._services.put(service, self._step, (cpu_milli, memory_mib))
+                self._services.store_sample(service, self._step, (cpu_milli, memory_mib))
             self._cpu_ns_by_alloc = {alloc: cpu_ns for alloc, (cpu_ns, _) in readings.items()}
             self._container_usage, self._sampled_at = tuple(used), now
 
@@ -385,8 +385,8 @@ class MetricsCollector:
             return
         self._update_current_point()
         for new_step in range(max(self._step + 1, step - STEPS_PER_DAY + 1), step + 1):
-            self._hosts.clear_step(new_step)
-            self._services.clear_step(new_step)
+            self._hosts.clear_time_step(new_step)
+            self._services.clear_time_step(new_step)
         self._step, self._step_counts = step, {}
 
     async def _save_periodically(self) -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 from reconciler.errors import MillError
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.containers import find_running_pid
-from reconciler.executor.rpc.exec_frames import (
+from reconciler.executor.rpc.exec_session_frames import (
     EXIT_CONNECTION_LOST,
     FORWARD_CHUNK_BYTES,
     MAX_FORWARDED_CONNECTIONS,
@@ -30,7 +30,7 @@ from reconciler.executor.rpc.exec_frames import (
     encode_control_frame,
     encode_frame,
 )
-from reconciler.executor.rpc.messages import ForwardPort
+from reconciler.executor.rpc.messages import PortForwardRequest
 from reconciler.net.netns import run_in_namespace
 
 CONNECT_TIMEOUT_S = 10.0
@@ -49,7 +49,7 @@ class PortForwarder:
         self._connection_count = 0
 
     async def serve(
-        self, request: ForwardPort, frames: AsyncIterator[bytes], send: SendFrame
+        self, request: PortForwardRequest, frames: AsyncIterator[bytes], send: SendFrame
     ) -> None:
         """Connect to the requested container port when the client's first frame arrives, and relay
         data until both directions have closed.
@@ -81,7 +81,7 @@ class PortForwarder:
         finally:
             self._connection_count -= 1
 
-    async def _connect(self, request: ForwardPort) -> socket.socket:
+    async def _connect(self, request: PortForwardRequest) -> socket.socket:
         """Connect to the first of the container's addresses that accepts. Raises MillError."""
         not_running = MillError(f"{request.alloc} is not running")
         pid = await find_running_pid(self._client, request.alloc)
@@ -140,7 +140,10 @@ def _list_local_addresses() -> list[tuple[socket.AddressFamily, str]]:
 
 
 async def _relay(
-    request: ForwardPort, connection: socket.socket, frames: AsyncIterator[bytes], send: SendFrame
+    request: PortForwardRequest,
+    connection: socket.socket,
+    frames: AsyncIterator[bytes],
+    send: SendFrame,
 ) -> None:
     """Copy both directions, then send the exit frame unless the client has disconnected."""
     loop = asyncio.get_running_loop()

@@ -27,7 +27,7 @@ from pathlib import Path
 import msgspec
 
 from reconciler.errors import MillError, printable
-from reconciler.fsm.records import BackupSnapshot
+from reconciler.fsm.state_records import BackupSnapshot
 
 OPEN_TIMEOUT_S = 60.0
 """The timeout for opening a store while a user waits. restic itself would retry for 15 minutes."""
@@ -107,7 +107,7 @@ class ResticRepository:
     password: str = field(repr=False)
     key: str = field(default="", repr=False)
 
-    def child(self, name: str) -> ResticRepository:
+    def in_subdirectory(self, name: str) -> ResticRepository:
         """Return the repository in a subdirectory of this location."""
         return ResticRepository(
             f"{self.location.rstrip('/')}/{name}", self.state_dir, self.password, self.key

@@ -43,23 +43,23 @@ from reconciler.executor.builds.network_error_hints import (
 )
 from reconciler.executor.builds.sandbox import (
     BuildDiskFullError,
-    BuilderError,
     BuildError,
+    BuildKitDaemonError,
     BuildNetworkError,
 )
 from reconciler.executor.containerd.client import ContainerdClient, RuntimeNotFoundError
 from reconciler.executor.containerd.generated import content_pb2
 from reconciler.executor.containerd.pull import fetch_image_blobs, write_manifest
 from reconciler.executor.storage.image_push import ImageCatalog
-from reconciler.executor.storage.images import PushRejectedError, list_manifest_parts
+from reconciler.executor.storage.image_rpc_messages import PushRejectedError, list_manifest_parts
 from reconciler.fsm.images import (
     BaseImage,
     BuildInputs,
-    is_repository_named_after_service,
+    is_image_repository_named_after_service,
     strip_cluster_registry_prefix,
 )
-from reconciler.language.render import format_approximate_size
-from reconciler.language.spec import Build
+from reconciler.language.spec import ImageBuildSpec
+from reconciler.language.value_formatting import format_approximate_size
 from reconciler.oci.build_context import CONTEXT_DIR, OUTSIDE_DOCKERFILE, is_outside_context
 from reconciler.oci.image import (
     INDEX_MEDIA_TYPES,
@@ -137,7 +137,7 @@ class BuildJob(msgspec.Struct, frozen=True):
     """
 
     context_path: Path
-    build: Build
+    build: ImageBuildSpec
     args: Mapping[str, str]
     secrets: Mapping[str, str]
     bases: BaseImageResolver
@@ -173,7 +173,7 @@ async def build_image(
                 denied = _DENIED_IMAGE_RE.search(error.details() or "")
                 if denied is None or denied[1] in job.bases.digests_by_reference:
                     if error.code() in _UNAVAILABLE_CODES:
-                        raise BuilderError(
+                        raise BuildKitDaemonError(
                             f"cannot build the image: the builder failed: {error.details()}",
                             is_external=True,
                         ) from error
@@ -494,7 +494,9 @@ class _SessionHandler(grpc.GenericRpcHandler):
                 read.digest = await bases.ensure_blob(read.digest)
                 request = single_chunk_stream(read.SerializeToString())
             async with contextlib.aclosing(
-                client.proxy_call(f"{_CONTENT_SERVICE}/{method}", request, lease=self._job.lease)
+                client.proxy_raw_grpc_call(
+                    f"{_CONTENT_SERVICE}/{method}", request, lease=self._job.lease
+                )
             ) as responses:
                 async for message in responses:
                     yield message
@@ -663,7 +665,7 @@ class BaseImageResolver:
 
         try:
             if strip_cluster_registry_prefix(image):
-                if self._allowed_services and not is_repository_named_after_service(
+                if self._allowed_services and not is_image_repository_named_after_service(
                     ImageRef.parse(image).repository, self._allowed_services
                 ):
                     raise PushRejectedError(
@@ -671,7 +673,7 @@ class BaseImageResolver:
                         hint="use another token; this one is limited to "
                         f"{', '.join(self._allowed_services)}",
                     )
-                digest = await self._known_images.resolve(image, None)
+                digest = await self._known_images.resolve_tag_to_digest(image, None)
                 origin = await self._stack.enter_async_context(
                     self._open_cluster_image(image, digest)
                 )

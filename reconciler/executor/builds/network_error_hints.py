@@ -14,7 +14,7 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from reconciler.net.outbound import InvalidProxyError, proxy_for
+from reconciler.net.external_http import InvalidProxyError, proxy_url_for
 
 LOOKUP_TIMEOUT_S = 3.0
 ROUTE_TABLE_PATH = Path("/proc/net/route")
@@ -79,7 +79,9 @@ async def diagnose_machine_network(
 def _proxy_hosts(environment: Mapping[str, str]) -> list[str]:
     """Return only the host names, because a proxy's URL may contain a password."""
     try:
-        urls = [proxy_for(f"{scheme}://{_ANY_HOST}", environment) for scheme in ("https", "http")]
+        urls = [
+            proxy_url_for(f"{scheme}://{_ANY_HOST}", environment) for scheme in ("https", "http")
+        ]
     except InvalidProxyError:
         return []
     return sorted({urlsplit(url).hostname or "" for url in urls} - {""})

@@ -23,16 +23,21 @@ from reconciler.executor.builds.network_error_hints import ISOLATION_HINT, diagn
 from reconciler.executor.containerd.apparmor import HOST_APPARMOR
 from reconciler.executor.containerd.cgroups import host_cgroup_version, remove_cgroup
 from reconciler.executor.storage.disk_usage import measure_free_bytes
-from reconciler.executor.storage.images import (
+from reconciler.executor.storage.image_rpc_messages import (
     DISK_RESERVE_DIVISOR,
     MAX_DISK_RESERVE_BYTES,
     PushRejectedError,
 )
-from reconciler.language.render import format_approximate_size
+from reconciler.language.value_formatting import format_approximate_size
 from reconciler.net import netns as namespace
-from reconciler.net.netns import NetworkSetupError, NodeNetworkLayout, run_ip, run_network_command
-from reconciler.net.outbound import OUTBOUND_ENV_VARIABLES
-from reconciler.net.uplink import SLIRP_NETWORK, list_local_addresses, wait_for_slirp_ready
+from reconciler.net.external_http import OUTBOUND_ENV_VARIABLES
+from reconciler.net.machine_network import SLIRP_NETWORK, list_local_addresses, wait_for_slirp_ready
+from reconciler.net.netns import (
+    NetworkSetupError,
+    NodeNetworkLayout,
+    run_ip_commands,
+    run_network_command,
+)
 from reconciler.util.files import write_private_file
 from reconciler.util.processes import CGROUP_ROOT
 
@@ -103,7 +108,7 @@ class BuildNetworkError(BuildError):
     problem_type = "build-network-error"
 
 
-class BuilderError(BuildError):
+class BuildKitDaemonError(BuildError):
     """A build failed because of its environment: the build disk, BuildKit or this machine."""
 
     problem_type = "builder-failed"
@@ -167,7 +172,7 @@ class BuildSandbox:
                 self._run_task = asyncio.create_task(self._run(self._address))
         self._reset_idle_timer()
 
-    async def reset(self, seen_resets: int) -> bool:
+    async def stop_and_delete_cache(self, seen_resets: int) -> bool:
         """Stop BuildKit and delete the build disk with its cache. Return False if another build has
         just done so.
         """
@@ -175,7 +180,7 @@ class BuildSandbox:
             if self.resets != seen_resets:
                 return False
             await self.close()
-            self.disk.drop()
+            self.disk.delete()
             self.resets += 1
             return True
 
@@ -189,10 +194,10 @@ class BuildSandbox:
             )
 
     @contextlib.asynccontextmanager
-    async def acquire(self, node_ips: Iterable[str]) -> AsyncGenerator[str, None]:
+    async def acquire_for_build(self, node_ips: Iterable[str]) -> AsyncGenerator[str, None]:
         """Yield buildkitd's address for one build, starting it if needed.
 
-        `node_ips` are IPv4 addresses that the build must not reach. Raises BuilderError.
+        `node_ips` are IPv4 addresses that the build must not reach. Raises BuildKitDaemonError.
         """
         await self.ensure_started()
         if self._idle_timer is not None:
@@ -231,7 +236,7 @@ class BuildSandbox:
         if self._run_task is not None and not self._run_task.cancelling():
             self._run_task.cancel()
 
-    def remove_leftovers(self) -> None:
+    def clean_up_previous_process_files(self) -> None:
         """Remove the files and cgroup left by a killed process, or by versions that
         used buildah.
         """
@@ -243,8 +248,8 @@ class BuildSandbox:
     async def _run(self, address_future: asyncio.Future[str]) -> None:
         """Set up the sandbox, run buildkitd until it exits or is cancelled, and clean up."""
         try:
-            await asyncio.to_thread(self.remove_leftovers)
-            await self.disk.ensure()
+            await asyncio.to_thread(self.clean_up_previous_process_files)
+            await self.disk.ensure_exists()
             async with (
                 isolated_build_network(self._layout) as netns_path,
                 self._spawn_buildkitd(netns_path) as process,
@@ -272,7 +277,7 @@ class BuildSandbox:
         """Run buildkitd in a network namespace, and yield its process once it is serving."""
         limits = BuildCgroup(self.cgroup)
         self._write_settings(
-            limits.container_parent, await asyncio.to_thread(HOST_APPARMOR.ensure_profile)
+            limits.container_parent, await asyncio.to_thread(HOST_APPARMOR.ensure_profile_loaded)
         )
         with (self._work_dir / _OUTPUT_FILE).open("wb") as output:
             process = await asyncio.create_subprocess_exec(
@@ -280,7 +285,7 @@ class BuildSandbox:
                 "-c",
                 _ENTER_CGROUPS_SCRIPT,
                 "sh",
-                *map(str, limits.ensure()),
+                *map(str, limits.ensure_exists()),
                 "--",
                 "setpriv",
                 "--pdeathsig=KILL",
@@ -309,13 +314,13 @@ class BuildSandbox:
             async with asyncio.timeout(START_TIMEOUT_S):
                 while not (self._work_dir / _SOCKET_FILE).exists():
                     if process.returncode is not None:
-                        raise BuilderError(
+                        raise BuildKitDaemonError(
                             f"cannot start BuildKit: {self._last_output_line()}", is_external=True
                         )
                     await asyncio.sleep(0.01)
             yield process
         except TimeoutError as error:
-            raise BuilderError(
+            raise BuildKitDaemonError(
                 f"BuildKit did not start within {START_TIMEOUT_S:g} s",
                 hint="check the load on the build node, then deploy again",
                 is_external=True,
@@ -324,8 +329,8 @@ class BuildSandbox:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()
             await process.wait()
-            await self.disk.release()
-            await asyncio.to_thread(self.remove_leftovers)
+            await self.disk.sync_and_mark_clean()
+            await asyncio.to_thread(self.clean_up_previous_process_files)
 
     def _write_settings(self, group: str, apparmor: str) -> None:
         (self._work_dir / "mnt").mkdir(parents=True, mode=0o700)
@@ -384,7 +389,7 @@ class BuildCgroup:
         self._path = path.strip("/")
         self._root = root
 
-    def ensure(self) -> list[Path]:
+    def ensure_exists(self) -> list[Path]:
         """Create the cgroup, and return the files to which the first process writes its PID.
 
         CPU bursts are allowed, so a small build can use its unused quota at once.
@@ -465,7 +470,7 @@ class BuildDisk:
         self.is_small = False
         """Whether lack of space on the machine made the last disk smaller than `SMALL_BYTES`."""
 
-    async def ensure(self) -> None:
+    async def ensure_exists(self) -> None:
         """Ensure that the disk exists, recreating it if the machine lacks space for it to grow.
 
         Raises `Declined` if there is not enough space for a new disk either.
@@ -475,12 +480,12 @@ class BuildDisk:
             log.warning(
                 "build_disk_dropped", reason="the machine shut down while the build disk was in use"
             )
-            self.drop()
+            self.delete()
         await self._ensure_file()
         self.is_small = self.file.stat().st_size < min(SMALL_DISK_BYTES, self._size_bytes)
         write_private_file(self._in_use_marker, _read_boot_id().encode())
 
-    async def release(self) -> None:
+    async def sync_and_mark_clean(self) -> None:
         """Sync the disk once it is unmounted, and mark it as cleanly closed."""
         await self.wait_until_unmounted()
         if self.file.exists():
@@ -494,7 +499,7 @@ class BuildDisk:
             unallocated_bytes = stat.st_size - stat.st_blocks * 512
             if _available_bytes(self.file.parent) >= unallocated_bytes:
                 return
-            self.drop()
+            self.delete()
         await self.wait_until_space_reclaimed()
         usable_bytes = _available_bytes(self.file.parent) // 2
         if usable_bytes < MIN_DISK_BYTES:
@@ -553,7 +558,7 @@ class BuildDisk:
         except FileNotFoundError:
             return 0
 
-    def drop(self) -> None:
+    def delete(self) -> None:
         """Delete the disk, including the cached layers of earlier builds."""
         if used_bytes := self.used_bytes:
             free_bytes = shutil.disk_usage(self.file.parent).free
@@ -629,7 +634,7 @@ async def isolated_build_network(layout: NodeNetworkLayout) -> AsyncGenerator[Pa
     await asyncio.to_thread(namespace.create_namespace, name)
     slirp: asyncio.subprocess.Process | None = None
     try:
-        await run_ip(name, "link set lo up")
+        await run_ip_commands(name, "link set lo up")
         await apply_build_firewall(layout, ())
         slirp = await _start_slirp4netns(path)
         yield path
@@ -664,7 +669,8 @@ async def _start_slirp4netns(path: Path) -> asyncio.subprocess.Process:
     read_fd, write_fd = os.pipe()
     try:
         process = await asyncio.create_subprocess_exec(
-            # As in `net/uplink.py`: its sandbox would unmount file systems that others need.
+            # As in `net/machine_network.py`: its sandbox would unmount file systems that others
+            # need.
             "setpriv",
             "--pdeathsig=KILL",
             "unshare",

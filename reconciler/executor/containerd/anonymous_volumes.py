@@ -28,10 +28,10 @@ from reconciler.executor.containerd.pull import get_declared_volumes
 from reconciler.executor.containerd.rootfs import (
     ANONYMOUS_VOLUMES_LABEL,
     PARTIAL_SUFFIX,
-    MergedLayerEntry,
+    OverlayFileEntry,
     SnapshotLayers,
-    copy_merged_entry,
-    find_merged_child,
+    copy_overlay_file_entry,
+    find_overlay_directory_entry,
     get_container_record,
     get_snapshot_mounts,
     list_anonymous_volumes,
@@ -105,7 +105,7 @@ def _preserve_volume(
 
     Safe to repeat: data that an interrupted attempt has already moved stays in place.
     """
-    merged = layers.find(metadata.path)
+    merged = layers.find_file_entry(metadata.path)
     if (
         merged is None
         or not merged.layer_paths[0].is_relative_to(layers.directories[0])
@@ -113,14 +113,14 @@ def _preserve_volume(
     ):
         return
     write_private_file(orphan_dir / METADATA_FILE, msgspec.json.encode(metadata))
-    whiteouts, image_only = list[PathParts](), list[tuple[PathParts, MergedLayerEntry]]()
+    whiteouts, image_only = list[PathParts](), list[tuple[PathParts, OverlayFileEntry]]()
     _diff_against_image(merged, (), whiteouts, image_only)
     move_directory(merged.layer_paths[0], orphan_dir / DATA_DIR)
     for parts in whiteouts:
         (orphan_dir / DATA_DIR).joinpath(*parts).unlink()
     hard_links: dict[tuple[int, int], Path] = {}
     for parts, entry in image_only:
-        copy_merged_entry(entry, (orphan_dir / DATA_DIR).joinpath(*parts), hard_links)
+        copy_overlay_file_entry(entry, (orphan_dir / DATA_DIR).joinpath(*parts), hard_links)
     log.info("set_aside", folder=orphan_dir.name, service=metadata.service, path=metadata.path)
 
 
@@ -166,10 +166,10 @@ def _is_whiteout(entry: os.DirEntry[str]) -> bool:
 
 
 def _diff_against_image(
-    merged: MergedLayerEntry,
+    merged: OverlayFileEntry,
     parts: PathParts,
     whiteouts: list[PathParts],
-    image_only: list[tuple[PathParts, MergedLayerEntry]],
+    image_only: list[tuple[PathParts, OverlayFileEntry]],
 ) -> None:
     """Compare a directory in the writable layer with the image's, recursively.
 
@@ -188,7 +188,7 @@ def _diff_against_image(
     for name in sorted(
         {entry.name for layer_path in merged.layer_paths for entry in layer_path.iterdir()}
     ):
-        entry = find_merged_child(merged, name)
+        entry = find_overlay_directory_entry(merged, name)
         if entry is None:
             continue
         if entry.layer_paths[0] != upper_path / name:

@@ -69,7 +69,7 @@ class AppArmor:
         except OSError:
             return False
 
-    def lacks_parser(self) -> bool:
+    def is_apparmor_parser_missing(self) -> bool:
         """Return whether the kernel has AppArmor, but the program that loads profiles is absent."""
         return self.is_enabled() and not self._parser.exists()
 
@@ -81,14 +81,14 @@ class AppArmor:
         """
         return f"abi <abi/3.0>,\n\n{_RULES}" if self._abi.exists() else _RULES
 
-    def ensure_profile(self) -> str:
+    def ensure_profile_loaded(self) -> str:
         """Load the profile if necessary and return its name, or "" if this host cannot apply it.
 
         Blocks while the parser runs. Call it before every start: a reboot or `aa-remove-unknown`
         unloads the profile. A failure does not stop containers, so that upgrading a node that
         cannot load profiles, as inside LXC, causes no outage. `mill doctor` reports it.
         """
-        if not self.is_enabled() or self.lacks_parser():
+        if not self.is_enabled() or self.is_apparmor_parser_missing():
             return ""
         with self._lock:
             try:

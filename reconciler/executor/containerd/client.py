@@ -17,10 +17,10 @@ import grpc
 from google.protobuf.message import Message
 
 from reconciler.errors import MillError
-from reconciler.executor.containerd import rpc
+from reconciler.executor.containerd import grpc_methods
 from reconciler.executor.containerd.daemon import InheritedProcessLimits, read_inherited_limits
 from reconciler.executor.containerd.generated import leases_pb2, namespaces_pb2
-from reconciler.executor.containerd.rpc import ContainerdMethod, RequestT, ResponseT
+from reconciler.executor.containerd.grpc_methods import ContainerdMethod, RequestT, ResponseT
 from reconciler.oci.image import ImageConfig
 
 UNARY_TIMEOUT_S = 20.0
@@ -136,7 +136,7 @@ class ContainerdClient:
         await self._channel.close()
 
     @cached_property
-    def inherited_limits(self) -> InheritedProcessLimits:
+    def get_inherited_process_limits(self) -> InheritedProcessLimits:
         """Return the process resource limits that containers inherit from the containerd daemon.
         They are the same after a daemon restart.
         """
@@ -147,7 +147,7 @@ class ContainerdClient:
         namespace = namespaces_pb2.Namespace(name=self.namespace)
         request = namespaces_pb2.CreateNamespaceRequest(namespace=namespace)
         with contextlib.suppress(RuntimeAlreadyExistsError):
-            await self.call(rpc.NAMESPACE_CREATE, request)
+            await self.call(grpc_methods.NAMESPACE_CREATE, request)
 
     async def call(
         self,
@@ -174,7 +174,7 @@ class ContainerdClient:
         except grpc.aio.AioRpcError as error:
             raise_runtime_error_from_grpc(error, method)
 
-    async def call_shielded(
+    async def call_ignoring_cancellation(
         self, method: ContainerdMethod[RequestT, ResponseT], request: RequestT, *, lease: str = ""
     ) -> ResponseT:
         """Make a unary call that runs to completion even if the caller is cancelled.
@@ -182,18 +182,18 @@ class ContainerdClient:
         containerd loses track of a task whose Create or Delete call is interrupted: its shim and
         mount remain, unlisted, until the daemon happens to clean up.
         """
-        return await self.run_shielded(
+        return await self.await_ignoring_cancellation(
             self.call(method, request, lease=lease, timeout_s=SLOW_TIMEOUT_S)
         )
 
-    async def run_shielded(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def await_ignoring_cancellation(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Await `coroutine`, which runs to completion even if the caller is cancelled."""
         task = asyncio.ensure_future(coroutine)
         self._shielded_tasks.add(task)
         task.add_done_callback(self._on_shielded_task_done)
         return await asyncio.shield(task)
 
-    async def stream(
+    async def call_streaming(
         self, method: ContainerdMethod[RequestT, ResponseT], request: RequestT
     ) -> AsyncGenerator[ResponseT, None]:
         """Make a server-streaming call, and yield each response until the daemon ends
@@ -228,7 +228,7 @@ class ContainerdClient:
         )
         return stub(metadata=self._call_metadata(lease), wait_for_ready=True)
 
-    async def proxy_call(
+    async def proxy_raw_grpc_call(
         self, path: str, requests: AsyncIterator[bytes], *, lease: str
     ) -> AsyncGenerator[bytes, None]:
         """Forward another client's gRPC call as raw messages. gRPC errors are not translated."""
@@ -240,7 +240,7 @@ class ContainerdClient:
         finally:
             call.cancel()
 
-    def lock(self, name: str) -> asyncio.Lock:
+    def get_named_lock(self, name: str) -> asyncio.Lock:
         """Return the lock called `name`.
 
         Locks ensure one writer per blob and one pull per image.
@@ -248,19 +248,23 @@ class ContainerdClient:
         return self._locks.setdefault(name, asyncio.Lock())
 
     @contextlib.asynccontextmanager
-    async def lease(self, prefix: str) -> AsyncIterator[str]:
+    async def hold_gc_lease(self, prefix: str) -> AsyncIterator[str]:
         """Create a lease and yield its id. Resources created under it are safe from garbage
         collection until the block exits.
         """
         expires = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + LEASE_TTL_S))
         lease = f"{prefix}-{secrets.token_hex(6)}"
         labels = {"containerd.io/gc.expire": expires}
-        await self.call(rpc.LEASE_CREATE, leases_pb2.CreateRequest(id=lease, labels=labels))
+        await self.call(
+            grpc_methods.LEASE_CREATE, leases_pb2.CreateRequest(id=lease, labels=labels)
+        )
         try:
             yield lease
         finally:
             with contextlib.suppress(RuntimeNotFoundError):
-                await self.call_shielded(rpc.LEASE_DELETE, leases_pb2.DeleteRequest(id=lease))
+                await self.call_ignoring_cancellation(
+                    grpc_methods.LEASE_DELETE, leases_pb2.DeleteRequest(id=lease)
+                )
 
     def _call_metadata(self, lease: str) -> Metadata:
         return (*self._metadata, ("containerd-lease", lease)) if lease else self._metadata

@@ -21,7 +21,7 @@ from typing import Any, TypeAlias, TypeVar
 import msgspec
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from reconciler.executor.containerd import rpc
+from reconciler.executor.containerd import grpc_methods
 from reconciler.executor.containerd.anonymous_volumes import preserve_anonymous_volumes
 from reconciler.executor.containerd.cgroups import limit_cpu
 from reconciler.executor.containerd.client import (
@@ -38,6 +38,7 @@ from reconciler.executor.containerd.generated import (
     task_pb2,
 )
 from reconciler.executor.containerd.generated import tasks_pb2 as pb
+from reconciler.executor.containerd.oci_runtime_spec import ContainerSpec, cpu_quota_us
 from reconciler.executor.containerd.pull import EXTRACT_PREFIX, list_snapshots, remove_snapshot
 from reconciler.executor.containerd.rootfs import (
     CGROUP_LABEL,
@@ -54,7 +55,6 @@ from reconciler.executor.containerd.rootfs import (
     get_container_record,
     get_snapshot_mounts,
 )
-from reconciler.executor.containerd.spec import ContainerSpec, cpu_quota_us
 from reconciler.util.processes import process_age_s
 
 _KILL_TIMEOUT_S = 15.0
@@ -101,8 +101,8 @@ async def create_and_start(client: ContainerdClient, spec: ContainerSpec) -> int
     Raises `ContainerRuntimeError` with runc's reason, such as a missing program or mount. The
     caller should then call `remove_container`.
     """
-    prepared = await client.run_shielded(prepare_container(client, spec))
-    pid = await client.run_shielded(start_container(client, spec.id, prepared))
+    prepared = await client.await_ignoring_cancellation(prepare_container(client, spec))
+    pid = await client.await_ignoring_cancellation(start_container(client, spec.id, prepared))
     if spec.cpu_max_milli:
         limit_cpu(spec.cgroup, cpu_quota_us(spec.cpu_max_milli))
     return pid
@@ -122,7 +122,7 @@ async def stop_container(
 async def resume_container(client: ContainerdClient, container_id: str) -> None:
     """Resume a paused container. Does nothing if the container does not exist."""
     with contextlib.suppress(RuntimeNotFoundError):
-        await client.call(rpc.TASK_RESUME, pb.ResumeTaskRequest(container_id=container_id))
+        await client.call(grpc_methods.TASK_RESUME, pb.ResumeTaskRequest(container_id=container_id))
 
 
 async def remove_container(
@@ -132,15 +132,17 @@ async def remove_container(
     had no task.
     """
     process_exit = await stop_container(client, container_id, grace_s)
-    await client.run_shielded(_retry_on_dead_shim(lambda: _delete_container(client, container_id)))
+    await client.await_ignoring_cancellation(
+        _retry_on_dead_shim(lambda: _delete_container(client, container_id))
+    )
     return process_exit
 
 
 async def list_containers(client: ContainerdClient) -> list[ContainerState]:
     """Return all containers in the namespace, running or not, sorted by id."""
     request = containers_pb2.ListContainersRequest()
-    records = (await client.call(rpc.CONTAINER_LIST, request)).containers
-    processes = (await client.call(rpc.TASK_LIST, pb.ListTasksRequest())).tasks
+    records = (await client.call(grpc_methods.CONTAINER_LIST, request)).containers
+    processes = (await client.call(grpc_methods.TASK_LIST, pb.ListTasksRequest())).tasks
     # In a task list, containerd leaves container_id empty and puts the container's id in `id`.
     tasks = {process.id: process for process in processes}
     states = [_build_state(record, tasks.pop(record.id, None)) for record in records]
@@ -168,7 +170,7 @@ def reapply_cpu_limit(state: ContainerState) -> None:
         )
 
 
-def fix_running_container_root_mode(state: ContainerState) -> None:
+def fix_running_container_root_permissions(state: ContainerState) -> None:
     """Make `/` of a running container accessible to all users, if a restrictive umask closed it.
 
     `/` has the mode of the overlay's upper directory, which is wrong if containerd ran with umask
@@ -236,7 +238,9 @@ async def start_container(
                 "so two agents may be managing it",
                 at=container_id,
             )
-        await client.call_shielded(rpc.TASK_START, pb.StartRequest(container_id=container_id))
+        await client.call_ignoring_cancellation(
+            grpc_methods.TASK_START, pb.StartRequest(container_id=container_id)
+        )
         return pid
 
 
@@ -254,7 +258,7 @@ async def _stop_task(
     try:
         if grace_s > 0 and process.status != task_pb2.STOPPED:
             signum = await _get_stop_signal(client, container_id)
-            await signal_until_handled(
+            await resend_signal_until_handled(
                 client, container_id, process.pid, signum, exit_future, grace_s
             )
         if not exit_future.done():
@@ -278,11 +282,11 @@ async def _delete_container(client: ContainerdClient, container_id: str) -> None
     async with _container_lock(client, container_id):
         with contextlib.suppress(RuntimeNotFoundError):
             request = pb.DeleteTaskRequest(container_id=container_id)
-            await client.call_shielded(rpc.TASK_DELETE, request)
+            await client.call_ignoring_cancellation(grpc_methods.TASK_DELETE, request)
         await preserve_anonymous_volumes(client, container_id)
         with contextlib.suppress(RuntimeNotFoundError):
             delete_request = containers_pb2.DeleteContainerRequest(id=container_id)
-            await client.call_shielded(rpc.CONTAINER_DELETE, delete_request)
+            await client.call_ignoring_cancellation(grpc_methods.CONTAINER_DELETE, delete_request)
         await remove_snapshot(client, container_id)
 
 
@@ -297,7 +301,7 @@ async def _retry_on_dead_shim(operation: Callable[[], Awaitable[T]]) -> T:
 
 def _container_lock(client: ContainerdClient, container_id: str) -> asyncio.Lock:
     """Return the lock to hold while creating or removing a container's snapshot, record or task."""
-    return client.lock(f"container {container_id}")
+    return client.get_named_lock(f"container {container_id}")
 
 
 async def _create_task(
@@ -321,7 +325,7 @@ async def _create_task(
         terminal=bool(stdin) and not stderr,
     )
     with _hold_fifos_open(stdout, stderr):
-        return (await client.call_shielded(rpc.TASK_CREATE, request)).pid
+        return (await client.call_ignoring_cancellation(grpc_methods.TASK_CREATE, request)).pid
 
 
 async def _reuse_existing_task(client: ContainerdClient, container_id: str) -> int | None:
@@ -334,18 +338,24 @@ async def _reuse_existing_task(client: ContainerdClient, container_id: str) -> i
     if process is None:
         return None
     if process.status == task_pb2.CREATED:
-        await client.call_shielded(rpc.TASK_START, pb.StartRequest(container_id=container_id))
+        await client.call_ignoring_cancellation(
+            grpc_methods.TASK_START, pb.StartRequest(container_id=container_id)
+        )
         return process.pid
     if process.status != task_pb2.STOPPED:
         return process.pid
     with contextlib.suppress(RuntimeNotFoundError):
-        await client.call_shielded(rpc.TASK_DELETE, pb.DeleteTaskRequest(container_id=container_id))
+        await client.call_ignoring_cancellation(
+            grpc_methods.TASK_DELETE, pb.DeleteTaskRequest(container_id=container_id)
+        )
     return None
 
 
 async def _get_process(client: ContainerdClient, container_id: str) -> task_pb2.Process | None:
     try:
-        return (await client.call(rpc.TASK_GET, pb.GetRequest(container_id=container_id))).process
+        return (
+            await client.call(grpc_methods.TASK_GET, pb.GetRequest(container_id=container_id))
+        ).process
     except RuntimeNotFoundError:
         return None
 
@@ -472,7 +482,7 @@ async def stream_task_events(client: ContainerdClient) -> AsyncGenerator[TaskEve
     """
     filters = [f'namespace=={client.namespace},topic=="/tasks/{kind}"' for kind in ("exit", "oom")]
     request = events_pb2.SubscribeRequest(filters=filters)
-    async for envelope in client.stream(rpc.EVENT_SUBSCRIBE, request):
+    async for envelope in client.call_streaming(grpc_methods.EVENT_SUBSCRIBE, request):
         event = parse_task_event(envelope)
         if event is not None:
             yield event
@@ -515,7 +525,7 @@ async def wait_for_process(
     while True:
         request = pb.WaitRequest(container_id=container_id, exec_id=exec_id)
         try:
-            response = await client.call(rpc.TASK_WAIT, request, timeout_s=None)
+            response = await client.call(grpc_methods.TASK_WAIT, request, timeout_s=None)
         except RuntimeNotFoundError:
             raise
         except ContainerRuntimeError:
@@ -534,7 +544,7 @@ async def _poll_exit(
     """Return the exit of a stopped process, or None if it is running or its state is unknown."""
     request = pb.GetRequest(container_id=container_id, exec_id=exec_id)
     try:
-        response = await client.call(rpc.TASK_GET, request)
+        response = await client.call(grpc_methods.TASK_GET, request)
     except RuntimeNotFoundError:
         raise
     except ContainerRuntimeError:
@@ -585,7 +595,7 @@ def parse_signal(name: str) -> int:
     return signum if 1 <= signum <= signal.SIGRTMAX else signal.SIGTERM
 
 
-async def signal_until_handled(
+async def resend_signal_until_handled(
     client: ContainerdClient,
     container_id: str,
     pid: int,
@@ -638,7 +648,7 @@ async def signal_container(
     """
     request = pb.KillRequest(container_id=container_id, signal=signum, all=all_processes)
     try:
-        await client.call_shielded(rpc.TASK_KILL, request)
+        await client.call_ignoring_cancellation(grpc_methods.TASK_KILL, request)
     except RuntimeNotFoundError:
         pass  # already exited
     except ContainerRuntimeError as error:

@@ -32,13 +32,13 @@ import structlog
 from google.protobuf.empty_pb2 import Empty
 
 from reconciler.errors import MillError, Unavailable
-from reconciler.executor.containerd import clean_spawn, rpc
-from reconciler.executor.containerd.clean_spawn import MAX_OPEN_FILES
-from reconciler.language.container import CAPABILITIES
-from reconciler.util.aio import wait_for_first_completed
+from reconciler.executor.containerd import exec_with_default_limits, grpc_methods
+from reconciler.executor.containerd.exec_with_default_limits import MAX_OPEN_FILES
+from reconciler.language.container_settings import CAPABILITIES
+from reconciler.util.aligned_timers import sleep_until_next_tick
+from reconciler.util.asyncio_helpers import wait_for_first_completed
 from reconciler.util.files import is_same_file, owner_only_file_opener
 from reconciler.util.processes import iter_command_lines, wait_for_exit
-from reconciler.util.ticks import sleep_until_next_tick
 
 log = structlog.get_logger()
 
@@ -132,7 +132,7 @@ def start_daemon(directory: Path) -> int:
         required_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     with _exclusive_lock(paths.directory / "lock"):
         pid = find_daemon_pid(directory)
-        if pid is not None and _read_umask(pid) not in (None, clean_spawn.UMASK):
+        if pid is not None and _read_umask(pid) not in (None, exec_with_default_limits.UMASK):
             # An earlier version started it. Its containers would be accessible only to root.
             stop_daemon(directory)
             pid = None
@@ -249,7 +249,7 @@ def _spawn_daemon(paths: DaemonPaths) -> int:
                 sys.executable,
                 "-I",
                 "-S",
-                clean_spawn.__file__,
+                exec_with_default_limits.__file__,
                 "ionice",
                 "-t",
                 "-c",
@@ -298,9 +298,9 @@ def _read_umask(pid: int) -> int | None:
 def _is_serving(socket: Path) -> bool:
     with grpc.insecure_channel(f"unix:{socket}") as channel:
         version = channel.unary_unary(
-            rpc.VERSION.path,
+            grpc_methods.VERSION.path,
             request_serializer=Empty.SerializeToString,
-            response_deserializer=rpc.VERSION.response_type.FromString,
+            response_deserializer=grpc_methods.VERSION.response_type.FromString,
         )
         try:
             version(Empty(), timeout=1.0)

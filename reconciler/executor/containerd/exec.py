@@ -25,7 +25,7 @@ import msgspec
 from google.protobuf import any_pb2
 
 from reconciler.errors import printable
-from reconciler.executor.containerd import rpc
+from reconciler.executor.containerd import grpc_methods
 from reconciler.executor.containerd.client import (
     ContainerdClient,
     ContainerRuntimeError,
@@ -37,6 +37,7 @@ from reconciler.executor.containerd.containers import (
     wait_for_process,
 )
 from reconciler.executor.containerd.generated import tasks_pb2 as pb
+from reconciler.executor.containerd.oci_runtime_spec import ContainerUser
 from reconciler.executor.containerd.rootfs import (
     CGROUP_LABEL,
     SnapshotLayers,
@@ -44,7 +45,6 @@ from reconciler.executor.containerd.rootfs import (
     get_snapshot_mounts,
     resolve_user,
 )
-from reconciler.executor.containerd.spec import ContainerUser
 from reconciler.util.processes import pids_in_cgroup
 
 PIPE_BUFFER_BYTES = 1024 * 1024
@@ -205,7 +205,7 @@ class ExecProcess:
             container_id=self._container_id, exec_id=self._exec_id, stdin=True
         )
         with contextlib.suppress(ContainerRuntimeError):  # already exited
-            await self._client.call(rpc.TASK_CLOSE_IO, request)
+            await self._client.call(grpc_methods.TASK_CLOSE_IO, request)
         if self._flush is not None:
             self.detached = True
             self._fifos.remove_pid_file()
@@ -216,7 +216,7 @@ class ExecProcess:
             container_id=self._container_id, exec_id=self._exec_id, width=columns, height=rows
         )
         with contextlib.suppress(ContainerRuntimeError):
-            await self._client.call(rpc.TASK_RESIZE, request)
+            await self._client.call(grpc_methods.TASK_RESIZE, request)
 
     def send_signal(self, signum: int) -> int:
         """Signal the command's whole session, as a terminal does, and return the number of
@@ -253,18 +253,20 @@ class ExecProcess:
         self._stdin_fd = -1
         self._fifos.close()
 
-    async def release(self, *, has_exited: bool, grace_s: float = HANGUP_GRACE_S) -> None:
+    async def clean_up(self, *, has_exited: bool, grace_s: float = HANGUP_GRACE_S) -> None:
         """Clean up the command's process and close its FIFOs.
 
         A process that is still running is terminated, unless it is detached.
         """
         try:
             if not self.detached:
-                await (self.delete() if has_exited else self.hang_up(grace_s))
+                await (
+                    self.delete() if has_exited else self.terminate_after_client_disconnect(grace_s)
+                )
         finally:
             self.close()
 
-    async def hang_up(self, grace_s: float) -> None:
+    async def terminate_after_client_disconnect(self, grace_s: float) -> None:
         """Terminate the process after its client has gone: send SIGHUP, as a terminal does, and
         SIGKILL after `grace_s`.
 
@@ -310,7 +312,7 @@ async def start_exec(
     process = build_process_spec(msgspec.json.decode(record.spec.value)["process"], options, user)
     fifos = ExecFifos.create(base_dir, container_id, terminal=options.size is not None)
     try:
-        pid = await client.run_shielded(
+        pid = await client.await_ignoring_cancellation(
             _start_with_fifos(client, container_id, fifos, process, options.size)
         )
     except BaseException:
@@ -408,7 +410,7 @@ async def _start_with_fifos(
             container_id=container_id, exec_id=exec_id, width=columns, height=rows
         )
         with contextlib.suppress(ContainerRuntimeError):  # already exited
-            await client.call(rpc.TASK_RESIZE, resize)
+            await client.call(grpc_methods.TASK_RESIZE, resize)
     return pid
 
 
@@ -433,10 +435,10 @@ async def _start_exec_process(
         terminal=process["terminal"],
         spec=any_pb2.Any(type_url=_PROCESS_TYPE_URL, value=msgspec.json.encode(process)),
     )
-    await client.call_shielded(rpc.TASK_EXEC, request)
+    await client.call_ignoring_cancellation(grpc_methods.TASK_EXEC, request)
     try:
         start_request = pb.StartRequest(container_id=container_id, exec_id=exec_id)
-        return (await client.call_shielded(rpc.TASK_START, start_request)).pid
+        return (await client.call_ignoring_cancellation(grpc_methods.TASK_START, start_request)).pid
     except BaseException:
         await _force_delete_exec(client, container_id, exec_id)
         raise
@@ -445,7 +447,7 @@ async def _start_exec_process(
 async def _delete_exec(client: ContainerdClient, container_id: str, exec_id: str) -> None:
     request = pb.DeleteProcessRequest(container_id=container_id, exec_id=exec_id)
     with contextlib.suppress(RuntimeNotFoundError):
-        await client.call_shielded(rpc.TASK_DELETE_EXEC, request)
+        await client.call_ignoring_cancellation(grpc_methods.TASK_DELETE_EXEC, request)
 
 
 class _ProcessStatus(NamedTuple):
@@ -517,17 +519,17 @@ async def _kill_exec(client: ContainerdClient, container_id: str, exec_id: str) 
     with contextlib.suppress(ContainerRuntimeError):  # it has just exited
         record = await get_container_record(client, container_id)
         lookup = pb.GetRequest(container_id=container_id, exec_id=exec_id)
-        pid = (await client.call(rpc.TASK_GET, lookup)).process.pid
+        pid = (await client.call(grpc_methods.TASK_GET, lookup)).process.pid
         if pid:
             await _kill_process_tree(record.labels.get(CGROUP_LABEL, ""), pid)
     with contextlib.suppress(ContainerRuntimeError):  # in case it has left the container's cgroup
-        await client.call_shielded(
-            rpc.TASK_KILL,
+        await client.call_ignoring_cancellation(
+            grpc_methods.TASK_KILL,
             pb.KillRequest(container_id=container_id, exec_id=exec_id, signal=signal.SIGKILL),
         )
     with contextlib.suppress(ContainerRuntimeError):
         await client.call(
-            rpc.TASK_WAIT,
+            grpc_methods.TASK_WAIT,
             pb.WaitRequest(container_id=container_id, exec_id=exec_id),
             timeout_s=_KILL_TIMEOUT_S,
         )
@@ -584,7 +586,7 @@ _TCP_LISTEN_STATE = "0A"
 """TCP_LISTEN, as given in proc_net_tcp in the kernel's documentation."""
 
 
-class OutputTailPipe:
+class LastOutputLineReader:
     """A pipe that keeps the tail of a process's output. The shim opens it at `path`.
 
     The pipe is drained at intervals, so a process that writes endlessly blocks instead of keeping
@@ -643,7 +645,7 @@ async def run_probe_command(
     exec_id = f"probe-{secrets.token_hex(6)}"
     # Use separate pipes, because two streams in one pipe have no defined order. Without an output,
     # runc provides a read-only /dev/null, and curl, wget and Python fail on their first write.
-    async with OutputTailPipe() as output, OutputTailPipe() as errors:
+    async with LastOutputLineReader() as output, LastOutputLineReader() as errors:
         await _start_exec_process(
             client,
             container_id,
@@ -662,7 +664,7 @@ async def _wait_or_kill(
     client: ContainerdClient, container_id: str, exec_id: str, timeout_s: float
 ) -> int | None:
     request = pb.WaitRequest(container_id=container_id, exec_id=exec_id)
-    wait_task = asyncio.ensure_future(client.call(rpc.TASK_WAIT, request, timeout_s=None))
+    wait_task = asyncio.ensure_future(client.call(grpc_methods.TASK_WAIT, request, timeout_s=None))
     try:
         done, _ = await asyncio.wait({wait_task}, timeout=timeout_s)
         if done:

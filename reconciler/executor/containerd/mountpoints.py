@@ -10,7 +10,7 @@ import stat
 from collections.abc import Iterable
 from pathlib import Path, PurePosixPath
 
-from reconciler.executor.containerd.spec import ContainerUser
+from reconciler.executor.containerd.oci_runtime_spec import ContainerUser
 
 DIRECTORY_MODE = 0o755
 TMPFS_MODE = 0o1777

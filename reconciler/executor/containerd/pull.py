@@ -16,7 +16,7 @@ from contextlib import AbstractAsyncContextManager
 
 import msgspec
 
-from reconciler.executor.containerd import rpc
+from reconciler.executor.containerd import grpc_methods
 from reconciler.executor.containerd.client import (
     SLOW_TIMEOUT_S,
     ContainerdClient,
@@ -24,8 +24,8 @@ from reconciler.executor.containerd.client import (
     RuntimeAlreadyExistsError,
     RuntimeNotFoundError,
 )
-from reconciler.executor.containerd.content import (
-    ExpectedBlob,
+from reconciler.executor.containerd.content_store import (
+    ExpectedBlobDigestAndSize,
     get_blob_labels,
     get_blob_size,
     label_blob,
@@ -116,7 +116,7 @@ async def pull_image(
     """
     ref = ImageRef.parse(image)
     pin = digest or ref.digest
-    async with client.lock(f"image {ref.name}@{pin or ref.tag}"):
+    async with client.get_named_lock(f"image {ref.name}@{pin or ref.tag}"):
         if pin and (present := await find_pulled_image(client, image, pin)):
             return present
         async with (
@@ -131,7 +131,7 @@ async def pull_image(
             try:
                 return await _fetch_and_unpack(client, registry, image, pin, progress)
             except UnusableImageError as error:
-                raise registry.pull_error(str(error), final=True) from error
+                raise registry.make_pull_error(str(error), final=True) from error
 
 
 async def find_pulled_image(
@@ -142,7 +142,7 @@ async def find_pulled_image(
     """
     name = _record_name(image, digest)
     try:
-        response = await client.call(rpc.IMAGE_GET, images.GetImageRequest(name=name))
+        response = await client.call(grpc_methods.IMAGE_GET, images.GetImageRequest(name=name))
     except RuntimeNotFoundError:
         return None
     labels = response.image.labels
@@ -178,7 +178,7 @@ async def get_declared_volumes(client: ContainerdClient, name: str) -> tuple[str
     gone.
     """
     try:
-        response = await client.call(rpc.IMAGE_GET, images.GetImageRequest(name=name))
+        response = await client.call(grpc_methods.IMAGE_GET, images.GetImageRequest(name=name))
         return parse_image_config(
             await read_blob(client, response.image.labels[_CONFIG_LABEL])
         ).run.volumes
@@ -188,7 +188,7 @@ async def get_declared_volumes(client: ContainerdClient, name: str) -> tuple[str
 
 async def list_images(client: ContainerdClient) -> list[ImageRecord]:
     """Return all unpacked images in the namespace, sorted by name."""
-    response = await client.call(rpc.IMAGE_LIST, images.ListImagesRequest())
+    response = await client.call(grpc_methods.IMAGE_LIST, images.ListImagesRequest())
     return [
         ImageRecord(image.labels.get(_IMAGE_LABEL, image.name), image.name.rpartition("@")[2])
         for image in sorted(response.images, key=lambda image: image.name)
@@ -200,13 +200,13 @@ async def remove_image(client: ContainerdClient, image: str, digest: str) -> Non
     """Remove an image, and wait until the content that only this image used has been deleted."""
     name = _record_name(image, digest)
     try:
-        response = await client.call(rpc.IMAGE_GET, images.GetImageRequest(name=name))
+        response = await client.call(grpc_methods.IMAGE_GET, images.GetImageRequest(name=name))
     except RuntimeNotFoundError:
         return
     await _release_unpacked_layers(client, response.image)
     request = images.DeleteImageRequest(name=name, sync=True)
     with contextlib.suppress(RuntimeNotFoundError):
-        await client.call(rpc.IMAGE_DELETE, request, timeout_s=SLOW_TIMEOUT_S)
+        await client.call(grpc_methods.IMAGE_DELETE, request, timeout_s=SLOW_TIMEOUT_S)
 
 
 async def _release_unpacked_layers(client: ContainerdClient, removed_image: images.Image) -> None:
@@ -214,7 +214,7 @@ async def _release_unpacked_layers(client: ContainerdClient, removed_image: imag
     compressed layers on this node.
     """
     config = removed_image.labels.get(_CONFIG_LABEL, "")
-    response = await client.call(rpc.IMAGE_LIST, images.ListImagesRequest())
+    response = await client.call(grpc_methods.IMAGE_LIST, images.ListImagesRequest())
     if config and all(
         image.labels.get(_CONFIG_LABEL) != config
         for image in response.images
@@ -232,7 +232,7 @@ async def _fetch_and_unpack(
     progress: PullProgressCallback,
 ) -> PulledImage:
     progress(0, None)
-    async with client.lease("pull") as lease:
+    async with client.hold_gc_lease("pull") as lease:
         root_manifest = await registry.fetch_manifest(digest)
         manifest = await PlatformManifestSelector(registry, detect_host_platform()).select_manifest(
             root_manifest
@@ -252,7 +252,7 @@ async def _fetch_and_unpack(
             await label_blob(client, stored_digest, _manifest_labels(body), lease)
         config = parse_image_config(await read_blob(client, body.config.digest))
         if len(config.diff_ids) != len(body.layers):
-            raise registry.pull_error(
+            raise registry.make_pull_error(
                 "the image config and manifest list different numbers of layers", final=True
             )
         layers = [
@@ -262,7 +262,7 @@ async def _fetch_and_unpack(
         try:
             chain_id = await unpack_layers(client, lease, layers)
         except LayerMismatchError as error:
-            raise registry.pull_error(error.what, final=True) from error
+            raise registry.make_pull_error(error.what, final=True) from error
         label = f"{_GC_SNAPSHOT_LABEL}.{client.snapshotter}"
         await label_blob(client, body.config.digest, {label: chain_id}, lease)
         pulled = PulledImage(
@@ -277,7 +277,7 @@ async def _fetch_and_unpack(
         # The name contains the digest, so an existing record is equivalent.
         with contextlib.suppress(RuntimeAlreadyExistsError):
             await client.call(
-                rpc.IMAGE_CREATE, images.CreateImageRequest(image=record), lease=lease
+                grpc_methods.IMAGE_CREATE, images.CreateImageRequest(image=record), lease=lease
             )
     return pulled
 
@@ -311,7 +311,7 @@ async def fetch_image_blobs(
         progress(sum(fetched_bytes.values()), total)
 
     async def fetch(blob: OciDescriptor) -> None:
-        async with slots, client.lock(f"blob {blob.digest}"):
+        async with slots, client.get_named_lock(f"blob {blob.digest}"):
             is_stored = already_protected and await get_blob_size(client, blob.digest) is not None
             stored_digests[blob.digest] = (
                 blob.digest
@@ -352,8 +352,12 @@ async def _fetch_blob(
                 report(blob.digest, min(offset, blob.size))
                 yield chunk
 
-    labels = {f"containerd.io/distribution.source.{registry.ref.registry}": registry.ref.repository}
-    expected = ExpectedBlob(blob.digest, blob.size, labels)
+    labels = {
+        f"containerd.io/distribution.source.{registry.image_reference.registry}": (
+            registry.image_reference.repository
+        )
+    }
+    expected = ExpectedBlobDigestAndSize(blob.digest, blob.size, labels)
     for delay_s in (*_BLOB_RETRY_DELAYS_S, None):
         try:
             return await write_blob(client, lease, expected, chunks)
@@ -361,7 +365,7 @@ async def _fetch_blob(
             if delay_s is None or (isinstance(error, ImagePullError) and error.final):
                 if isinstance(error, ImagePullError):
                     raise
-                raise registry.pull_error(f"blob {blob.digest}: {error.what}") from error
+                raise registry.make_pull_error(f"blob {blob.digest}: {error.what}") from error
             await asyncio.sleep(delay_s)
     raise AssertionError("internal error: the image download ran out of retries without a result")
 
@@ -376,8 +380,8 @@ async def write_manifest(
     async def chunks(offset: int) -> AsyncGenerator[bytes, None]:
         yield manifest.body[offset:]
 
-    expected = ExpectedBlob(manifest.digest, len(manifest.body), labels)
-    async with client.lock(f"blob {manifest.digest}"):
+    expected = ExpectedBlobDigestAndSize(manifest.digest, len(manifest.body), labels)
+    async with client.get_named_lock(f"blob {manifest.digest}"):
         stored_digest = await write_blob(client, lease, expected, chunks)
         if (
             not labels.items() <= (await get_blob_labels(client, stored_digest)).items()
@@ -462,7 +466,7 @@ async def has_snapshot(client: ContainerdClient, key: str) -> bool:
     """Return True if a snapshot called `key` exists, committed or not."""
     request = pb.StatSnapshotRequest(snapshotter=client.snapshotter, key=key)
     try:
-        await client.call(rpc.SNAPSHOT_STAT, request)
+        await client.call(grpc_methods.SNAPSHOT_STAT, request)
     except RuntimeNotFoundError:
         return False
     return True
@@ -484,14 +488,14 @@ async def remove_snapshot(client: ContainerdClient, key: str) -> None:
     """Remove a snapshot if it exists."""
     request = pb.RemoveSnapshotRequest(snapshotter=client.snapshotter, key=key)
     with contextlib.suppress(RuntimeNotFoundError):
-        await client.call_shielded(rpc.SNAPSHOT_REMOVE, request)
+        await client.call_ignoring_cancellation(grpc_methods.SNAPSHOT_REMOVE, request)
 
 
 async def list_snapshots(client: ContainerdClient) -> list[str]:
     """Return the sorted names of all snapshots in the namespace."""
     request = pb.ListSnapshotsRequest(snapshotter=client.snapshotter)
     names: list[str] = []
-    async for response in client.stream(rpc.SNAPSHOT_LIST, request):
+    async for response in client.call_streaming(grpc_methods.SNAPSHOT_LIST, request):
         names += [info.name for info in response.info]
     return sorted(names)
 
@@ -501,7 +505,9 @@ async def _lease_snapshot(client: ContainerdClient, lease: str, key: str) -> boo
     if not await has_snapshot(client, key):
         return False
     resource = leases_pb2.Resource(id=key, type=f"snapshots/{client.snapshotter}")
-    await client.call(rpc.LEASE_ADD, leases_pb2.AddResourceRequest(id=lease, resource=resource))
+    await client.call(
+        grpc_methods.LEASE_ADD, leases_pb2.AddResourceRequest(id=lease, resource=resource)
+    )
     return await has_snapshot(client, key)  # it may have been collected before it was leased
 
 
@@ -512,12 +518,18 @@ async def _unpack_layer(
     prepare = pb.PrepareSnapshotRequest(snapshotter=client.snapshotter, key=key, parent=parent)
     committed = False
     try:
-        mounts = (await client.call_shielded(rpc.SNAPSHOT_PREPARE, prepare, lease=lease)).mounts
+        mounts = (
+            await client.call_ignoring_cancellation(
+                grpc_methods.SNAPSHOT_PREPARE, prepare, lease=lease
+            )
+        ).mounts
         blob = types_pb2.Descriptor(
             media_type=_LAYER_MEDIA_TYPE, digest=layer.digest, size=layer.size
         )
         apply = diff_pb2.ApplyRequest(diff=blob, mounts=mounts)
-        applied = await client.call(rpc.DIFF_APPLY, apply, lease=lease, timeout_s=_UNPACK_TIMEOUT_S)
+        applied = await client.call(
+            grpc_methods.DIFF_APPLY, apply, lease=lease, timeout_s=_UNPACK_TIMEOUT_S
+        )
         if applied.applied.digest != layer.diff_id:
             message = (
                 f"unpacked layer has digest {applied.applied.digest}, expected {layer.diff_id}"
@@ -527,7 +539,9 @@ async def _unpack_layer(
         with contextlib.suppress(
             RuntimeAlreadyExistsError
         ):  # another pull committed this layer first
-            await client.call_shielded(rpc.SNAPSHOT_COMMIT, commit, lease=lease)
+            await client.call_ignoring_cancellation(
+                grpc_methods.SNAPSHOT_COMMIT, commit, lease=lease
+            )
             committed = True
     finally:
         if not committed:

@@ -17,7 +17,7 @@ import msgspec
 from google.protobuf import any_pb2
 
 from reconciler.errors import Unprocessable
-from reconciler.executor.containerd import cdi, mountpoints, rpc
+from reconciler.executor.containerd import cdi_devices, grpc_methods, mountpoints
 from reconciler.executor.containerd.apparmor import HOST_APPARMOR
 from reconciler.executor.containerd.cgroups import host_cgroup_version
 from reconciler.executor.containerd.client import (
@@ -33,7 +33,7 @@ from reconciler.executor.containerd.generated import (
     types_pb2,
 )
 from reconciler.executor.containerd.generated.types_pb2 import Mount
-from reconciler.executor.containerd.spec import (
+from reconciler.executor.containerd.oci_runtime_spec import (
     BindMount,
     ContainerSpec,
     ContainerUser,
@@ -42,7 +42,7 @@ from reconciler.executor.containerd.spec import (
     find_device_nodes,
     resolve_ulimits,
 )
-from reconciler.language.limits import unmounted_image_volumes
+from reconciler.language.name_and_size_limits import unmounted_image_volumes
 from reconciler.language.spec import cdi_device_names
 
 STDIN_LABEL, STDOUT_LABEL, STDERR_LABEL = "mill.stdin", "mill.stdout", "mill.stderr"
@@ -101,7 +101,9 @@ async def ensure_container_record(
     """
     # Also for an existing record: it names the profile, which a reboot has unloaded.
     apparmor = (
-        await asyncio.to_thread(HOST_APPARMOR.ensure_profile) if HOST_APPARMOR.is_enabled() else ""
+        await asyncio.to_thread(HOST_APPARMOR.ensure_profile_loaded)
+        if HOST_APPARMOR.is_enabled()
+        else ""
     )
     mounts, is_new = await _ensure_snapshot(client, spec)
     layers = SnapshotLayers(mounts)
@@ -117,7 +119,7 @@ async def ensure_container_record(
     spec = msgspec.structs.replace(
         spec,
         binds=(*spec.binds, *write_mounted_files(spec.files, user, layers)),
-        ulimits=resolve_ulimits(spec.ulimits, client.inherited_limits),
+        ulimits=resolve_ulimits(spec.ulimits, client.get_inherited_process_limits),
     )
     device_nodes = find_device_nodes(
         (device for device in spec.devices if not device.cdi), privileged=spec.privileged
@@ -131,7 +133,12 @@ async def ensure_container_record(
     spec = msgspec.structs.replace(spec, binds=(*volumes, *spec.binds))
     cgroup_v2 = host_cgroup_version() == 2
     oci = build_runtime_spec(
-        spec, user, client.inherited_limits, device_nodes, cgroup_v2=cgroup_v2, apparmor=apparmor
+        spec,
+        user,
+        client.get_inherited_process_limits,
+        device_nodes,
+        cgroup_v2=cgroup_v2,
+        apparmor=apparmor,
     )
     record = containers_pb2.Container(
         id=spec.id,
@@ -151,7 +158,7 @@ async def ensure_container_record(
     )
     with contextlib.suppress(RuntimeAlreadyExistsError):
         request = containers_pb2.CreateContainerRequest(container=record)
-        await client.call_shielded(rpc.CONTAINER_CREATE, request)
+        await client.call_ignoring_cancellation(grpc_methods.CONTAINER_CREATE, request)
         return PreparedContainer(record, mounts)
     return None
 
@@ -161,7 +168,7 @@ def _add_cdi_devices(base_spec: bytes, names: Sequence[str]) -> bytes:
     if not names:
         return base_spec
     oci = msgspec.json.decode(base_spec)
-    cdi.apply_devices(oci, names)
+    cdi_devices.add_devices_to_oci_spec(oci, names)
     oci.setdefault("annotations", {})[_BASE_SPEC_ANNOTATION] = base_spec.decode()
     return msgspec.json.encode(oci)
 
@@ -177,11 +184,11 @@ async def _refresh_cdi_devices(
     current_spec = _add_cdi_devices(base_spec.encode(), names)
     if current_spec != record.spec.value:
         record.spec.value = current_spec
-        await client.call_shielded(
-            rpc.CONTAINER_DELETE, containers_pb2.DeleteContainerRequest(id=container_id)
+        await client.call_ignoring_cancellation(
+            grpc_methods.CONTAINER_DELETE, containers_pb2.DeleteContainerRequest(id=container_id)
         )
-        await client.call_shielded(
-            rpc.CONTAINER_CREATE, containers_pb2.CreateContainerRequest(container=record)
+        await client.call_ignoring_cancellation(
+            grpc_methods.CONTAINER_CREATE, containers_pb2.CreateContainerRequest(container=record)
         )
 
 
@@ -205,7 +212,7 @@ async def get_container_record(
     none.
     """
     request = containers_pb2.GetContainerRequest(id=container_id)
-    return (await client.call(rpc.CONTAINER_GET, request)).container
+    return (await client.call(grpc_methods.CONTAINER_GET, request)).container
 
 
 async def _get_recorded_user(client: ContainerdClient, container_id: str) -> ContainerUser | None:
@@ -245,7 +252,7 @@ async def adopt_orphaned_task(client: ContainerdClient, container_id: str) -> No
         snapshotter=client.snapshotter, key=container_id, labels=_GC_ROOT_LABELS
     )
     with contextlib.suppress(RuntimeAlreadyExistsError):
-        await client.call_shielded(rpc.SNAPSHOT_PREPARE, request)
+        await client.call_ignoring_cancellation(grpc_methods.SNAPSHOT_PREPARE, request)
     record = containers_pb2.Container(
         id=container_id,
         snapshotter=client.snapshotter,
@@ -255,7 +262,7 @@ async def adopt_orphaned_task(client: ContainerdClient, container_id: str) -> No
     )
     with contextlib.suppress(RuntimeAlreadyExistsError):
         create = containers_pb2.CreateContainerRequest(container=record)
-        await client.call_shielded(rpc.CONTAINER_CREATE, create)
+        await client.call_ignoring_cancellation(grpc_methods.CONTAINER_CREATE, create)
 
 
 def _runtime_config(client: ContainerdClient) -> containers_pb2.Container.Runtime:
@@ -283,7 +290,9 @@ async def _ensure_snapshot(
         labels=_GC_ROOT_LABELS,
     )
     try:
-        return list((await client.call_shielded(rpc.SNAPSHOT_PREPARE, request)).mounts), True
+        return list(
+            (await client.call_ignoring_cancellation(grpc_methods.SNAPSHOT_PREPARE, request)).mounts
+        ), True
     except RuntimeAlreadyExistsError:
         return await get_snapshot_mounts(client, spec.id), False
 
@@ -291,7 +300,7 @@ async def _ensure_snapshot(
 async def get_snapshot_mounts(client: ContainerdClient, key: str) -> list[types_pb2.Mount]:
     """Return the mounts that make up a snapshot's file system."""
     request = snapshots_pb2.MountsRequest(snapshotter=client.snapshotter, key=key)
-    return list((await client.call(rpc.SNAPSHOT_MOUNTS, request)).mounts)
+    return list((await client.call(grpc_methods.SNAPSHOT_MOUNTS, request)).mounts)
 
 
 # layers
@@ -309,7 +318,7 @@ _MAX_SYMLINKS = 40
 _OPAQUE_XATTR = "trusted.overlay.opaque"
 
 
-class MergedLayerEntry(msgspec.Struct, frozen=True):
+class OverlayFileEntry(msgspec.Struct, frozen=True):
     """A file or directory in the merged view of a snapshot's layers.
 
     `path` has its symlinks resolved. `layer_paths` are its locations on the host, uppermost first:
@@ -334,11 +343,11 @@ class SnapshotLayers:
             ]
         self.directories = tuple(directories)
 
-    def find(self, path: str) -> MergedLayerEntry | None:
+    def find_file_entry(self, path: str) -> OverlayFileEntry | None:
         """Return the entry at `path`, following symlinks, or None if it is missing or the symlinks
         form a loop.
         """
-        root = MergedLayerEntry((), self.directories)
+        root = OverlayFileEntry((), self.directories)
         stack = [root]  # the directories entered so far, for `..`
         pending = deque(path.split("/"))
         symlink_count = 0
@@ -349,7 +358,7 @@ class SnapshotLayers:
             if name == "..":
                 stack = stack[:-1] or [root]
                 continue
-            merged = find_merged_child(stack[-1], name)
+            merged = find_overlay_directory_entry(stack[-1], name)
             if merged is None:
                 return None
             target = _read_symlink(merged)
@@ -366,7 +375,7 @@ class SnapshotLayers:
 
     def read_text(self, path: str, limit_bytes: int) -> str:
         """Return up to `limit_bytes` of a regular file as text, or '' if there is no such file."""
-        merged = self.find(path)
+        merged = self.find_file_entry(path)
         if merged is None:
             return ""
         try:
@@ -386,11 +395,11 @@ class SnapshotLayers:
         written to.
         """
         names = [name for name in os.path.normpath(f"/{path}").split("/") if name]
-        current = MergedLayerEntry((), self.directories)
+        current = OverlayFileEntry((), self.directories)
         for index in range(1, len(names) + 1):
-            merged = self.find("/".join(names[:index]))
+            merged = self.find_file_entry("/".join(names[:index]))
             if merged is None:
-                merged = MergedLayerEntry((*current.path, names[index - 1]), ())
+                merged = OverlayFileEntry((*current.path, names[index - 1]), ())
                 self._copy_up_directory(merged.path)
             elif not merged.layer_paths[0].is_dir():
                 return None
@@ -403,11 +412,11 @@ class SnapshotLayers:
         upper_path = self.directories[0].joinpath(*path)
         upper_path.chmod(stat.S_IMODE(upper_path.stat().st_mode) | bits)
 
-    def resolve(self, path: str) -> str:
+    def resolve_symlinks(self, path: str) -> str:
         """Return `path` with the links in its existing part resolved."""
         absolute = PurePosixPath("/", path)
         for prefix in (absolute, *absolute.parents):
-            merged = self.find(str(prefix))
+            merged = self.find_file_entry(str(prefix))
             if merged is not None:
                 return str(PurePosixPath("/", *merged.path, absolute.relative_to(prefix)))
         return str(absolute)
@@ -420,7 +429,7 @@ class SnapshotLayers:
             upper_path = self.directories[0].joinpath(*path[:index])
             if upper_path.is_dir():
                 continue
-            lower_entry = self.find("/".join(path[:index]))
+            lower_entry = self.find_file_entry("/".join(path[:index]))
             upper_path.mkdir()
             upper_path.chmod(0o755)  # regardless of this process's umask
             if lower_entry is not None:
@@ -429,7 +438,7 @@ class SnapshotLayers:
                 upper_path.chmod(stat.S_IMODE(lower_status.st_mode))
 
 
-def find_merged_child(directory: MergedLayerEntry, name: str) -> MergedLayerEntry | None:
+def find_overlay_directory_entry(directory: OverlayFileEntry, name: str) -> OverlayFileEntry | None:
     """Return the entry called `name` in a merged directory, or None if it is missing or deleted."""
     layer_paths: list[Path] = []
     for layer_path in directory.layer_paths:
@@ -446,10 +455,10 @@ def find_merged_child(directory: MergedLayerEntry, name: str) -> MergedLayerEntr
         layer_paths.append(entry)
         if _is_opaque(entry):
             break
-    return MergedLayerEntry((*directory.path, name), tuple(layer_paths)) if layer_paths else None
+    return OverlayFileEntry((*directory.path, name), tuple(layer_paths)) if layer_paths else None
 
 
-def _read_symlink(merged: MergedLayerEntry) -> str | None:
+def _read_symlink(merged: OverlayFileEntry) -> str | None:
     try:
         return os.readlink(merged.layer_paths[0])
     except OSError:
@@ -572,7 +581,7 @@ def is_mount_source_replaced(source: str, layers: SnapshotLayers) -> bool:
     it to the host's own files.
     """
     names = tuple(source.split("/")[1:])
-    merged = layers.find("/".join(names))
+    merged = layers.find_file_entry("/".join(names))
     return merged is None or merged.path != names or not merged.layer_paths[0].is_dir()
 
 
@@ -590,7 +599,7 @@ def prepare_container_volumes(
 
     Returns the mounts of the ephemeral volumes.
     """
-    targets = {target: layers.resolve(target) for target in _mount_targets(spec)}
+    targets = {target: layers.resolve_symlinks(target) for target in _mount_targets(spec)}
     directories = {
         bind.target: Path(bind.source)
         for bind in spec.binds
@@ -650,7 +659,7 @@ def _create_ephemeral_in_place(
         mountpoints.find_enclosing_mount(mount, [resolved]) for mount in mounts
     ):
         return None
-    merged = layers.find(target)
+    merged = layers.find_file_entry(target)
     if merged is not None and not mountpoints.user_has_path_access(
         user, merged.layer_paths[0], mountpoints.WRITE_ACCESS
     ):
@@ -669,7 +678,7 @@ def _create_ephemeral_in_place(
 def _make_parents_traversable(target: str, layers: SnapshotLayers, user: ContainerUser) -> None:
     """Let `user` pass through the image's directories above a mount, such as /root."""
     for parent in PurePosixPath(target).parents:
-        merged = layers.find(str(parent))
+        merged = layers.find_file_entry(str(parent))
         if (
             merged is not None
             and merged.layer_paths[0].is_dir()
@@ -703,7 +712,7 @@ def initialize_volume(
     directory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     partial = directory.with_name(f"{directory.name}{PARTIAL_SUFFIX}")
     shutil.rmtree(partial, ignore_errors=True)
-    merged = layers.find(target)
+    merged = layers.find_file_entry(target)
     if merged is None:
         partial.mkdir()
         partial.chmod(_NEW_VOLUME_MODE)  # regardless of this process's umask
@@ -714,14 +723,14 @@ def initialize_volume(
             hint="mount the volume at a directory path",
         )
     else:
-        copy_merged_entry(merged, partial, {})
+        copy_overlay_file_entry(merged, partial, {})
         mountpoints.make_directory_writable_by_user(partial, user)
     partial.rename(directory)
     _fsync_path(directory.parent)
 
 
-def copy_merged_entry(
-    merged: MergedLayerEntry, destination: Path, hard_links: dict[tuple[int, int], Path]
+def copy_overlay_file_entry(
+    merged: OverlayFileEntry, destination: Path, hard_links: dict[tuple[int, int], Path]
 ) -> None:
     """Copy a merged entry recursively, with its metadata. Symlinks are never followed, because the
     image is untrusted.
@@ -737,9 +746,9 @@ def copy_merged_entry(
         for name in sorted(
             {entry.name for layer_path in merged.layer_paths for entry in layer_path.iterdir()}
         ):
-            entry = find_merged_child(merged, name)
+            entry = find_overlay_directory_entry(merged, name)
             if entry is not None:
-                copy_merged_entry(entry, destination / name, hard_links)
+                copy_overlay_file_entry(entry, destination / name, hard_links)
         _fsync_path(destination)
     elif stat.S_ISLNK(status.st_mode):
         destination.symlink_to(os.readlink(source))
@@ -789,7 +798,7 @@ def write_mounted_files(
 def _write_mounted_file(
     file: MountedFile, user: ContainerUser, layers: SnapshotLayers
 ) -> BindMount:
-    existing = layers.find(file.target)
+    existing = layers.find_file_entry(file.target)
     if existing is not None and existing.layer_paths[0].is_dir():
         raise Unprocessable(
             f"cannot mount a file at {file.target}: that path is a directory in the image",

@@ -1,4 +1,4 @@
 """The control loops and operations that run only on the leader.
 
-Start with `loops.py` and `agent_pool.py`.
+Start with `control_loops.py` and `agent_connections.py`.
 """

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable
 from typing import Literal, assert_never
 
 from reconciler.executor.rpc.messages import AllocReport
-from reconciler.fsm.records import Allocation, AllocStatus
-from reconciler.language.render import format_size
+from reconciler.fsm.state_records import Allocation, AllocStatus
 from reconciler.language.spec import ServiceSpec, Workload
+from reconciler.language.value_formatting import format_size
 from reconciler.plan.diff import UNCONFINED_SETTING
 
 SIGKILL_EXIT_CODE = 128 + signal.SIGKILL
@@ -163,7 +163,8 @@ _DIAGNOSERS: tuple[Callable[[tuple[str, ...], Workload | None], str], ...] = (
 
 # Allocation conditions, shared by deploys, healing and all other loops.
 #
-# `alloc_condition` interprets a report, and `next_alloc_status` gives the status to record next.
+# `alloc_condition_from_report` interprets a report, and `next_alloc_status` gives the status to
+# record next.
 # Each caller decides what follows, such as failing a deploy or restarting.
 
 AllocCondition = Literal["unheard", "coming", "up", "well", "sick", "ended"]
@@ -174,7 +175,7 @@ AllocCondition = Literal["unheard", "coming", "up", "well", "sick", "ended"]
 """
 
 
-def alloc_condition(alloc: Allocation, report: AllocReport | None) -> AllocCondition:
+def alloc_condition_from_report(alloc: Allocation, report: AllocReport | None) -> AllocCondition:
     """Return an allocation's condition from its agent's latest report, which may be None."""
     if report is None or report.restarts < alloc.restarts:
         return "unheard"
@@ -214,7 +215,7 @@ def is_planned_exit(alloc: Allocation, report: AllocReport) -> bool:
     # An agent of 0.5.0 does not report the last verdict with the exit.
     was_healthy = alloc.status == "healthy" if report.healthy is None else report.healthy
     return (
-        alloc_condition(alloc, report) == "ended"
+        alloc_condition_from_report(alloc, report) == "ended"
         and report.exit_code == 0
         and was_healthy
         and report.since_start_s >= MIN_PLANNED_RUN_S

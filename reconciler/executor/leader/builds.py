@@ -25,33 +25,39 @@ from reconciler.executor.builds.builder import (
     WatchBuildRequest,
     store_build_context,
 )
-from reconciler.executor.leader.admission.admit import with_rollback_target
 from reconciler.executor.leader.admission.authorization import (
     SECRET_REGISTRIES_FORMAT,
     base_image_registries_for_secret,
 )
-from reconciler.executor.leader.deploy.context import DeployContext, DeployFailedError
-from reconciler.executor.leader.start_request import registry_auth
-from reconciler.executor.requests import EarlyBuildFailedError
-from reconciler.executor.rpc.peers import PeerClient
-from reconciler.executor.storage.image_push import ClusterImages
+from reconciler.executor.leader.admission.deploy_admission import set_rollback_target_revision
+from reconciler.executor.leader.container_start_request import encrypted_registry_credentials
+from reconciler.executor.leader.deploy.stage_context import DeployContext, DeployFailedError
+from reconciler.executor.requests import PreDeployBuildFailedError
+from reconciler.executor.rpc.peer_client import PeerClient
+from reconciler.executor.storage.image_push import ClusterImageRegistry
 from reconciler.executor.storage.replication import live_replica_nodes
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_images import pending_builds
-from reconciler.fsm.build_inputs import (
+from reconciler.fsm.apply_images import images_still_to_build
+from reconciler.fsm.declared_secrets import state_seen_by_deploy
+from reconciler.fsm.events import BuildFinishedEvent, BuildOutputEvent, BuildStartedEvent
+from reconciler.fsm.image_build_inputs import (
     BUILD_INPUTS_FORMAT,
     current_build_secret_versions,
     secrets_newer_than_build_cache,
 )
-from reconciler.fsm.declared_secrets import state_seen_by_deploy
-from reconciler.fsm.events import BuildFinishedEvent, BuildOutputEvent, BuildStartedEvent
 from reconciler.fsm.images import find_build_context, strip_cluster_registry_prefix
-from reconciler.fsm.records import Deploy, DeployFailure, DeployTrigger, Node, SecretPin
 from reconciler.fsm.state import State
-from reconciler.language.spec import Build, Workload
-from reconciler.ledger.ledger import Ledger
-from reconciler.plan.reservations import reservations_by_node
-from reconciler.plan.unchanged_builds import revise_deploy_for_unchanged_images
+from reconciler.fsm.state_records import (
+    Deploy,
+    DeployFailure,
+    DeployTrigger,
+    Node,
+    PinnedSecretVersion,
+)
+from reconciler.language.spec import ImageBuildSpec, Workload
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.resource_reservations import reservations_by_node
+from reconciler.plan.skip_unchanged_images import revise_deploy_for_unchanged_images
 
 log = structlog.get_logger()
 
@@ -77,7 +83,7 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
     node.
     """
 
-    images: ClusterImages
+    images: ClusterImageRegistry
     fetch: FetchBuildContext
 
     async def run(self, ctx: DeployContext, term: int) -> None:
@@ -85,9 +91,9 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
         group.
         """
         state = ctx.ledger.state
-        missing_images = pending_builds(state, ctx.deploy)
+        missing_images = images_still_to_build(state, ctx.current_deploy_record)
         other_builds = sum(
-            len(pending_builds(state, deploy))
+            len(images_still_to_build(state, deploy))
             for deploy in state.running_deploys()
             if deploy.id != ctx.deploy_id
         )  # a node builds one image at a time
@@ -95,17 +101,17 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
             for node_offset, (image, owner) in enumerate(
                 sorted(missing_images.items()), other_builds
             ):
-                spec = _workload_spec(state, ctx.deploy, owner)
+                spec = _workload_spec(state, ctx.current_deploy_record, owner)
 
                 async def on_start(node: Node, owner: str = owner, image: str = image) -> bool:
-                    return await ctx.try_propose(
+                    return await ctx.try_propose_command(
                         c.BeginBuild(ctx.deploy_id, owner, image, node.name)
                     )
 
                 build = _ImageBuild(
                     self,
                     ctx.ledger,
-                    ctx.deploy.origin,
+                    ctx.current_deploy_record.origin,
                     term,
                     ctx.deploy_id,
                     spec,
@@ -113,14 +119,14 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
                     on_start,
                 )
                 group.create_task(self._build_and_record(ctx, build))
-        command = revise_deploy_command_after_builds(ctx.ledger.state, ctx.deploy)
+        command = revise_deploy_command_after_builds(ctx.ledger.state, ctx.current_deploy_record)
         if command is not None:
-            await ctx.try_propose(command)
+            await ctx.try_propose_command(command)
 
     async def _build_and_record(self, ctx: DeployContext, build: _ImageBuild) -> None:
         built = await build.run()
         if built is not None:
-            await ctx.try_propose(
+            await ctx.try_propose_command(
                 c.FinishBuild(
                     ctx.deploy_id, build.spec.name, build.spec.image, built.digest, built.elapsed_ms
                 )
@@ -138,7 +144,8 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
         """Build an image before its deploy exists, so that it blocks no other deploy, and return
         its digest.
 
-        `on_progress` receives the events that the deploy would emit. Raises EarlyBuildFailedError.
+        `on_progress` receives the events that the deploy would emit. Raises
+        PreDeployBuildFailedError.
         """
 
         async def on_start(node: Node) -> bool:
@@ -146,7 +153,8 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
             return True
 
         node_offset = sum(
-            len(pending_builds(ledger.state, deploy)) for deploy in ledger.state.running_deploys()
+            len(images_still_to_build(ledger.state, deploy))
+            for deploy in ledger.state.running_deploys()
         )
         build = _ImageBuild(
             self,
@@ -162,7 +170,7 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
         try:
             built = await build.run()
         except DeployFailedError as failed:
-            raise EarlyBuildFailedError(failed.failure) from failed
+            raise PreDeployBuildFailedError(failed.failure) from failed
         assert built is not None, "nobody else has it built"
         on_progress(BuildFinishedEvent(spec.name, built.elapsed_ms / 1000))
         return built.digest
@@ -182,7 +190,8 @@ def revise_deploy_command_after_builds(state: State, deploy: Deploy) -> c.Revise
     return c.ReviseDeploy(
         deploy.id,
         tuple(
-            with_rollback_target(change, state.specs[change.spec_hash], state) for change in changes
+            set_rollback_target_revision(change, state.specs[change.spec_hash], state)
+            for change in changes
         ),
         tasks,
     )
@@ -278,12 +287,14 @@ class _ImageBuild(msgspec.Struct, frozen=True):
     def _state_with_deploy_secrets(self) -> State:
         return state_seen_by_deploy(self.ledger.state, self.name)
 
-    def _build_request(self, build: Build, node: Node, inline_context: bytes) -> BuildImageRequest:
+    def _build_request(
+        self, build: ImageBuildSpec, node: Node, inline_context: bytes
+    ) -> BuildImageRequest:
         """Return the build request for a node, with the current secrets."""
         state = self._state_with_deploy_secrets()
         token = state.tokens.get(self.origin.token)
         auth = self.spec.registry_auth
-        needed = [registry_auth(state, name) for name in build.secrets]
+        needed = [encrypted_registry_credentials(state, name) for name in build.secrets]
         return BuildImageRequest(
             term=self.term,
             deploy=self.name,
@@ -292,7 +303,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
             build=build,
             folder=inline_context,
             runs=self._will_run_on(node),
-            auth=registry_auth(state, auth),
+            auth=encrypted_registry_credentials(state, auth),
             secrets=tuple(filter(None, needed)),
             commit=self.origin.commit,
             no_cache_reason=self._no_cache_reason(node),
@@ -325,14 +336,14 @@ class _ImageBuild(msgspec.Struct, frozen=True):
         return ""
 
     async def _record_inputs(
-        self, last_step: BuildProgress, versions: tuple[SecretPin, ...]
+        self, last_step: BuildProgress, versions: tuple[PinnedSecretVersion, ...]
     ) -> None:
         """Record the inputs of the image, so that later deploys can report that they changed."""
         if last_step.inputs is not None and self.ledger.state.all_nodes_support_format(
             BUILD_INPUTS_FORMAT
         ):
             repository, _, tag = strip_cluster_registry_prefix(self.spec.image).partition(":")
-            await self.ledger.propose(
+            await self.ledger.propose_command(
                 c.RecordBuildInputs(
                     repository=repository,
                     tag=tag,
@@ -348,7 +359,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
         """
         state = self.ledger.state
         deploy = state.deploys.get(self.name)
-        change = deploy.service_change(self.spec.name) if deploy else None
+        change = deploy.find_service_change(self.spec.name) if deploy else None
         if change is not None:
             return any(slot.node == node.name and not slot.keep for slot in change.slots)
         return len(state.nodes) == 1
@@ -361,9 +372,9 @@ class _ImageBuild(msgspec.Struct, frozen=True):
         secret = state.secrets.get(name)
         new = {*registries} - {*secret.registries} if secret else ()
         if new and all(node.format >= SECRET_REGISTRIES_FORMAT for node in state.nodes.values()):
-            await self.ledger.propose(c.BindSecretToRegistries(name, tuple(sorted(new))))
+            await self.ledger.propose_command(c.BindSecretToRegistries(name, tuple(sorted(new))))
 
-    async def _prepare_context(self, build: Build, node: Node, *, is_retry: bool) -> bytes:
+    async def _prepare_context(self, build: ImageBuildSpec, node: Node, *, is_retry: bool) -> bytes:
         """Make the build context (source files) available to the building node.
 
         Returns the packed context if it is sent inside the build request, or b"" if the cluster
@@ -416,7 +427,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
             error=f"{node.name} did not report a build result", outside=True, unable=True
         )
         async with aclosing(
-            self.builds.images.rpc_client.stream(node.name, BUILD_IMAGE_RPC, request)
+            self.builds.images.rpc_client.call_streaming(node.name, BUILD_IMAGE_RPC, request)
         ) as steps:
             async for last_step in steps:
                 lines.extend(last_step.lines)
@@ -434,7 +445,7 @@ async def _prepend_chunk(
 
 
 def _workload_spec(state: State, deploy: Deploy, owner: str) -> Workload:
-    change = deploy.service_change(owner)
+    change = deploy.find_service_change(owner)
     if change is not None:
         return state.specs[change.spec_hash]
     task = next(change for change in deploy.tasks if change.task == owner)
@@ -460,7 +471,7 @@ def rank_build_nodes(state: State, name: str, node_offset: int = 0) -> list[Node
     sorted by free memory and rotated by `node_offset`, to spread concurrent builds.
     """
     service = state.services.get(name)
-    live = service.revision(service.live) if service else None
+    live = service.find_revision(service.live) if service else None
     task = state.tasks.get(name)
     digest = live.digest if live else task.digest if task else ""
     before = state.images.get(digest)
@@ -523,7 +534,7 @@ class BuildOutputReader(msgspec.Struct, frozen=True):
                 if (
                     deploy is None
                     or deploy.outcome != "running"
-                    or not pending_builds(state, deploy)
+                    or not images_still_to_build(state, deploy)
                 ):
                     break
                 state = await self.ledger.wait_for_change(state)
@@ -537,7 +548,7 @@ class BuildOutputReader(msgspec.Struct, frozen=True):
             return
         try:
             async with aclosing(
-                self.peers.stream(
+                self.peers.call_streaming(
                     node.name, WATCH_BUILD_RPC, WatchBuildRequest(deploy_id, build.service)
                 )
             ) as steps:

@@ -20,7 +20,6 @@ from collections.abc import Callable, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from reconciler.compat import DECODE_ERRORS, Stored, added_in, min_data_format_version_for
 from reconciler.errors import Conflict, Unprocessable
 from reconciler.fsm.apply_restore import restore_conflict_reason
 from reconciler.fsm.codec import (
@@ -32,18 +31,11 @@ from reconciler.fsm.codec import (
     extract_backup_contents,
 )
 from reconciler.fsm.commands import RestoreState
-from reconciler.fsm.receipts import chain_head_hash
-from reconciler.fsm.records import (
-    STORE_KEY_LABEL,
-    STORE_PASSWORD_LABEL,
-    HostedRepository,
-    SealedText,
-    Secret,
-)
-from reconciler.fsm.sealing import (
+from reconciler.fsm.deploy_receipts import latest_receipt_chain_hash
+from reconciler.fsm.secret_encryption import (
     KEY_BYTES,
     NONCE_BYTES,
-    SealedValue,
+    EncryptedValue,
     decrypt_file_data,
     decrypt_secret_value,
     derive_passphrase_key,
@@ -51,8 +43,21 @@ from reconciler.fsm.sealing import (
     encrypt_with_new_nonce,
 )
 from reconciler.fsm.state import State
-from reconciler.ledger.ledger import Ledger
-from reconciler.plan.backups import workloads_without_image_backup
+from reconciler.fsm.state_records import (
+    STORE_KEY_LABEL,
+    STORE_PASSWORD_LABEL,
+    EncryptedText,
+    HostedRepository,
+    Secret,
+)
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.backups import workloads_whose_image_has_no_backup
+from reconciler.versioned_structs import (
+    DECODE_ERRORS,
+    VersionedStruct,
+    added_in_format,
+    min_data_format_version_for,
+)
 
 MAGIC = b"mill backup 1\n"
 MAX_FILE_BYTES = 64 << 20
@@ -77,7 +82,7 @@ _DAMAGED_HINT = "use another copy of the backup"
 RandomBytes = Callable[[int], bytes]
 
 
-class ClusterBackupHeader(Stored, frozen=True, kw_only=True):
+class ClusterBackupHeader(VersionedStruct, frozen=True, kw_only=True):
     """The unencrypted header of a cluster backup.
 
     `time_ms`: the log's time at `index`.
@@ -95,12 +100,12 @@ class ClusterBackupHeader(Stored, frozen=True, kw_only=True):
     n: int
     r: int
     p: int
-    without: tuple[str, ...] = added_in(1, ())
-    receipts: str = added_in(1, "")
-    without_image: tuple[str, ...] = added_in(1, ())
+    without: tuple[str, ...] = added_in_format(1, ())
+    receipts: str = added_in_format(1, "")
+    without_image: tuple[str, ...] = added_in_format(1, ())
 
 
-class _BackupPayload(Stored, frozen=True):
+class _BackupPayload(VersionedStruct, frozen=True):
     """The encrypted part of a cluster backup file: the backup key, the cluster's state and its git
     repositories.
 
@@ -109,7 +114,7 @@ class _BackupPayload(Stored, frozen=True):
 
     key: bytes
     contents: bytes
-    packs: dict[str, bytes] = added_in(4, {})
+    packs: dict[str, bytes] = added_in_format(4, {})
 
 
 class DecryptedBackup(msgspec.Struct, frozen=True):
@@ -177,8 +182,8 @@ def create_backup(
         r=SCRYPT_R,
         p=SCRYPT_P,
         without=without,
-        receipts=chain_head_hash(state.receipts),
-        without_image=tuple(workloads_without_image_backup(state)),
+        receipts=latest_receipt_chain_hash(state.receipts),
+        without_image=tuple(workloads_whose_image_has_no_backup(state)),
     )
     plain = msgspec.msgpack.encode(
         _BackupPayload(
@@ -230,7 +235,7 @@ def decrypt_backup(data: bytes, passphrase: str) -> DecryptedBackup:
     return DecryptedBackup(sealed.key, decode_backup_contents(sealed.contents), sealed.packs)
 
 
-def with_repository_nodes(
+def assign_nodes_to_restored_repositories(
     backup: DecryptedBackup, nodes: Mapping[str, tuple[str, ...]]
 ) -> DecryptedBackup:
     """Return a copy of the backup that records which nodes now store each git repository.
@@ -279,7 +284,7 @@ async def restore_backup(
     ]
     index = 0
     for number, chunk in enumerate(chunks):
-        index = await ledger.propose(RestoreState(name, number, len(chunks), chunk))
+        index = await ledger.propose_command(RestoreState(name, number, len(chunks), chunk))
     return index, backup_contents
 
 
@@ -331,7 +336,7 @@ def _derive_key(passphrase: str, header: ClusterBackupHeader) -> bytes:
 def _reencrypt_secrets(
     backup_contents: BackupContents, old_key: bytes, new_key: bytes, random: RandomBytes
 ) -> BackupContents:
-    def reencrypt(name: str, encrypted: SealedValue) -> SealedText:
+    def reencrypt(name: str, encrypted: EncryptedValue) -> EncryptedText:
         return encrypt_with_new_nonce(
             new_key, random, name, decrypt_secret_value(old_key, name, encrypted)
         )

@@ -7,14 +7,14 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any
 
 from reconciler.errors import Unavailable
-from reconciler.executor.leader.agent_pool import AgentConnection, AgentPool
+from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
 from reconciler.executor.storage.disk_usage import is_low_on_space
+from reconciler.executor.storage.image_pruning import remove_expired_images
 from reconciler.executor.storage.image_push import RUNNING_STATUSES, ImageRpcClient
-from reconciler.executor.storage.images import ReplicaLocation
-from reconciler.executor.storage.prune import remove_expired_images
+from reconciler.executor.storage.image_rpc_messages import ReplicaLocation
 from reconciler.executor.storage.replication import (
-    ReplicatedItem,
-    Replicator,
+    ReplicationLoopBase,
+    ReplicationStatus,
     rank_nodes_for_image_replica,
 )
 from reconciler.fsm import commands as c
@@ -33,7 +33,7 @@ SPARE_IMAGE_FORMAT = 5
 """The first format version in which a node accepts a spare copy of an image that runs elsewhere."""
 
 
-class PushedImageReplicator(Replicator, kw_only=True):
+class PushedImageReplicator(ReplicationLoopBase, kw_only=True):
     """Replicates the images pushed to the cluster. `agents` report the nodes' free disk space."""
 
     calls: ImageRpcClient
@@ -43,7 +43,7 @@ class PushedImageReplicator(Replicator, kw_only=True):
         """Return the digests of all stored images."""
         return state.images
 
-    async def remove_expired_items(self, state: State) -> None:
+    async def remove_expired_images_or_repositories(self, state: State) -> None:
         """Remove unused images from the state, sooner if any node is low on disk space."""
         disks = [
             agent.heartbeat.use
@@ -53,7 +53,7 @@ class PushedImageReplicator(Replicator, kw_only=True):
         low = any(is_low_on_space(disk.disk_bytes, disk.disk_free_bytes) for disk in disks)
         await remove_expired_images(self.ledger, LOW_DISK_RETENTION if low else NORMAL_RETENTION)
 
-    def describe_replication(self, state: State, name: str) -> ReplicatedItem:
+    def get_replication_status(self, state: State, name: str) -> ReplicationStatus:
         """Describe a pushed image for replication: the nodes that have it, the nodes that could,
         and a function that copies it.
 
@@ -61,7 +61,7 @@ class PushedImageReplicator(Replicator, kw_only=True):
         """
         image = state.images[name]
         repository = image.names[0].repository
-        return ReplicatedItem(
+        return ReplicationStatus(
             image.nodes,
             rank_nodes_for_image_replica(state, repository, image.nodes),
             lambda node, holders: self.calls.replicate(node, repository, name, holders),
@@ -69,7 +69,7 @@ class PushedImageReplicator(Replicator, kw_only=True):
         )
 
 
-class RunningImageReplicator(Replicator, kw_only=True):
+class RunningImageReplicator(ReplicationLoopBase, kw_only=True):
     """Keeps a spare copy of each running image from an external registry.
 
     A service or task can then start even if the registry or a node is unreachable. Agents report
@@ -100,14 +100,14 @@ class RunningImageReplicator(Replicator, kw_only=True):
             if not strip_cluster_registry_prefix(image)
         }
 
-    def replication_trigger_state(self, state: State) -> object:
+    def state_that_triggers_replication(self, state: State) -> object:
         """Return the deploy records, so that a change to them triggers a new replication pass.
 
         Only deploys change the running images urgently.
         """
         return state.deploys
 
-    def describe_replication(self, state: State, name: str) -> ReplicatedItem:
+    def get_replication_status(self, state: State, name: str) -> ReplicationStatus:
         """Describe a running image for replication: the nodes that have it, the nodes that could,
         and a function that copies it.
 
@@ -115,11 +115,11 @@ class RunningImageReplicator(Replicator, kw_only=True):
         """
         image, _, digest = name.partition(" ")
         nodes_with_image = {
-            agent.node for agent in self.agents.all() if (image, digest) in agent.images
+            agent.node for agent in self.agents.all_connections() if (image, digest) in agent.images
         }
         free_bytes = {
             agent.node: space.free_bytes
-            for agent in self.agents.all()
+            for agent in self.agents.all_connections()
             if (space := agent.heartbeat.space)
         }
         candidates = [
@@ -134,7 +134,7 @@ class RunningImageReplicator(Replicator, kw_only=True):
             await self._run_unless_deploy_pulls(self.calls.prefetch(node, image, digest, holders))
             self.agents[node].images.add((image, digest))
 
-        return ReplicatedItem(
+        return ReplicationStatus(
             tuple(sorted(nodes_with_image)),
             sorted(candidates, key=lambda node: (-free_bytes.get(node, 0), node)),
             hold,

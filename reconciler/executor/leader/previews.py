@@ -9,8 +9,8 @@ import structlog
 from msgspec.structs import replace
 
 from reconciler.errors import Unavailable
-from reconciler.executor.leader.admission.operations import DeployOperations
-from reconciler.executor.leader.admission.parser_pool import ParserPool
+from reconciler.executor.leader.admission.deploy_operations import DeployOperations
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_sources import (
@@ -19,11 +19,11 @@ from reconciler.fsm.apply_sources import (
     workloads_owned_by_source,
 )
 from reconciler.fsm.apply_volumes import containers_using_volumes
-from reconciler.fsm.records import DeployFailure, DeployTrigger, VolumeBackups
 from reconciler.fsm.state import State
-from reconciler.language.preview import PreviewNamespace, rewrite_for_preview
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger, VolumeBackups
+from reconciler.language.preview_rewriting import PreviewNamespace, rewrite_for_preview
 from reconciler.language.spec import Manifest
-from reconciler.ledger.ledger import Ledger
+from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.capacity import choose_preview_volume_node
 
 log = structlog.get_logger()
@@ -86,7 +86,7 @@ class PreviewOperations(msgspec.Struct, frozen=True):
             variables={**request.variables, **preview_variables(namespace, request.origin.commit)},
         )
         if state.previews[namespace.parent_source].filled:
-            reading = await self.parser_pool.read(request.files, request.variables, name)
+            reading = await self.parser_pool.parse_manifest(request.files, request.variables, name)
             if not reading.problems:
                 rewritten = rewrite_for_preview(reading, namespace)
                 if not rewritten.problems:
@@ -138,7 +138,7 @@ class PreviewOperations(msgspec.Struct, frozen=True):
         job = running_job.id if running_job else self.new_id()
         if running_job is None:
             log.info("preview_filled", preview=name, volume=volume, like=original)
-            await self.ledger.propose(
+            await self.ledger.propose_command(
                 c.BeginBackupJob(
                     job=job,
                     kind="restore",
@@ -172,7 +172,7 @@ class PreviewOperations(msgspec.Struct, frozen=True):
             (running for running in state.running_deploys() if running.origin.source == name), None
         )
         if deploy and deploy.outcome == "running" and not deploy.committed:
-            await self.ledger.propose(
+            await self.ledger.propose_command(
                 c.RollBackDeploy(
                     deploy.id, DeployFailure(reason="its preview is being removed", cancelled=True)
                 )
@@ -196,8 +196,8 @@ class PreviewOperations(msgspec.Struct, frozen=True):
         for secret in secrets_generated_for_source(
             self.ledger.state, name
         ):  # created by `mill git webhook`
-            await self.ledger.propose(c.DeleteSecret(secret))
-        await self.ledger.propose(c.EndPreview(name))
+            await self.ledger.propose_command(c.DeleteSecret(secret))
+        await self.ledger.propose_command(c.EndPreview(name))
 
     async def _wait_for_volumes_released(self, name: str) -> None:
         """Wait until no container uses the preview's volumes."""

@@ -1,4 +1,4 @@
 """Messages and gRPC channels between nodes.
 
-Runs on every node. Start with `messages.py` and `peers.py`.
+Runs on every node. Start with `messages.py` and `peer_client.py`.
 """

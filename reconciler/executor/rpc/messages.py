@@ -14,18 +14,18 @@ from typing import Literal
 import msgspec
 import structlog
 
-from reconciler.compat import DECODE_ERRORS, Stored, added_in
-from reconciler.fsm.records import BackupSnapshot
+from reconciler.fsm.state_records import BackupSnapshot
 from reconciler.language.spec import (
     DEFAULT_SHM_BYTES,
     Device,
-    HostName,
+    ExtraHostsEntry,
     ListenProtocol,
     Seccomp,
     Sysctl,
     Ulimit,
 )
 from reconciler.util.files import sync_directory
+from reconciler.versioned_structs import DECODE_ERRORS, VersionedStruct, added_in_format
 
 log = structlog.get_logger()
 
@@ -35,7 +35,7 @@ EXEC_METHOD = "Exec"
 MAX_MESSAGE_BYTES = 16 << 20
 
 
-class SealedSecret(Stored, frozen=True, tag="sealed"):
+class EncryptedSecret(VersionedStruct, frozen=True, tag="sealed"):
     """An encrypted secret value."""
 
     name: str
@@ -43,7 +43,7 @@ class SealedSecret(Stored, frozen=True, tag="sealed"):
     sealed: bytes
 
 
-class PlainValue(Stored, frozen=True, tag="plain"):
+class PlainTextValue(VersionedStruct, frozen=True, tag="plain"):
     """A literal, unencrypted part of an environment variable's value or of a mounted file's
     content.
     """
@@ -51,17 +51,17 @@ class PlainValue(Stored, frozen=True, tag="plain"):
     text: str
 
 
-ValuePart = PlainValue | SealedSecret
+ValuePart = PlainTextValue | EncryptedSecret
 
 
-class ContainerEnvVar(Stored, frozen=True):
+class ContainerEnvVar(VersionedStruct, frozen=True):
     """An environment variable whose value consists of literal and encrypted parts."""
 
     key: str
     value: tuple[ValuePart, ...]
 
 
-class ContainerFile(Stored, frozen=True, kw_only=True):
+class ContainerFile(VersionedStruct, frozen=True, kw_only=True):
     """A file to mount into a container.
 
     `content`: literal and encrypted parts; a binary file uses `data` instead. `mode`: octal digits.
@@ -75,7 +75,7 @@ class ContainerFile(Stored, frozen=True, kw_only=True):
     data: bytes = b""
 
 
-class ProbeConfig(Stored, frozen=True, kw_only=True):
+class ProbeConfig(VersionedStruct, frozen=True, kw_only=True):
     """An allocation's health check. `host` is the Host header of a GET; "" for its address."""
 
     kind: Literal["http", "tcp", "command", "running"]
@@ -87,10 +87,10 @@ class ProbeConfig(Stored, frozen=True, kw_only=True):
     unhealthy: int = 3
     deadline_ms: int = 60_000
     eager_ms: int = 3_000
-    host: str = added_in(1, "")
+    host: str = added_in_format(1, "")
 
 
-class ContainerMount(Stored, frozen=True, kw_only=True):
+class ContainerMount(VersionedStruct, frozen=True, kw_only=True):
     """A volume mounted into a container at `path`.
 
     `folder`: the directory name among the node's volumes; "" for scratch space, which is deleted
@@ -108,7 +108,7 @@ class ContainerMount(Stored, frozen=True, kw_only=True):
     size_bytes: int = 0
 
 
-class HostMount(Stored, frozen=True, kw_only=True, since=6):
+class HostMount(VersionedStruct, frozen=True, kw_only=True, since=6):
     """An admin-defined host directory (the `folder` called `name`), mounted at `path` in a
     container.
 
@@ -125,23 +125,23 @@ class HostMount(Stored, frozen=True, kw_only=True, since=6):
     parent: str = ""
 
 
-class SessionHello(Stored, frozen=True, tag="hello"):
+class SessionHello(VersionedStruct, frozen=True, tag="hello"):
     """The first message of a session, which names the leader and its term."""
 
     term: int
     leader: str
 
 
-class PullRequest(Stored, frozen=True, tag="pull", kw_only=True):
+class PullRequest(VersionedStruct, frozen=True, tag="pull", kw_only=True):
     """A request to ensure that an image, pinned to its digest, is present on the node."""
 
     term: int
     image: str
     digest: str
-    auth: SealedSecret | None = None
+    auth: EncryptedSecret | None = None
 
 
-class StartRequest(Stored, frozen=True, tag="start", kw_only=True):
+class StartRequest(VersionedStruct, frozen=True, tag="start", kw_only=True):
     """A request to run an allocation. A higher `restarts` (the incarnation) restarts it.
 
     `once`: a task run, which is never restarted.
@@ -172,34 +172,34 @@ class StartRequest(Stored, frozen=True, tag="start", kw_only=True):
     memory_bytes: int = 256_000_000
     stop_timeout_ms: int = 10_000
     restarts: int = 0
-    auth: SealedSecret | None = None
-    shm_bytes: int = added_in(2, DEFAULT_SHM_BYTES)
-    no_new_privileges: bool = added_in(2, False)
-    once: bool = added_in(3, False)
-    timeout_ms: int = added_in(3, 0)
-    mounts: tuple[ContainerMount, ...] = added_in(3, ())
-    alone: bool = added_in(3, False)
-    leased: bool = added_in(3, False)
-    files: tuple[ContainerFile, ...] = added_in(3, ())
-    ulimits: tuple[Ulimit, ...] = added_in(3, ())
-    capabilities: tuple[str, ...] = added_in(3, ())
-    drop_capabilities: tuple[str, ...] = added_in(3, ())
-    devices: tuple[Device, ...] = added_in(3, ())
-    hosts: tuple[HostName, ...] = added_in(3, ())
-    init: bool = added_in(3, False)
-    privileged: bool = added_in(3, False)
-    terminal: bool = added_in(3, False)
-    network: str = added_in(3, "")
-    hostname: str = added_in(1, "")
-    piped: bool = added_in(5, False)
-    seccomp: Seccomp = added_in(5, "")
-    host_mounts: tuple[HostMount, ...] = added_in(6, ())
-    cpu_max_milli: int = added_in(1, 0)
-    memory_max_bytes: int = added_in(6, 0)
-    sysctls: tuple[Sysctl, ...] = added_in(6, ())
+    auth: EncryptedSecret | None = None
+    shm_bytes: int = added_in_format(2, DEFAULT_SHM_BYTES)
+    no_new_privileges: bool = added_in_format(2, False)
+    once: bool = added_in_format(3, False)
+    timeout_ms: int = added_in_format(3, 0)
+    mounts: tuple[ContainerMount, ...] = added_in_format(3, ())
+    alone: bool = added_in_format(3, False)
+    leased: bool = added_in_format(3, False)
+    files: tuple[ContainerFile, ...] = added_in_format(3, ())
+    ulimits: tuple[Ulimit, ...] = added_in_format(3, ())
+    capabilities: tuple[str, ...] = added_in_format(3, ())
+    drop_capabilities: tuple[str, ...] = added_in_format(3, ())
+    devices: tuple[Device, ...] = added_in_format(3, ())
+    hosts: tuple[ExtraHostsEntry, ...] = added_in_format(3, ())
+    init: bool = added_in_format(3, False)
+    privileged: bool = added_in_format(3, False)
+    terminal: bool = added_in_format(3, False)
+    network: str = added_in_format(3, "")
+    hostname: str = added_in_format(1, "")
+    piped: bool = added_in_format(5, False)
+    seccomp: Seccomp = added_in_format(5, "")
+    host_mounts: tuple[HostMount, ...] = added_in_format(6, ())
+    cpu_max_milli: int = added_in_format(1, 0)
+    memory_max_bytes: int = added_in_format(6, 0)
+    sysctls: tuple[Sysctl, ...] = added_in_format(6, ())
 
 
-class StopRequest(Stored, frozen=True, tag="stop", kw_only=True):
+class StopRequest(VersionedStruct, frozen=True, tag="stop", kw_only=True):
     """A request to remove an allocation: send TERM, then KILL after its stop timeout, and delete
     its network and record.
     """
@@ -209,7 +209,7 @@ class StopRequest(Stored, frozen=True, tag="stop", kw_only=True):
     kill: bool = False
 
 
-class HeartbeatAck(Stored, frozen=True, tag="heard", since=3):
+class HeartbeatAck(VersionedStruct, frozen=True, tag="heard", since=3):
     """Confirmation that a leader with a quorum received the heartbeat numbered `beat`."""
 
     term: int
@@ -221,7 +221,7 @@ AgentRequest = SessionHello | PullRequest | StartRequest | StopRequest | Heartbe
 AllocPhase = Literal["absent", "starting", "running", "exited", "error"]
 
 
-class AllocReport(Stored, frozen=True, tag="alloc", kw_only=True):
+class AllocReport(VersionedStruct, frozen=True, tag="alloc", kw_only=True):
     """The state of an allocation on this node.
 
     `healthy`: the health check's result; None before the first, and the last one if `exited`.
@@ -245,14 +245,14 @@ class AllocReport(Stored, frozen=True, tag="alloc", kw_only=True):
     error: str = ""
     node_fault: bool = False
     tail: tuple[str, ...] = ()
-    timed_out: bool = added_in(3, False)
-    volumes: tuple[str, ...] = added_in(1, ())
-    refuses: bool = added_in(1, False)
-    oom_kills: int = added_in(1, 0)
-    refused_forks: int = added_in(1, 0)
+    timed_out: bool = added_in_format(3, False)
+    volumes: tuple[str, ...] = added_in_format(1, ())
+    refuses: bool = added_in_format(1, False)
+    oom_kills: int = added_in_format(1, 0)
+    refused_forks: int = added_in_format(1, 0)
 
 
-class PullReport(Stored, frozen=True, tag="pull", kw_only=True):
+class PullReport(VersionedStruct, frozen=True, tag="pull", kw_only=True):
     """The progress of an image pull.
 
     `final`: the registry rejected the pull, so a retry is useless. `wait_s`: the minimum delay
@@ -268,10 +268,10 @@ class PullReport(Stored, frozen=True, tag="pull", kw_only=True):
     cached: bool = False
     error: str = ""
     final: bool = False
-    wait_s: float = added_in(2, 0.0)
+    wait_s: float = added_in_format(2, 0.0)
 
 
-class OccupiedPort(Stored, frozen=True):
+class OccupiedPort(VersionedStruct, frozen=True):
     """A host port that another program uses. `by` is the program's name; "" if unknown."""
 
     protocol: ListenProtocol
@@ -279,7 +279,7 @@ class OccupiedPort(Stored, frozen=True):
     by: str = ""
 
 
-class MachineFault(Stored, frozen=True):
+class MachineFault(VersionedStruct, frozen=True):
     """A problem on a machine, such as a full disk.
 
     `name`: stable while the problem lasts. `what`: the description. `line`: the command to run on
@@ -291,7 +291,7 @@ class MachineFault(Stored, frozen=True):
     line: str = ""
 
 
-class DriftCorrection(Stored, frozen=True, kw_only=True):
+class DriftCorrectionReport(VersionedStruct, frozen=True, kw_only=True):
     """A record that an agent corrected drift (a deviation from the desired state), usually in a
     container.
 
@@ -303,7 +303,7 @@ class DriftCorrection(Stored, frozen=True, kw_only=True):
     what: str
 
 
-class OrphanedVolumeReport(Stored, frozen=True, kw_only=True):
+class OrphanedVolumeReport(VersionedStruct, frozen=True, kw_only=True):
     """Data that a container of `service` wrote at `path` without a declared volume.
 
     It is deleted at `until_ms`. `kept`: the volume directory that it was adopted as, if any.
@@ -317,7 +317,7 @@ class OrphanedVolumeReport(Stored, frozen=True, kw_only=True):
     kept: str = ""
 
 
-class VolumeSpaceReport(Stored, frozen=True, kw_only=True):
+class VolumeSpaceReport(VersionedStruct, frozen=True, kw_only=True):
     """The disk usage of a node's volumes, which are stored below `folder`.
 
     `used`: each volume's directory name and size in bytes, or -1 if not yet measured. `left`:
@@ -327,10 +327,10 @@ class VolumeSpaceReport(Stored, frozen=True, kw_only=True):
     folder: str
     free_bytes: int
     used: tuple[tuple[str, int], ...] = ()
-    left: tuple[OrphanedVolumeReport, ...] = added_in(1, ())
+    left: tuple[OrphanedVolumeReport, ...] = added_in_format(1, ())
 
 
-class MachineUsage(Stored, frozen=True, kw_only=True):
+class MachineUsage(VersionedStruct, frozen=True, kw_only=True):
     """The total and free disk space and memory of a node's machine."""
 
     disk_bytes: int
@@ -339,7 +339,7 @@ class MachineUsage(Stored, frozen=True, kw_only=True):
     memory_free_bytes: int
 
 
-class TunnelReport(Stored, frozen=True):
+class TunnelStatusReport(VersionedStruct, frozen=True):
     """The state of a node's tunnels to the other nodes.
 
     `keys`: its public keys by generation. `met`: the name of the newest key ring (see
@@ -350,7 +350,7 @@ class TunnelReport(Stored, frozen=True):
     met: str = ""
 
 
-class Heartbeat(Stored, frozen=True, tag="beat", kw_only=True):
+class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     """An agent's periodic report that its node is alive.
 
     `edge_index`: the newest state that its edge serves.
@@ -373,27 +373,27 @@ class Heartbeat(Stored, frozen=True, tag="beat", kw_only=True):
     edge_error: str = ""
     busy: tuple[str, ...] = ()
     log_error: str = ""
-    runtime_error: str = added_in(2, "")
-    warnings: tuple[str, ...] = added_in(2, ())
-    held: tuple[OccupiedPort, ...] = added_in(1, ())
-    number: int = added_in(1, 0)
-    righted: tuple[DriftCorrection, ...] = added_in(1, ())
-    tunnels: TunnelReport | None = added_in(1, None)
-    space: VolumeSpaceReport | None = added_in(3, None)
-    use: MachineUsage | None = added_in(1, None)
-    faults: tuple[MachineFault, ...] = added_in(1, ())
-    advisories: tuple[MachineFault, ...] = added_in(1, ())
-    cdi_devices: tuple[str, ...] = added_in(1, ())
+    runtime_error: str = added_in_format(2, "")
+    warnings: tuple[str, ...] = added_in_format(2, ())
+    held: tuple[OccupiedPort, ...] = added_in_format(1, ())
+    number: int = added_in_format(1, 0)
+    righted: tuple[DriftCorrectionReport, ...] = added_in_format(1, ())
+    tunnels: TunnelStatusReport | None = added_in_format(1, None)
+    space: VolumeSpaceReport | None = added_in_format(3, None)
+    use: MachineUsage | None = added_in_format(1, None)
+    faults: tuple[MachineFault, ...] = added_in_format(1, ())
+    advisories: tuple[MachineFault, ...] = added_in_format(1, ())
+    cdi_devices: tuple[str, ...] = added_in_format(1, ())
 
 
-class NodeInventory(Stored, frozen=True, tag="inventory", kw_only=True):
+class NodeInventory(VersionedStruct, frozen=True, tag="inventory", kw_only=True):
     """A node's allocations, images and mill version, sent at the start of a session."""
 
     node: str
     allocs: tuple[AllocReport, ...] = ()
     images: tuple[tuple[str, str], ...] = ()
-    format: int = added_in(1, 1)
-    version: str = added_in(1, "")
+    format: int = added_in_format(1, 1)
+    version: str = added_in_format(1, "")
 
 
 AgentReport = AllocReport | PullReport | Heartbeat | NodeInventory
@@ -407,7 +407,7 @@ INGRESS_LOG = "ingress.access"
 """The pseudo allocation ID under which a node's ingress access log is stored."""
 
 
-class LogRequest(Stored, frozen=True, kw_only=True):
+class LogRequest(VersionedStruct, frozen=True, kw_only=True):
     """A request for the last `tail` log lines of an allocation and, with `follow`, for new ones.
 
     `since`: only lines after this time; a `tail` of MAX_TAIL_LINES then means all of them.
@@ -424,15 +424,15 @@ class LogRequest(Stored, frozen=True, kw_only=True):
     alloc: str
     tail: int = 100
     follow: bool = False
-    since: str = added_in(1, "")
-    previous: str = added_in(1, "")
-    containing: str = added_in(1, "")
-    blocks: bool = added_in(1, False)
-    until: str = added_in(6, "")
-    grep: str = added_in(6, "")
+    since: str = added_in_format(1, "")
+    previous: str = added_in_format(1, "")
+    containing: str = added_in_format(1, "")
+    blocks: bool = added_in_format(1, False)
+    until: str = added_in_format(6, "")
+    grep: str = added_in_format(6, "")
 
 
-class LegacyLogLine(Stored, frozen=True, kw_only=True):
+class LegacyLogLine(VersionedStruct, frozen=True, kw_only=True):
     """One line of a container's log, as exchanged with older nodes that cannot send many lines in
     one block.
 
@@ -444,7 +444,7 @@ class LegacyLogLine(Stored, frozen=True, kw_only=True):
     line: str
 
 
-class ExecRequest(Stored, frozen=True, tag="exec", since=3, kw_only=True):
+class ExecRequest(VersionedStruct, frozen=True, tag="exec", since=3, kw_only=True):
     """A user's request to run a command in a running container; with `terminal`, in a pty."""
 
     alloc: str
@@ -457,21 +457,21 @@ class ExecRequest(Stored, frozen=True, tag="exec", since=3, kw_only=True):
     workdir: str = ""
 
 
-class CopyInRequest(Stored, frozen=True, tag="copy_in", since=3, kw_only=True):
+class CopyInRequest(VersionedStruct, frozen=True, tag="copy_in", since=3, kw_only=True):
     """A request to extract the caller's tar archive in the container, into or as `path`."""
 
     alloc: str
     path: str
 
 
-class CopyOutRequest(Stored, frozen=True, tag="copy_out", since=3, kw_only=True):
+class CopyOutRequest(VersionedStruct, frozen=True, tag="copy_out", since=3, kw_only=True):
     """A request for a tar archive of `path` in the container."""
 
     alloc: str
     path: str
 
 
-class AttachRequest(Stored, frozen=True, tag="attach", since=3, kw_only=True):
+class AttachRequest(VersionedStruct, frozen=True, tag="attach", since=3, kw_only=True):
     """A request to attach to a task run that was started with a terminal or with pipes.
 
     Only one client can attach. The run ends when that client disconnects; with pipes, only if it
@@ -481,15 +481,18 @@ class AttachRequest(Stored, frozen=True, tag="attach", since=3, kw_only=True):
     alloc: str
 
 
-class ForwardPort(Stored, frozen=True, tag="forward_port", since=6, kw_only=True):
+class PortForwardRequest(VersionedStruct, frozen=True, tag="forward_port", since=6, kw_only=True):
     """Relay one TCP connection to `port` in the container's network namespace."""
 
     alloc: str
     port: int
 
 
-ExecSessionRequest = ExecRequest | CopyInRequest | CopyOutRequest | AttachRequest | ForwardPort
-"""The first message of an `ExecRequest` call. Frames in both directions follow (`exec_frames.py`).
+ExecSessionRequest = (
+    ExecRequest | CopyInRequest | CopyOutRequest | AttachRequest | PortForwardRequest
+)
+"""The first message of an `ExecRequest` call. Frames in both directions follow
+(`exec_session_frames.py`).
 """
 
 
@@ -501,7 +504,7 @@ decode_report: Callable[[bytes], AgentReport] = msgspec.msgpack.Decoder(AgentRep
 # -- backup jobs -----------------------------------------------------------------------------------
 
 
-class RepositoryConfig(Stored, frozen=True, kw_only=True):
+class ResticRepositoryConfig(VersionedStruct, frozen=True, kw_only=True):
     """The location and credentials of a restic repository.
 
     `store`: the backup store that contains it. `marked`: the store also contains the cluster's own
@@ -510,21 +513,21 @@ class RepositoryConfig(Stored, frozen=True, kw_only=True):
 
     store: str
     name: str
-    password: SealedSecret
-    key: SealedSecret | None = None
+    password: EncryptedSecret
+    key: EncryptedSecret | None = None
     marked: bool = False
 
 
-class OpenStoreRequest(Stored, frozen=True, tag="open", since=3, kw_only=True):
+class OpenBackupStoreRequest(VersionedStruct, frozen=True, tag="open", since=3, kw_only=True):
     """A request to open the backup store's own repository; with `new`, to create it if missing."""
 
     term: int
     job: str
-    place: RepositoryConfig
+    place: ResticRepositoryConfig
     new: bool = False
 
 
-class VolumeBackupRequest(Stored, frozen=True, tag="backup", since=3, kw_only=True):
+class VolumeBackupRequest(VersionedStruct, frozen=True, tag="backup", since=3, kw_only=True):
     """A request to back up a volume: its directory, or the output of `command` in container
     `alloc`.
 
@@ -536,7 +539,7 @@ class VolumeBackupRequest(Stored, frozen=True, tag="backup", since=3, kw_only=Tr
 
     term: int
     job: str
-    place: RepositoryConfig
+    place: ResticRepositoryConfig
     folder: str
     line: str
     keep: int
@@ -547,7 +550,7 @@ class VolumeBackupRequest(Stored, frozen=True, tag="backup", since=3, kw_only=Tr
     anew: bool = False
 
 
-class ClusterBackupRequest(Stored, frozen=True, tag="cluster", since=3, kw_only=True):
+class ClusterBackupRequest(VersionedStruct, frozen=True, tag="cluster", since=3, kw_only=True):
     """A request to save a cluster backup, as created by `mill backup`, in the store.
 
     Its passphrase is the store's password. `images`: the digests of the images that it needs.
@@ -555,12 +558,12 @@ class ClusterBackupRequest(Stored, frozen=True, tag="cluster", since=3, kw_only=
 
     term: int
     job: str
-    place: RepositoryConfig
+    place: ResticRepositoryConfig
     line: str
-    images: tuple[str, ...] = added_in(5, ())
+    images: tuple[str, ...] = added_in_format(5, ())
 
 
-class FetchClusterBackupRequest(Stored, frozen=True, tag="fetch", since=3, kw_only=True):
+class FetchClusterBackupRequest(VersionedStruct, frozen=True, tag="fetch", since=3, kw_only=True):
     """A request for the newest backup of `cluster` in the store, or for a specific `snapshot`.
 
     An empty `cluster` selects the store's only cluster.
@@ -568,12 +571,12 @@ class FetchClusterBackupRequest(Stored, frozen=True, tag="fetch", since=3, kw_on
 
     term: int
     job: str
-    place: RepositoryConfig
+    place: ResticRepositoryConfig
     snapshot: str = ""
-    cluster: str = added_in(5, "")
+    cluster: str = added_in_format(5, "")
 
 
-class VolumeRestoreRequest(Stored, frozen=True, tag="restore", since=3, kw_only=True):
+class VolumeRestoreRequest(VersionedStruct, frozen=True, tag="restore", since=3, kw_only=True):
     """A request to restore `snapshot` ("" for the newest) as the volume directory `into`.
 
     A dump is restored either as `file`, or by piping it to `command` in `trial`, a temporary
@@ -587,7 +590,7 @@ class VolumeRestoreRequest(Stored, frozen=True, tag="restore", since=3, kw_only=
 
     term: int
     job: str
-    place: RepositoryConfig
+    place: ResticRepositoryConfig
     into: str
     snapshot: str = ""
     like: str = ""
@@ -596,10 +599,10 @@ class VolumeRestoreRequest(Stored, frozen=True, tag="restore", since=3, kw_only=
     file: str = ""
     check: tuple[str, ...] = ()
     verify: bool = False
-    lines: tuple[str, ...] = added_in(5, ())
+    lines: tuple[str, ...] = added_in_format(5, ())
 
 
-class ImageBackupRequest(Stored, frozen=True, tag="images", since=5, kw_only=True):
+class ImageBackupRequest(VersionedStruct, frozen=True, tag="images", since=5, kw_only=True):
     """A request to back up images of this node, by digest.
 
     Other images are pruned once they are neither `wanted` nor needed by a backup in `cluster`.
@@ -607,18 +610,18 @@ class ImageBackupRequest(Stored, frozen=True, tag="images", since=5, kw_only=Tru
 
     term: int
     job: str
-    place: RepositoryConfig
-    cluster: RepositoryConfig
+    place: ResticRepositoryConfig
+    cluster: ResticRepositoryConfig
     images: tuple[str, ...]
     wanted: tuple[str, ...]
 
 
-class ImageRestoreRequest(Stored, frozen=True, tag="image", since=5, kw_only=True):
+class ImageRestoreRequest(VersionedStruct, frozen=True, tag="image", since=5, kw_only=True):
     """A request to restore an image from the backup store. `wanted`: all that the cluster needs."""
 
     term: int
     job: str
-    place: RepositoryConfig
+    place: ResticRepositoryConfig
     repository: str
     digest: str
     size_bytes: int
@@ -626,7 +629,7 @@ class ImageRestoreRequest(Stored, frozen=True, tag="image", since=5, kw_only=Tru
 
 
 BackupJobRequest = (
-    OpenStoreRequest
+    OpenBackupStoreRequest
     | VolumeBackupRequest
     | ClusterBackupRequest
     | FetchClusterBackupRequest
@@ -639,7 +642,7 @@ result. Jobs are named, so a new leader can repeat the call and follow the same 
 """
 
 
-class BackupJobReport(Stored, frozen=True, kw_only=True):
+class BackupJobReport(VersionedStruct, frozen=True, kw_only=True):
     """The progress of a backup job. The last report is `done`, and has an `error` on failure.
 
     `doing`: a progress message. `snapshots`: all snapshots now in the store, if they were listed;

@@ -19,8 +19,8 @@ from typing import cast
 
 import structlog
 
-from reconciler.net.acceptor import ConnectionAcceptor
-from reconciler.util.ticks import time_to_next_tick_s
+from reconciler.net.connection_acceptor import ConnectionAcceptor
+from reconciler.util.aligned_timers import time_to_next_tick_s
 
 log = structlog.get_logger()
 
@@ -49,7 +49,7 @@ class MutualTlsListener:
         self._tls: ssl.SSLContext | None = None
         self._backend_path = ""
         self._acceptor: ConnectionAcceptor | None = None
-        self._peers: dict[str, TlsPeerProtocol] = {}
+        self._peers: dict[str, TlsPeerRelayProtocol] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._rejected_count, self._last_rejection = 0, ""
 
@@ -74,7 +74,7 @@ class MutualTlsListener:
         self._acceptor = ConnectionAcceptor(
             _bind_socket(address),
             self._tls,
-            lambda: TlsPeerProtocol(self),
+            lambda: TlsPeerRelayProtocol(self),
             self._node_ips,
             self._record_rejection,
             MAX_UNAUTHENTICATED_CONNECTIONS,
@@ -92,7 +92,7 @@ class MutualTlsListener:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def accept_peer(self, connection: TlsPeerProtocol) -> None:
+    def accept_peer(self, connection: TlsPeerRelayProtocol) -> None:
         """Register a peer that has completed its handshake, unless its node has too many
         connections.
         """
@@ -116,7 +116,7 @@ class MutualTlsListener:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _connect_backend(self, connection: TlsPeerProtocol, token: str) -> None:
+    async def _connect_backend(self, connection: TlsPeerRelayProtocol, token: str) -> None:
         """Connect a peer to the backend, from a socket address that identifies the peer."""
         loop = asyncio.get_running_loop()
         backend_socket = socket.socket(socket.AF_UNIX)
@@ -125,7 +125,9 @@ class MutualTlsListener:
             backend_socket.bind(f"\0{token}")  # gRPC reports this as the peer's address
             await loop.sock_connect(backend_socket, self._backend_path)
             await loop.create_unix_connection(
-                lambda: BackendProtocol(connection, lambda: self._peers.pop(token, None)),
+                lambda: GrpcServerSideRelayProtocol(
+                    connection, lambda: self._peers.pop(token, None)
+                ),
                 sock=backend_socket,
             )
         except OSError as error:
@@ -174,7 +176,7 @@ class _RelayProtocol(asyncio.Protocol):
         self.destination.resume_reading()
 
 
-class TlsPeerProtocol(_RelayProtocol):
+class TlsPeerRelayProtocol(_RelayProtocol):
     """The client side of a relay, after the handshake. `name` is its certificate's common name."""
 
     def __init__(self, listener: MutualTlsListener) -> None:
@@ -212,10 +214,10 @@ class TlsPeerProtocol(_RelayProtocol):
             self.transport.abort()
 
 
-class BackendProtocol(_RelayProtocol):
+class GrpcServerSideRelayProtocol(_RelayProtocol):
     """The backend side of one peer's relay. `on_close` is called once."""
 
-    def __init__(self, connection: TlsPeerProtocol, on_close: Callable[[], object]) -> None:
+    def __init__(self, connection: TlsPeerRelayProtocol, on_close: Callable[[], object]) -> None:
         self._peer, self.destination = connection, connection.transport
         self._on_close = on_close
 

@@ -10,7 +10,10 @@ import os
 import shutil
 from pathlib import Path
 
-from reconciler.executor.storage.images import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
+from reconciler.executor.storage.image_rpc_messages import (
+    DISK_RESERVE_DIVISOR,
+    MAX_DISK_RESERVE_BYTES,
+)
 
 MIN_FREE_BYTES = 512 << 20
 """On a small disk, this leaves room for the reserve and for the smallest build disk."""

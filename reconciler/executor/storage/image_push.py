@@ -20,18 +20,18 @@ from msgspec.structs import replace
 
 from reconciler.errors import NotFound, Unavailable
 from reconciler.executor.containerd.pull import PulledImage, PullProgressCallback, pull_image
-from reconciler.executor.rpc.peers import PeerClient, RpcHandlers
-from reconciler.executor.storage import images as o
-from reconciler.executor.storage.image_store import PushedImageStore
-from reconciler.executor.storage.images import (
+from reconciler.executor.rpc.peer_client import PeerClient, RpcHandlers
+from reconciler.executor.storage import image_rpc_messages as o
+from reconciler.executor.storage.image_rpc_messages import (
     PeerImageSource,
     PushRejectedError,
     can_run_any_platform,
     list_image_platforms,
 )
+from reconciler.executor.storage.image_store import PushedImageStore
 from reconciler.executor.storage.replication import (
     live_replica_nodes,
-    run_with_progress_ticks,
+    run_and_report_progress_periodically,
     wait_until_applied,
 )
 from reconciler.fsm import commands as c
@@ -42,7 +42,7 @@ from reconciler.fsm.images import (
     list_tags,
     strip_cluster_registry_prefix,
 )
-from reconciler.ledger.ledger import Ledger
+from reconciler.ledger.replicated_state import Ledger
 from reconciler.oci.image import (
     ImageRef,
     UnusableImageError,
@@ -53,7 +53,7 @@ from reconciler.oci.registry import RawManifest, RegistryClient, fetch_image_con
 from reconciler.oci.registry_session import ImagePullError, PullNoticeCallback
 
 if TYPE_CHECKING:
-    from reconciler.executor.rpc.channels import PeerCredentials
+    from reconciler.executor.rpc.grpc_channels import PeerCredentials
 
 log = structlog.get_logger()
 
@@ -65,7 +65,7 @@ UNPACKED_SIZE_FACTOR = 4
 """With its layers unpacked, an image takes up to this multiple of its download size."""
 
 
-class ClusterImages(msgspec.Struct, frozen=True):
+class ClusterImageRegistry(msgspec.Struct, frozen=True):
     """The images that were pushed to the cluster, as seen from the node `node_name`."""
 
     node_name: str
@@ -96,13 +96,13 @@ class ClusterImages(msgspec.Struct, frozen=True):
         `lease` is passed to `PushedImageStore.retain`. Raises `PushRejectedError`, with a message
         for the user, if the cluster rejects the image.
         """
-        with self.store.pin(manifest.digest):
+        with self.store.protect_from_deletion(manifest.digest):
             await self._accept_push(repository, reference, manifest, actor, lease)
 
     async def _accept_push(
         self, repository: str, reference: str, manifest: RawManifest, actor: str, lease: str
     ) -> None:
-        size = await self.store.retain_image(repository, manifest, lease)
+        size = await self.store.protect_image_from_gc(repository, manifest, lease)
         tag = "" if reference == manifest.digest else reference
         if tag:
             await self._check_platform(f"{repository}:{tag}", manifest)
@@ -135,7 +135,7 @@ class ClusterImages(msgspec.Struct, frozen=True):
         )
         await wait_until_applied(self.ledger, index)
 
-    async def remove_reference(self, repository: str, reference: str, actor: str) -> None:
+    async def remove_tag_or_digest(self, repository: str, reference: str, actor: str) -> None:
         """Remove a tag, or an image given by its digest, from a repository."""
         response = await self.rpc_client.call_leader(
             o.REMOVE_IMAGE_REFERENCE_RPC,
@@ -157,7 +157,7 @@ class ClusterImages(msgspec.Struct, frozen=True):
         not depend on a registry. A new image comes from its registry, or from a node if the
         registry is unreachable.
         """
-        peer_source = partial(self.peer_image_source, image)
+        peer_source = partial(self.image_source_from_other_nodes, image)
         pull_from = partial(pull_image, self.store.client, image, digest, auth, progress, notify)
         if strip_cluster_registry_prefix(image):
             return await pull_from(peer_source)
@@ -173,7 +173,7 @@ class ClusterImages(msgspec.Struct, frozen=True):
                 return await pull_from(peer_source)
             raise
 
-    def peer_image_source(self, image: str, digest: str = "") -> PeerImageSource:
+    def image_source_from_other_nodes(self, image: str, digest: str = "") -> PeerImageSource:
         """Return a source that reads the image at `digest` from other nodes.
 
         Nodes that store a replica (or run the image, if it is external) are tried first, then all
@@ -216,7 +216,7 @@ class ClusterImages(msgspec.Struct, frozen=True):
         """Raise `PushRejectedError` if no node can run any of the image's platforms, as when it was
         built on an ARM laptop.
         """
-        origin = self.peer_image_source(f"{CLUSTER_REGISTRY_HOST}/{name}")
+        origin = self.image_source_from_other_nodes(f"{CLUSTER_REGISTRY_HOST}/{name}")
         platforms = await list_image_platforms(manifest, origin)
         machine = detect_host_platform()
         if not platforms or can_run_any_platform(machine, platforms):
@@ -261,7 +261,7 @@ class ImageRpcClient(PeerClient, frozen=True):
         """Have `node` copy a pushed image from `holders`, and wait until its replica
         is complete.
         """
-        await self.done(
+        await self.call_and_wait_until_done(
             node,
             o.REPLICATE_IMAGE_RPC,
             o.ReplicateImageRequest(repository=repository, digest=digest, holders=tuple(holders)),
@@ -272,7 +272,7 @@ class ImageRpcClient(PeerClient, frozen=True):
         self, node: str, image: str, digest: str, holders: Sequence[o.ReplicaLocation]
     ) -> None:
         """Have `node` fetch and unpack an external image from the nodes that run it."""
-        await self.done(
+        await self.call_and_wait_until_done(
             node,
             o.PREFETCH_IMAGE_RPC,
             o.PrefetchImageRequest(image=image, digest=digest, holders=tuple(holders)),
@@ -307,7 +307,7 @@ class ImageCatalog(msgspec.Struct, frozen=True):
     resolve_external: Callable[[str, str | None], Awaitable[str]]
     list_external_tags: Callable[[str, str | None], Awaitable[list[str]]]
 
-    async def resolve(self, image: str, auth: str | None) -> str:
+    async def resolve_tag_to_digest(self, image: str, auth: str | None) -> str:
         """Return the current digest of the image's tag. Raises `NotFound` if a cluster image has
         not been pushed.
         """
@@ -386,8 +386,10 @@ class ImageRpcHandlers:
         async with (
             peer_source,
             contextlib.aclosing(
-                run_with_progress_ticks(
-                    self._store.fetch(request.repository, request.digest, peer_source, progress)
+                run_and_report_progress_periodically(
+                    self._store.copy_from_other_nodes(
+                        request.repository, request.digest, peer_source, progress
+                    )
                 )
             ) as ticks,
         ):
@@ -406,7 +408,9 @@ class ImageRpcHandlers:
         def progress(received: int, total: int | None) -> None:
             nonlocal received_bytes
             received_bytes = received
-            self._store.disk_guard.check(UNPACKED_SIZE_FACTOR * (total or 0) - received)
+            self._store.disk_guard.check_space_available(
+                UNPACKED_SIZE_FACTOR * (total or 0) - received
+            )
 
         def peer_source(_digest: str) -> PeerImageSource:
             return PeerImageSource(
@@ -423,7 +427,9 @@ class ImageRpcHandlers:
                 open_from_cluster=peer_source,
             )
 
-        async with contextlib.aclosing(run_with_progress_ticks(pull_from_peers())) as ticks:
+        async with contextlib.aclosing(
+            run_and_report_progress_periodically(pull_from_peers())
+        ) as ticks:
             async for _ in ticks:
                 yield o.ReplicationProgress(bytes=received_bytes)
         yield o.ReplicationProgress(bytes=received_bytes, done=True)
@@ -435,10 +441,10 @@ class ImageRpcHandlers:
             can_run_any_platform(machine, request.platforms), machine.architecture
         )
 
-    async def record_push(self, request: o.RecordImagePushRequest) -> o.LogIndexResponse:
+    async def record_push(self, request: o.RecordImagePushRequest) -> o.RaftLogIndexResponse:
         """Record an image push in the Raft log. Runs on the leader only."""
-        return o.LogIndexResponse(
-            await self._ledger.propose(
+        return o.RaftLogIndexResponse(
+            await self._ledger.propose_command(
                 c.PushImage(
                     repository=request.repository,
                     tag=request.tag,
@@ -452,10 +458,12 @@ class ImageRpcHandlers:
             )
         )
 
-    async def remove_reference(self, request: o.RemoveImageReferenceRequest) -> o.LogIndexResponse:
+    async def remove_tag_or_digest(
+        self, request: o.RemoveImageReferenceRequest
+    ) -> o.RaftLogIndexResponse:
         """Record the removal of a tag or digest in the Raft log. Runs on the leader only."""
-        return o.LogIndexResponse(
-            await self._ledger.propose(
+        return o.RaftLogIndexResponse(
+            await self._ledger.propose_command(
                 c.UnnameImage(
                     repository=request.repository, reference=request.reference, by=request.by
                 )
@@ -471,5 +479,5 @@ class ImageRpcHandlers:
             o.PREFETCH_IMAGE_RPC: self.prefetch,
             o.CHECK_PLATFORM_RPC: self.check_platforms,
             o.RECORD_IMAGE_PUSH_RPC: self.record_push,
-            o.REMOVE_IMAGE_REFERENCE_RPC: self.remove_reference,
+            o.REMOVE_IMAGE_REFERENCE_RPC: self.remove_tag_or_digest,
         }

@@ -21,7 +21,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import aclosing
 
 from reconciler.errors import Malformed, NotFound
-from reconciler.executor.containerd import content, rpc
+from reconciler.executor.containerd import content_store, grpc_methods
 from reconciler.executor.containerd.client import (
     SLOW_TIMEOUT_S,
     ContainerdClient,
@@ -29,11 +29,11 @@ from reconciler.executor.containerd.client import (
     RuntimeAlreadyExistsError,
     RuntimeNotFoundError,
 )
-from reconciler.executor.containerd.content import read_blob
+from reconciler.executor.containerd.content_store import read_blob
 from reconciler.executor.containerd.daemon import daemon_paths
 from reconciler.executor.containerd.generated import content_pb2, images_pb2, leases_pb2, types_pb2
 from reconciler.executor.containerd.pull import fetch_image_blobs, write_manifest
-from reconciler.executor.storage.images import (
+from reconciler.executor.storage.image_rpc_messages import (
     DiskSpaceGuard,
     PushRejectedError,
     list_manifest_parts,
@@ -94,7 +94,7 @@ class PushedImageStore:
         """The directory with one file per unfinished upload."""
         self._blobs_dir = daemon_paths(disk_guard.directory).blobs_dir
         self._last_activity: dict[str, float] = {}
-        self._uploads: dict[str, content.BlobUpload] = {}
+        self._uploads: dict[str, content_store.BlobUpload] = {}
         self._started_at = now()
         self._unwanted_records: set[str] = set()
         self._pinned: list[str] = []
@@ -103,25 +103,25 @@ class PushedImageStore:
 
     # -- blobs -----------------------------------------------------------------------------------
 
-    async def lease_blob(self, repository: str, digest: str) -> int | None:
+    async def protect_blob_from_gc(self, repository: str, digest: str) -> int | None:
         """Protect a blob from garbage collection until its manifest arrives, and return its size,
         or None if it is not stored.
         """
         self._releasable_blobs.pop(digest, None)
-        return await content.add_blob_to_lease(
+        return await content_store.add_blob_to_lease(
             self.client, await self._ensure_push_lease(repository), digest
         )
 
     def start_upload(self) -> str:
         """Start a new upload and return its id."""
-        self.disk_guard.check()
+        self.disk_guard.check_space_available()
         upload_id = secrets.token_hex(16)
-        self._uploads[upload_id] = content.BlobUpload.create(self.uploads_dir / upload_id)
+        self._uploads[upload_id] = content_store.BlobUpload.create(self.uploads_dir / upload_id)
         return upload_id
 
     async def upload_offset(self, upload_id: str) -> int:
         """Return how many bytes of an upload have been received."""
-        async with self.client.lock(upload_id):
+        async with self.client.get_named_lock(upload_id):
             return (await self._open_upload(upload_id)).offset
 
     async def append_upload(
@@ -137,15 +137,15 @@ class PushedImageStore:
 
         An interrupted upload is deleted, because no client resumes one.
         """
-        self.disk_guard.check(length)
-        async with self._upload_slots, self.client.lock(upload_id):
+        self.disk_guard.check_space_available(length)
+        async with self._upload_slots, self.client.get_named_lock(upload_id):
             try:
                 with self._translate_disk_full():
                     blob_upload = await self._open_upload(upload_id)
                     return await blob_upload.append(
                         self._enforce_limits(repository, chunks), start_offset
                     )
-            except content.UploadOffsetError:
+            except content_store.UploadOffsetError:
                 raise
             except BaseException:
                 self._delete_upload(upload_id)
@@ -157,7 +157,7 @@ class PushedImageStore:
         Raises `Malformed` if the content does not match.
         """
         self._releasable_blobs.pop(digest, None)
-        async with self.client.lock(upload_id):
+        async with self.client.get_named_lock(upload_id):
             try:
                 with self._translate_disk_full():
                     await (await self._open_upload(upload_id)).commit(
@@ -171,7 +171,7 @@ class PushedImageStore:
 
     async def cancel_upload(self, upload_id: str) -> None:
         """Cancel an upload and delete its data."""
-        async with self.client.lock(upload_id):
+        async with self.client.get_named_lock(upload_id):
             await self._open_upload(upload_id)
             self._delete_upload(upload_id)
 
@@ -180,8 +180,8 @@ class PushedImageStore:
 
         Raises `RuntimeNotFoundError` if it is not stored.
         """
-        responses = self.client.stream(
-            rpc.CONTENT_READ, content_pb2.ReadContentRequest(digest=digest, offset=offset)
+        responses = self.client.call_streaming(
+            grpc_methods.CONTENT_READ, content_pb2.ReadContentRequest(digest=digest, offset=offset)
         )
         async with aclosing(responses):
             async for response in responses:
@@ -189,13 +189,15 @@ class PushedImageStore:
 
     # -- images ----------------------------------------------------------------------------------
 
-    async def retain_image(self, repository: str, manifest: RawManifest, lease: str = "") -> int:
+    async def protect_image_from_gc(
+        self, repository: str, manifest: RawManifest, lease: str = ""
+    ) -> int:
         """Protect a fully uploaded image from garbage collection, and return its size.
 
         Raises `PushRejectedError` if a part is missing. For an image that was built on this node,
         `lease` is the lease that has protected its parts so far.
         """
-        async with self.client.lock(f"held {manifest.digest}"):
+        async with self.client.get_named_lock(f"held {manifest.digest}"):
             await self._verify_complete(manifest)
             push_lease = "" if lease else await self._ensure_push_lease(repository)
             await self._store_manifest(lease or push_lease, manifest)
@@ -212,7 +214,7 @@ class PushedImageStore:
             return size
 
     @contextlib.contextmanager
-    def pin(self, digest: str) -> Iterator[None]:
+    def protect_from_deletion(self, digest: str) -> Iterator[None]:
         """Protect an image from being discarded for the duration of the block, while its push is
         being recorded in the Raft log.
         """
@@ -222,15 +224,15 @@ class PushedImageStore:
         finally:
             self._pinned.remove(digest)
 
-    async def discard(self, digest: str, removed_at_s: float) -> None:
+    async def delete_local_copy(self, digest: str, removed_at_s: float) -> None:
         """Delete this node's copy of an image that was removed from the cluster's state at
         `removed_at_s`, unless it has been pushed again since.
         """
         name = f"{_RECORD_PREFIX}{digest}"
-        async with self.client.lock(f"held {digest}"):
+        async with self.client.get_named_lock(f"held {digest}"):
             with contextlib.suppress(RuntimeNotFoundError):
                 record = await self.client.call(
-                    rpc.IMAGE_GET, images_pb2.GetImageRequest(name=name)
+                    grpc_methods.IMAGE_GET, images_pb2.GetImageRequest(name=name)
                 )
                 if (
                     digest not in self._pinned
@@ -239,11 +241,11 @@ class PushedImageStore:
                     await self._release_blobs()
                     await self._delete_record(name)
 
-    async def fetch(
+    async def copy_from_other_nodes(
         self, repository: str, digest: str, origin: ImageSource, progress: Callable[[int], None]
     ) -> None:
         """Copy an image from other nodes, unless it is already complete here, and retain it."""
-        async with self.client.lock(f"held {digest}"):
+        async with self.client.get_named_lock(f"held {digest}"):
             root_manifest, lease = await self._find_complete_image(digest), ""
             if root_manifest is None:
                 lease = await self._ensure_push_lease(repository)
@@ -277,14 +279,14 @@ class PushedImageStore:
                     self._uploads.pop(file.name, None)
                     file.unlink()
         await self._release_blobs()
-        leases = await self.client.call(rpc.LEASE_LIST, leases_pb2.ListRequest())
+        leases = await self.client.call(grpc_methods.LEASE_LIST, leases_pb2.ListRequest())
         for lease in leases.leases:
             last_activity = self._last_activity.get(lease.id.rpartition("-")[2], self._started_at)
             if lease.id.startswith(_LEASE_PREFIX) and last_activity + IDLE_TIMEOUT_S < self._now():
                 with contextlib.suppress(RuntimeNotFoundError):
                     request = leases_pb2.DeleteRequest(id=lease.id)
-                    await self.client.call_shielded(rpc.LEASE_DELETE, request)
-        response = await self.client.call(rpc.IMAGE_LIST, images_pb2.ListImagesRequest())
+                    await self.client.call_ignoring_cancellation(grpc_methods.LEASE_DELETE, request)
+        response = await self.client.call(grpc_methods.IMAGE_LIST, images_pb2.ListImagesRequest())
         unwanted = {
             image.name
             for image in response.images
@@ -302,7 +304,7 @@ class PushedImageStore:
         repository_hash = _hash_repository(repository)
         self._last_activity[repository_hash] = self._now()
         name = f"{_LEASE_PREFIX}{int(self._now() // SECONDS_PER_DAY)}-{repository_hash}"
-        return await content.ensure_lease(self.client, name, PUSH_LEASE_TTL_S)
+        return await content_store.ensure_gc_lease(self.client, name, PUSH_LEASE_TTL_S)
 
     async def _mark_releasable(self, lease: str, manifest: RawManifest) -> None:
         """Mark an image's blobs as no longer needing their containerd lease, because an image
@@ -322,9 +324,9 @@ class PushedImageStore:
         while self._releasable_blobs:
             digest, leases = self._releasable_blobs.popitem()
             for lease in leases:
-                await content.remove_blob_from_lease(self.client, lease, digest)
+                await content_store.remove_blob_from_lease(self.client, lease, digest)
 
-    async def _open_upload(self, upload_id: str) -> content.BlobUpload:
+    async def _open_upload(self, upload_id: str) -> content_store.BlobUpload:
         """Return an upload, resuming it from disk if a previous process started it. The caller must
         hold its lock.
         """
@@ -333,7 +335,7 @@ class PushedImageStore:
                 if not _UPLOAD_ID_RE.fullmatch(upload_id):
                     raise FileNotFoundError
                 self._uploads[upload_id] = await asyncio.to_thread(
-                    content.BlobUpload.resume, self.uploads_dir / upload_id
+                    content_store.BlobUpload.resume, self.uploads_dir / upload_id
                 )
             except FileNotFoundError as error:
                 raise UploadNotFoundError(
@@ -358,7 +360,7 @@ class PushedImageStore:
                 )
             if received_bytes > next_check_bytes:
                 next_check_bytes = received_bytes + DISK_CHECK_INTERVAL_BYTES
-                self.disk_guard.check()
+                self.disk_guard.check_space_available()
                 self._last_activity[_hash_repository(repository)] = self._now()
             yield chunk
 
@@ -370,7 +372,10 @@ class PushedImageStore:
         parts = list_manifest_parts(manifest)
         size = len(manifest.body)
         sizes = await asyncio.gather(
-            *(content.get_blob_size(self.client, descriptor.digest) for descriptor in parts.blobs)
+            *(
+                content_store.get_blob_size(self.client, descriptor.digest)
+                for descriptor in parts.blobs
+            )
         )
         for descriptor, blob_bytes in zip(parts.blobs, sizes, strict=True):
             if blob_bytes is None:
@@ -397,12 +402,12 @@ class PushedImageStore:
             await self._store_manifest(lease, child)
         if parts.blobs:
             first, *others = parts.blobs
-            self.disk_guard.check(
+            self.disk_guard.check_space_available(
                 sum(
                     [
                         descriptor.size
                         for descriptor in parts.blobs
-                        if await content.get_blob_size(self.client, descriptor.digest) is None
+                        if await content_store.get_blob_size(self.client, descriptor.digest) is None
                     ]
                 )
             )
@@ -424,7 +429,7 @@ class PushedImageStore:
         """Return the manifest of a retained image if all its parts are stored, otherwise None."""
         try:
             request = images_pb2.GetImageRequest(name=f"{_RECORD_PREFIX}{digest}")
-            await self.client.call(rpc.IMAGE_GET, request)
+            await self.client.call(grpc_methods.IMAGE_GET, request)
             root_manifest = await self.get_manifest(digest)
             if root_manifest is not None:
                 await self._verify_complete(root_manifest)
@@ -447,9 +452,13 @@ class PushedImageStore:
             ),
         )
         try:
-            await self.client.call(rpc.IMAGE_CREATE, images_pb2.CreateImageRequest(image=record))
+            await self.client.call(
+                grpc_methods.IMAGE_CREATE, images_pb2.CreateImageRequest(image=record)
+            )
         except RuntimeAlreadyExistsError:
-            await self.client.call(rpc.IMAGE_UPDATE, images_pb2.UpdateImageRequest(image=record))
+            await self.client.call(
+                grpc_methods.IMAGE_UPDATE, images_pb2.UpdateImageRequest(image=record)
+            )
             return False
         return True
 
@@ -458,17 +467,17 @@ class PushedImageStore:
 
     async def _remove_if_old(self, name: str) -> None:
         """Remove an image record, unless the image was pushed again since it was listed."""
-        async with self.client.lock(f"held {name.removeprefix(_RECORD_PREFIX)}"):
+        async with self.client.get_named_lock(f"held {name.removeprefix(_RECORD_PREFIX)}"):
             with contextlib.suppress(RuntimeNotFoundError):
                 response = await self.client.call(
-                    rpc.IMAGE_GET, images_pb2.GetImageRequest(name=name)
+                    grpc_methods.IMAGE_GET, images_pb2.GetImageRequest(name=name)
                 )
                 if self._is_old_enough(response.image):
                     await self._delete_record(name)
 
     async def _delete_record(self, name: str) -> None:
         await self.client.call(
-            rpc.IMAGE_DELETE,
+            grpc_methods.IMAGE_DELETE,
             images_pb2.DeleteImageRequest(name=name, sync=True),
             timeout_s=SLOW_TIMEOUT_S,
         )

@@ -16,10 +16,10 @@ import msgspec
 import structlog
 
 from reconciler.errors import MillError
-from reconciler.executor.storage.images import PushRejectedError, ReplicaLocation
+from reconciler.executor.storage.image_rpc_messages import PushRejectedError, ReplicaLocation
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
-from reconciler.ledger.ledger import Ledger, ProposalRejectedError
+from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 
 REPLICA_COUNT = 2
 RECONCILE_INTERVAL_S = 10.0
@@ -162,7 +162,9 @@ async def wait_until_applied(ledger: Ledger, index: int) -> None:
         log.warning("push_not_seen_yet", index=index)
 
 
-async def run_with_progress_ticks(work: Coroutine[Any, Any, None]) -> AsyncGenerator[None, None]:
+async def run_and_report_progress_periodically(
+    work: Coroutine[Any, Any, None],
+) -> AsyncGenerator[None, None]:
     """Run `work`, yielding periodically until it finishes.
 
     Closing the generator cancels the work.
@@ -177,7 +179,7 @@ async def run_with_progress_ticks(work: Coroutine[Any, Any, None]) -> AsyncGener
         await asyncio.wait({task})
 
 
-class ReplicatedItem(msgspec.Struct, frozen=True):
+class ReplicationStatus(msgspec.Struct, frozen=True):
     """The replication state of one image or repository.
 
     `nodes` have a replica, and `candidates` could take one, best first. `replicate` copies the item
@@ -191,7 +193,7 @@ class ReplicatedItem(msgspec.Struct, frozen=True):
     placement_command: Callable[[tuple[str, ...]], c.AnyCommand] | None = None
 
 
-class Replicator(msgspec.Struct):
+class ReplicationLoopBase(msgspec.Struct):
     """The base class of the leader's loops that keep each image or git repository (an item)
     replicated on two nodes.
 
@@ -209,13 +211,13 @@ class Replicator(msgspec.Struct):
         """Return the names of all images or git repositories that this loop replicates."""
         raise NotImplementedError
 
-    def describe_replication(self, state: State, name: str) -> ReplicatedItem:
+    def get_replication_status(self, state: State, name: str) -> ReplicationStatus:
         """Return the replication state of the named image or git repository: which nodes have it,
         which could, and how to copy it.
         """
         raise NotImplementedError
 
-    def replication_trigger_state(self, state: State) -> object:
+    def state_that_triggers_replication(self, state: State) -> object:
         """Return the part of the cluster's state whose replacement triggers an immediate
         replication pass.
 
@@ -223,7 +225,7 @@ class Replicator(msgspec.Struct):
         """
         return self.names_to_replicate(state)
 
-    async def remove_expired_items(self, state: State) -> None:
+    async def remove_expired_images_or_repositories(self, state: State) -> None:
         """Remove the images or git repositories that are no longer needed from the cluster's state.
         By default, do nothing.
         """
@@ -235,11 +237,11 @@ class Replicator(msgspec.Struct):
             for deadlines in (self._retry_after, self._verified_until):
                 for key in [key for key, deadline in deadlines.items() if deadline <= started_at]:
                     del deadlines[key]
-            await self._run_logging_errors("", self.remove_expired_items(state))
+            await self._run_logging_errors("", self.remove_expired_images_or_repositories(state))
             for name in sorted(self.names_to_replicate(state)):
                 current = self.ledger.state
                 if current is state or name in self.names_to_replicate(current):
-                    item = self.describe_replication(current, name)
+                    item = self.get_replication_status(current, name)
                     if (
                         previous_names is not None and name not in previous_names
                     ):  # new, so its replicas are fresh
@@ -259,7 +261,7 @@ class Replicator(msgspec.Struct):
         except MillError as error:
             log.warning("not_kept", what=name, reason=str(error))
 
-    async def _reconcile_item(self, state: State, name: str, item: ReplicatedItem) -> None:
+    async def _reconcile_item(self, state: State, name: str, item: ReplicationStatus) -> None:
         """Add a replica if an image or git repository has too few, otherwise verify its replicas.
 
         Any change is recorded in the Raft log.
@@ -283,15 +285,15 @@ class Replicator(msgspec.Struct):
                 ) not in self._verified_until:
                     await self._replicate_to(state, name, item, holder)
         if new_nodes != item.nodes and item.placement_command is not None:
-            await self.ledger.propose(item.placement_command(new_nodes))
+            await self.ledger.propose_command(item.placement_command(new_nodes))
             log.info("placed", what=name, nodes=new_nodes, before=item.nodes)
 
     async def _wait_for_change(self, state: State) -> None:
         """Wait until the items or a node's status change, for at most RECONCILE_INTERVAL_S."""
-        marker = self.replication_trigger_state(state)
+        marker = self.state_that_triggers_replication(state)
 
         def has_changed(current: State) -> bool:
-            return self.replication_trigger_state(current) is not marker or any(
+            return self.state_that_triggers_replication(current) is not marker or any(
                 current.nodes.get(name) is None or current.nodes[name].status != node.status
                 for name, node in state.nodes.items()
             )
@@ -299,7 +301,7 @@ class Replicator(msgspec.Struct):
         await self.ledger.wait_until_or_timeout(RECONCILE_INTERVAL_S, has_changed)
 
     async def _replicate_to(
-        self, state: State, name: str, item: ReplicatedItem, target: str
+        self, state: State, name: str, item: ReplicationStatus, target: str
     ) -> bool:
         """Copy an image or git repository to the node `target`, or verify the replica there. Return
         True on success.

@@ -14,12 +14,17 @@ import dns.rdatatype
 import dns.reversename
 import pytest
 
-from reconciler.edge.dns import authority as mill_dns
-from reconciler.edge.dns.authority import NO_RESPONSE, ZoneResolver
-from reconciler.edge.dns.messages import DnsAllocationRecord, Service, Zone, parse_resolv_conf
+from reconciler.edge.dns import zone_resolver as mill_dns
+from reconciler.edge.dns.control_messages import (
+    DnsAllocationRecord,
+    DnsServiceRecord,
+    DnsZone,
+    parse_resolv_conf,
+)
+from reconciler.edge.dns.zone_resolver import NO_RESPONSE, ZoneResolver
 
-ZONE = Zone(
-    services={"web": Service("10.97.0.1", 8080), "worker": Service("")},
+ZONE = DnsZone(
+    services={"web": DnsServiceRecord("10.97.0.1", 8080), "worker": DnsServiceRecord("")},
     allocations={
         "web-aaaaaa": DnsAllocationRecord("10.77.1.5", "web"),
         "worker-bbbbbb": DnsAllocationRecord("10.77.1.6", "worker"),
@@ -29,13 +34,13 @@ ZONE = Zone(
 )
 
 
-def resolve_uncached(zone: Zone | None, query: bytes, tcp: bool) -> bytes | None:
+def resolve_uncached(zone: DnsZone | None, query: bytes, tcp: bool) -> bytes | None:
     """Resolve a query with a new resolver, whose cache is empty."""
     return ZoneResolver(zone, 0).resolve(query, tcp)
 
 
 def query_zone(
-    name: str, kind: str = "A", zone: Zone | None = ZONE, tcp: bool = False
+    name: str, kind: str = "A", zone: DnsZone | None = ZONE, tcp: bool = False
 ) -> dns.message.Message:
     query = dns.message.make_query(name, kind)
     wire = resolve_uncached(zone, query.to_wire(), tcp)
@@ -137,7 +142,7 @@ def test_external_name_is_forwarded(name: str) -> None:
 
 def test_query_before_first_zone_returns_servfail() -> None:
     assert query_zone("web.mill", zone=None).rcode() == dns.rcode.SERVFAIL
-    assert query_zone("web.mill", zone=Zone()).rcode() == dns.rcode.NXDOMAIN
+    assert query_zone("web.mill", zone=DnsZone()).rcode() == dns.rcode.NXDOMAIN
 
 
 def test_unsupported_queries_return_matching_error_codes() -> None:
@@ -289,11 +294,11 @@ def test_unused_cluster_address_is_nxdomain_and_other_ptr_queries_are_forwarded(
 
 
 def test_names_in_preview_resolve_to_preview_services() -> None:
-    zone = Zone(
+    zone = DnsZone(
         services={
-            "web": Service("10.97.0.1", 80),
-            "web-login": Service("10.97.0.7", 80),
-            "db": Service("10.97.0.2", 5432),
+            "web": DnsServiceRecord("10.97.0.1", 80),
+            "web-login": DnsServiceRecord("10.97.0.7", 80),
+            "db": DnsServiceRecord("10.97.0.2", 5432),
         },
         worlds={"app-login": {"web": "web-login", "gone": "gone-login"}},
     )
@@ -309,7 +314,7 @@ def test_names_in_preview_resolve_to_preview_services() -> None:
 
 
 def test_worker_with_an_address_resolves_but_has_no_srv_record() -> None:
-    resolver = ZoneResolver(Zone({"worker": Service("10.97.0.2")}), 1)
+    resolver = ZoneResolver(DnsZone({"worker": DnsServiceRecord("10.97.0.2")}), 1)
 
     def answers(name: str, kind: str) -> list[str]:
         wire = resolver.resolve(dns.message.make_query(name, kind).to_wire(), False)

@@ -13,8 +13,8 @@ import dns.rrset
 import pytest
 
 from reconciler.edge.dns import forwarder as dns_forward
+from reconciler.edge.dns.control_messages import parse_resolv_conf
 from reconciler.edge.dns.forwarder import DnsForwarder
-from reconciler.edge.dns.messages import parse_resolv_conf
 from tests.edge.backends import next_loopback_address
 
 ReplyFunction = Callable[[dns.message.Message], dns.message.Message | None]

@@ -8,8 +8,8 @@ import dns.message
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reconciler.edge.dns.authority import NO_RESPONSE, ZoneResolver, servfail_response
 from reconciler.edge.dns.forwarder import DnsForwarder
+from reconciler.edge.dns.zone_resolver import NO_RESPONSE, ZoneResolver, servfail_response
 from tests.edge.dns.test_authority import ZONE, resolve_uncached
 from tests.support.fuzz import fuzz_settings, mutated
 

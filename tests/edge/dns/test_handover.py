@@ -14,9 +14,9 @@ import dns.rcode
 import pytest
 from structlog.testing import capture_logs
 
-from reconciler.companion.launch import is_companion_outdated
-from reconciler.edge.dns.messages import dns_process_directory
-from reconciler.edge.dns.process import DnsProcess, Listener
+from reconciler.companion.process_launcher import is_companion_process_outdated
+from reconciler.edge.dns.control_messages import dns_process_directory
+from reconciler.edge.dns.process_control import DnsListenAddress, DnsProcess
 from tests.edge.companions import cached_source_tree, companion_pids, read_first_line_and_kill
 from tests.edge.dns.test_process import (
     HOST,
@@ -67,7 +67,7 @@ async def test_dns_upgrade_under_load_answers_every_query(
     )
     before = companion_pids(dns_dir)
     load = LoadGenerator(*[partial(resolve_once, port, "web.mill")] * 4)
-    process = DnsProcess(dns_dir, (Listener(HOST, port),), (upstream[0],))
+    process = DnsProcess(dns_dir, (DnsListenAddress(HOST, port),), (upstream[0],))
     try:
         with capture_logs() as logs:
             await process.ensure_running()
@@ -82,7 +82,7 @@ async def test_dns_upgrade_under_load_answers_every_query(
         assert process.outdated_reason == ""
         await process.publish(3, web_zone("10.97.0.3"))
         assert await dig_short(port, "+tcp", "web.mill") == "10.97.0.3"
-        assert not await is_companion_outdated(dns_process_directory(dns_dir)), (
+        assert not await is_companion_process_outdated(dns_process_directory(dns_dir)), (
             "the same version would be replaced"
         )
     finally:
@@ -97,7 +97,7 @@ async def test_previous_process_answers_pending_forwarded_queries(
         cached_source_tree(create_next_version, tmp_path_factory), dns_dir, port, upstream[0]
     )
     before = companion_pids(dns_dir)
-    process = DnsProcess(dns_dir, (Listener(HOST, port),), (upstream[0],))
+    process = DnsProcess(dns_dir, (DnsListenAddress(HOST, port),), (upstream[0],))
     load = LoadGenerator(partial(resolve_once, port, "www.example.com"), interval_s=0.05)
     waiting = asyncio.create_task(resolve_once(port, "silent.example.com"))
     try:
@@ -122,7 +122,7 @@ async def test_failed_successor_is_reported_and_previous_process_keeps_serving(
         cached_source_tree(create_next_version, tmp_path_factory), dns_dir, port, upstream[0]
     )
     before = companion_pids(dns_dir)
-    process = DnsProcess(dns_dir, (Listener(HOST, port),), (upstream[0],))
+    process = DnsProcess(dns_dir, (DnsListenAddress(HOST, port),), (upstream[0],))
     try:
         with monkeypatch.context() as broken:
             broken.setattr(sys, "executable", "/bin/false")

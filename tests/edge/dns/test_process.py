@@ -16,13 +16,13 @@ import dns.flags
 import dns.message
 import pytest
 
-from reconciler.edge.dns.messages import DnsAllocationRecord, Service, Zone
-from reconciler.edge.dns.process import (
+from reconciler.edge.dns.control_messages import DnsAllocationRecord, DnsServiceRecord, DnsZone
+from reconciler.edge.dns.process_control import (
     DnsAckTimeoutError,
     DnsBindError,
+    DnsListenAddress,
     DnsProcess,
     DnsProcessError,
-    Listener,
 )
 from tests.edge.companions import (
     command_line,
@@ -40,24 +40,27 @@ PUBLISHER_SCRIPT = """
 import asyncio, sys
 from pathlib import Path
 try:
-    from reconciler.edge.dns.process import DnsProcess, Listener, Zone
+    from reconciler.edge.dns.control_messages import DnsListenAddress as Listener
+    from reconciler.edge.dns.control_messages import DnsServiceRecord as Service, DnsZone as Zone
+    from reconciler.edge.dns.process_control import DnsProcess
 except ModuleNotFoundError:  # releases before 0.6.0
     from reconciler.edge.dns_feed import DnsProcess, Listener, Zone
-dns = sys.modules[Zone.__module__]  # the module that also defines Service
+    Service = sys.modules[Zone.__module__].Service
 async def main():
     listener = Listener("127.0.0.1", int(sys.argv[2]))
     process = DnsProcess(Path(sys.argv[1]), (listener,), (sys.argv[3],))
     await process.ensure_running()
-    await process.publish(1, dns.Zone({"web": dns.Service("10.97.0.9", 80)}))
+    await process.publish(1, Zone({"web": Service("10.97.0.9", 80)}))
     print("published", flush=True)
     await asyncio.Event().wait()
 asyncio.run(main())
 """
 
 
-def web_zone(vip: str) -> Zone:
-    return Zone(
-        {"web": Service(vip, 8080)}, {"web-aaaaaa": DnsAllocationRecord("10.77.1.5", "web")}
+def web_zone(vip: str) -> DnsZone:
+    return DnsZone(
+        {"web": DnsServiceRecord(vip, 8080)},
+        {"web-aaaaaa": DnsAllocationRecord("10.77.1.5", "web")},
     )
 
 
@@ -171,7 +174,7 @@ class DnsHarness(NamedTuple):
 async def dns_harness(shared_dns_config: tuple[Path, int, int]) -> AsyncIterator[DnsHarness]:
     """Attach to the shared DNS process, which may still have another test's zone."""
     directory, port, upstream_port = shared_dns_config
-    process = DnsProcess(directory, (Listener(HOST, port),), (f"{HOST}:{upstream_port}",))
+    process = DnsProcess(directory, (DnsListenAddress(HOST, port),), (f"{HOST}:{upstream_port}",))
     async with serve_upstream(upstream_port) as upstream:
         await process.ensure_running()
         yield DnsHarness(process, port, directory, upstream)
@@ -247,7 +250,7 @@ async def test_refused_upstream_connection_fails_over_to_next_server(
     dns_dir: Path, upstream: tuple[str, FakeUpstreamDns]
 ) -> None:
     port = free_port()
-    process = DnsProcess(dns_dir, (Listener(HOST, port),), (f"{HOST}:1", upstream[0]))
+    process = DnsProcess(dns_dir, (DnsListenAddress(HOST, port),), (f"{HOST}:1", upstream[0]))
     try:
         await process.ensure_running()
         assert await dig_short(port, "+notcp", "www.example.com") == "192.0.2.1"
@@ -260,7 +263,7 @@ async def test_dns_process_survives_agent_exit_and_is_adopted_by_next_agent(
     dns_dir: Path, upstream: tuple[str, FakeUpstreamDns]
 ) -> None:
     port = free_port()
-    restarted = DnsProcess(dns_dir, (Listener(HOST, port),), (upstream[0],))
+    restarted = DnsProcess(dns_dir, (DnsListenAddress(HOST, port),), (upstream[0],))
     try:
         assert (
             await read_first_line_and_kill(PUBLISHER_SCRIPT, dns_dir, port, upstream[0])
@@ -292,7 +295,7 @@ async def test_killed_process_restarts_with_newest_zone(dns_harness: DnsHarness)
 
 async def test_unacknowledged_zone_times_out_and_is_delivered_later(dns_dir: Path) -> None:
     port = free_port()
-    process = DnsProcess(dns_dir, (Listener(HOST, port),), (f"{HOST}:1",))
+    process = DnsProcess(dns_dir, (DnsListenAddress(HOST, port),), (f"{HOST}:1",))
     try:
         with pytest.raises(DnsAckTimeoutError, match="index 3"):
             await process.publish(3, web_zone("10.97.0.3"), timeout_s=0.01)
@@ -305,8 +308,8 @@ async def test_unacknowledged_zone_times_out_and_is_delivered_later(dns_dir: Pat
 
 async def test_changed_listeners_replace_the_process(dns_dir: Path) -> None:
     first, second = free_port(), free_port()
-    before = DnsProcess(dns_dir, (Listener(HOST, first),), (f"{HOST}:1",))
-    after = DnsProcess(dns_dir, (Listener(HOST, second),), (f"{HOST}:1",))
+    before = DnsProcess(dns_dir, (DnsListenAddress(HOST, first),), (f"{HOST}:1",))
+    after = DnsProcess(dns_dir, (DnsListenAddress(HOST, second),), (f"{HOST}:1",))
     try:
         await before.ensure_running()
         await before.close()
@@ -327,7 +330,7 @@ async def test_address_in_use_raises_bind_error(dns_dir: Path, kind: int) -> Non
         holder.bind((HOST, port))
         if kind == socket.SOCK_STREAM:
             holder.listen()
-        process = DnsProcess(dns_dir, (Listener(HOST, port),))
+        process = DnsProcess(dns_dir, (DnsListenAddress(HOST, port),))
         with pytest.raises(DnsBindError, match="Address already in use") as caught:
             await process.ensure_running()
     assert caught.value.at == f"{HOST}:{port}"
@@ -338,7 +341,7 @@ async def test_address_in_use_raises_bind_error(dns_dir: Path, kind: int) -> Non
 
 
 async def test_missing_namespace_raises_bind_error(dns_dir: Path) -> None:
-    process = DnsProcess(dns_dir, (Listener("10.77.1.1", 53, "/run/netns/mill-none"),))
+    process = DnsProcess(dns_dir, (DnsListenAddress("10.77.1.1", 53, "/run/netns/mill-none"),))
     with pytest.raises(DnsBindError, match="No such file") as caught:
         await process.ensure_running()
     assert caught.value.at == "10.77.1.1:53 in /run/netns/mill-none"
@@ -375,7 +378,7 @@ async def test_one_process_serves_namespace_and_host(
 ) -> None:
     port = free_port()
     path = f"/run/netns/{netns}"
-    listeners = (Listener(HOST, port), Listener("10.77.1.1", 53, path))
+    listeners = (DnsListenAddress(HOST, port), DnsListenAddress("10.77.1.1", 53, path))
     process = DnsProcess(dns_dir, listeners, (upstream[0],))
     try:
         await process.ensure_running()
@@ -397,7 +400,7 @@ async def test_one_process_serves_namespace_and_host(
 
 @pytest.mark.containers
 async def test_recreated_namespace_is_served_again(dns_dir: Path, netns: str) -> None:
-    listener = Listener("10.77.1.1", 53, f"/run/netns/{netns}")
+    listener = DnsListenAddress("10.77.1.1", 53, f"/run/netns/{netns}")
     process = DnsProcess(dns_dir, (listener,), (f"{HOST}:1",))
     try:
         await process.ensure_running()

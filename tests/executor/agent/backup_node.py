@@ -9,23 +9,23 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from reconciler.executor.agent.backups import BackupJobs, VolumeRestorer
+from reconciler.executor.agent.backups import BackupJobRunner, VolumeRestorer
 from reconciler.executor.agent.exec import BackupCommandError, ChunkProducer
 from reconciler.executor.rpc.messages import (
     BackupJobReport,
     BackupJobRequest,
-    RepositoryConfig,
-    SealedSecret,
+    EncryptedSecret,
+    ResticRepositoryConfig,
     VolumeBackupRequest,
     VolumeRestoreRequest,
 )
-from reconciler.fsm.sealing import encrypt_secret_value
+from reconciler.fsm.secret_encryption import encrypt_secret_value
 from tests.executor.stores import init_repository
 from tests.executor.world import MemoryRuntime
 
 KEY, NONCE = b"k" * 32, b"n" * 12
 PASSWORD_TEXT = "a password of a store"
-PASSWORD = SealedSecret("p", NONCE, encrypt_secret_value(KEY, NONCE, "p", PASSWORD_TEXT))
+PASSWORD = EncryptedSecret("p", NONCE, encrypt_secret_value(KEY, NONCE, "p", PASSWORD_TEXT))
 JOB_TIMEOUT_S = 120.0
 
 
@@ -86,7 +86,7 @@ class BackupTestNode:
             return b"all of the cluster under " + password.encode()
 
         no_images: Any = None
-        self.jobs = BackupJobs(
+        self.jobs = BackupJobRunner(
             self.containers, restoring, self.volumes, self.state_dir, KEY, dump_cluster, no_images
         )
 
@@ -95,8 +95,8 @@ class BackupTestNode:
         for name in names:
             init_repository(self.store / name, PASSWORD_TEXT)
 
-    def backup_location(self, name: str = "volumes/db") -> RepositoryConfig:
-        return RepositoryConfig(store=str(self.store), name=name, password=PASSWORD)
+    def backup_location(self, name: str = "volumes/db") -> ResticRepositoryConfig:
+        return ResticRepositoryConfig(store=str(self.store), name=name, password=PASSWORD)
 
     async def run_job(self, request: BackupJobRequest) -> BackupJobReport:
         async with asyncio.timeout(JOB_TIMEOUT_S):

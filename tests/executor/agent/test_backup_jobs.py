@@ -16,13 +16,13 @@ from reconciler.executor.agent import restic
 from reconciler.executor.rpc.messages import (
     BackupJobReport,
     ClusterBackupRequest,
+    EncryptedSecret,
     FetchClusterBackupRequest,
-    OpenStoreRequest,
-    RepositoryConfig,
-    SealedSecret,
+    OpenBackupStoreRequest,
+    ResticRepositoryConfig,
     VolumeBackupRequest,
 )
-from reconciler.fsm.sealing import encrypt_secret_value
+from reconciler.fsm.secret_encryption import encrypt_secret_value
 from tests.executor.agent.backup_node import (
     JOB_TIMEOUT_S,
     KEY,
@@ -218,7 +218,9 @@ async def test_unmounted_store_is_reported_and_not_written_to(empty_node: Backup
     populate_volume(node.volumes / "db.1")
     assert (
         await node.run_job(
-            OpenStoreRequest(term=1, job="set up", place=node.backup_location("cluster"), new=True)
+            OpenBackupStoreRequest(
+                term=1, job="set up", place=node.backup_location("cluster"), new=True
+            )
         )
     ).error == ""
     assert (await node.back_up("one")).error == ""
@@ -267,7 +269,7 @@ async def test_stale_lock_of_dead_node_does_not_block_restore(node: BackupTestNo
 
 async def test_cluster_backup_round_trips_through_store(node: BackupTestNode) -> None:
     config = node.backup_location("cluster")
-    await node.run_job(OpenStoreRequest(term=1, job="set up", place=config, new=True))
+    await node.run_job(OpenBackupStoreRequest(term=1, job="set up", place=config, new=True))
     backup = await node.run_job(ClusterBackupRequest(term=1, job="one", place=config, line="c"))
     assert backup.error == ""
     data = b""
@@ -280,7 +282,7 @@ async def test_cluster_backup_round_trips_through_store(node: BackupTestNode) ->
 
 async def test_fetch_from_shared_store_requires_cluster_name(node: BackupTestNode) -> None:
     config = node.backup_location("cluster")
-    await node.run_job(OpenStoreRequest(term=1, job="set up", place=config, new=True))
+    await node.run_job(OpenBackupStoreRequest(term=1, job="set up", place=config, new=True))
     lineages = {
         "mill-aa": "mill-aa-" + "0a" * 30,
         "mill-bb": "mill-bb-" + "0b" * 30,
@@ -333,9 +335,9 @@ async def test_wrong_password_and_unknown_snapshot_are_reported(node: BackupTest
     missing = await node.restore("two", "ffffffff")
     assert "backup ffffffff not found" in missing.error
     assert backup.snapshot in missing.error
-    other = SealedSecret("p", NONCE, encrypt_secret_value(KEY, NONCE, "p", "another"))
-    config = RepositoryConfig(store=str(node.store), name="volumes/db", password=other)
-    wrong = await node.run_job(OpenStoreRequest(term=1, job="three", place=config))
+    other = EncryptedSecret("p", NONCE, encrypt_secret_value(KEY, NONCE, "p", "another"))
+    config = ResticRepositoryConfig(store=str(node.store), name="volumes/db", password=other)
+    wrong = await node.run_job(OpenBackupStoreRequest(term=1, job="three", place=config))
     assert "encrypted with another password" in wrong.error
 
 

@@ -57,12 +57,12 @@ async def test_directory_round_trips_over_sftp(sshd_port: int, tmp_path: Path) -
     repository = restic.ResticRepository(location, tmp_path / "home", "a long password", key)
     (tmp_path / "volumes/db.1").mkdir(parents=True)
     (tmp_path / "volumes/db.1/table").write_text("rows")
-    await restic.ensure_repository(repository.child("cluster"))
+    await restic.ensure_repository(repository.in_subdirectory("cluster"))
     summary = await restic.back_up_directory(
-        repository.child("volumes/db"), tmp_path / "volumes", "db.1", ("mill",)
+        repository.in_subdirectory("volumes/db"), tmp_path / "volumes", "db.1", ("mill",)
     )
     await restic.restore_directory(
-        repository.child("volumes/db"), summary.snapshot_id, tmp_path / "back"
+        repository.in_subdirectory("volumes/db"), summary.snapshot_id, tmp_path / "back"
     )
     assert (tmp_path / "back/db.1/table").read_text() == "rows"
     with pytest.raises(restic.BackupStoreError) as caught:

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from reconciler.executor.agent.drift import DriftCorrector
-from reconciler.executor.agent.supervisor import AllocSupervisor
+from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
+from reconciler.executor.agent.drift_correction import DriftCorrector
 from reconciler.executor.rpc.messages import ProbeConfig, StartRequest
 from reconciler.util.clock import RealClock
 from tests.executor.world import MemoryRuntime
@@ -32,7 +32,7 @@ async def run_supervisor(
 ) -> AsyncIterator[tuple[AllocSupervisor, DriftCorrector]]:
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         supervisor = AllocSupervisor(runtime, directory, lambda _: None, lambda: 0.0)
-        await supervisor.recover(group)
+        await supervisor.adopt_existing_containers(group)
         for alloc in managed:
             supervisor.start(start_request(alloc))
         while len(runtime.running) < len(list(managed)):
@@ -43,7 +43,7 @@ async def run_supervisor(
             supervisor,
             DriftCorrector(supervisor, runtime, RealClock(), lambda: None, confirm_delay_s=0.0),
         )
-        for task in supervisor.tasks():
+        for task in supervisor.asyncio_tasks():
             task.cancel()
 
 
@@ -86,7 +86,7 @@ async def test_nothing_is_removed_if_most_containers_are_unknown(tmp_path: Path)
 async def test_temporary_backup_instance_is_not_removed_as_stray(tmp_path: Path) -> None:
     runtime = MemoryRuntime()
     async with run_supervisor(runtime, tmp_path, ["web-1"], ["web-trial"]) as (supervisor, drift):
-        with supervisor.claim_container("web-trial"):
+        with supervisor.protect_temporary_container("web-trial"):
             await drift.reconcile()
             assert sorted(runtime.running) == ["web-1", "web-trial"]
         assert drift.corrections == ()

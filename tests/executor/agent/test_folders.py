@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent.folders import HostDirectoryChecker
-from reconciler.executor.agent.runtime_api import ContainerStartError
+from reconciler.executor.agent.container_runtime_interface import ContainerStartError
+from reconciler.executor.agent.host_directory_mounts import HostDirectoryChecker
 from reconciler.executor.rpc.messages import HostMount
 
 

@@ -45,7 +45,10 @@ class ImageBackupHarness:
         self.cluster, self.directory = cluster, directory
         self.repository_config = Place(directory).backup_location
         store = restic.ResticRepository(str(directory / "store"), directory / "home", "a password")
-        self.images, self.clusters = store.child("images"), store.child("cluster")
+        self.images, self.clusters = (
+            store.in_subdirectory("images"),
+            store.in_subdirectory("cluster"),
+        )
 
     def init_repositories(self, *repositories: restic.ResticRepository) -> None:
         """Create these repositories in a form that opens quickly."""

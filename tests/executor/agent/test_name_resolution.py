@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent.runtime import (
+from reconciler.executor.agent.container_runtime import (
     build_resolv_conf_options_line,
     build_resolv_conf_search_line,
     write_resolver_files,
 )
-from reconciler.executor.containerd.spec import BindMount
-from reconciler.executor.leader.start_request import alloc_start_request
-from reconciler.language.spec import PreviewAlias
+from reconciler.executor.containerd.oci_runtime_spec import BindMount
+from reconciler.executor.leader.container_start_request import alloc_start_request
+from reconciler.language.spec import PreviewOriginalName
 from tests.fsm.machine import make_cluster, make_service
 
 
@@ -78,7 +78,7 @@ def test_resolver_files_are_world_readable_regardless_of_umask(
         ({}, "mq"),
         ({"hostname": "rabbit.shop"}, "rabbit.shop"),
         ({"replicas": 2}, ""),
-        ({"guise": PreviewAlias("branch", "queue")}, "queue"),
+        ({"guise": PreviewOriginalName("branch", "queue")}, "queue"),
     ],
 )
 def test_single_replica_has_stable_hostname_and_multiple_replicas_do_not(

@@ -18,11 +18,11 @@ from reconciler.executor.containerd.anonymous_volumes import (
     METADATA_FILE,
     OrphanedVolumeMetadata,
 )
-from reconciler.executor.leader.agent_pool import AgentConnection
-from reconciler.executor.leader.volumes.operations import VolumeOperations
+from reconciler.executor.leader.agent_connections import AgentConnection
+from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.executor.rpc.messages import Heartbeat, OrphanedVolumeReport, VolumeSpaceReport
 from reconciler.language.spec import Volume
-from reconciler.ledger.ledger import ProposalRejectedError
+from reconciler.ledger.replicated_state import ProposalRejectedError
 from reconciler.util.clock import RealClock
 from reconciler.util.files import write_private_file
 from tests.executor.world import ExecutorCluster, service, world
@@ -60,7 +60,7 @@ async def test_orphan_deletion_interrupted_by_a_crash_is_completed(tmp_path: Pat
     leftover = orphans.directory / "db.1.gone" / DATA_DIR
     leftover.mkdir(parents=True)
     (leftover / "rows").write_text("1")
-    await orphans.refresh()
+    await orphans.rescan_and_prune()
     assert list(orphans.directory.iterdir()) == []
     assert orphans.reports == ()
 
@@ -98,7 +98,7 @@ async def create_orphan(w: ExecutorCluster, node: str, name: str) -> None:
     )
     (orphans.directory / name / DATA_DIR).mkdir()
     (orphans.directory / name / DATA_DIR / "rows").write_text("1")
-    await orphans.refresh()
+    await orphans.rescan_and_prune()
     w.nodes[node].server.send_heartbeat()
 
 

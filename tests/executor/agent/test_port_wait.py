@@ -8,7 +8,7 @@ import socket
 
 from msgspec.structs import replace
 
-from reconciler.executor.agent.port_wait import wait_for_open_port
+from reconciler.executor.agent.wait_for_open_port import wait_for_open_port
 from tests.executor.agent.test_probe import make_target
 
 

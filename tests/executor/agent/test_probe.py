@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 import msgspec
 import pytest
 
-from reconciler.executor.agent.probe import (
+from reconciler.executor.agent.health_probes import (
     HealthTracker,
     ProbeResult,
     ProbeTarget,
@@ -296,11 +296,11 @@ async def test_passing_command_counts_once_port_opens_or_wait_expires() -> None:
     probe = ProbeConfig(kind="command", command=("check",), deadline_ms=20_000)
     closed = await run_probe(probe, make_target(free_port()), first=True)
     tracker = HealthTracker(probe)
-    assert not tracker.record(closed, 9_999)
-    assert tracker.record(closed, 10_000)  # the service may not use TCP at all
+    assert not tracker.record_probe_result(closed, 9_999)
+    assert tracker.record_probe_result(closed, 10_000)  # the service may not use TCP at all
     with socket.create_server(("127.0.0.1", 0)) as server:
         open_ = await run_probe(probe, make_target(server.getsockname()[1]), first=True)
-    assert HealthTracker(probe).record(open_, 0)
+    assert HealthTracker(probe).record_probe_result(open_, 0)
     assert (await run_probe(probe, make_target(1))).port_closed is False
 
 
@@ -320,9 +320,9 @@ def test_first_probes_run_at_50_100_200_and_400_ms() -> None:
 def test_failures_before_first_pass_leave_health_unknown_until_deadline() -> None:
     tracker = HealthTracker(ProbeConfig(kind="tcp", unhealthy=3, deadline_ms=1_000))
     for _ in range(10):
-        tracker.record(ProbeResult(False, ""), 500)
+        tracker.record_probe_result(ProbeResult(False, ""), 500)
     assert tracker.healthy is None
-    assert tracker.record(ProbeResult(False, ""), 1_000)
+    assert tracker.record_probe_result(ProbeResult(False, ""), 1_000)
     assert tracker.healthy is False
 
 
@@ -330,6 +330,6 @@ def test_health_changes_after_consecutive_passes_or_failures() -> None:
     tracker = HealthTracker(ProbeConfig(kind="tcp", healthy=2, unhealthy=3))
     states = []
     for passed in (True, False, True, True, False, False, True, False, False, False):
-        tracker.record(ProbeResult(passed, ""), 0)
+        tracker.record_probe_result(ProbeResult(passed, ""), 0)
         states.append(tracker.healthy)
     assert states == [None, None, None, True, True, True, True, True, True, False]

@@ -12,10 +12,10 @@ import grpc
 import msgspec
 import pytest
 
-from reconciler.api.server.backend import ClusterLogReader
+from reconciler.api.server.dependency_interfaces import ClusterLogReader
 from reconciler.errors import MillError, Unavailable
 from reconciler.executor.agent.server import LeaderTermStore
-from reconciler.executor.rpc.channels import PeerCredentials
+from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.rpc.messages import (
     AGENT_SERVICE,
     SESSION_METHOD,
@@ -29,7 +29,7 @@ from reconciler.executor.rpc.messages import (
     decode_report,
     encode,
 )
-from reconciler.executor.rpc.peers import (
+from reconciler.executor.rpc.peer_client import (
     LOGS_RPC,
     LocalRpcDispatcher,
     PeerClient,
@@ -217,7 +217,7 @@ async def test_local_call_behaves_like_remote_call(tmp_path: Path) -> None:
                 if call is UNARY_RPC:
                     results.append((await peers.call("node-1", call, request)).text)
                 else:
-                    async for response in peers.stream("node-1", call, request, address):
+                    async for response in peers.call_streaming("node-1", call, request, address):
                         results.append(response.text)
             except MillError as error:
                 results.append(f"{type(error).__name__}: {error}")

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from reconciler.executor.agent.runtime import UnusedResourceTracker
+from reconciler.executor.agent.container_runtime import UnusedResourceTracker
 
 
 def test_item_unused_in_only_one_check_is_kept() -> None:
     tracker = UnusedResourceTracker()
-    assert tracker.confirm_unused({"just-ordered", "old"}) == []
-    assert tracker.confirm_unused({"old"}) == ["old"]
+    assert tracker.filter_unused_for_long_enough({"just-ordered", "old"}) == []
+    assert tracker.filter_unused_for_long_enough({"old"}) == ["old"]
 
 
 def test_item_used_between_checks_is_kept() -> None:
     tracker = UnusedResourceTracker()
-    tracker.confirm_unused({"a"})
-    tracker.confirm_unused(set())
-    assert tracker.confirm_unused({"a"}) == []
+    tracker.filter_unused_for_long_enough({"a"})
+    tracker.filter_unused_for_long_enough(set())
+    assert tracker.filter_unused_for_long_enough({"a"}) == []

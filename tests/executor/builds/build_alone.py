@@ -13,7 +13,7 @@ from reconciler.net.netns import NodeNetworkLayout
 async def main(directory: Path, tag: str) -> None:
     async with BuildSandbox(
         NodeNetworkLayout(tag, "node-1", 1), directory, f"/mill-{tag}", 64 << 20
-    ).acquire(()):
+    ).acquire_for_build(()):
         print("serves", flush=True)
         await asyncio.Event().wait()
 

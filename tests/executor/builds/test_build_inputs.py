@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.build_inputs import secrets_newer_than_build_cache
 from reconciler.fsm.codec import OutdatedNodeError
+from reconciler.fsm.image_build_inputs import secrets_newer_than_build_cache
 from reconciler.fsm.images import BaseImage, BuildInputs, strip_cluster_registry_prefix
-from reconciler.fsm.records import DeployTrigger, SecretPin
+from reconciler.fsm.state_records import DeployTrigger, PinnedSecretVersion
 from tests.executor.admission_harness import AdmissionHarness
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -65,7 +65,7 @@ async def test_changed_secret_is_reported_and_invalidates_the_cache(
     build = 'secrets = ["npm"]'
     harness.set_secret("npm", "old")
     admitted = await harness.admission.admit(harness.cluster.state, deploy_request(build))
-    await record_build(harness, BuildInputs(secrets=(SecretPin("npm", 1),)), build)
+    await record_build(harness, BuildInputs(secrets=(PinnedSecretVersion("npm", 1),)), build)
     assert await admission_warnings(harness, build) == ()
     assert secrets_newer_than_build_cache(harness.cluster.state, admitted.unbuilt_specs[0]) == []
     harness.set_secret("npm", "new")

@@ -35,17 +35,17 @@ from reconciler.executor.builds.sandbox import (
     isolated_build_network,
 )
 from reconciler.executor.containerd.cgroups import remove_cgroup
-from reconciler.executor.containerd.content import read_blob
+from reconciler.executor.containerd.content_store import read_blob
 from reconciler.executor.containerd.pull import find_pulled_image
-from reconciler.executor.rpc.messages import SealedSecret
+from reconciler.executor.rpc.messages import EncryptedSecret
 from reconciler.executor.storage.image_push import ImageCatalog
 from reconciler.fsm.images import BaseImage, BuildInputs
-from reconciler.fsm.sealing import encrypt_secret_value
-from reconciler.git.worktree import LocalBuildContext
-from reconciler.language.build import built_image_name
-from reconciler.language.spec import Build, BuildArg
+from reconciler.fsm.secret_encryption import encrypt_secret_value
+from reconciler.git.local_build_context import LocalBuildContext
+from reconciler.language.build_block import built_image_name
+from reconciler.language.spec import BuildArg, ImageBuildSpec
 from reconciler.net import netns as namespace
-from reconciler.net.netns import NodeNetworkLayout, run_ip
+from reconciler.net.netns import NodeNetworkLayout, run_ip_commands
 from reconciler.oci.image import parse_image_config, parse_image_or_artifact_manifest
 from reconciler.util.processes import pids_in_cgroup
 from tests.executor.image_cluster import ImageCluster, containerd_daemons, push_as_docker
@@ -159,7 +159,7 @@ async def make_build_request(
     builder: ImageBuilder,
     directory: Path,
     files: dict[str, str],
-    build: Build,
+    build: ImageBuildSpec,
     secret: str = "tell nobody",
 ) -> BuildImageRequest:
     """Store a build context with these files in the cluster, and return a request to build it."""
@@ -173,12 +173,12 @@ async def make_build_request(
             yield chunk
 
     await store_build_context(builder.images, on_disk.content_hash, chunks(), "test")
-    spec = Build(
+    spec = ImageBuildSpec(
         content=on_disk.content_hash, args=build.args, secrets=build.secrets, target=build.target
     )
     nonce = b"n" * 12
     secrets = tuple(
-        SealedSecret(name, nonce, encrypt_secret_value(KEY, nonce, name, secret))
+        EncryptedSecret(name, nonce, encrypt_secret_value(KEY, nonce, name, secret))
         for name in build.secrets
     )
     return BuildImageRequest(
@@ -196,13 +196,13 @@ async def build_dockerfile(
     builder: ImageBuilder,
     directory: Path,
     dockerfile: str,
-    build: Build | None = None,
+    build: ImageBuildSpec | None = None,
     secret: str = "tell nobody",
     **files: str,
 ) -> tuple[BuildProgress, str]:
     """Build a Dockerfile, and return the final message and the complete output."""
     request = await make_build_request(
-        builder, directory, {"Dockerfile": dockerfile, **files}, build or Build(), secret
+        builder, directory, {"Dockerfile": dockerfile, **files}, build or ImageBuildSpec(), secret
     )
     lines: list[str] = []
     async for step in builder.run_build(request):
@@ -241,7 +241,7 @@ async def test_image_is_built_on_base_image_stored_in_cluster(
         "RUN --mount=type=secret,id=npm cat /word /run/secrets/npm\nRUN cat /none\n"
         "COPY . /all\nRUN umask; ls -ld /all\n"
     )
-    build = Build(args=(BuildArg("BASE", "images.mill/base:v1"),), secrets=("npm",))
+    build = ImageBuildSpec(args=(BuildArg("BASE", "images.mill/base:v1"),), secrets=("npm",))
     failed, output = await build_dockerfile(
         fresh_builder, tmp_path / "app", dockerfile, build, word="hello\n"
     )
@@ -267,7 +267,7 @@ async def test_inline_context_is_built_and_image_is_unpacked(
     (tmp_path / "Dockerfile").write_text("FROM images.mill/base:v1\nCOPY new /\n")
     (tmp_path / "new").write_text("just written\n")
     context = LocalBuildContext(tmp_path, ["Dockerfile"])
-    spec = Build(content=context.content_hash)
+    spec = ImageBuildSpec(content=context.content_hash)
     steps = [
         step
         async for step in builder.run_build(
@@ -322,7 +322,7 @@ cat /etc/one /etc/two
 EOF
 HEALTHCHECK --start-interval=1s CMD true
 """,
-        Build(args=(BuildArg("STAGE", "test"),), secrets=("npm",)),
+        ImageBuildSpec(args=(BuildArg("STAGE", "test"),), secrets=("npm",)),
         key.read_text(),
         **{"word.txt": "mounted\n"},
     )
@@ -373,7 +373,10 @@ async def test_idle_sandbox_stops_and_next_build_uses_its_cache(
     dockerfile = "FROM images.mill/base:v1\nRUN true\nARG STAGE\nENV STAGE=$STAGE\nCMD exec x\n"
     for stage in ("one", "two"):
         step, output = await build_dockerfile(
-            fresh_builder, tmp_path / "app", dockerfile, Build(args=(BuildArg("STAGE", stage),))
+            fresh_builder,
+            tmp_path / "app",
+            dockerfile,
+            ImageBuildSpec(args=(BuildArg("STAGE", stage),)),
         )
         assert step.digest, step.error
         store = fresh_builder.images.store
@@ -458,11 +461,11 @@ async def test_private_base_image_is_pulled_with_service_registry_auth(
                 "Dockerfile": f"FROM --platform=linux/{other} {image} AS other\nFROM {image}\n"
                 "COPY --from=other /arch /other\nRUN cat /arch /other\n"
             },
-            Build(),
+            ImageBuildSpec(),
         )
         results, output = [], []
         nonce = b"n" * 12
-        auth = SealedSecret(
+        auth = EncryptedSecret(
             "reg", nonce, encrypt_secret_value(KEY, nonce, "reg", f"{USER}:{PASSWORD}")
         )
         host = image.partition("/")[0]
@@ -508,12 +511,12 @@ async def test_build_disk_in_use_at_machine_crash_is_recreated(tmp_path: Path) -
     disk = BuildDisk(tmp_path, "node-1", 64 << 20)
 
     async def ensure_and_get_inode() -> int:
-        await disk.ensure()
+        await disk.ensure_exists()
         return disk.file.stat().st_ino
 
     first = await ensure_and_get_inode()
     assert await ensure_and_get_inode() == first, "a process that was killed takes nothing with it"
-    await disk.release()
+    await disk.sync_and_mark_clean()
     assert await ensure_and_get_inode() == first
     (tmp_path / "buildkit.boot").write_text("another run of the machine")
     (tmp_path / "kept").hardlink_to(disk.file)  # so that the inode number is not reused
@@ -540,7 +543,7 @@ async def test_hanging_build_does_not_block_build_of_another_deploy(
         builder,
         tmp_path / "hanging",
         {"Dockerfile": "FROM images.mill/base:v1\nRUN busybox sleep 200000\n"},
-        Build(),
+        ImageBuildSpec(),
     )
     async with aclosing(builder.run_build(replace(hanging, deploy="d-0"))) as steps:
         async for step in steps:
@@ -551,7 +554,7 @@ async def test_hanging_build_does_not_block_build_of_another_deploy(
                 builder, tmp_path / "hotfix", "FROM images.mill/base:v1\nRUN busybox echo hotfix\n"
             )
         assert hotfix.digest, hotfix.error
-        async with aclosing(builder.watch(WatchBuildRequest("d-0", "web"))) as output:
+        async with aclosing(builder.stream_build_output(WatchBuildRequest("d-0", "web"))) as output:
             assert any("sleep" in line for line in (await anext(output)).lines)
     await wait_until_steps_exit(builder)
 
@@ -564,7 +567,7 @@ async def test_abandoned_build_is_cancelled_and_cleaned_up(
         fresh_builder,
         tmp_path / "app",
         {"Dockerfile": "FROM images.mill/base:v1\nRUN busybox sleep 100000\n"},
-        Build(),
+        ImageBuildSpec(),
     )
     async with aclosing(fresh_builder.run_build(request)) as steps:
         async for step in steps:
@@ -629,7 +632,7 @@ async def test_build_cannot_reach_nodes_containers_or_link_local_addresses(tag: 
         layout = NodeNetworkLayout(tag, "node-1", 1)
         async with isolated_build_network(layout) as path:
             await apply_build_firewall(layout, [addresses["node"]])
-            await run_ip(
+            await run_ip_commands(
                 neighbor_netns,
                 "link set lo up",
                 f"link add there type veth peer name near netns {path.name}",
@@ -637,7 +640,7 @@ async def test_build_cannot_reach_nodes_containers_or_link_local_addresses(tag: 
                 *(f"addr add {address}/32 dev there" for address in addresses.values()),
                 "route add 192.0.2.1/32 dev there",
             )
-            await run_ip(
+            await run_ip_commands(
                 path.name,
                 "link set near up",
                 "addr add 192.0.2.1/32 dev near",
@@ -675,7 +678,7 @@ def _can_connect(path: Path, address: str) -> bool:
 def test_build_cgroup_limits_memory_and_processes(tag: str) -> None:
     cgroup_dirs = {
         next(ancestor for ancestor in entry.parents if ancestor.name == "build-1")
-        for entry in BuildCgroup(f"/mill-{tag}/build-1").ensure()
+        for entry in BuildCgroup(f"/mill-{tag}/build-1").ensure_exists()
     }
     limits = {
         name: int((directory / name).read_text())
@@ -693,7 +696,7 @@ async def test_stage_named_after_its_base_image_is_built(
     builder: ImageBuilder, tmp_path: Path
 ) -> None:
     """Only Docker Hub has names that a stage can share, so its image is served by the cluster."""
-    digest = await builder.known_images.resolve("images.mill/base:v1", None)
+    digest = await builder.known_images.resolve_tag_to_digest("images.mill/base:v1", None)
     (tmp_path / "Dockerfile").write_text(
         "FROM nginx AS nginx\nRUN echo stage >/made\n"
         "FROM images.mill/base:v1\nCOPY --from=nginx /made /\nRUN echo from $(cat /made)\n"
@@ -704,13 +707,13 @@ async def test_stage_named_after_its_base_image_is_built(
     client, output = builder.images.store.client, list[str]()
 
     async with (
-        builder.sandbox.acquire(()) as address,
-        client.lease("test") as lease,
+        builder.sandbox.acquire_for_build(()) as address,
+        client.hold_gc_lease("test") as lease,
         BaseImageResolver(
             client,
             lease,
             builder.known_images,
-            builder.images.peer_image_source,
+            builder.images.image_source_from_other_nodes,
             None,
             output.append,
         ) as bases,
@@ -719,7 +722,7 @@ async def test_stage_named_after_its_base_image_is_built(
         bases.digests_by_reference["docker.io/library/nginx:latest"] = digest
         await run_build(
             address,
-            BuildJob(tmp_path / "context", Build(), {}, {}, bases, client, lease),
+            BuildJob(tmp_path / "context", ImageBuildSpec(), {}, {}, bases, client, lease),
             output.append,
         )
     assert "from stage" in output
@@ -727,7 +730,7 @@ async def test_stage_named_after_its_base_image_is_built(
 
 @module_event_loop
 async def test_base_image_pinned_by_digest_is_built(builder: ImageBuilder, tmp_path: Path) -> None:
-    digest = await builder.known_images.resolve("images.mill/base:v1", None)
+    digest = await builder.known_images.resolve_tag_to_digest("images.mill/base:v1", None)
     step, output = await build_dockerfile(
         builder,
         tmp_path / "app",
@@ -751,10 +754,10 @@ async def test_rate_limited_base_image_is_pulled_with_registry_auth(
             builder,
             tmp_path / "app",
             {"Dockerfile": f"FROM {host}/app:v1\nCOPY Dockerfile /\n"},
-            Build(),
+            ImageBuildSpec(),
         )
         nonce = b"n" * 12
-        auth = SealedSecret(
+        auth = EncryptedSecret(
             "reg", nonce, encrypt_secret_value(KEY, nonce, "reg", f"{USER}:{PASSWORD}")
         )
         steps = [step async for step in builder.run_build(replace(request, auth=auth))]
@@ -784,7 +787,7 @@ async def test_dockerfile_outside_the_context_is_built_and_not_copied(
         "FROM images.mill/base:v1\nCOPY . /all\nRUN echo has $(ls -A /all)\n"
     )
     context = LocalBuildContext(tmp_path / "app", ["../web.Dockerfile"])
-    build = Build(content=context.content_hash, dockerfile="../web.Dockerfile")
+    build = ImageBuildSpec(content=context.content_hash, dockerfile="../web.Dockerfile")
     steps = [
         step
         async for step in builder.run_build(
@@ -812,14 +815,14 @@ async def test_no_cache_repeats_steps_and_inputs_are_reported(
             "Dockerfile": "FROM images.mill/base:v1\nARG SOURCE_COMMIT\n"
             "RUN cat /proc/sys/kernel/random/uuid >/id\n"
         },
-        Build(),
+        ImageBuildSpec(),
     )
     results = [
         [step async for step in builder.run_build(replace(request, no_cache_reason=reason))][-1]
         for reason in ("", "", "a test", "")
     ]
     assert results[0].digest == results[1].digest != results[2].digest == results[3].digest
-    base_digest = await builder.known_images.resolve("images.mill/base:v1", None)
+    base_digest = await builder.known_images.resolve_tag_to_digest("images.mill/base:v1", None)
     assert results[0].inputs == BuildInputs(
         bases=(BaseImage("images.mill/base:v1", base_digest),), commit="c0ffee"
     )

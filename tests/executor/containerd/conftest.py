@@ -14,8 +14,8 @@ import pytest
 from reconciler.executor.containerd import containers, daemon, pull
 from reconciler.executor.containerd.cgroups import remove_cgroup
 from reconciler.executor.containerd.client import ContainerdClient
+from reconciler.executor.containerd.oci_runtime_spec import ContainerSpec
 from reconciler.executor.containerd.pull import PulledImage
-from reconciler.executor.containerd.spec import ContainerSpec
 from tests.images.build import BuiltTestImage, push_image, server_image, shell_image
 from tests.images.registry import local_registry
 

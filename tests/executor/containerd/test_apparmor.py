@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from reconciler.executor.containerd.apparmor import PROFILE_NAME, AppArmor
 from reconciler.executor.containerd.daemon import InheritedProcessLimits
-from reconciler.executor.containerd.spec import ContainerUser, build_runtime_spec
+from reconciler.executor.containerd.oci_runtime_spec import ContainerUser, build_runtime_spec
 from reconciler.node.host_warnings import find_missing_optional_features
 from tests.executor.containerd.test_spec import make_spec
 
@@ -47,10 +47,10 @@ def apparmor_advisories(host: AppArmor) -> list[str]:
 
 def test_profile_is_loaded_once_and_again_after_it_was_unloaded(tmp_path: Path) -> None:
     host = make_host(tmp_path, f"cat >> input; echo '{PROFILE_NAME} (enforce)' > {PROFILES}")
-    assert [host.ensure_profile(), host.ensure_profile()] == [PROFILE_NAME] * 2
+    assert [host.ensure_profile_loaded(), host.ensure_profile_loaded()] == [PROFILE_NAME] * 2
     assert (tmp_path / "input").read_text() == host.profile_text()
     (tmp_path / PROFILES).write_text("")
-    assert host.ensure_profile() == PROFILE_NAME
+    assert host.ensure_profile_loaded() == PROFILE_NAME
     assert (tmp_path / "input").read_text() == 2 * host.profile_text()
     assert apparmor_advisories(host) == []
 
@@ -66,14 +66,14 @@ def test_profile_that_cannot_be_loaded_is_reported(
     tmp_path: Path, parser: str | None, advice: str
 ) -> None:
     host = make_host(tmp_path, parser)
-    assert host.ensure_profile() == ""
+    assert host.ensure_profile_loaded() == ""
     (advisory,) = apparmor_advisories(host)
     assert advice in advisory
 
 
 def test_host_without_apparmor_gets_no_profile_and_no_advisory(tmp_path: Path) -> None:
     for host in (AppArmor(tmp_path / "none"), make_host(tmp_path, "exit 1", enabled="N")):
-        assert (host.ensure_profile(), apparmor_advisories(host)) == ("", [])
+        assert (host.ensure_profile_loaded(), apparmor_advisories(host)) == ("", [])
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.containerd import cdi
+from reconciler.executor.containerd import cdi_devices
 from reconciler.executor.containerd.client import ContainerdClient, ContainerRuntimeError
 from reconciler.executor.containerd.containers import (
     create_and_start,
@@ -48,7 +48,7 @@ devices:
 def cdi_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     directory = tmp_path / "cdi"
     directory.mkdir()
-    monkeypatch.setattr(cdi, "SPEC_DIRS", (directory, tmp_path / "missing"))
+    monkeypatch.setattr(cdi_devices, "SPEC_DIRS", (directory, tmp_path / "missing"))
     return directory
 
 
@@ -61,12 +61,12 @@ def test_invalid_files_and_unsupported_edits_are_named(cdi_dir: Path) -> None:
     install_driver(cdi_dir, 1)
     (cdi_dir / "broken.yaml").write_text("kind: [")
     (cdi_dir / "other.json").write_text('{"kind": "a.org/b", "devices": [{"name": "c"}]}')
-    assert cdi.list_device_names() == ("a.org/b=c", NAME, "example.com/gpu=rdt")
+    assert cdi_devices.list_device_names() == ("a.org/b=c", NAME, "example.com/gpu=rdt")
     oci = {"process": {"env": [], "user": {"additionalGids": []}}, "mounts": []}
     with pytest.raises(ContainerRuntimeError, match=r"not defined .*broken\.yaml is invalid"):
-        cdi.apply_devices(oci, ["example.com/gpu=1"])
+        cdi_devices.add_devices_to_oci_spec(oci, ["example.com/gpu=1"])
     with pytest.raises(ContainerRuntimeError, match="unknown field `intelRdt`"):
-        cdi.apply_devices(oci, ["example.com/gpu=rdt"])
+        cdi_devices.add_devices_to_oci_spec(oci, ["example.com/gpu=rdt"])
 
 
 @pytest.mark.containers

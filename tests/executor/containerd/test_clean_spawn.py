@@ -11,7 +11,7 @@ from reconciler.executor.containerd import daemon, pull
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.containers import (
     create_and_start,
-    fix_running_container_root_mode,
+    fix_running_container_root_permissions,
     list_containers,
     remove_container,
 )
@@ -119,7 +119,7 @@ async def test_daemon_with_wrong_umask_is_replaced_while_containers_keep_running
         assert daemon.start_daemon(daemon_dir) != first
         assert is_process_alive(pid)
         (state,) = await list_containers(client)
-        fix_running_container_root_mode(state)
+        fix_running_container_root_permissions(state)
         assert Path(f"/proc/{pid}/root/").stat().st_mode & 0o777 == 0o755
         await remove_container(client, "old")
 

@@ -17,8 +17,8 @@ from reconciler.executor.containerd.containers import (
     stop_container,
     wait_for_container,
 )
+from reconciler.executor.containerd.oci_runtime_spec import BindMount, MountedFile, TmpfsMount
 from reconciler.executor.containerd.pull import PulledImage
-from reconciler.executor.containerd.spec import BindMount, MountedFile, TmpfsMount
 from reconciler.language.spec import Device, Ulimit
 from tests.executor.containerd.conftest import ContainerSpecFactory, ignore_progress, read_file
 from tests.images.build import BuiltTestImage

@@ -24,8 +24,8 @@ from reconciler.executor.containerd.containers import (
     wait_for_container,
 )
 from reconciler.executor.containerd.exec import run_probe_command
+from reconciler.executor.containerd.oci_runtime_spec import BindMount, TmpfsMount
 from reconciler.executor.containerd.pull import list_snapshots
-from reconciler.executor.containerd.spec import BindMount, TmpfsMount
 from tests.executor.containerd.conftest import TEST_CGROUP, ContainerSpecFactory, read_file
 from tests.support.wait import wait_until
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent.exec import ExecSessions
+from reconciler.executor.agent.exec import ExecSessionManager
 from reconciler.executor.containerd import pull
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.containers import (
@@ -21,7 +21,7 @@ from reconciler.executor.containerd.containers import (
 )
 from reconciler.executor.containerd.exec import ExecOptions, start_exec
 from reconciler.executor.containerd.pull import PulledImage
-from reconciler.executor.rpc.exec_frames import (
+from reconciler.executor.rpc.exec_session_frames import (
     CONTROL,
     EXIT_CONNECTION_LOST,
     STDERR,
@@ -55,7 +55,7 @@ pytestmark = pytest.mark.containers
 class FakeExecClient:
     """The client side of an exec session, which sends input and collects the output."""
 
-    def __init__(self, sessions: ExecSessions, request: ExecSessionRequest) -> None:
+    def __init__(self, sessions: ExecSessionManager, request: ExecSessionRequest) -> None:
         self.outgoing: asyncio.Queue[bytes | None] = asyncio.Queue()
         self.output: dict[int, bytearray] = {STDOUT: bytearray(), STDERR: bytearray()}
         self.exit: ExitFrame | None = None
@@ -132,10 +132,10 @@ async def pulled_shell_image(client: ContainerdClient) -> PulledImage:
 @pytest.fixture
 async def exec_sessions(
     client: ContainerdClient, tmp_path: Path, pulled_shell_image: PulledImage
-) -> AsyncIterator[ExecSessions]:
+) -> AsyncIterator[ExecSessionManager]:
     """Yield the exec sessions of a node that runs a single container, `one`."""
     await create_and_start(client, ContainerSpecFactory(tmp_path, pulled_shell_image).spec())
-    sessions = ExecSessions(client, tmp_path / "exec")
+    sessions = ExecSessionManager(client, tmp_path / "exec")
     yield sessions
     await sessions.close()
     await remove_container(client, "one")
@@ -161,7 +161,7 @@ async def wait_until_running(command: str) -> None:
     await wait_until(lambda: is_command_running(command), f"{command} runs")
 
 
-async def test_exec_relays_stdout_stderr_and_exit_code(exec_sessions: ExecSessions) -> None:
+async def test_exec_relays_stdout_stderr_and_exit_code(exec_sessions: ExecSessionManager) -> None:
     session = FakeExecClient(
         exec_sessions, shell_request("read x; echo $x $HOME $A; echo e >&2; exit 7", env=("A=1",))
     )
@@ -171,7 +171,7 @@ async def test_exec_relays_stdout_stderr_and_exit_code(exec_sessions: ExecSessio
 
 
 async def test_exec_runs_as_the_containers_user_or_the_requested_one(
-    exec_sessions: ExecSessions,
+    exec_sessions: ExecSessionManager,
 ) -> None:
     for user, expected in (("", b"1000 0000000000000000"), ("root", b"0 00000000a80425fb")):
         session = FakeExecClient(
@@ -185,7 +185,9 @@ async def test_exec_runs_as_the_containers_user_or_the_requested_one(
         assert bytes(session.output[STDOUT]).strip() == expected
 
 
-async def test_large_input_is_echoed_completely_after_eof(exec_sessions: ExecSessions) -> None:
+async def test_large_input_is_echoed_completely_after_eof(
+    exec_sessions: ExecSessionManager,
+) -> None:
     session = FakeExecClient(exec_sessions, ExecRequest(alloc="one", command=("busybox", "cat")))
     data = bytes(range(256)) * 256
     for _ in range(160):
@@ -195,7 +197,9 @@ async def test_large_input_is_echoed_completely_after_eof(exec_sessions: ExecSes
     assert session.output[STDOUT] == data * 160
 
 
-async def test_terminal_supports_size_resize_and_control_keys(exec_sessions: ExecSessions) -> None:
+async def test_terminal_supports_size_resize_and_control_keys(
+    exec_sessions: ExecSessionManager,
+) -> None:
     session = FakeExecClient(
         exec_sessions,
         ExecRequest(
@@ -221,7 +225,7 @@ async def test_terminal_supports_size_resize_and_control_keys(exec_sessions: Exe
 
 @pytest.mark.usefixtures("short_hangup_grace")
 async def test_attachable_container_accepts_one_client_and_exits_on_disconnect(
-    exec_sessions: ExecSessions,
+    exec_sessions: ExecSessionManager,
     client: ContainerdClient,
     tmp_path: Path,
     pulled_shell_image: PulledImage,
@@ -240,7 +244,7 @@ async def test_attachable_container_accepts_one_client_and_exits_on_disconnect(
                 command=("sh", "-c", script),
             ),
         )
-        await exec_sessions.offer_for_attach(name, fifos, pid, None)
+        await exec_sessions.make_container_attachable(name, fifos, pid, None)
 
     await start_attachable("two", "echo at once; exit 4")
     await wait_for_container(client, "two")
@@ -262,7 +266,7 @@ async def test_attachable_container_accepts_one_client_and_exits_on_disconnect(
 
 
 async def test_command_that_cannot_start_reports_reason_and_shell_exit_code(
-    exec_sessions: ExecSessions,
+    exec_sessions: ExecSessionManager,
 ) -> None:
     for request, code, reason in (
         (ExecRequest(alloc="one", command=("nope",)), 127, "executable nope not found in one"),
@@ -278,7 +282,9 @@ async def test_command_that_cannot_start_reports_reason_and_shell_exit_code(
 
 
 @pytest.mark.usefixtures("short_hangup_grace")
-async def test_disconnect_kills_a_command_that_ignores_sighup(exec_sessions: ExecSessions) -> None:
+async def test_disconnect_kills_a_command_that_ignores_sighup(
+    exec_sessions: ExecSessionManager,
+) -> None:
     session = FakeExecClient(exec_sessions, shell_request("trap '' HUP; busybox sleep 4711; true"))
     await wait_until_running("sleep 4711")
     session.disconnect()
@@ -286,7 +292,7 @@ async def test_disconnect_kills_a_command_that_ignores_sighup(exec_sessions: Exe
     await wait_until(lambda: not is_command_running("sleep 4711"), "it ends")
 
 
-async def test_signal_reaches_the_commands_children(exec_sessions: ExecSessions) -> None:
+async def test_signal_reaches_the_commands_children(exec_sessions: ExecSessionManager) -> None:
     """A background process of a command that has exited keeps running."""
     session = FakeExecClient(exec_sessions, shell_request("busybox sleep 4712 & exit 3"))
     assert await session.wait_for_exit() == ExitFrame(3)
@@ -298,7 +304,7 @@ async def test_signal_reaches_the_commands_children(exec_sessions: ExecSessions)
 
 
 async def test_container_stop_is_reported_as_the_exit_reason(
-    exec_sessions: ExecSessions, client: ContainerdClient
+    exec_sessions: ExecSessionManager, client: ContainerdClient
 ) -> None:
     session = FakeExecClient(exec_sessions, shell_request("busybox sleep 4714; true"))
     await wait_until_running("sleep 4714")
@@ -309,18 +315,18 @@ async def test_container_stop_is_reported_as_the_exit_reason(
 
 
 async def test_restarted_agent_kills_commands_of_the_previous_agent(
-    exec_sessions: ExecSessions, client: ContainerdClient, tmp_path: Path
+    exec_sessions: ExecSessionManager, client: ContainerdClient, tmp_path: Path
 ) -> None:
     await start_exec(
         client, "one", ExecOptions(args=("busybox", "sleep", "4715")), tmp_path / "exec"
     )
     await wait_until_running("sleep 4715")
-    await exec_sessions.recover()
+    await exec_sessions.kill_leftover_commands()
     await wait_until(lambda: not is_command_running("sleep 4715"), "it ends")
 
 
 async def test_copy_does_not_follow_container_symlinks_to_host_files(
-    exec_sessions: ExecSessions, tmp_path: Path
+    exec_sessions: ExecSessionManager, tmp_path: Path
 ) -> None:
     """Copying also never runs or loads a program from the container."""
     (tmp_path / "host").write_text("host's own")
@@ -349,7 +355,7 @@ async def test_copy_does_not_follow_container_symlinks_to_host_files(
     assert session.output[STDOUT] == b"750 1000 file\nin\n"
 
 
-async def test_interrupted_copy_leaves_no_partial_file(exec_sessions: ExecSessions) -> None:
+async def test_interrupted_copy_leaves_no_partial_file(exec_sessions: ExecSessionManager) -> None:
     session = FakeExecClient(exec_sessions, CopyInRequest(alloc="one", path="/tmp/half"))
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:

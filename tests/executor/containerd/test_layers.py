@@ -7,13 +7,13 @@ import pytest
 
 from reconciler.errors import Unprocessable
 from reconciler.executor.containerd.generated.types_pb2 import Mount
+from reconciler.executor.containerd.oci_runtime_spec import BindMount, ContainerUser
 from reconciler.executor.containerd.rootfs import (
     SnapshotLayers,
     is_mount_source_replaced,
     prepare_anonymous_volumes,
     resolve_user,
 )
-from reconciler.executor.containerd.spec import BindMount, ContainerUser
 
 
 @pytest.fixture
@@ -99,7 +99,7 @@ def test_symlinks_cannot_escape_the_image(layers: SnapshotLayers, tmp_path: Path
         resolve_user("stolen", layers)
     middle.unlink()
     middle.symlink_to("etc")
-    assert layers.find("/etc/passwd") is None
+    assert layers.find_file_entry("/etc/passwd") is None
 
 
 def test_whiteout_and_opaque_directory_hide_lower_files(

@@ -8,7 +8,7 @@ from reconciler.executor.containerd import cgroups
 from reconciler.executor.containerd.client import ContainerdClient, ContainerRuntimeError
 from reconciler.executor.containerd.containers import create_and_start, wait_for_container
 from reconciler.executor.containerd.exec import run_probe_command
-from reconciler.executor.containerd.spec import BURSTABLE_OOM_SCORE
+from reconciler.executor.containerd.oci_runtime_spec import BURSTABLE_OOM_SCORE
 from reconciler.language.spec import Sysctl
 from tests.executor.containerd.conftest import TEST_CGROUP, ContainerSpecFactory, read_file
 from tests.support.wait import wait_until

@@ -2,7 +2,12 @@
 
 import pytest
 
-from reconciler.oci.image import HostPlatform, ImagePlatform, detect_cpu_level, detect_host_platform
+from reconciler.oci.image import (
+    HostPlatform,
+    ImagePlatform,
+    detect_cpu_architecture_level,
+    detect_host_platform,
+)
 
 X86_V3_FLAGS = "cx16 lahf_lm popcnt sse4_1 sse4_2 ssse3 avx avx2 bmi1 bmi2 f16c fma abm movbe xsave"
 X86_V4_FLAGS = X86_V3_FLAGS + " avx512f avx512bw avx512cd avx512dq avx512vl"
@@ -73,7 +78,9 @@ def test_cpu_flags_determine_the_architecture_level(
 ) -> None:
     name = "Features" if architecture == "arm64" else "flags"
     assert (
-        detect_cpu_level(architecture, f"processor\t: 0\n{name}\t\t: fpu {flags}\nbugs\t:\n")
+        detect_cpu_architecture_level(
+            architecture, f"processor\t: 0\n{name}\t\t: fpu {flags}\nbugs\t:\n"
+        )
         == level
     )
 

@@ -13,8 +13,8 @@ import pytest
 from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto, FileDescriptorSet
 from grpc_tools import protoc
 
-from reconciler.executor.containerd import generated, rpc
-from reconciler.executor.containerd.rpc import ContainerdMethod
+from reconciler.executor.containerd import generated, grpc_methods
+from reconciler.executor.containerd.grpc_methods import ContainerdMethod
 from tests.images.compile import IMAGE_CACHE_DIR
 
 ROOT = Path(__file__).parents[3]
@@ -171,7 +171,7 @@ def test_rpc_method_table_matches_the_protos() -> None:
             f".{method.request_type.DESCRIPTOR.full_name}",
             f".{method.response_type.DESCRIPTOR.full_name}",
         )
-        for method in vars(rpc).values()
+        for method in vars(grpc_methods).values()
         if isinstance(method, ContainerdMethod)
     }
     assert table == {

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.containerd import daemon, pull, rpc
+from reconciler.executor.containerd import daemon, grpc_methods, pull
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.generated import content_pb2
 from reconciler.executor.containerd.generated.namespaces_pb2 import DeleteNamespaceRequest
@@ -38,7 +38,7 @@ def big_image(seed: bytes) -> tuple[BuiltTestImage, str]:
 
 
 async def list_blob_digests(client: ContainerdClient) -> set[str]:
-    responses = client.stream(rpc.CONTENT_LIST, content_pb2.ListContentRequest())
+    responses = client.call_streaming(grpc_methods.CONTENT_LIST, content_pb2.ListContentRequest())
     return {info.digest async for response in responses for info in response.info}
 
 
@@ -111,7 +111,7 @@ async def test_nodes_that_share_a_daemon_download_an_image_once(
         assert await list_snapshots(other) == []
         assert await pull.find_pulled_image(client, name, test_image.digest)
         # containerd allows this only for an empty namespace.
-        await other.call(rpc.NAMESPACE_DELETE, DeleteNamespaceRequest(name="test-other"))
+        await other.call(grpc_methods.NAMESPACE_DELETE, DeleteNamespaceRequest(name="test-other"))
 
 
 async def test_pull_of_an_index_selects_this_machines_manifest(client: ContainerdClient) -> None:
@@ -215,7 +215,7 @@ async def test_tampered_blob_is_rejected_and_not_stored(client: ContainerdClient
         with pytest.raises(ImagePullError, match=layer_digest):
             await pull.pull_image(client, name, None, None, ignore_progress)
         assert layer_digest not in await list_blob_digests(client)
-        ingests = await client.call(rpc.CONTENT_INGESTS, content_pb2.ListStatusesRequest())
+        ingests = await client.call(grpc_methods.CONTENT_INGESTS, content_pb2.ListStatusesRequest())
         assert not ingests.statuses
         registry.tampered = set()
         assert not (await pull.pull_image(client, name, None, None, ignore_progress)).cached
@@ -286,7 +286,7 @@ async def test_layers_survive_gc_if_the_manifest_was_already_stored_without_labe
         registry.add_image("v1", test_image)
         registry.add_image("v2", other)
         name = f"{registry.host}/web"
-        async with client.lease("build") as lease:  # like a build that uses it as its base
+        async with client.hold_gc_lease("build") as lease:  # like a build that uses it as its base
             await pull.write_manifest(
                 client,
                 lease,

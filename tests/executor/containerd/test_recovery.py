@@ -24,8 +24,8 @@ from reconciler.executor.containerd.containers import (
     wait_for_container,
 )
 from reconciler.executor.containerd.generated import containers_pb2
+from reconciler.executor.containerd.grpc_methods import CONTAINER_DELETE
 from reconciler.executor.containerd.pull import list_snapshots
-from reconciler.executor.containerd.rpc import CONTAINER_DELETE
 from reconciler.util.processes import iter_command_lines
 from tests.executor.containerd.conftest import (
     ContainerSpecFactory,
@@ -213,7 +213,7 @@ from pathlib import Path
 import msgspec
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.containers import create_and_start, remove_container
-from reconciler.executor.containerd.spec import ContainerSpec
+from reconciler.executor.containerd.oci_runtime_spec import ContainerSpec
 
 async def main():
     socket, namespace, runc_root, spec = sys.argv[1:]

@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 from reconciler.errors import Unprocessable
 from reconciler.executor.containerd.containers import parse_signal
 from reconciler.executor.containerd.daemon import InheritedProcessLimits
-from reconciler.executor.containerd.pull import PulledImage, compute_chain_ids
-from reconciler.executor.containerd.spec import (
+from reconciler.executor.containerd.oci_runtime_spec import (
     ContainerSpec,
     ContainerUser,
     build_runtime_spec,
@@ -19,6 +18,7 @@ from reconciler.executor.containerd.spec import (
     merge_container_env,
     resolve_container_argv,
 )
+from reconciler.executor.containerd.pull import PulledImage, compute_chain_ids
 from reconciler.oci.image import ImageConfig
 
 IMAGE_CONFIG = ImageConfig(entrypoint=("/entry",), cmd=("a", "b"), env=("A=image", "PATH=/own"))

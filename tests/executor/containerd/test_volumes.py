@@ -16,8 +16,13 @@ from reconciler.executor.containerd.containers import (
     wait_for_container,
 )
 from reconciler.executor.containerd.generated.types_pb2 import Mount
+from reconciler.executor.containerd.oci_runtime_spec import (
+    BindMount,
+    ContainerUser,
+    MountedFile,
+    TmpfsMount,
+)
 from reconciler.executor.containerd.rootfs import SnapshotLayers, initialize_volume
-from reconciler.executor.containerd.spec import BindMount, ContainerUser, MountedFile, TmpfsMount
 from tests.executor.containerd.conftest import ContainerSpecFactory, ignore_progress
 from tests.images.build import LayerFile, build_image, build_layer
 from tests.images.fake_registry import serve_fake_registry

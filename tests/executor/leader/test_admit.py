@@ -7,19 +7,19 @@ from msgspec.structs import replace
 from msgspec.structs import replace as with_fields
 
 from reconciler.errors import Conflict, NotFound, Unprocessable
-from reconciler.executor.leader.admission.admit import AdmittedDeploy
-from reconciler.executor.leader.admission.operations import (
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.deploy_operations import (
     ConflictingDeployRunningError,
     check_no_conflicting_deploy,
-    deploy_id_for_key,
+    deploy_id_for_idempotency_key,
 )
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import MAX_COMMAND_BYTES, LogEntry, encode_log_entry
-from reconciler.fsm.records import DeployFailure, DeployTrigger, SecretPin, Source
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger, PinnedSecretVersion, Source
+from reconciler.plan.deploy_plan import InsufficientCapacityError
 from reconciler.plan.diff import RouteConflictError
-from reconciler.plan.plan import InsufficientCapacityError
-from reconciler.plan.strategy import plan_deploy_revert, standby_allocs
+from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert, plan_deploy_revert
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
 from tests.images.build import LayerFile, build_image, build_layer, push_image
 from tests.plan.cluster import GIB
@@ -54,7 +54,7 @@ async def test_first_deploy_pins_digests_and_places_replicas_and_repeat_changes_
     assert (changes["web"].digest, changes["api"].digest) == (web, api)
     assert [slot.node for slot in changes["api"].slots] == ["node-1"]
     assert [slot.node for slot in changes["web"].slots] == ["node-2", "node-3"]
-    assert changes["api"].secrets == (SecretPin("db.url", 1),)
+    assert changes["api"].secrets == (PinnedSecretVersion("db.url", 1),)
     second = await harness.admit(text)
     assert isinstance(second, AdmittedDeploy)
     assert second.start.changes == ()
@@ -175,7 +175,7 @@ async def test_watch_is_ended_only_by_a_related_deploy(harness: AdmissionHarness
     await harness.deploy(watched("web", 1, "old.example") + watched("api", 1, "api.example"))
     await harness.deploy(watched("web", 2, "new.example"))
     await harness.deploy(watched("api", 2, "api.example"))
-    web, api = harness.cluster.state.deploys_in_watch_period()
+    web, api = harness.cluster.state.deploys_in_post_deploy_watch()
     rows = (
         (service_manifest("other"), (web.id, api.id)),
         (
@@ -191,24 +191,24 @@ async def test_watch_is_ended_only_by_a_related_deploy(harness: AdmissionHarness
     )
     for text, spares in rows:
         assert (await harness.admit(text)).start.spares == spares, text
-    standbys_before = standby_allocs(harness.cluster.state, api)
+    standbys_before = old_allocs_kept_for_revert(harness.cluster.state, api)
     assert len(standbys_before) == 3
     harness.cluster.submit(
         c.RevertDeploy(
             web.id, plan_deploy_revert(harness.cluster.state, web, ()), DeployFailure(reason="ill")
         )
     )
-    assert harness.cluster.state.deploys_in_watch_period() == (api,)
-    assert standby_allocs(harness.cluster.state, api) == standbys_before
+    assert harness.cluster.state.deploys_in_post_deploy_watch() == (api,)
+    assert old_allocs_kept_for_revert(harness.cluster.state, api) == standbys_before
 
 
 async def test_reused_idempotency_key_returns_its_deploy(harness: AdmissionHarness):
     admitted = await harness.admit(service_manifest("web"))
     deploy_id = harness.execute(replace(admitted, start=with_fields(admitted.start, key="k-1")))
-    assert deploy_id_for_key(harness.cluster.state, "k-1") == deploy_id
+    assert deploy_id_for_idempotency_key(harness.cluster.state, "k-1") == deploy_id
     assert (
-        deploy_id_for_key(harness.cluster.state, "k-2")
-        == deploy_id_for_key(harness.cluster.state, "")
+        deploy_id_for_idempotency_key(harness.cluster.state, "k-2")
+        == deploy_id_for_idempotency_key(harness.cluster.state, "")
         == ""
     )
 
@@ -247,7 +247,7 @@ async def test_restart_creates_new_containers_with_latest_secrets(harness: Admis
     admitted = await harness.restart("web", origin=DeployTrigger(kind="restart"))
     assert isinstance(admitted, AdmittedDeploy)
     [change] = admitted.start.changes
-    assert (change.generation, change.secrets) == (1, (SecretPin("key", 2),))
+    assert (change.generation, change.secrets) == (1, (PinnedSecretVersion("key", 2),))
     assert [(f.field, f.old, f.new) for f in admitted.view.services[0].changes] == [
         ("secret.key", "version 1", "version 2")
     ]
@@ -267,8 +267,8 @@ async def test_services_that_share_a_secret_restart_in_one_deploy(harness: Admis
     admitted = await harness.restart("web", "worker", origin=DeployTrigger(kind="restart"))
     assert isinstance(admitted, AdmittedDeploy)
     assert {change.service: change.secrets for change in admitted.start.changes} == {
-        "web": (SecretPin("key", 2),),
-        "worker": (SecretPin("key", 2),),
+        "web": (PinnedSecretVersion("key", 2),),
+        "worker": (PinnedSecretVersion("key", 2),),
     }
 
 
@@ -285,7 +285,7 @@ async def test_rollback_restores_spec_and_image_with_latest_secrets(harness: Adm
     assert isinstance(admitted, AdmittedDeploy)
     [change] = admitted.start.changes
     assert change.digest == first
-    assert change.secrets == (SecretPin("key", 2),)
+    assert change.secrets == (PinnedSecretVersion("key", 2),)
     assert admitted.start.warnings == (
         "web will use the latest version of secret key, not the version from revision 1",
     )
@@ -306,7 +306,7 @@ async def test_rollback_of_restart_restores_previous_secret_version(harness: Adm
     before = harness.cluster.live_alloc_nodes("web")
     admitted = await harness.rollback("web", None, DeployTrigger(kind="rollback"))
     assert isinstance(admitted, AdmittedDeploy)
-    assert admitted.start.changes[0].secrets == (SecretPin("key", 1),)
+    assert admitted.start.changes[0].secrets == (PinnedSecretVersion("key", 1),)
     harness.execute(admitted)
     assert before.keys().isdisjoint(harness.cluster.live_alloc_nodes("web"))
 
@@ -398,9 +398,9 @@ async def test_rollback_to_pruned_revision_lists_available_revisions(harness: Ad
 async def test_unknown_service_is_not_found(harness: AdmissionHarness):
     admission = harness.admission
     for operation in (
-        admission.scale(harness.cluster.state, "ghost", 1, DeployTrigger()),
-        admission.restart(harness.cluster.state, ["ghost"], DeployTrigger()),
-        admission.rollback(harness.cluster.state, "ghost", None, DeployTrigger()),
+        admission.admit_scale(harness.cluster.state, "ghost", 1, DeployTrigger()),
+        admission.admit_restart(harness.cluster.state, ["ghost"], DeployTrigger()),
+        admission.admit_rollback(harness.cluster.state, "ghost", None, DeployTrigger()),
     ):
         with pytest.raises(NotFound, match="service ghost not found"):
             await operation
@@ -487,11 +487,13 @@ async def test_services_are_removed_atomically(harness: AdmissionHarness):
     await harness.deploy(service_manifest("db"))
     await harness.deploy(service_manifest("web", extra='  env { DB = "${service.db.address}" }'))
     with pytest.raises(Conflict, match="web depends on db"):
-        await harness.admission.remove(harness.cluster.state, ["db"], DeployTrigger())
+        await harness.admission.admit_removal(harness.cluster.state, ["db"], DeployTrigger())
     with pytest.raises(NotFound, match="service nosuch not found"):
-        await harness.admission.remove(harness.cluster.state, ["web", "nosuch"], DeployTrigger())
+        await harness.admission.admit_removal(
+            harness.cluster.state, ["web", "nosuch"], DeployTrigger()
+        )
     harness.execute(
-        await harness.admission.remove(harness.cluster.state, ["db", "web"], DeployTrigger())
+        await harness.admission.admit_removal(harness.cluster.state, ["db", "web"], DeployTrigger())
     )
     assert harness.cluster.state.services == {}
 
@@ -501,5 +503,5 @@ async def test_removing_source_managed_service_is_rejected(harness: AdmissionHar
         service_manifest("web"), owner="repo", origin=DeployTrigger(kind="git", source="repo")
     )
     with pytest.raises(Conflict, match="is managed by source repo") as caught:
-        await harness.admission.remove(harness.cluster.state, ["web"], DeployTrigger())
+        await harness.admission.admit_removal(harness.cluster.state, ["web"], DeployTrigger())
     assert "mill scale web=0" in caught.value.hint

@@ -7,7 +7,7 @@ import pytest
 from reconciler.errors import Unprocessable
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger
+from reconciler.fsm.state_records import DeployTrigger
 from tests.executor.admission_harness import AdmissionHarness
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -6,7 +6,7 @@ import pytest
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_cluster import workloads_and_sources_using_secret
-from reconciler.fsm.records import AcmeAccount, SealedText
+from reconciler.fsm.state_records import AcmeAccount, EncryptedText
 from reconciler.plan.diff import RouteConflictError
 from tests.edge.hosts import FakePublicCa
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
@@ -80,7 +80,7 @@ async def test_tls_route_warns_if_no_certificate_can_be_issued(harness: Admissio
     (warning,) = (await harness.admit(text)).view.warnings
     assert "no certificate authority is configured" in warning
     assert "mill certificates set" in warning
-    key = SealedText(b"n" * 12, b"sealed")
+    key = EncryptedText(b"n" * 12, b"sealed")
     harness.cluster.submit(
         c.SetAcmeAccount(AcmeAccount(directory="https://ca/dir", url="ca/1", key=key))
     )

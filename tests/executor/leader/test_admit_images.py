@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.errors import NotFound
-from reconciler.executor.leader.admission.admit import AdmittedDeploy
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
 from reconciler.executor.leader.admission.image_resolver import (
     MAX_CONCURRENT_LOOKUPS,
     ResolvedImages,
@@ -20,8 +20,8 @@ from reconciler.executor.leader.admission.image_resolver import (
 )
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, Source
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.oci.registry_session import ImagePullError
 from tests.executor.admission_harness import AdmissionHarness, decrypt_secret, service_manifest
 from tests.images.registry import PASSWORD, USER, local_registry

@@ -9,8 +9,8 @@ from reconciler.executor.leader.admission.authorization import ManifestForbidden
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import OutdatedNodeError
-from reconciler.fsm.records import DeployTrigger, Source
-from reconciler.language.source import InvalidManifestError
+from reconciler.fsm.state_records import DeployTrigger, Source
+from reconciler.language.source_text_and_errors import InvalidManifestError
 from tests.executor.admission_harness import AdmissionHarness
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -12,12 +12,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from reconciler.edge.table import build_edge_table
-from reconciler.executor.containerd.spec import ContainerSpec
-from reconciler.executor.leader.start_request import alloc_start_request
+from reconciler.edge.routing_table import build_edge_routing_table
+from reconciler.executor.containerd.oci_runtime_spec import ContainerSpec
+from reconciler.executor.leader.container_start_request import alloc_start_request
 from reconciler.executor.rpc.messages import StartRequest
 from reconciler.fsm import commands as c
-from reconciler.language.spec import ServiceSpec, TaskSpec, can_share_containers
+from reconciler.language.spec import ServiceSpec, TaskSpec, can_update_without_replacing_containers
 from reconciler.plan import backups
 from reconciler.plan.tasks import next_due_time_ms
 from tests.docs.pages import find_inline_code, parse_python, read_page
@@ -27,23 +27,23 @@ from tests.language.test_schema import ALL_ATTRIBUTES, BLOCKS, PREREQUISITE_ATTR
 
 ROOT = Path(__file__).parents[3] / "reconciler"
 READ_BY = {
-    "service.replicas": "plan/plan.py",
-    "service.per_node": "plan/plan.py",
+    "service.replicas": "plan/deploy_plan.py",
+    "service.per_node": "plan/deploy_plan.py",
     "service.nodes": "fsm/state.py",
     "task.nodes": "fsm/state.py",
-    "service.depends_on": "plan/plan.py",
-    "service.strategy": "plan/strategy.py",
-    "service.max_parallel": "plan/strategy.py",
-    "service.watch": "plan/strategy.py",
-    "service.watch_errors": "executor/leader/lifecycle/error_watch.py",
+    "service.depends_on": "plan/deploy_plan.py",
+    "service.strategy": "plan/rollout_strategy.py",
+    "service.max_parallel": "plan/rollout_strategy.py",
+    "service.watch": "plan/rollout_strategy.py",
+    "service.watch_errors": "executor/leader/lifecycle/error_rate_monitor.py",
     "service.pull": "executor/leader/admission/image_resolver.py",
-    "service.follow": "git/image_updates.py",
+    "service.follow": "git/image_tag_updates.py",
     "task.pull": "executor/leader/admission/image_resolver.py",
-    "task.follow": "git/image_updates.py",
-    "task.depends_on": "plan/plan.py",
+    "task.follow": "git/image_tag_updates.py",
+    "task.depends_on": "plan/deploy_plan.py",
     "task.run": "plan/tasks.py",
-    "task.timeout": "executor/leader/start_request.py",
-    "route.tls_secret": "fsm/hosts.py",
+    "task.timeout": "executor/leader/container_start_request.py",
+    "route.tls_secret": "fsm/certificate_hosts.py",
     "task.overlap": "fsm/apply_tasks.py",
     "task.start_within": "executor/leader/tasks/controller.py",
 }
@@ -117,7 +117,7 @@ def compute_effects(spec: ServiceSpec | TaskSpec) -> Any:
     assert not machine.submit(c.CommitDeploy(deploy))
     return (
         request and msgspec.structs.replace(request, digest=""),
-        build_edge_table(machine.state),
+        build_edge_routing_table(machine.state),
         backups.scheduled_backup_policies(machine.state),
         due,
     )
@@ -190,7 +190,7 @@ def test_attribute_change_restarts_containers_only_if_it_affects_them(kind: str,
     assert isinstance(with_spec, ServiceSpec)
     assert isinstance(without_spec, ServiceSpec)
     fits = (
-        can_share_containers(with_spec, without_spec)
+        can_update_without_replacing_containers(with_spec, without_spec)
         or compute_effects(with_spec)[0] != compute_effects(without_spec)[0]
     )
     assert fits, (
@@ -204,5 +204,6 @@ def test_manual_lists_all_attributes_that_change_without_restart() -> None:
     assert documented == {
         name
         for kind, name in ALL_ATTRIBUTES
-        if kind == "service" and can_share_containers(*specs_with_and_without(kind, name))
+        if kind == "service"
+        and can_update_without_replacing_containers(*specs_with_and_without(kind, name))
     }

@@ -20,9 +20,9 @@ from reconciler.executor.leader.cluster_backup import (
 )
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import extract_backup_contents
-from reconciler.fsm.records import AcmeAccount, AcmeOrder, SealedText, Source
-from reconciler.fsm.sealing import decrypt_secret_value, encrypt_secret_value
+from reconciler.fsm.secret_encryption import decrypt_secret_value, encrypt_secret_value
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import AcmeAccount, AcmeOrder, EncryptedText, Source
 from tests.executor.world import service, virtual_time_world
 from tests.fsm.machine import make_cluster
 from tests.fsm.machine import make_service as spec
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.stored_data
 OLD_KEY, NEW_KEY = bytes(range(32)), bytes(range(1, 33))
 PASSPHRASE = "correct horse battery"
 HOST = "app.example.com"
-KEYS = SealedText(b"k" * 12, b"sealed")
+KEYS = EncryptedText(b"k" * 12, b"sealed")
 VALUE = "postgres://u:hunter2@db/x"
 
 
@@ -52,7 +52,7 @@ def state_with_secrets() -> State:
     assert not machine.submit(
         c.BeginCertificateOrder(HOST, AcmeOrder(url="ca/2", account="ca/1", key=KEYS))
     )
-    pair = SealedText(b"p" * 12, encrypt_secret_value(OLD_KEY, b"p" * 12, HOST, "chain and key"))
+    pair = EncryptedText(b"p" * 12, encrypt_secret_value(OLD_KEY, b"p" * 12, HOST, "chain and key"))
     assert not machine.submit(
         c.StoreCertificate(host=HOST, order="ca/2", pair=pair, begins_ms=1, ends_ms=2)
     )
@@ -74,7 +74,7 @@ async def test_backup_restores_into_cluster_with_another_key(
     opened_backup: DecryptedBackup,
 ) -> None:
     ledger, replica = memory_ledger()
-    await ledger.propose(c.InitCluster("new", "t", "0" * 64))
+    await ledger.propose_command(c.InitCluster("new", "t", "0" * 64))
     index, restored = await restore_backup(ledger, opened_backup, NEW_KEY, os.urandom)
     assert index == ledger.state.index
     assert restored.cluster == "test"
@@ -89,7 +89,7 @@ async def test_restore_keeps_certificates_but_not_acme_account(
     opened_backup: DecryptedBackup,
 ) -> None:
     ledger, _ = memory_ledger()
-    await ledger.propose(c.InitCluster("new", "t", "0" * 64))
+    await ledger.propose_command(c.InitCluster("new", "t", "0" * 64))
     await restore_backup(ledger, opened_backup, NEW_KEY, os.urandom)
     pair = ledger.state.certificates[HOST].pair
     assert pair is not None
@@ -153,7 +153,7 @@ def test_backup_requires_valid_passphrase(passphrase: str) -> None:
 
 async def test_restore_into_non_empty_cluster_is_rejected(opened_backup: DecryptedBackup) -> None:
     ledger, replica = memory_ledger()
-    await ledger.propose(c.PutSource(Source(name="mine", url="file:///x")))
+    await ledger.propose_command(c.PutSource(Source(name="mine", url="file:///x")))
     with pytest.raises(Conflict, match="source mine"):
         await restore_backup(ledger, opened_backup, NEW_KEY, os.urandom)
     assert len(replica.entries) == 1

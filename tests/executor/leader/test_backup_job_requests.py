@@ -5,25 +5,25 @@ from __future__ import annotations
 import pytest
 
 from reconciler.errors import Unprocessable
-from reconciler.executor.leader.volumes.backups import (
+from reconciler.executor.leader.volumes.backup_scheduler import (
     BackupJobNotReadyError,
     build_backup_job_request,
 )
 from reconciler.executor.rpc.messages import VolumeBackupRequest, VolumeRestoreRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import BackupJobKind, BackupStore, SealedText
-from reconciler.language.spec import Backup, Volume
+from reconciler.fsm.state_records import BackupJobKind, BackupStore, EncryptedText
+from reconciler.language.spec import Volume, VolumeBackupSpec
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
 
-def machine_with_backup(backup: Backup | None, store: bool = True) -> FsmDriver:
+def machine_with_backup(backup: VolumeBackupSpec | None, store: bool = True) -> FsmDriver:
     """Return a state machine with `db` on node-1, in its own network, with a volume and scratch
     space.
     """
     machine = make_cluster()
     if store:
         assert not machine.submit(
-            c.SetBackupStore(BackupStore(location="/mnt/a", password=SealedText(b"", b"")))
+            c.SetBackupStore(BackupStore(location="/mnt/a", password=EncryptedText(b"", b"")))
         )
     machine.deploy(
         make_service(
@@ -46,7 +46,7 @@ def start_job_and_get_request(machine: FsmDriver, kind: BackupJobKind) -> object
 
 
 def test_file_backup_pauses_containers_that_use_the_volume() -> None:
-    machine = machine_with_backup(Backup())
+    machine = machine_with_backup(VolumeBackupSpec())
     request = start_job_and_get_request(machine, "backup")
     assert isinstance(request, VolumeBackupRequest)
     (alloc,) = machine.state.allocations
@@ -54,7 +54,7 @@ def test_file_backup_pauses_containers_that_use_the_volume() -> None:
 
 
 def test_dump_waits_for_healthy_container() -> None:
-    machine = machine_with_backup(Backup(command=("pg_dump", "-Fc", "app")))
+    machine = machine_with_backup(VolumeBackupSpec(command=("pg_dump", "-Fc", "app")))
     (alloc,) = machine.state.allocations
     request = start_job_and_get_request(machine, "backup")
     assert isinstance(request, VolumeBackupRequest)
@@ -69,7 +69,9 @@ def test_dump_waits_for_healthy_container() -> None:
 
 
 def test_verification_container_has_no_network_or_other_data() -> None:
-    machine = machine_with_backup(Backup(command=("pg_dump", "-Fc", "app"), check=("psql",)))
+    machine = machine_with_backup(
+        VolumeBackupSpec(command=("pg_dump", "-Fc", "app"), check=("psql",))
+    )
     request = start_job_and_get_request(machine, "restore")
     assert isinstance(request, VolumeRestoreRequest)
     assert request.command[0] == "pg_restore"
@@ -86,5 +88,5 @@ def test_verification_container_has_no_network_or_other_data() -> None:
 
 def test_missing_store_error_hints_how_to_configure_one() -> None:
     with pytest.raises(Unprocessable) as caught:
-        start_job_and_get_request(machine_with_backup(Backup(), store=False), "backup")
+        start_job_and_get_request(machine_with_backup(VolumeBackupSpec(), store=False), "backup")
     assert "mill volume store LOCATION" in caught.value.hint

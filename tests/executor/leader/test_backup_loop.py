@@ -13,22 +13,22 @@ import pytest
 
 from reconciler.errors import Conflict
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
-from reconciler.executor.leader.volumes.backups import BackupJobClient, BackupLoop
-from reconciler.executor.requests import BackupStep
-from reconciler.executor.rpc.peers import PeerClient
+from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient, BackupLoop
+from reconciler.executor.requests import BackupJobProgress
+from reconciler.executor.rpc.peer_client import PeerClient
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_backups import volume_lineage
-from reconciler.fsm.changes import list_cluster_changes
-from reconciler.fsm.receipts import query_receipts
-from reconciler.fsm.records import (
+from reconciler.fsm.apply_backups import volume_data_lineage_id
+from reconciler.fsm.change_history import list_cluster_changes
+from reconciler.fsm.deploy_receipts import query_receipts
+from reconciler.fsm.secret_encryption import encrypt_secret_value
+from reconciler.fsm.state_records import (
     STORE_PASSWORD_LABEL,
     BackupJobKind,
     BackupStore,
-    SealedText,
+    EncryptedText,
     VolumeBackups,
 )
-from reconciler.fsm.sealing import encrypt_secret_value
-from reconciler.language.spec import Backup, Volume
+from reconciler.language.spec import Volume, VolumeBackupSpec
 from reconciler.plan.backups import find_backup_problems
 from reconciler.util.clock import format_rfc3339
 from tests.executor.agent import backup_node
@@ -51,16 +51,16 @@ class BackupHarness:
             name="db",
             path="/data",
             size_bytes=1_000_000,
-            backup=Backup(schedule="0 3 * * *", command=("dump",), restore_file="rows"),
+            backup=VolumeBackupSpec(schedule="0 3 * * *", command=("dump",), restore_file="rows"),
         )
         ledger = self.cluster.ledger
         deploy = await self.cluster.deploy(slow_start_service("db", volumes=(volume,)))
         assert (await self.cluster.has_ended(deploy)).outcome == "deployed"
-        await ledger.propose(
+        await ledger.propose_command(
             c.SetBackupStore(
                 BackupStore(
                     location=str(self.node.store),
-                    password=SealedText(
+                    password=EncryptedText(
                         backup_node.NONCE,
                         encrypt_secret_value(
                             backup_node.KEY,
@@ -94,7 +94,7 @@ class BackupHarness:
             self._leading.cancel()
             await asyncio.gather(self._leading, return_exceptions=True)
 
-    async def run_job(self, kind: BackupJobKind, snapshot: str = "") -> BackupStep:
+    async def run_job(self, kind: BackupJobKind, snapshot: str = "") -> BackupJobProgress:
         """Run a job as a user would, and return its last step."""
         async with asyncio.timeout(TIMEOUT_S):
             steps = [
@@ -180,7 +180,7 @@ async def test_failed_scheduled_backup_raises_alarm_until_one_succeeds(
 
 async def test_restore_onto_down_node_is_rejected_with_hint(backup_harness: BackupHarness) -> None:
     backup_harness.start_leader()
-    await backup_harness.cluster.ledger.propose(c.SetNodeStatus("node-1", "down"))
+    await backup_harness.cluster.ledger.propose_command(c.SetNodeStatus("node-1", "down"))
     with pytest.raises(Conflict, match="db is on node-1, which is down") as caught:
         await backup_harness.operations.start_job("restore", "db")
     assert "mill volume forget --lost db, then mill volume restore db" in caught.value.hint
@@ -231,14 +231,14 @@ async def test_volume_seeded_from_another_volume_keeps_its_own_lineage(
     backup_harness.start_leader()
     backup = await backup_harness.run_job("backup")
     cluster.clock.step_ms += 1_000  # a lineage is named after its creation time
-    settings = Backup(command=("dump",), restore_file="rows")
+    settings = VolumeBackupSpec(command=("dump",), restore_file="rows")
     volume = Volume(name="copy", path="/data", size_bytes=1_000_000, backup=settings)
     await cluster.has_ended(await cluster.deploy(slow_start_service("copy", volumes=(volume,))))
     before = cluster.ledger.state
-    assert volume_lineage(before, "copy") != volume_lineage(before, "db")
+    assert volume_data_lineage_id(before, "copy") != volume_data_lineage_id(before, "db")
     job = await backup_harness.operations.start_job("restore", "copy", from_volume="db")
     *_, last_step = [step async for step in backup_harness.operations.follow_job("copy", job)]
     assert (last_step.phase, last_step.snapshot) == ("done", backup.snapshot), last_step.reason
     after = cluster.ledger.state
-    assert volume_lineage(after, "copy") == volume_lineage(before, "copy")
+    assert volume_data_lineage_id(after, "copy") == volume_data_lineage_id(before, "copy")
     assert (after.backups["copy"].snapshots, after.backups["db"]) == ((), before.backups["db"])

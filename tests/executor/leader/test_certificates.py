@@ -16,23 +16,23 @@ from msgspec.structs import replace
 
 from reconciler.edge.dns.forwarder import ExternalResolver
 from reconciler.edge.envoy.path_matching import ACME_CHALLENGE_PATH as PATH
-from reconciler.edge.table import acme_challenge_responses
+from reconciler.edge.routing_table import acme_challenge_responses
 from reconciler.errors import Unprocessable
-from reconciler.executor.leader.admission.admit import DeployAdmission
-from reconciler.executor.leader.admission.parser_pool import ParserPool
-from reconciler.executor.leader.certificates.controller import (
-    RENEWAL_INFO_INTERVAL_S,
-    CertificateRenewalLoop,
-    certificate_issues,
-)
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
+from reconciler.executor.leader.certificates.acme_configuration import CertificateOperations
 from reconciler.executor.leader.certificates.dns import DnsChallengeSolver, HostDnsChecker
 from reconciler.executor.leader.certificates.errors import AcmeRejectedError
-from reconciler.executor.leader.certificates.operations import CertificateOperations
-from reconciler.executor.leader.tasks.operations import TaskOperations
-from reconciler.executor.requests import CertificatesBody
-from reconciler.fsm.records import ACME_SERVER_ENTRY, CertificateRecord
+from reconciler.executor.leader.certificates.renewal_loop import (
+    RENEWAL_INFO_INTERVAL_S,
+    CertificateRenewalLoop,
+    list_certificate_problems,
+)
+from reconciler.executor.leader.tasks.on_demand_runs import TaskOperations
+from reconciler.executor.requests import ConfigureAcmeRequest
+from reconciler.fsm.state_records import ACME_SERVER_ENTRY, CertificateRecord
 from reconciler.language.spec import Route
-from reconciler.ledger.host_certificates import HostCertificateCache
+from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.util.clock import Clock
 from tests.executor.world import ExecutorCluster, slow_start_service, task, world
 from tests.support.acme_proxy import CHALLENGE_PATH, FINALIZE_PATH, AcmeProxy
@@ -64,7 +64,10 @@ class CertificateHarness:
         tasks = TaskOperations(
             self.create_cluster.ledger,
             DeployAdmission(
-                self.create_cluster.ledger.read, self.reader, _fail_if_called, _fail_if_called
+                self.create_cluster.ledger.read_linearizable,
+                self.reader,
+                _fail_if_called,
+                _fail_if_called,
             ),
         )
         loop = CertificateRenewalLoop(
@@ -86,7 +89,7 @@ class CertificateHarness:
 
     async def register_account(self, **fields: object) -> None:
         await self.operations.configure(
-            CertificatesBody(
+            ConfigureAcmeRequest(
                 authority=self.front.directory,
                 contact=("ops@example.com",),
                 agree=True,
@@ -109,7 +112,9 @@ class CertificateHarness:
 
     def problem_text(self) -> str:
         now_ms = self.create_cluster.links.cluster_time_ms()
-        return "\n".join(certificate_issues(self.create_cluster.ledger.state, now_ms).values())
+        return "\n".join(
+            list_certificate_problems(self.create_cluster.ledger.state, now_ms).values()
+        )
 
     async def advance_clocks(self, by: timedelta, *, authority: bool = True) -> None:
         """Advance the clocks of all nodes and, if `authority` is true, of the ACME server."""
@@ -197,7 +202,9 @@ async def test_certificate_survives_week_long_acme_outage(cert_harness: Certific
     outage = await cert_harness.until(lambda record: record.error, ACME_SERVER_ENTRY)
     assert "503" in outage.error or "repaired" in outage.error or "valid ACME" in outage.error
     assert "certificates cannot be ordered at the moment" in cert_harness.problem_text()
-    (site,) = HostCertificateCache(KEY).list_tls_sites(cert_harness.create_cluster.ledger.state)
+    (site,) = HostCertificateCache(KEY).list_certificates_with_hosts(
+        cert_harness.create_cluster.ledger.state
+    )
     assert site.certificate is not None
     await cert_harness.advance_clocks(timedelta(days=7))
     cert_harness.front.unavailable = False
@@ -244,7 +251,7 @@ async def test_no_order_for_host_that_resolves_elsewhere(
             in cert_harness.problem_text()
         )
         assert cert_harness.front.orders == 0
-        await cert_harness.operations.configure(CertificatesBody(addresses=(BALANCER,)))
+        await cert_harness.operations.configure(ConfigureAcmeRequest(addresses=(BALANCER,)))
         await cert_harness.until(lambda record: record.pair)
     finally:
         pebble.set_a_record(HOST, "127.0.0.1")
@@ -325,7 +332,7 @@ async def test_account_url_survives_contact_change_and_lost_account_is_recreated
 
     await cert_harness.register_account()
     first, existing = account(), await cert_harness.until(lambda record: record.pair)
-    await cert_harness.operations.configure(CertificatesBody(contact=("team@example.com",)))
+    await cert_harness.operations.configure(ConfigureAcmeRequest(contact=("team@example.com",)))
     await cert_harness.register_account()
     assert account() == first
     await asyncio.to_thread(pebble.stop)
@@ -346,7 +353,7 @@ async def test_external_account_binding_is_sent_if_required(tmp_path: Path) -> N
     }
     ledger, _ = memory_ledger()
     operations = CertificateOperations(ledger, KEY, os.urandom)
-    body = CertificatesBody(
+    body = ConfigureAcmeRequest(
         authority=pebble.directory, contact=("ops@example.com",), agree=True, root=pebble.root
     )
     try:
@@ -364,7 +371,7 @@ async def test_external_account_binding_is_sent_if_required(tmp_path: Path) -> N
 async def test_terms_of_service_require_explicit_agreement(
     cert_harness: CertificateHarness,
 ) -> None:
-    body = CertificatesBody(
+    body = ConfigureAcmeRequest(
         authority=cert_harness.front.directory,
         contact=("ops@example.com",),
         root=cert_harness.front.pebble.root,
@@ -383,7 +390,7 @@ async def test_wildcard_certificate_is_issued_through_dns_task(
 
     async def provider() -> None:
         """Write the DNS records as the task's container would."""
-        async for state in ledger.watch():
+        async for state in ledger.watch_state():
             for run in state.runs.values():
                 spec = state.task_specs.get(run.spec_hash)
                 env = {record.key: record.value[0].text for record in spec.env} if spec else {}
@@ -413,6 +420,6 @@ async def test_wildcard_certificate_is_issued_through_dns_task(
     ]
     assert "*.example.org" in {
         host
-        for site in HostCertificateCache(KEY).list_tls_sites(ledger.state)
+        for site in HostCertificateCache(KEY).list_certificates_with_hosts(ledger.state)
         for host in site.hosts
     }

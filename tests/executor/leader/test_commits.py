@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.compat import FORMAT
-from reconciler.executor.leader.admission.admit import AdmittedDeploy
-from reconciler.executor.leader.admission.git_deploy_guards import (
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.git_commit_safety_checks import (
     HotfixWouldBeLostError,
     VersionAlreadyRolledBackError,
 )
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployFailure, DeployTrigger
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger
+from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -9,20 +9,29 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from reconciler.compat import min_data_format_version_for
 from reconciler.errors import MillError, Unprocessable
-from reconciler.executor.leader.admission.admit import AdmittedDeploy
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
-from reconciler.executor.leader.admission.git_deploy_guards import VersionAlreadyRolledBackError
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.git_commit_safety_checks import (
+    VersionAlreadyRolledBackError,
+)
+from reconciler.executor.leader.container_start_request import (
+    alloc_start_request,
+    image_pull_request_for,
+)
 from reconciler.executor.leader.previews import preview_namespace
-from reconciler.executor.leader.start_request import alloc_start_request, image_pull_request_for
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
 from reconciler.fsm.apply_restore import restore_conflict_reason
 from reconciler.fsm.codec import LogEntry, check_all_nodes_support_format, extract_backup_contents
 from reconciler.fsm.declared_secrets import state_seen_by_deploy
-from reconciler.fsm.records import (
+from reconciler.fsm.secret_encryption import (
+    age_key_secret_name,
+    decrypt_secret_value,
+    encrypt_secret_value,
+)
+from reconciler.fsm.state_records import (
     Allocation,
     DeployFailure,
     DeployTrigger,
@@ -30,14 +39,14 @@ from reconciler.fsm.records import (
     PreviewSettings,
     ReleaseGates,
     Source,
-    WorkloadMove,
+    WorkloadMoveBetweenSources,
 )
-from reconciler.fsm.sealing import age_key_secret_name, decrypt_secret_value, encrypt_secret_value
-from reconciler.language.preview import PreviewNamespace
-from reconciler.language.source import InvalidManifestError
-from reconciler.node.leadership import PushValidator
+from reconciler.language.preview_rewriting import PreviewNamespace
+from reconciler.language.source_text_and_errors import InvalidManifestError
+from reconciler.node.leadership import GitPushManifestValidator
 from reconciler.plan.diff import outdated_secret_warnings
-from reconciler.plan.view import SecretPlan
+from reconciler.plan.plan_json import SecretPlan
+from reconciler.versioned_structs import min_data_format_version_for
 from tests.executor.admission_harness import KEY, AdmissionHarness, decrypt_secret, service_manifest
 from tests.executor.leader.test_same_image import SAME, build_in_deploy, install
 from tests.support.sops_files import (
@@ -106,7 +115,7 @@ class SourceUnderTest:
     async def roll_back(self, commit: str = "") -> None:
         state = self.harness.cluster.state
         self.harness.execute(
-            await self.harness.admission.rollback_source(state, self.name, commit, ROLLBACK)
+            await self.harness.admission.admit_source_rollback(state, self.name, commit, ROLLBACK)
         )
 
 
@@ -316,7 +325,9 @@ async def test_secret_follows_its_service_to_another_source_with_its_value(
     await shop.push(block + WEB + OTHER, file)
     before = harness.cluster.state.secrets["api.key"]
     blog = SourceUnderTest(harness, "blog")
-    harness.cluster.submit(c.RecordWorkloadMoves("shop", (WorkloadMove("web", "blog"),)))
+    harness.cluster.submit(
+        c.RecordWorkloadMoves("shop", (WorkloadMoveBetweenSources("web", "blog"),))
+    )
     if first == "shop":
         await shop.push(OTHER)
     assert actions(await blog.push(block + WEB, file)) == {"web": "unchanged"}
@@ -478,7 +489,9 @@ async def test_push_is_decrypted_only_if_no_gate_holds_its_commit(
 ):
     shop = SourceUnderTest(harness, gates=gates)
     leader = SimpleNamespace(is_leader=True, state=harness.cluster.state)
-    validate_push = PushValidator(SimpleNamespace(ledger=leader, plan=harness.admission.plan))
+    validate_push = GitPushManifestValidator(
+        SimpleNamespace(ledger=leader, plan=harness.admission.plan)
+    )
     damaged = FILES[FIRST].replace(b"YWdl", b"AAAA")
     result = await validate_push(shop.name, shop.request(FROM_FILE + WEB, damaged).files)
     assert ("cannot decrypt" in repr(result)) == (gates is None)

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent.supervisor import MAX_CONCURRENT_STARTS
+from reconciler.executor.agent.alloc_supervisor import MAX_CONCURRENT_STARTS
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployFailure
-from reconciler.language.spec import Health
+from reconciler.fsm.state_records import DeployFailure
+from reconciler.language.spec import HealthCheckSpec
 from tests.executor.world import service, virtual_time_world, world
 
 
@@ -126,7 +126,9 @@ async def test_services_start_after_dependencies_are_healthy(tmp_path: Path) -> 
 async def test_service_that_exits_before_its_database_is_healthy_is_restarted(
     tmp_path: Path,
 ) -> None:
-    health = Health(kind="command", command=("check",), interval_ms=100, deadline_ms=60_000)
+    health = HealthCheckSpec(
+        kind="command", command=("check",), interval_ms=100, deadline_ms=60_000
+    )
     async with virtual_time_world(tmp_path, 1) as w:
         runtime = w.nodes["node-1"].runtime
         runtime.failing_starts["web"] = 1
@@ -164,7 +166,7 @@ async def test_removed_allocation_without_deploy_stops_after_in_flight_requests(
     """This applies to an allocation that healing started, or whose deploy was pruned."""
     async with virtual_time_world(tmp_path, 2) as w:
         await w.has_ended(await w.deploy(service("web", stop_timeout_ms=600_000)))
-        await w.ledger.propose(c.DrainNode("node-1"))
+        await w.ledger.propose_command(c.DrainNode("node-1"))
         await w.until(lambda s: not list(s.active_allocs_on_node("node-1")))
         (web,) = w.ledger.state.active_allocs_of_service("web")
         assert web.deploy == ""
@@ -181,7 +183,7 @@ async def test_cancel_before_commit_ends_as_cancelled(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
         deploy = await w.deploy(service("web", "sick"))
         await w.until(lambda s: any(a.status == "running" for a in s.allocations.values()))
-        await w.ledger.propose(
+        await w.ledger.propose_command(
             c.RollBackDeploy(deploy, DeployFailure(reason="cancelled", cancelled=True))
         )
         assert (await w.has_ended(deploy)).outcome == "cancelled"
@@ -225,7 +227,7 @@ async def test_agent_restart_restarts_no_container(tmp_path: Path) -> None:
         await node.up()
         async with asyncio.timeout(60):
             assert w.links is not None
-            await w.links.until(lambda: w.links is not None and w.links["node-2"].connected)
+            await w.links.wait_until(lambda: w.links is not None and w.links["node-2"].connected)
         deploy = await w.deploy(service("api", replicas=3))
         assert (await w.has_ended(deploy)).outcome == "deployed"
         assert [a for a in node.runtime.started if a.startswith("web")] == started
@@ -235,7 +237,9 @@ async def test_queued_starts_do_not_exceed_health_deadline(tmp_path: Path) -> No
     """The starts together take several times the deadline, which applies to each separately."""
     async with virtual_time_world(tmp_path, 1) as w:
         w.nodes["node-1"].runtime.start_s = 0.5
-        health = Health(kind="command", command=("check",), interval_ms=100, deadline_ms=1_500)
+        health = HealthCheckSpec(
+            kind="command", command=("check",), interval_ms=100, deadline_ms=1_500
+        )
         deploy = await w.deploy(service("web", replicas=10 * MAX_CONCURRENT_STARTS, health=health))
         assert (await w.has_ended(deploy)).outcome == "deployed"
         assert w.nodes["node-1"].runtime.peak_starting == MAX_CONCURRENT_STARTS
@@ -249,7 +253,7 @@ async def test_queued_start_is_dropped_if_deploy_is_cancelled(tmp_path: Path) ->
         await w.ledger.wait_until(
             lambda s: any(a.status == "running" for a in s.allocs_of_deploy(deploy))
         )
-        await w.ledger.propose(
+        await w.ledger.propose_command(
             c.RollBackDeploy(deploy, DeployFailure(reason="enough", cancelled=True))
         )
         assert (await w.has_ended(deploy)).outcome == "cancelled"

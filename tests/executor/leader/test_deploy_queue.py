@@ -6,14 +6,13 @@ import asyncio
 
 import pytest
 
-from reconciler.compat import FORMAT
-from reconciler.executor.leader.admission.admit import DeployAdmission
-from reconciler.executor.leader.admission.image_resolver import ResolveDigest
-from reconciler.executor.leader.admission.operations import (
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.admission.deploy_operations import (
     ConflictingDeployRunningError,
     DeployOperations,
 )
-from reconciler.executor.leader.admission.parser_pool import ParserPool
+from reconciler.executor.leader.admission.image_resolver import ResolveDigest
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.executor.leader.admission.predeploy_builds import (
     BuildImageFunction,
     ProgressCallback,
@@ -21,11 +20,12 @@ from reconciler.executor.leader.admission.predeploy_builds import (
 from reconciler.executor.requests import DeployQueued, DeployRequest, PreDeployMessage
 from reconciler.fsm import commands as c
 from reconciler.fsm.events import BuildStartedEvent
-from reconciler.fsm.records import DeployFailure, DeployTrigger, Source
-from reconciler.git.decide import RetryableFailure, sync_result_from_deploy
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger, Source
+from reconciler.git.sync_decisions import RetryableFailure, sync_result_from_deploy
 from reconciler.language.spec import Workload
-from reconciler.ledger.ledger import Ledger
-from reconciler.plan.plan import InsufficientCapacityError
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.deploy_plan import InsufficientCapacityError
+from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import PINNED, decrypt_secret
 from tests.git.small_cluster import create_single_node_ledger
 
@@ -63,7 +63,7 @@ async def single_node_deploys(
     registry: ResolveDigest = resolve_unexpected,
 ) -> DeployOperations:
     ledger, _ = create_single_node_ledger()
-    await ledger.propose(
+    await ledger.propose_command(
         c.RegisterNode(
             name="node-1",
             number=1,
@@ -76,15 +76,15 @@ async def single_node_deploys(
     )
     return DeployOperations(
         ledger,
-        DeployAdmission(ledger.read, reader, registry, decrypt_secret),
+        DeployAdmission(ledger.read_linearizable, reader, registry, decrypt_secret),
         lambda: None,
         build=build,
     )
 
 
 async def fail_deploy(ledger: Ledger, deploy: str) -> None:
-    await ledger.propose(c.RollBackDeploy(deploy, DeployFailure(reason="ill")))
-    await ledger.propose(c.EndRollback(deploy, "rolled_back"))
+    await ledger.propose_command(c.RollBackDeploy(deploy, DeployFailure(reason="ill")))
+    await ledger.propose_command(c.EndRollback(deploy, "rolled_back"))
 
 
 async def test_deploy_waits_only_for_services_that_it_needs(reader: ParserPool) -> None:
@@ -158,7 +158,7 @@ async def test_hotfix_overtakes_build_of_same_service(reader: ParserPool) -> Non
 
     deploys = await single_node_deploys(reader, build)
     ledger = deploys.ledger
-    await ledger.propose(
+    await ledger.propose_command(
         c.PushImage(
             repository="mill.folder/f1",
             tag="",
@@ -194,7 +194,7 @@ async def test_rehearsal_of_locked_service_is_rejected(reader: ParserPool) -> No
 
 async def test_hotfix_preempts_source_deploy_that_is_still_building(reader: ParserPool) -> None:
     deploys = await single_node_deploys(reader)
-    await deploys.ledger.propose(c.PutSource(Source(name="app", url="/srv/app")))
+    await deploys.ledger.propose_command(c.PutSource(Source(name="app", url="/srv/app")))
     text = 'service "web" {\n build { }\n cpu = 0.1\n port = 80 }'
     async with asyncio.timeout(60):
         building = await deploys.start(
@@ -211,7 +211,7 @@ async def test_hotfix_preempts_source_deploy_that_is_still_building(reader: Pars
         assert isinstance(
             sync_result_from_deploy(state.deploys[building], building), RetryableFailure
         )
-        await deploys.ledger.propose(c.EndRollback(building, "rolled_back"))
+        await deploys.ledger.propose_command(c.EndRollback(building, "rolled_back"))
         assert await hotfix.deploy == deploys.ledger.state.active_deploy
 
 
@@ -219,7 +219,7 @@ async def test_waiting_for_detached_build_names_the_command_that_stops_it(
     reader: ParserPool,
 ) -> None:
     deploys = await single_node_deploys(reader)
-    await deploys.ledger.propose(
+    await deploys.ledger.propose_command(
         c.PushImage(
             repository="mill.folder/f1",
             tag="",
@@ -237,7 +237,7 @@ async def test_waiting_for_detached_build_names_the_command_that_stops_it(
             f"it has locked service web; it is still building, and mill cancel {building} stops it",
         )
         await deploys.cancel(building)
-        await deploys.ledger.propose(c.EndRollback(building, "cancelled"))
+        await deploys.ledger.propose_command(c.EndRollback(building, "cancelled"))
         assert await hotfix.deploy == deploys.ledger.state.active_deploy
 
 

@@ -9,10 +9,10 @@ import pytest
 
 from reconciler.errors import Unavailable
 from reconciler.executor.leader.lifecycle import drain
-from reconciler.executor.leader.nodes.operations import NodeOperations
-from reconciler.executor.requests import DrainStep
+from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
+from reconciler.executor.requests import NodeDrainProgress
 from reconciler.fsm import commands as c
-from reconciler.ledger.ledger import ProposalRejectedError, StateMachine
+from reconciler.ledger.replicated_state import ProposalRejectedError, StateMachine
 from tests.executor.drain_helpers import (
     DRAIN_TIMEOUT_MS,
     deploy_baseline,
@@ -39,7 +39,7 @@ async def test_drain_empties_node_without_reducing_serving_replicas(tmp_path: Pa
         assert "node-1" not in w.containers().values()
         assert min_serving_endpoints(w, before) == {"web": 3, "api": 2, "db": 1}
         assert untouched <= set(w.containers())
-        assert steps[0] == DrainStep(phase="draining", node="node-1", left=3)
+        assert steps[0] == NodeDrainProgress(phase="draining", node="node-1", left=3)
         assert steps[-1].phase == "done"
         assert [s.left for s in steps if s.phase == "moved"][-1] == 0
         for alloc in original_allocs:
@@ -63,11 +63,11 @@ async def test_draining_node_gets_no_allocations_until_undrained(tmp_path: Path)
 async def test_drain_moves_replicas_one_at_a_time(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
         for name in ("node-2", "node-3"):
-            await w.ledger.propose(c.DrainNode(name))
+            await w.ledger.propose_command(c.DrainNode(name))
         await w.has_ended(await w.deploy(service("web", replicas=4)))
         assert set(w.containers().values()) == {"node-1"}
         for name in ("node-2", "node-3"):
-            await w.ledger.propose(c.UndrainNode(name))
+            await w.ledger.propose_command(c.UndrainNode(name))
         before = len(w.replica.entries)
         await drain_node(w, "node-1")
         await wait_until_settled(w)
@@ -83,13 +83,13 @@ async def test_drain_moves_replicas_one_at_a_time(tmp_path: Path) -> None:
 async def test_drain_warns_without_capacity_and_continues_once_available(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path, 2) as w:
         await w.has_ended(await w.deploy(service("web", replicas=2, cpu_milli=3_000)))
-        nodes, steps = NodeOperations(w.ledger), list[DrainStep]()
+        nodes, steps = NodeOperations(w.ledger), list[NodeDrainProgress]()
 
         async def follow() -> None:
             async for step in nodes.drain("node-2", DRAIN_TIMEOUT_MS):
                 steps.append(step)
                 if step.phase == "warning":
-                    await w.ledger.propose(
+                    await w.ledger.propose_command(
                         c.RegisterNode(
                             name="node-1",
                             number=1,
@@ -160,12 +160,12 @@ async def test_healthy_replacement_is_removed_if_drain_is_cancelled(
     async with virtual_time_world(tmp_path, 2) as w:
         await w.has_ended(await w.deploy(service("web")))
         monkeypatch.setattr(drain.DrainController, "_can_retire", lambda *_: False)
-        await w.ledger.propose(c.DrainNode("node-1"))
+        await w.ledger.propose_command(c.DrainNode("node-1"))
         await w.until(
             lambda s: len([a for a in live_allocs(s, "web") if a.status == "healthy"]) == 2
         )
         monkeypatch.undo()
-        await w.ledger.propose(c.UndrainNode("node-1"))
+        await w.ledger.propose_command(c.UndrainNode("node-1"))
         await wait_until_settled(w)
         assert set(w.containers().values()) == {"node-1"}
 
@@ -197,7 +197,7 @@ async def test_running_deploy_finishes_before_its_allocations_are_moved(tmp_path
 
 async def test_deploy_planned_before_drain_avoids_draining_node(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
-        await w.ledger.propose(c.DrainNode("node-2"))
+        await w.ledger.propose_command(c.DrainNode("node-2"))
         deploy = await w.deploy(service("web", replicas=3))  # one slot is planned on node-2
         assert (await w.has_ended(deploy)).outcome == "deployed"
         assert "node-2" not in w.containers().values()
@@ -292,7 +292,7 @@ async def test_draining_leader_transfers_leadership_before_moving_allocations(
 async def test_draining_leader_without_successor_still_empties_its_node(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
         await deploy_baseline(w)
-        await w.ledger.propose(c.DrainNode("node-1"))
+        await w.ledger.propose_command(c.DrainNode("node-1"))
         await w.until(lambda s: not list(s.active_allocs_on_node("node-1")))
         await wait_until_settled(w)
         assert "node-1" not in w.containers().values()
@@ -303,11 +303,11 @@ async def test_move_with_unknown_outcome_is_not_applied_twice(tmp_path: Path) ->
     async with virtual_time_world(tmp_path, 2) as w:
         await w.has_ended(await w.deploy(service("web")))
         fail_probes(w, "web", "node-2")
-        await w.ledger.propose(c.DrainNode("node-1"))
+        await w.ledger.propose_command(c.DrainNode("node-1"))
         state = await w.until(lambda s: len(live_allocs(s, "web")) == 2)
         old, new = sorted(live_allocs(state, "web"), key=lambda a: a.node)
         with pytest.raises(ProposalRejectedError):
-            await w.ledger.propose(
+            await w.ledger.propose_command(
                 c.ScheduleAlloc(
                     alloc="web-again",
                     service="web",
@@ -318,11 +318,11 @@ async def test_move_with_unknown_outcome_is_not_applied_twice(tmp_path: Path) ->
                 )
             )
         with pytest.raises(ProposalRejectedError, match="cannot retire healthy"):
-            await w.ledger.propose(c.StopReplacedAlloc(old.id, new.id, was="healthy"))
+            await w.ledger.propose_command(c.StopReplacedAlloc(old.id, new.id, was="healthy"))
         w.nodes["node-2"].runtime.failing_probes.clear()
         await w.until(lambda s: s.allocations[old.id].status in ("stopping", "stopped"))
         with pytest.raises(ProposalRejectedError):
-            await w.ledger.propose(c.StopReplacedAlloc(new.id, old.id, was="healthy"))
+            await w.ledger.propose_command(c.StopReplacedAlloc(new.id, old.id, was="healthy"))
         await wait_until_settled(w)
 
 

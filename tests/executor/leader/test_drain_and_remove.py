@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from reconciler.errors import Conflict, NotFound
-from reconciler.executor.leader.nodes import operations as nodes_service
-from reconciler.executor.leader.nodes.operations import NodeOperations
+from reconciler.executor.leader.nodes import drain_and_remove as nodes_service
+from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
 from reconciler.fsm import commands as c
-from reconciler.ledger.ledger import ProposalRejectedError
+from reconciler.ledger.replicated_state import ProposalRejectedError
 from tests.executor.drain_helpers import (
     deploy_baseline,
     drain_node,
@@ -46,7 +46,7 @@ async def _run_interrupted_drain(directory: Path, after: int | None) -> int:
     directory.mkdir()
     async with virtual_time_world(directory) as w:
         await w.has_ended(await w.deploy(service("web", replicas=2), service("api", replicas=2)))
-        await w.ledger.propose(c.DrainNode("node-2"))
+        await w.ledger.propose_command(c.DrainNode("node-2"))
         base = len(w.replica.entries) - 1
         if after is not None:
             w.replica.stop_after = base + 1 + after

@@ -5,26 +5,29 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.edge.dns.authority import zone_with_preview_aliases
-from reconciler.edge.table import build_dns_zone, private_network_members
+from reconciler.edge.dns.zone_resolver import zone_with_preview_aliases
+from reconciler.edge.routing_table import build_dns_zone, private_network_members
 from reconciler.errors import MillError, NotFound, Unprocessable
-from reconciler.executor.leader.admission.admit import AdmittedDeploy
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
 from reconciler.executor.leader.admission.environments import find_environment_source
-from reconciler.executor.leader.volumes.backups import build_backup_job_request
-from reconciler.executor.leader.volumes.seeding import check_volume_can_be_seeded, seeding_warnings
+from reconciler.executor.leader.volumes.backup_scheduler import build_backup_job_request
+from reconciler.executor.leader.volumes.restore_from_other_volume import (
+    check_can_restore_from_other_volume,
+    restore_from_other_volume_warnings,
+)
 from reconciler.executor.rpc.messages import VolumeRestoreRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import (
+from reconciler.fsm.state_records import (
     BackupSnapshot,
     BackupStore,
     DeployTrigger,
+    EncryptedText,
     PreviewSettings,
-    SealedText,
     Source,
 )
-from reconciler.git.decide import RefTip, plan_previews
-from reconciler.language.source import InvalidManifestError
-from reconciler.plan.reservations import is_for_preview
+from reconciler.git.sync_decisions import RefWithHeadCommit, plan_previews
+from reconciler.language.source_text_and_errors import InvalidManifestError
+from reconciler.plan.resource_reservations import is_preview_workload
 from tests.executor.admission_harness import AdmissionHarness, decrypt_secret, service_manifest
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -107,7 +110,7 @@ async def test_environment_has_own_network_and_names_even_after_its_source_is_re
     assert zone_with_preview_aliases(zone, namespace).services["db"] == zone.services["db-staging"]
     not_ready = replace(zone, services={"db": zone.services["db"]})
     assert "db" not in zone_with_preview_aliases(not_ready, namespace).services
-    assert not is_for_preview(state.live_spec("db-staging"))
+    assert not is_preview_workload(state.live_spec("db-staging"))
     assert not state.volumes["db-staging"].preview
 
 
@@ -158,7 +161,7 @@ async def test_hotfix_changes_only_the_environment_and_needs_all_routes(
 async def test_source_rollback_changes_only_the_environment(harness: AdmissionHarness) -> None:
     await deploy_both(harness)
     await deploy_commit(harness, STAGING.name, WEB.replace("0.1", "0.2") + DB, "2" * 40)
-    rollback = await harness.admission.rollback_source(
+    rollback = await harness.admission.admit_source_rollback(
         harness.cluster.state, STAGING.name, "1111", DeployTrigger(kind="rollback")
     )
     assert [change.service for change in rollback.start.changes] == ["web-staging"]
@@ -204,14 +207,18 @@ async def test_branch_named_like_environment_gets_another_suffix(harness: Admiss
     harness.cluster.submit(c.PutSource(STAGING))
     state = harness.cluster.submit(c.SetPreviews("app", PreviewSettings(host="preview.test")))
     changes = plan_previews(
-        production, state.previews["app"], [RefTip("refs/heads/staging", "1" * 40, 1)], state, 1
+        production,
+        state.previews["app"],
+        [RefWithHeadCommit("refs/heads/staging", "1" * 40, 1)],
+        state,
+        1,
     )
     ((_, preview),) = changes.to_create
     assert preview.slug.startswith("staging-")
 
 
 def record_backup(harness: AdmissionHarness, volume: str, location: str = "") -> None:
-    store = BackupStore(location="/mnt/store", password=SealedText(b"", b""))
+    store = BackupStore(location="/mnt/store", password=EncryptedText(b"", b""))
     harness.cluster.submit(c.SetBackupStore(store))
     harness.cluster.submit(
         c.BeginBackupJob(job="b", kind="backup", volume=volume, node="node-1", location=location)
@@ -227,7 +234,7 @@ async def test_seeding_reads_production_backup_into_instance_with_own_secrets(
     dump = 'shared = true; backup { command = ["pg_dump", "-Fc", "app"] }'
     await deploy_both(harness, DB.replace("shared = true", dump))
     record_backup(harness, "db", "/mnt/production")
-    check_volume_can_be_seeded(harness.cluster.state, "db-staging", "db", "")
+    check_can_restore_from_other_volume(harness.cluster.state, "db-staging", "db", "")
     state = harness.cluster.submit(
         c.BeginBackupJob(job="r", kind="restore", volume="db-staging", node="node-1", like="db")
     )
@@ -236,12 +243,12 @@ async def test_seeding_reads_production_backup_into_instance_with_own_secrets(
     assert (request.place.store, request.place.name) == ("/mnt/production", "volumes/db")
     assert request.trial.service == "db-staging"
     assert "password-staging" in repr(request.trial.env)
-    assert seeding_warnings(state, "db-staging", "db") == ()
+    assert restore_from_other_volume_warnings(state, "db-staging", "db") == ()
 
 
 async def test_seeding_files_warns_about_production_password(harness: AdmissionHarness) -> None:
     await deploy_both(harness)
-    (warning,) = seeding_warnings(harness.cluster.state, "db-staging", "db")
+    (warning,) = restore_from_other_volume_warnings(harness.cluster.state, "db-staging", "db")
     assert "secret password-staging" in warning
 
 
@@ -261,7 +268,7 @@ async def test_seeding_from_wrong_volume_is_rejected_with_a_hint(
     record_backup(harness, "db-staging")
     record_backup(harness, "")  # the cluster's own backup
     with pytest.raises(MillError) as caught:
-        check_volume_can_be_seeded(harness.cluster.state, volume, from_volume, "")
+        check_can_restore_from_other_volume(harness.cluster.state, volume, from_volume, "")
     assert caught.value.hint.endswith(hint)
 
 

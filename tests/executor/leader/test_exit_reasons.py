@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.executor.agent.runtime import select_init_program
+from reconciler.executor.agent.container_runtime import select_init_program
 from reconciler.executor.leader.alloc_status import describe_container_exit
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.language.read import read_manifest

@@ -14,15 +14,15 @@ import httpx
 import pytest
 
 from reconciler.api.server.app import ApiServer
-from reconciler.api.server.backend import ApiBackend
-from reconciler.executor.leader.admission.admit import DeployAdmission
-from reconciler.executor.leader.admission.operations import DeployOperations
-from reconciler.executor.leader.admission.parser_pool import ParserPool
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.admission.deploy_operations import DeployOperations
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.executor.leader.lifecycle.drain import step_down_before_shutdown
-from reconciler.executor.leader.nodes.operations import NodeOperations
+from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Secret, Token
-from reconciler.ledger.ledger import StateHistory
+from reconciler.fsm.state_records import Secret, Token
+from reconciler.ledger.replicated_state import StateHistory
 from reconciler.raft import membership as handover
 from reconciler.raft.errors import LeadershipTransferError, NotLeaderError
 from reconciler.util.clock import RealClock
@@ -56,11 +56,11 @@ class ApiCluster:
         ledger = node.ledger
         deploys = DeployOperations(
             ledger,
-            DeployAdmission(ledger.read, self.reader, _no_registry, _no_secret),
+            DeployAdmission(ledger.read_linearizable, self.reader, _no_registry, _no_secret),
             lambda: None,
         )
         server = ApiServer(
-            ApiBackend(
+            ApiServerDependencies(
                 node=name,
                 ledger=ledger,
                 history=StateHistory(node.replica),
@@ -163,7 +163,7 @@ class SecretWriters:
     async def check(self) -> None:
         """Assert that no write failed and each was applied exactly once."""
         assert self.failed == []
-        state = await (await self.apis.raft.leader()).ledger.read()
+        state = await (await self.apis.raft.leader()).ledger.read_linearizable()
         versions = {name: len(s.versions) for name, s in state.secrets.items()}
         assert versions == dict.fromkeys(self.written, 1)
 
@@ -263,5 +263,5 @@ async def test_idempotency_key_creates_one_deploy_across_leader_changes(tmp_path
                 await a.raft.start(name)
                 await a.open(name)
         assert len(set(ids)) == 1
-        state = await (await a.raft.leader()).ledger.read()
+        state = await (await a.raft.leader()).ledger.read_linearizable()
         assert list(state.deploys) == [ids[0]]

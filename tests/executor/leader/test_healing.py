@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from reconciler.edge.table import build_edge_table
-from reconciler.executor.agent.runtime_api import ContainerStartError
-from reconciler.executor.agent.supervisor import AllocSupervisor
-from reconciler.executor.leader.agent_pool import AgentConnection, LeaderTimings
-from reconciler.executor.leader.lifecycle import heal
-from reconciler.executor.leader.lifecycle.heal import AllocHealingController
+from reconciler.edge.routing_table import build_edge_routing_table
+from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
+from reconciler.executor.agent.container_runtime_interface import ContainerStartError
+from reconciler.executor.leader.agent_connections import AgentConnection, LeaderTimings
+from reconciler.executor.leader.lifecycle import restart_failed_allocs
+from reconciler.executor.leader.lifecycle.restart_failed_allocs import AllocHealingController
 from reconciler.executor.rpc.messages import AllocReport, ProbeConfig, StartRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Allocation
+from reconciler.fsm.state_records import Allocation
 from tests.executor.world import (
     FAST_TIMINGS,
     MemoryRuntime,
@@ -67,7 +67,7 @@ async def test_allocation_healed_during_update_is_retired_at_commit(tmp_path: Pa
         for node in w.nodes.values():
             node.runtime.failing_probes.add("api")
         deploy = await w.deploy(service("web", replicas=2, user="7"), service("api"))
-        await w.ledger.propose(c.SetNodeStatus("node-2", "down", "pulled the plug"))
+        await w.ledger.propose_command(c.SetNodeStatus("node-2", "down", "pulled the plug"))
         state = await w.until(
             lambda s: (
                 len([a for a in s.allocations.values() if a.live and a.status == "healthy"]) == 2
@@ -89,7 +89,9 @@ async def test_slow_replica_keeps_traffic_and_is_not_restarted(tmp_path: Path) -
         other, web = sorted(w.containers())
         runtime.failing_probes.add("web")
         state = await w.until(lambda s: s.allocations[web].status == "running")
-        served = next(item for item in build_edge_table(state).clusters if item.service == "web")
+        served = next(
+            item for item in build_edge_routing_table(state).clusters if item.service == "web"
+        )
         assert [item.draining for item in served.endpoints] == [False]
         runtime.kill(other)  # by the time this one restarts, any other restart would have happened
         await w.until(
@@ -123,7 +125,7 @@ async def test_start_after_stop_runs_in_order(tmp_path: Path) -> None:
     )
     async with asyncio.timeout(30), asyncio.TaskGroup() as group:
         supervisor = AllocSupervisor(runtime, tmp_path, lambda _: None, lambda: 0.0)
-        await supervisor.recover(group)
+        await supervisor.adopt_existing_containers(group)
         supervisor.start(request)
         while not runtime.running:
             await asyncio.sleep(0)
@@ -134,7 +136,7 @@ async def test_start_after_stop_runs_in_order(tmp_path: Path) -> None:
         while not runtime.running:
             await asyncio.sleep(0)
         assert runtime.started == ["web-1", "web-1"]
-        for task in supervisor.tasks():
+        for task in supervisor.asyncio_tasks():
             task.cancel()
 
 
@@ -159,17 +161,33 @@ def _exited_alloc(restarts: int, started_ms: int, healthy_ms: int) -> Allocation
 
 
 def test_restart_backoff_grows_to_one_minute() -> None:
-    waits = [heal.restart_delay_s(BACKOFF_S, _exited_alloc(n, 1_000, 900), 2_000) for n in range(6)]
+    waits = [
+        restart_failed_allocs.restart_delay_s(BACKOFF_S, _exited_alloc(n, 1_000, 900), 2_000)
+        for n in range(6)
+    ]
     assert waits == [1.0, 5.0, 30.0, 60.0, 60.0, 60.0]
 
 
 def test_backoff_resets_after_long_healthy_period() -> None:
     steady = _exited_alloc(9, started_ms=1_000, healthy_ms=2_000)
-    assert heal.restart_delay_s(BACKOFF_S, steady, 2_000 + heal.BACKOFF_RESET_MS) == 1.0
-    assert heal.restart_delay_s(BACKOFF_S, steady, 1_999 + heal.BACKOFF_RESET_MS) == 60.0
+    assert (
+        restart_failed_allocs.restart_delay_s(
+            BACKOFF_S, steady, 2_000 + restart_failed_allocs.BACKOFF_RESET_MS
+        )
+        == 1.0
+    )
+    assert (
+        restart_failed_allocs.restart_delay_s(
+            BACKOFF_S, steady, 1_999 + restart_failed_allocs.BACKOFF_RESET_MS
+        )
+        == 60.0
+    )
     never_healthy_since = _exited_alloc(9, started_ms=3_000, healthy_ms=2_000)
     assert (
-        heal.restart_delay_s(BACKOFF_S, never_healthy_since, 2_000 + heal.BACKOFF_RESET_MS) == 60.0
+        restart_failed_allocs.restart_delay_s(
+            BACKOFF_S, never_healthy_since, 2_000 + restart_failed_allocs.BACKOFF_RESET_MS
+        )
+        == 60.0
     )
 
 
@@ -189,7 +207,7 @@ async def test_idle_cluster_triggers_no_heal_pass(
     async with virtual_time_world(tmp_path) as w:
         assert w.links is not None
         await w.has_ended(await w.deploy(service("web", replicas=3)))
-        agents = w.links.all()
+        agents = w.links.all_connections()
         seen, before = [a.seen_at for a in agents], -1
         while passes != before:  # until the passes triggered by the deploy are over
             before = passes

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.executor.leader.admission.checks import HostPortChecker
-from reconciler.executor.leader.agent_pool import AgentConnection
+from reconciler.executor.leader.admission.manifest_checks import HostPortChecker
+from reconciler.executor.leader.agent_connections import AgentConnection
 from reconciler.executor.rpc.messages import Heartbeat, OccupiedPort
 from reconciler.fsm.state import State
 from reconciler.plan.diff import RouteConflictError

@@ -8,11 +8,11 @@ import pytest
 
 from reconciler.errors import NotFound
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, ServiceChange, Slot
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger, ReplicaSlot, ServiceChange
 from reconciler.language.spec import encode_canonical_spec, spec_hash
-from reconciler.ledger.ledger import MAX_CACHED_STATES, Ledger, StateHistory, StateMachine
-from reconciler.raft.replica import RaftReplica
+from reconciler.ledger.replicated_state import MAX_CACHED_STATES, Ledger, StateHistory, StateMachine
+from reconciler.raft.async_replica import RaftReplica
 from reconciler.util.clock import FakeClock
 from tests.fsm.machine import make_service
 from tests.raft.cluster import ReplicaCluster
@@ -30,7 +30,7 @@ async def deploy(ledger: Ledger, number: int, states: dict[int, State]) -> None:
     key = spec_hash(spec)
 
     async def propose(command: c.AnyCommand) -> int:
-        index = await ledger.propose(command)
+        index = await ledger.propose_command(command)
         states[index] = ledger.state
         return index
 
@@ -44,7 +44,7 @@ async def deploy(ledger: Ledger, number: int, states: dict[int, State]) -> None:
         digest="sha256:" + key,
         from_revision=live,
         to_revision=last + 1,
-        slots=(Slot("node-1"),),
+        slots=(ReplicaSlot("node-1"),),
     )
     start_index = await propose(
         c.StartDeploy(changes=(change,), origin=DeployTrigger(), budget_ms=60_000)
@@ -87,8 +87,8 @@ async def test_state_at_each_index_matches_recorded_state(tmp_path: Path) -> Non
     node = HistoryNode(cluster)
     await node.up()
     try:
-        await node.ledger.propose(c.InitCluster("test", "t", "0" * 64))
-        await node.ledger.propose(
+        await node.ledger.propose_command(c.InitCluster("test", "t", "0" * 64))
+        await node.ledger.propose_command(
             c.RegisterNode(
                 name="node-1",
                 number=1,
@@ -127,7 +127,7 @@ async def test_index_before_oldest_retained_is_not_found(tmp_path: Path) -> None
     node = HistoryNode(cluster)
     await node.up()
     try:
-        await node.ledger.propose(
+        await node.ledger.propose_command(
             c.RegisterNode(
                 name="node-1",
                 number=1,

@@ -5,16 +5,16 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.alarms.source_rules import HOLD_REMINDER_MS, source_alarms
+from reconciler.alarms.source_rules import HOLD_REMINDER_MS, evaluate_git_source_alarms
 from reconciler.errors import Conflict, NotFound, Unprocessable
-from reconciler.executor.leader.admission.admit import AdmittedDeploy
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
+from reconciler.fsm.apply_helpers import CommandRejectedError
 from reconciler.fsm.codec import LogEntry
-from reconciler.fsm.records import DeployTrigger, FieldChange, Source, TaskChange
-from reconciler.fsm.transition import CommandRejectedError
-from reconciler.plan.commit_labels import diff_hotfix_commits
+from reconciler.fsm.state_records import DeployTrigger, FieldChange, Source, TaskChange
+from reconciler.plan.git_commit_annotations import describe_hotfix_commit_difference
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -49,7 +49,7 @@ async def push(
 
 
 async def roll_back(harness: AdmissionHarness, commit: str = "") -> AdmittedDeploy:
-    admitted = await harness.admission.rollback_source(
+    admitted = await harness.admission.admit_source_rollback(
         harness.cluster.state, "shop", commit, ADA, "500s"
     )
     harness.execute(admitted)
@@ -100,7 +100,9 @@ async def test_source_rollback_names_migrations_and_lost_services(harness: Admis
     migration = TaskChange(task="migrate", action="update", run="before")
     last = replace(last, tasks=(migration,), removed=())  # as an older version recorded it
     state = replace(state, deploys={**state.deploys, last.id: last})
-    warnings = (await harness.admission.rollback_source(state, "shop", "", ADA)).start.warnings
+    warnings = (
+        await harness.admission.admit_source_rollback(state, "shop", "", ADA)
+    ).start.warnings
     assert "the migration migrate ran for bbbbbbb and is not undone" in warnings
     assert any(warning.startswith("old was removed") for warning in warnings)
 
@@ -109,19 +111,19 @@ async def test_rollback_of_several_services_holds_only_if_requested(harness: Adm
     await push(harness, "a", manifest(1))
     await push(harness, "b", manifest(2))
     state = harness.cluster.state
-    plain = await harness.admission.rollback(state, "web", None, ADA, also=["worker"])
+    plain = await harness.admission.admit_rollback(state, "web", None, ADA, also=["worker"])
     assert plain.start.hold is None
     assert any("will replace this rollback" in warning for warning in plain.start.warnings)
     harness.execute(
-        await harness.admission.rollback(state, "web", None, ADA, also=["worker"], hold=True)
+        await harness.admission.admit_rollback(state, "web", None, ADA, also=["worker"], hold=True)
     )
     assert users(harness) == {"web": "1", "worker": "1"}
     state = harness.cluster.submit(
         c.RecordSourcePoll(name="shop", status="synced")
     )  # a late observation
     assert state.sources["shop"].status == "held"
-    assert not list(source_alarms(state, state.time_ms))
-    [reminder] = source_alarms(state, state.time_ms + HOLD_REMINDER_MS)
+    assert not list(evaluate_git_source_alarms(state, state.time_ms))
+    [reminder] = evaluate_git_source_alarms(state, state.time_ms + HOLD_REMINDER_MS)
     assert reminder.line == "mill git resume shop"
     late = c.StartDeploy(
         changes=(), budget_ms=1, origin=DeployTrigger(kind="git", source="shop", commit="c" * 40)
@@ -156,7 +158,7 @@ async def test_plan_and_hotfix_name_the_commit_before_the_image(harness: Admissi
     await push(harness, "b", manifest(2))
     await roll_back(harness)
     state = harness.cluster.state
-    assert diff_hotfix_commits(state, state.services["web"]) == (
+    assert describe_hotfix_commit_difference(state, state.services["web"]) == (
         FieldChange("commit", "bbbbbbb", "aaaaaaa"),
     )
     text = service_manifest("web", PINNED[:-8] + "01234567")

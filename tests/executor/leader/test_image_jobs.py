@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.alarms.rules import ClusterObservation, ReportedNodeHealth, evaluate_alarms
-from reconciler.executor.leader.volumes.backups import (
+from reconciler.alarms.rules import AlarmEvaluationInputs, ReportedNodeHealth, evaluate_alarms
+from reconciler.executor.leader.volumes.backup_scheduler import (
     ImageRestorePendingError,
     build_backup_job_request,
 )
@@ -21,18 +21,18 @@ from reconciler.executor.rpc.messages import ImageBackupRequest, ImageRestoreReq
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import backup_digest, encode_backup_contents, extract_backup_contents
 from reconciler.fsm.images import find_workloads_without_image
-from reconciler.fsm.records import (
+from reconciler.fsm.state_records import (
     IMAGES_BACKUP_KEY,
     BackupSnapshot,
     BackupStore,
     DeployTrigger,
-    SealedText,
+    EncryptedText,
 )
-from reconciler.language.spec import Backup, Volume, encode_canonical_spec
+from reconciler.language.spec import Volume, VolumeBackupSpec, encode_canonical_spec
 from tests.plan import cluster as plans
 from tests.plan.cluster import PlanningCluster, make_service, make_three_node_cluster
 
-STORE = BackupStore(location="/mnt/a", password=SealedText(b"", b""))
+STORE = BackupStore(location="/mnt/a", password=EncryptedText(b"", b""))
 WEB = make_service("web", image="images.mill/web:v1")
 API = make_service("api", image="images.mill/api:v1")
 
@@ -101,7 +101,7 @@ def restored(cluster: PlanningCluster) -> PlanningCluster:
 
 
 def alarm_texts(cluster: PlanningCluster, *, apart: bool = False) -> dict[str, str]:
-    observations = ClusterObservation(
+    observations = AlarmEvaluationInputs(
         nodes={name: ReportedNodeHealth() for name in cluster.state.nodes}, separate_machines=apart
     )
     return {
@@ -190,7 +190,9 @@ def test_images_are_restored_one_at_a_time_before_services_start(restored: Plann
 
 
 def test_restore_with_command_waits_for_service_image(cluster: PlanningCluster) -> None:
-    volume = Volume(name="db", path="/data", size_bytes=1, backup=Backup(command=("pg_dump",)))
+    volume = Volume(
+        name="db", path="/data", size_bytes=1, backup=VolumeBackupSpec(command=("pg_dump",))
+    )
     cluster.deploy(replace(WEB, volumes=(volume,)))
     data = encode_backup_contents(extract_backup_contents(cluster.state))
     after = make_three_node_cluster()

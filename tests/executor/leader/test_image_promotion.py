@@ -5,16 +5,21 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.executor.leader.admission.admit import AdmittedDeploy
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_deploys import RETAINED_REVISIONS
 from reconciler.fsm.apply_restore import restore_state
 from reconciler.fsm.codec import backup_digest, encode_backup_contents, extract_backup_contents
-from reconciler.fsm.commit_images import find_commit_images
 from reconciler.fsm.images import PRUNE_ALL_TAGS_RETENTION, expired_image_digests
-from reconciler.fsm.records import DeployTrigger, ReleaseGates, Source, WorkloadMove
+from reconciler.fsm.images_by_commit import find_commit_images
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
+    DeployTrigger,
+    ReleaseGates,
+    Source,
+    WorkloadMoveBetweenSources,
+)
 from tests.executor.admission_harness import AdmissionHarness
 from tests.executor.leader.test_same_image import admit_built, set_format
 
@@ -157,7 +162,10 @@ async def test_built_service_keeps_its_image_and_containers_when_it_moves(
     add_sources(harness, None)
     harness.cluster.submit(c.PutSource(Source(name="shop", url="file:///app")))
     await stage(harness, commit("shop", 1), digest(1))
-    moves = (WorkloadMove("report", "prod"), WorkloadMove("web", "prod"))
+    moves = (
+        WorkloadMoveBetweenSources("report", "prod"),
+        WorkloadMoveBetweenSources("web", "prod"),
+    )
     harness.cluster.submit(c.RecordWorkloadMoves("shop", moves))
     build = 'build {\n context = "shop"\n args { MODE = "${var.mode}" }\n}'
     request = commit("prod", 1, build)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import base64
 
-from reconciler.executor.leader.agent_pool import AgentConnection, AgentPool
-from reconciler.executor.leader.nodes.controller import (
+from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
+from reconciler.executor.leader.nodes.control_loops import (
     ENCRYPTION_GRACE_PERIOD_S,
     TunnelKeyRotationLoop,
 )
-from reconciler.executor.rpc.channels import PeerCredentials
-from reconciler.executor.rpc.messages import Heartbeat, NodeInventory, TunnelReport
+from reconciler.executor.rpc.grpc_channels import PeerCredentials
+from reconciler.executor.rpc.messages import Heartbeat, NodeInventory, TunnelStatusReport
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_nodes import hash_node_public_keys
 from reconciler.fsm.codec import LOCAL_VERSION
@@ -32,7 +32,7 @@ async def test_older_cluster_enables_encryption_a_day_after_last_upgrade() -> No
     ledger, _ = memory_ledger(clock)
 
     async def register(name: str, format_: int) -> None:
-        await ledger.propose(
+        await ledger.propose_command(
             c.RegisterNode(
                 name=name,
                 number=int(name[-1]),
@@ -47,16 +47,16 @@ async def test_older_cluster_enables_encryption_a_day_after_last_upgrade() -> No
 
     await register("node-1", LOCAL_VERSION.format)
     await register("node-2", 2)
-    await ledger.propose(c.InitCluster("mill-1", "init", "0" * 64))
+    await ledger.propose_command(c.InitCluster("mill-1", "init", "0" * 64))
     pool = AgentPool(ledger, "node-1", PeerCredentials(b"", b"", b""), clock)
-    agents = {name: AgentConnection(name, "a:1", clock, pool.wake) for name in NAMES}
+    agents = {name: AgentConnection(name, "a:1", clock, pool.wake_report_waiters) for name in NAMES}
     pool._agents |= agents
 
     def send_heartbeat(name: str, *generations: int, met: str = "") -> None:
         agents[name].handle_report(
             Heartbeat(
                 at_ms=0,
-                tunnels=TunnelReport(
+                tunnels=TunnelStatusReport(
                     tuple((number, tunnel_key(name, number)) for number in generations), met
                 ),
             )
@@ -101,6 +101,6 @@ async def test_older_cluster_enables_encryption_a_day_after_last_upgrade() -> No
                 send_heartbeat("node-2", generation - 1, generation, met=ring)
                 await ledger.wait_until(lambda state, of=generation: state.keys == of)
                 if generation == 1:
-                    await ledger.propose(c.BeginTunnelKeyRotation(2))
+                    await ledger.propose_command(c.BeginTunnelKeyRotation(2))
     finally:
         loop_task.cancel()

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 from pathlib import Path
 
-from reconciler.executor.agent.supervisor import AllocSupervisor
+from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.rpc.messages import AgentReport, AllocReport, ProbeConfig, StartRequest
 from tests.executor.virtual_time import enable_virtual_time
 from tests.executor.world import MemoryRuntime
@@ -17,7 +17,7 @@ class LateLoggingRuntime(MemoryRuntime):
 
     has_logged = False
 
-    async def tail(self, alloc: str, lines: int) -> tuple[str, ...]:
+    async def read_last_log_lines(self, alloc: str, lines: int) -> tuple[str, ...]:
         return ("no such column",) if self.has_logged else ()
 
 
@@ -36,7 +36,7 @@ async def test_output_after_first_failed_probe_is_reported(tmp_path: Path) -> No
     probe = ProbeConfig(kind="command", command=("check",), deadline_ms=10**9)
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         supervisor = AllocSupervisor(runtime, tmp_path, on_report, lambda: float(next(seconds)))
-        await supervisor.recover(group)
+        await supervisor.adopt_existing_containers(group)
         supervisor.start(
             StartRequest(
                 term=1,
@@ -49,5 +49,5 @@ async def test_output_after_first_failed_probe_is_reported(tmp_path: Path) -> No
             )
         )
         await tail_reported.wait()
-        for task in supervisor.tasks():
+        for task in supervisor.asyncio_tasks():
             task.cancel()

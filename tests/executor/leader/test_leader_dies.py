@@ -16,7 +16,7 @@ import pytest
 
 from reconciler.errors import MillError, Unavailable
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import ENDED_STATUSES, Deploy, DeployFailure
+from reconciler.fsm.state_records import ENDED_STATUSES, Deploy, DeployFailure
 from tests.executor.world import ExecutorCluster, task, virtual_time_world, world
 from tests.executor.world import slow_start_service as service
 from tests.support.fault_points import sample_points
@@ -208,7 +208,7 @@ async def _cancel(w: ExecutorCluster, deploy: str) -> None:
     )
     while not w.ledger.state.deploys[deploy].is_finished:
         try:
-            await w.ledger.propose(
+            await w.ledger.propose_command(
                 c.RollBackDeploy(deploy, DeployFailure(reason="cancelled", cancelled=True))
             )
         except Unavailable:

@@ -10,13 +10,13 @@ import pytest
 import pytest_asyncio
 
 from reconciler.errors import Conflict, MillError
-from reconciler.executor.leader.admission.admit import DeployAdmission
-from reconciler.executor.leader.admission.parser_pool import ParserPool
-from reconciler.executor.leader.tasks.operations import TaskOperations
-from reconciler.executor.requests import RunBody
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
+from reconciler.executor.leader.tasks.on_demand_runs import TaskOperations
+from reconciler.executor.requests import StartTaskRunRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Run, Secret
-from reconciler.language.spec import EnvVar, SecretRef, TaskSpec, Text, Volume
+from reconciler.fsm.state_records import Secret, TaskRun
+from reconciler.language.spec import EnvVar, LiteralTextPart, SecretRef, TaskSpec, Volume
 from tests.executor.world import ExecutorCluster, slow_start_service, task, world
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -37,33 +37,41 @@ async def task_cluster(
 ) -> AsyncIterator[tuple[ExecutorCluster, TaskOperations]]:
     """Yield a cluster with the service `web` and the task `report`."""
     async with world(tmp_path, wired=False) as w:
-        await w.ledger.propose(c.SetSecret("key", b"n" * 12, b"sealed"))
+        await w.ledger.propose_command(c.SetSecret("key", b"n" * 12, b"sealed"))
         await w.has_ended(
             await w.deploy(
                 slow_start_service(
                     "web",
                     user="7",
-                    env=(EnvVar("KEY", (SecretRef("key"),)), EnvVar("MODE", (Text("serve"),))),
+                    env=(
+                        EnvVar("KEY", (SecretRef("key"),)),
+                        EnvVar("MODE", (LiteralTextPart("serve"),)),
+                    ),
                 ),
                 tasks=(task("report", cpu_milli=500),),
             )
         )
-        yield w, TaskOperations(w.ledger, DeployAdmission(w.ledger.read, reader, _resolve, _unseal))
+        yield (
+            w,
+            TaskOperations(
+                w.ledger, DeployAdmission(w.ledger.read_linearizable, reader, _resolve, _unseal)
+            ),
+        )
 
 
 async def _spawn_run(
     w: ExecutorCluster, tasks: TaskOperations, key: str = "k", **fields: object
-) -> tuple[Run, TaskSpec]:
+) -> tuple[TaskRun, TaskSpec]:
     """Spawn a run, and return it with the spec that it was started with."""
     specs: dict[str, TaskSpec] = {}
 
     async def watch() -> None:
-        async for state in w.ledger.watch():
+        async for state in w.ledger.watch_state():
             specs.update(state.task_specs)
 
     watching = asyncio.create_task(watch())
     try:
-        run = await tasks.spawn(RunBody(**fields), "t-1", key)
+        run = await tasks.start_on_demand_run(StartTaskRunRequest(**fields), "t-1", key)
         await asyncio.sleep(0)
         return run, specs[run.spec_hash]
     finally:
@@ -88,7 +96,7 @@ async def test_request_fields_override_task_spec(
         timeout="90s",
     )
     assert spec.command == ("say", SPECIAL_TEXT)
-    assert spec.env == (EnvVar("LEVEL", (Text("$5 ${secret(key)}"),)),)
+    assert spec.env == (EnvVar("LEVEL", (LiteralTextPart("$5 ${secret(key)}"),)),)
     assert (spec.memory_bytes, spec.timeout_ms, spec.cpu_milli) == (1 << 30, 90_000, 500)
     assert (run.cause, run.token) == ("manual", "t-1")
     assert w.ledger.state.tasks["report"].spec_hash != run.spec_hash
@@ -106,9 +114,9 @@ async def test_command_run_inherits_service_container_settings(
     )
     assert {item.key: item.value for item in spec.env} == {
         "KEY": (SecretRef("key"),),
-        "MODE": (Text("debug"),),
-        "PORT": (Text("80"),),
-        "MILL_SERVICE": (Text("web"),),
+        "MODE": (LiteralTextPart("debug"),),
+        "PORT": (LiteralTextPart("80"),),
+        "MILL_SERVICE": (LiteralTextPart("web"),),
     }
     assert [a.status for a in w.ledger.state.active_allocs_of_service("web")] == ["healthy"]
 
@@ -117,9 +125,9 @@ async def test_repeated_request_returns_same_run(
     task_cluster: tuple[ExecutorCluster, TaskOperations],
 ) -> None:
     w, tasks = task_cluster
-    first = await tasks.spawn(RunBody(task="report"), "t", "k1")
-    repeated = await tasks.spawn(RunBody(task="report"), "t", "k1")
-    other = await tasks.spawn(RunBody(task="report"), "t", "k2")
+    first = await tasks.start_on_demand_run(StartTaskRunRequest(task="report"), "t", "k1")
+    repeated = await tasks.start_on_demand_run(StartTaskRunRequest(task="report"), "t", "k1")
+    other = await tasks.start_on_demand_run(StartTaskRunRequest(task="report"), "t", "k2")
     assert first.id == repeated.id != other.id
     assert len(w.ledger.state.runs) == 2
 
@@ -164,7 +172,7 @@ async def test_invalid_run_request_gives_reason_and_hint(
 ) -> None:
     w, tasks = task_cluster
     with pytest.raises(MillError) as caught:
-        await tasks.spawn(RunBody(**fields), "t", "k")
+        await tasks.start_on_demand_run(StartTaskRunRequest(**fields), "t", "k")
     assert caught.value.status == status
     assert message in caught.value.what
     assert hint in caught.value.hint
@@ -175,7 +183,7 @@ async def test_finished_run_cannot_be_stopped(
     task_cluster: tuple[ExecutorCluster, TaskOperations],
 ) -> None:
     _, tasks = task_cluster
-    run = await tasks.spawn(RunBody(task="report"), "t", "k")
+    run = await tasks.start_on_demand_run(StartTaskRunRequest(task="report"), "t", "k")
     ended = await tasks.wait_for_run(run.id, within_s=30)
     assert ended is not None
     assert ended.has_succeeded
@@ -195,7 +203,9 @@ async def test_service_volumes_are_mounted_only_on_request(
             )
         )
         volume_node = next(iter(w.ledger.state.active_allocs_of_service("db"))).node
-        tasks = TaskOperations(w.ledger, DeployAdmission(w.ledger.read, reader, _resolve, _unseal))
+        tasks = TaskOperations(
+            w.ledger, DeployAdmission(w.ledger.read_linearizable, reader, _resolve, _unseal)
+        )
         run, spec = await _spawn_run(w, tasks, task="db", command=("ls",), volumes=True)
         assert (run.node, [item.name for item in spec.volumes]) == (volume_node, ["data"])
         assert not (await _spawn_run(w, tasks, "k2", task="db", command=("ls",)))[1].volumes

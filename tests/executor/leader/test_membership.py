@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from reconciler.executor.leader.nodes.operations import NodeOperations
+from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
 from reconciler.fsm import commands as c
-from reconciler.node.members import wait_until_removed_from_state
+from reconciler.node.membership_tracking import wait_until_removed_from_state
 from tests.executor.raft_cluster import raft_cluster
 
 NAMES = [f"node-{n}" for n in range(1, 7)]
@@ -110,5 +110,5 @@ async def test_removing_two_nodes_at_once_keeps_quorum(tmp_path: Path) -> None:
             for name in leaving:
                 group.create_task(stop_once_removed(name))
                 group.create_task(nodes.remove(name))
-        await leader.ledger.propose(c.DrainNode(leader.replica.leader or ""))
+        await leader.ledger.propose_command(c.DrainNode(leader.replica.leader or ""))
         assert leader.members.voter_names() == (leader.replica.leader,)

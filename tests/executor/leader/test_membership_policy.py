@@ -16,15 +16,15 @@ from reconciler.executor.leader.nodes.membership import (
     desired_voter_count,
     next_membership_step,
 )
-from reconciler.fsm.records import Node
 from reconciler.fsm.state import State
-from reconciler.raft.config import (
+from reconciler.fsm.state_records import Node
+from reconciler.raft.settings_and_members import (
     AddLearner,
     DemoteVoter,
     FollowerProgress,
-    Member,
     Membership,
     PromoteLearner,
+    RaftMember,
     RemoveMember,
     apply_membership_change,
 )
@@ -48,8 +48,8 @@ def node(number: int, **fields: object) -> Node:
     )
 
 
-def member(number: int) -> Member:
-    return Member(f"n{number}", f"10.0.0.{number}", 4401)
+def member(number: int) -> RaftMember:
+    return RaftMember(f"n{number}", f"10.0.0.{number}", 4401)
 
 
 @dataclass
@@ -136,11 +136,11 @@ def test_voter_count_is_largest_of_1_3_5_not_above_node_count(nodes: int, voters
 
 def test_nodes_join_as_learners_and_are_promoted_in_pairs() -> None:
     c = cluster(3)
-    assert c.next_step() == AddLearner(Member("n2", "10.0.0.2", 4401))
+    assert c.next_step() == AddLearner(RaftMember("n2", "10.0.0.2", 4401))
     c.behind = frozenset({"n3"})
     assert c.settle() == [
-        AddLearner(Member("n2", "10.0.0.2", 4401)),
-        AddLearner(Member("n3", "10.0.0.3", 4401)),
+        AddLearner(RaftMember("n2", "10.0.0.2", 4401)),
+        AddLearner(RaftMember("n3", "10.0.0.3", 4401)),
     ]
     c.behind = frozenset()
     assert c.settle() == [PromoteLearner("n2"), PromoteLearner("n3")]
@@ -258,7 +258,7 @@ def test_node_without_raft_address_is_ignored() -> None:
 def test_changed_node_address_updates_member() -> None:
     c = cluster(3, (1, 2, 3))
     set_node(c, "n3", log="[fd00::3]:4401")
-    assert c.settle() == [AddLearner(Member("n3", "fd00::3", 4401))]
+    assert c.settle() == [AddLearner(RaftMember("n3", "fd00::3", 4401))]
     assert c.voters == ["n1", "n2", "n3"]
 
 

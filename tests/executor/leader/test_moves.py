@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import ENDED_STATUSES, DeployFailure
+from reconciler.fsm.state_records import ENDED_STATUSES, DeployFailure
 from reconciler.plan.capacity import find_node_for_replica_or_none
 from reconciler.plan.drain import (
     can_stop_old_alloc_early,
@@ -22,7 +22,11 @@ from reconciler.plan.drain import (
     next_allocs_to_move,
     services_being_deployed,
 )
-from reconciler.plan.placement import PlacementRequest, keepable_replicas, select_replicas_to_keep
+from reconciler.plan.placement import (
+    PlacementRequest,
+    replicas_eligible_to_keep,
+    select_replicas_to_keep,
+)
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
 NODES = tuple(f"node-{n}" for n in range(1, 5))
@@ -155,7 +159,7 @@ class MoveSimulation:
         for name in list(self.machine.state.services):
             state = self.machine.state
             spec, record = state.live_spec(name), state.services[name]
-            revision = record.revision(record.live)
+            revision = record.find_revision(record.live)
             if spec is None or revision is None:
                 continue
             held = {a.slot for a in state.active_allocs_of_service(name) if a.live}
@@ -260,7 +264,7 @@ def test_deploy_during_move_keeps_serving_allocation(new: str) -> None:
     )
 
     def chosen() -> str:
-        candidates = keepable_replicas(
+        candidates = replicas_eligible_to_keep(
             machine.state.active_allocs_of_service("web"), machine.state.nodes
         )
         (stays,) = select_replicas_to_keep(

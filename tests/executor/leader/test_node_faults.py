@@ -10,11 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.executor.agent import server
-from reconciler.executor.leader.deploy import context as pulling
+from reconciler.executor.leader.deploy import stage_context as pulling
 from reconciler.executor.rpc.messages import SessionHello
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Allocation, DeployFailure
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Allocation, DeployFailure
 from tests.executor.world import (
     FAST_NODE_DOWN_TIMINGS,
     FAST_TIMINGS,
@@ -46,7 +46,7 @@ async def test_replica_replaced_on_another_node_counts_once(tmp_path: Path) -> N
         w.nodes["node-2"].runtime.failing_probes.add("web")
         deploy = await w.deploy(slow_start_service("web", replicas=2))
         await w.until(lambda s: any(a.status == "healthy" for a in _allocs_of(s, "web")))
-        await w.ledger.propose(c.SetNodeStatus("node-1", "down", "pulled the plug"))
+        await w.ledger.propose_command(c.SetNodeStatus("node-1", "down", "pulled the plug"))
         await w.until(lambda s: any(a.status == "healthy" for a in _allocs_of(s, "web")))
         w.nodes["node-2"].runtime.failing_probes.clear()
         assert (await w.has_ended(deploy)).outcome == "deployed"
@@ -59,7 +59,7 @@ async def test_deploy_waits_again_for_replica_lost_after_becoming_healthy(tmp_pa
         await w.until(lambda s: "web" in s.deploys[deploy].healthy)
         _fail_probes(w, "web")
         (first,) = _allocs_of(w.ledger.state, "web")
-        await w.ledger.propose(c.SetNodeStatus(first.node, "down", "pulled the plug"))
+        await w.ledger.propose_command(c.SetNodeStatus(first.node, "down", "pulled the plug"))
         _pass_probes(w, "api")
         await w.until(lambda s: "api" in s.deploys[deploy].healthy)
         _pass_probes(w, "web")
@@ -133,7 +133,9 @@ async def test_rollback_finishes_while_node_is_down(tmp_path: Path) -> None:
             lambda s: len([a for a in _allocs_of(s, "web") if a.status == "running"]) == 3
         )
         await w.nodes["node-2"].down()
-        await w.ledger.propose(c.RollBackDeploy(deploy, DeployFailure(reason="no", cancelled=True)))
+        await w.ledger.propose_command(
+            c.RollBackDeploy(deploy, DeployFailure(reason="no", cancelled=True))
+        )
         assert (await w.has_ended(deploy)).outcome == "cancelled"
         assert {a.status for a in _allocs_of(w.ledger.state, "web")} == {"stopped", "lost"}
 
@@ -161,7 +163,7 @@ async def test_wall_clock_jump_marks_no_node_down(
         assert w.links is not None
         since = w.clock.wall_ms()
         async with asyncio.timeout(45):
-            while not all(k.last_seen_ms > since + 2_000 for k in w.links.all()):
+            while not all(k.last_seen_ms > since + 2_000 for k in w.links.all_connections()):
                 await asyncio.sleep(0.05)
         assert {n.status for n in w.ledger.state.nodes.values()} == {"ready"}
         assert not [
@@ -171,7 +173,7 @@ async def test_wall_clock_jump_marks_no_node_down(
 
 async def test_unresponsive_draining_node_is_marked_down(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path, timings=FAST_NODE_DOWN_TIMINGS) as w:
-        await w.ledger.propose(c.DrainNode("node-2"))
+        await w.ledger.propose_command(c.DrainNode("node-2"))
         await w.nodes["node-2"].down()
         state = await w.until(lambda s: s.nodes["node-2"].status != "draining")
         assert state.nodes["node-2"].status == "down"
@@ -237,7 +239,7 @@ async def test_deposed_leader_leaks_no_task(tmp_path: Path) -> None:
 async def test_node_down_between_plan_and_schedule_is_skipped(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
         await w.nodes["node-2"].down()
-        await w.ledger.propose(c.SetNodeStatus("node-2", "down", "pulled the plug"))
+        await w.ledger.propose_command(c.SetNodeStatus("node-2", "down", "pulled the plug"))
         deploy = await w.deploy(service("web", replicas=3))
         assert (await w.has_ended(deploy)).outcome == "deployed"
         assert set(w.containers().values()) == {"node-1", "node-3"}

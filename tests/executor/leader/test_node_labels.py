@@ -7,32 +7,32 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.leader.start_request import alloc_start_request
+from reconciler.executor.leader.container_start_request import alloc_start_request
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, HostFolder
+from reconciler.fsm.state_records import DeployTrigger, HostFolder
 from reconciler.language.spec import (
-    FolderMount,
+    HostFolderMount,
     ServiceSpec,
     TaskSpec,
     Volume,
     encode_canonical_spec,
     spec_hash,
 )
-from reconciler.ledger.ledger import ProposalRejectedError
+from reconciler.ledger.replicated_state import ProposalRejectedError
 from reconciler.plan.capacity import find_node_for_task_run
-from reconciler.plan.constraints import NoEligibleNodeError, misplaced_service_warnings
+from reconciler.plan.deploy_plan import make_deploy_plan
 from reconciler.plan.diff import DesiredService
-from reconciler.plan.plan import make_deploy_plan
+from reconciler.plan.placement_constraints import NoEligibleNodeError, misplaced_service_warnings
 from reconciler.plan.volumes import find_volume_move_target, start_blocked_reason
 from tests.executor.drain_helpers import drain_node
 from tests.executor.world import ExecutorCluster, service, virtual_time_world
 
 
 async def start_planned_deploy(w: ExecutorCluster, spec: ServiceSpec) -> str:
-    await w.ledger.propose(c.StoreSpec(spec_hash(spec), 0, 1, encode_canonical_spec(spec)))
+    await w.ledger.propose_command(c.StoreSpec(spec_hash(spec), 0, 1, encode_canonical_spec(spec)))
     plan = make_deploy_plan([DesiredService(spec, "sha256:" + "0" * 64)], w.ledger.state)
     start = c.StartDeploy(changes=plan.changes, origin=DeployTrigger(), budget_ms=60_000)
-    return f"d-{await w.ledger.propose(start)}"
+    return f"d-{await w.ledger.propose_command(start)}"
 
 
 def placed(w: ExecutorCluster, name: str) -> dict[str, str]:
@@ -47,7 +47,7 @@ async def wait_for_nodes(w: ExecutorCluster, name: str, *nodes: str) -> None:
 
 async def test_changed_nodes_replace_only_misplaced_allocations(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
-        await w.ledger.propose(c.LabelNode("node-3", "gpu"))
+        await w.ledger.propose_command(c.LabelNode("node-3", "gpu"))
         await w.has_ended(await start_planned_deploy(w, service("web", replicas=3)))
         before = placed(w, "web")
         await w.has_ended(
@@ -57,7 +57,7 @@ async def test_changed_nodes_replace_only_misplaced_allocations(tmp_path: Path) 
         assert (len(after), set(after.values())) == (3, {"node-2", "node-3"})
         assert [node for alloc, node in before.items() if alloc not in after] == ["node-1"]
 
-        await w.ledger.propose(c.LabelNode("node-3", "gpu", off=True))
+        await w.ledger.propose_command(c.LabelNode("node-3", "gpu", off=True))
         (warning,) = misplaced_service_warnings(w.ledger.state)
         assert "web runs on node-3" in warning
         assert "mill restart web" in warning
@@ -65,25 +65,25 @@ async def test_changed_nodes_replace_only_misplaced_allocations(tmp_path: Path) 
 
 async def test_per_node_service_and_runs_follow_labels(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
-        await w.ledger.propose(c.LabelNode("node-3", "gpu"))
+        await w.ledger.propose_command(c.LabelNode("node-3", "gpu"))
         task = TaskSpec(name="job", image="job:v1", nodes=("gpu",))
         spec = service("agent", per_node=True, nodes=("gpu",))
         await w.has_ended(await start_planned_deploy(w, spec))
         await wait_for_nodes(w, "agent", "node-3")
         assert find_node_for_task_run(w.ledger.state, task, "") == "node-3"
-        await w.ledger.propose(c.LabelNode("node-1", "gpu"))
+        await w.ledger.propose_command(c.LabelNode("node-1", "gpu"))
         await wait_for_nodes(w, "agent", "node-1", "node-3")
         assert w.ledger.state.desired_replicas(spec) == 2
 
 
 async def test_drain_waits_until_another_node_matches(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
-        await w.ledger.propose(c.LabelNode("node-2", "gpu"))
+        await w.ledger.propose_command(c.LabelNode("node-2", "gpu"))
         spec = service("web", nodes=("gpu",))
         await w.has_ended(await start_planned_deploy(w, spec))
-        await w.ledger.propose(c.DrainNode("node-2"))
+        await w.ledger.propose_command(c.DrainNode("node-2"))
         assert "node-2 is draining" in start_blocked_reason(w.ledger.state, spec)[0]
-        await w.ledger.propose(c.LabelNode("node-3", "gpu"))
+        await w.ledger.propose_command(c.LabelNode("node-3", "gpu"))
         assert (await drain_node(w, "node-2"))[-1].phase == "done"
         await wait_for_nodes(w, "web", "node-3")
 
@@ -115,12 +115,12 @@ async def test_folder_is_mounted_only_on_its_nodes_and_for_its_workloads(tmp_pat
         requests = (alloc_start_request(state, state.allocations[a], 1) for a in placed(w, "web"))
         return [request.host_mounts[0].source for request in requests if request]
 
-    folders = (FolderMount("media", "/media"),)
+    folders = (HostFolderMount("media", "/media"),)
     other = [DesiredService(service("other", folders=folders), "sha256:0")]
     async with virtual_time_world(tmp_path) as w:
         with pytest.raises(NoEligibleNodeError, match="folder media is not registered"):
             make_deploy_plan(other, w.ledger.state)
-        await w.ledger.propose(register("node-3"))
+        await w.ledger.propose_command(register("node-3"))
         with pytest.raises(NoEligibleNodeError, match="not allowed to use folder media"):
             make_deploy_plan(other, w.ledger.state)
         await w.has_ended(
@@ -130,6 +130,6 @@ async def test_folder_is_mounted_only_on_its_nodes_and_for_its_workloads(tmp_pat
         assert host_sources() == ["/mnt/media"] * 2
         for command in (c.UnregisterHostFolder("media"), register("node-3", path="/mnt/other")):
             with pytest.raises(ProposalRejectedError, match="it is used by web"):
-                await w.ledger.propose(command)
-        await w.ledger.propose(register("node-2"))
+                await w.ledger.propose_command(command)
+        await w.ledger.propose_command(register("node-2"))
         assert host_sources() == [""] * 2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from reconciler.edge.table import build_edge_table
+from reconciler.edge.routing_table import build_edge_routing_table
 from tests.executor.drain_helpers import deploy_baseline, drain_node, live_allocs, service
 from tests.executor.world import virtual_time_world
 
@@ -23,7 +23,7 @@ async def test_shutdown_removes_containers_from_routes_and_keeps_them_running(
         state = await w.until(
             lambda s: all(s.allocations[a].status == "running" for a in node_allocs)
         )
-        served = {e.ip for c in build_edge_table(state).clusters for e in c.endpoints}
+        served = {e.ip for c in build_edge_routing_table(state).clusters for e in c.endpoints}
         assert served.isdisjoint(a.address for a in node_allocs.values())
         assert set(node.runtime.running) == set(node_allocs)
         assert await w.has_ended(await w.deploy(service("more", replicas=1)))  # placed on node-1

@@ -8,7 +8,7 @@ import contextlib
 import pytest
 
 from reconciler.errors import Unavailable
-from reconciler.executor.leader.admission.parser_pool import ParserScheduler
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserScheduler
 
 LARGE, SMALL = 1_000, 10
 
@@ -25,7 +25,7 @@ class QueueCallers:
         return asyncio.create_task(self._acquire_and_hold(name, size, caller or name))
 
     async def _acquire_and_hold(self, name: str, size: int, caller: str) -> None:
-        async with self.turns.reserve_lane(caller, size):
+        async with self.turns.reserve_parser_process(caller, size):
             self.served.append(name)
             self.holding[name] = asyncio.Event()
             await self.holding[name].wait()
@@ -75,7 +75,7 @@ async def test_cancelled_caller_gives_up_its_turn() -> None:
     await callers.release("c")
     with contextlib.suppress(asyncio.CancelledError):
         await asyncio.gather(first, second, third)
-    assert callers.turns.is_lane_free(LARGE)
+    assert callers.turns.is_parser_process_free(LARGE)
 
 
 async def test_waiting_caller_times_out_and_holder_keeps_lane() -> None:
@@ -84,7 +84,7 @@ async def test_waiting_caller_times_out_and_holder_keeps_lane() -> None:
     await settle()
     with pytest.raises(Unavailable, match=r"timed out after .* in its queue"):
         await callers.enqueue("b", LARGE)
-    assert not callers.turns.is_lane_free(LARGE)
+    assert not callers.turns.is_parser_process_free(LARGE)
     await callers.release("a")
     await holder
-    assert callers.turns.is_lane_free(LARGE)
+    assert callers.turns.is_parser_process_free(LARGE)

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from reconciler.executor.agent.port_forward import PortForwarder, _relay
-from reconciler.executor.rpc.exec_frames import (
+from reconciler.executor.rpc.exec_session_frames import (
     MAX_FORWARDED_CONNECTIONS,
     STDIN,
     STDOUT,
@@ -18,9 +18,9 @@ from reconciler.executor.rpc.exec_frames import (
     encode_control_frame,
     encode_frame,
 )
-from reconciler.executor.rpc.messages import ForwardPort
+from reconciler.executor.rpc.messages import PortForwardRequest
 
-REQUEST = ForwardPort(alloc="db-1", port=5432)
+REQUEST = PortForwardRequest(alloc="db-1", port=5432)
 
 
 async def test_upload_continues_after_the_server_half_closes() -> None:

@@ -7,26 +7,26 @@ from collections.abc import Callable
 
 import pytest
 
-from reconciler.compat import FORMAT
 from reconciler.errors import Unavailable
-from reconciler.executor.leader.admission.admit import DeployAdmission
-from reconciler.executor.leader.admission.operations import DeployOperations
-from reconciler.executor.leader.admission.parser_pool import ParserPool
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.admission.deploy_operations import DeployOperations
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.executor.leader.previews import PreviewOperations, preview_namespace
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import (
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
     BackupSnapshot,
     BackupStore,
     DeployTrigger,
+    EncryptedText,
     Preview,
     PreviewSettings,
-    SealedText,
     Source,
 )
-from reconciler.fsm.state import State
-from reconciler.git.decide import RetryableFailure, sync_result_from_deploy
-from reconciler.ledger.ledger import Ledger
+from reconciler.git.sync_decisions import RetryableFailure, sync_result_from_deploy
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import PINNED, decrypt_secret
 from tests.git.small_cluster import create_single_node_ledger
 
@@ -40,7 +40,7 @@ async def resolve_unexpected(_name: str, _auth: str | None) -> str:
 async def ledger_with_two_previews() -> Ledger:
     """Return a ledger with one node and the previews `a` and `b` of the source `app`."""
     ledger, _ = create_single_node_ledger()
-    await ledger.propose(
+    await ledger.propose_command(
         c.RegisterNode(
             name="node-1",
             number=1,
@@ -51,10 +51,10 @@ async def ledger_with_two_previews() -> Ledger:
             format=FORMAT,
         )
     )
-    await ledger.propose(c.PutSource(Source(name="app", url="/srv/app")))
-    await ledger.propose(c.SetPreviews("app", PreviewSettings(host="p.example.com")))
+    await ledger.propose_command(c.PutSource(Source(name="app", url="/srv/app")))
+    await ledger.propose_command(c.SetPreviews("app", PreviewSettings(host="p.example.com")))
     for slug in "ab":
-        await ledger.propose(
+        await ledger.propose_command(
             c.BeginPreview(
                 Source(name=f"app-{slug}", url="/srv/app"),
                 Preview(of="app", ref=f"refs/heads/{slug}", slug=slug),
@@ -83,7 +83,7 @@ async def test_preview_deploy_is_preempted_only_if_production_needs_capacity(
     ledger = await ledger_with_two_previews()
     deploys = DeployOperations(
         ledger,
-        DeployAdmission(ledger.read, reader, resolve_unexpected, decrypt_secret),
+        DeployAdmission(ledger.read_linearizable, reader, resolve_unexpected, decrypt_secret),
         lambda: None,
     )
     first = await deploys.start(preview_request(ledger, "a"))
@@ -100,7 +100,9 @@ async def test_preview_deploy_is_preempted_only_if_production_needs_capacity(
             await ledger.wait_until(
                 lambda now, item=item: now.deploys[item].outcome == "rolling_back"
             )
-            await ledger.propose(c.EndRollback(item, "rolled_back"))  # its containers have stopped
+            await ledger.propose_command(
+                c.EndRollback(item, "rolled_back")
+            )  # its containers have stopped
         last = await large_deploy
     assert [item.id for item in ledger.state.running_deploys()] == [third, last]
     assert isinstance(sync_result_from_deploy(ledger.state.deploys[first], first), RetryableFailure)
@@ -114,16 +116,18 @@ DB = f"""service "db" {{
 
 async def test_new_leader_waits_for_restore_started_by_previous_leader(reader: ParserPool) -> None:
     ledger = await ledger_with_two_previews()
-    await ledger.propose(
-        c.SetBackupStore(BackupStore(location="/mnt/x", password=SealedText(b"", b"")))
+    await ledger.propose_command(
+        c.SetBackupStore(BackupStore(location="/mnt/x", password=EncryptedText(b"", b"")))
     )
-    await ledger.propose(c.BeginBackupJob(job="b", kind="backup", volume="rows", node="node-1"))
-    await ledger.propose(
+    await ledger.propose_command(
+        c.BeginBackupJob(job="b", kind="backup", volume="rows", node="node-1")
+    )
+    await ledger.propose_command(
         c.EndBackupJob(volume="rows", job="b", snapshots=(BackupSnapshot(id="s", at_ms=1),))
     )
     deploys = DeployOperations(
         ledger,
-        DeployAdmission(ledger.read, reader, resolve_unexpected, decrypt_secret),
+        DeployAdmission(ledger.read_linearizable, reader, resolve_unexpected, decrypt_secret),
         lambda: None,
     )
     names = iter(("first", "second", "third"))
@@ -144,7 +148,7 @@ async def test_new_leader_waits_for_restore_started_by_previous_leader(reader: P
     async with asyncio.timeout(60):
         failing = asyncio.create_task(operations.start(request))
         await ledger.wait_until(is_job_running("first"))
-        await ledger.propose(
+        await ledger.propose_command(
             c.EndBackupJob(volume="rows-a", job="first", error="the store is away")
         )
         with pytest.raises(Unavailable, match="the store is away"):
@@ -155,8 +159,8 @@ async def test_new_leader_waits_for_restore_started_by_previous_leader(reader: P
         deposed.cancel()
         successor = asyncio.create_task(operations.start(request))
         assert not ledger.state.active_deploy, "nothing starts before its data is there"
-        await ledger.propose(c.ActivateRestoredVolume("rows-a", "second", "line"))
-        await ledger.propose(c.EndBackupJob(volume="rows-a", job="second"))
+        await ledger.propose_command(c.ActivateRestoredVolume("rows-a", "second", "line"))
+        await ledger.propose_command(c.EndBackupJob(volume="rows-a", job="second"))
         deploy = await successor
     assert next(names) == "third", "nobody has begun another restore"
     assert [item.service for item in ledger.state.deploys[deploy].changes] == ["db-a"]

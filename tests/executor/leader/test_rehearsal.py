@@ -17,25 +17,28 @@ import pytest
 import pytest_asyncio
 from msgspec.structs import replace
 
-from reconciler.compat import FORMAT
-from reconciler.executor.leader.admission.admit import AdmittedDeploy, DeployAdmission
-from reconciler.executor.leader.admission.parser_pool import ParserPool
-from reconciler.executor.leader.rehearsal import runner
-from reconciler.executor.leader.rehearsal import worker as rehearsing
-from reconciler.executor.leader.rehearsal.runner import TMPFS_DIR, run_rehearsal
-from reconciler.executor.leader.rehearsal.simulation import (
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy, DeployAdmission
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
+from reconciler.executor.leader.rehearsal import simulation_process as rehearsing
+from reconciler.executor.leader.rehearsal import simulation_runner
+from reconciler.executor.leader.rehearsal.deploy_simulation import (
+    DeployRehearsalInput,
+    DeployRehearsalScenario,
     InjectedFault,
-    RehearsalInput,
-    RehearsalScenario,
 )
-from reconciler.executor.leader.rehearsal.verdict import RehearsalReport, RehearsalScenarioResult
-from reconciler.executor.leader.rehearsal.worker import (
+from reconciler.executor.leader.rehearsal.simulation_process import (
     estimate_container_and_pull_times,
     run_scenarios,
 )
+from reconciler.executor.leader.rehearsal.simulation_report import (
+    RehearsalReport,
+    RehearsalScenarioResult,
+)
+from reconciler.executor.leader.rehearsal.simulation_runner import TMPFS_DIR, run_rehearsal
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
+from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import decrypt_secret
 from tests.git.small_cluster import create_single_node_ledger
 
@@ -86,11 +89,11 @@ class RehearsalHarness:
 
         return await DeployAdmission(
             state, self.reader, resolve_unexpected, decrypt_secret
-        ).rehearse(self.state, DeployRequest(files={"a.mill": text.encode()}))
+        ).admit_for_rehearsal(self.state, DeployRequest(files={"a.mill": text.encode()}))
 
-    async def copy(self, text: str) -> RehearsalInput:
+    async def copy(self, text: str) -> DeployRehearsalInput:
         admitted = await self.admit(text)
-        return RehearsalInput(
+        return DeployRehearsalInput(
             self.state,
             (*admitted.store_commands, admitted.start),
             {},
@@ -103,8 +106,8 @@ class RehearsalHarness:
         """Simulate a deploy and keep the resulting state."""
         copy = await self.copy(text)
 
-        def play(directory: Path) -> RehearsalScenario:
-            world = RehearsalScenario(copy, InjectedFault(observe_s=5.0), directory)
+        def play(directory: Path) -> DeployRehearsalScenario:
+            world = DeployRehearsalScenario(copy, InjectedFault(observe_s=5.0), directory)
             self.played = world.simulate()
             return world
 
@@ -132,9 +135,9 @@ async def run_in_thread(work: Callable[[Path], T]) -> T:
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def rehearsal_harness(reader: ParserPool) -> AsyncIterator[RehearsalHarness]:
     ledger, _ = create_single_node_ledger()
-    await ledger.propose(c.InitCluster("test", "t", "0" * 64))
+    await ledger.propose_command(c.InitCluster("test", "t", "0" * 64))
     for number, name in enumerate(NODES, 1):
-        await ledger.propose(
+        await ledger.propose_command(
             c.RegisterNode(
                 name=name,
                 number=number,
@@ -213,10 +216,10 @@ async def test_first_version_is_estimated_and_unchanged_manifest_is_reported(
 async def test_rehearsal_runs_in_subprocess_and_leaves_no_files(
     rehearsal_harness: RehearsalHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(runner, "TMPFS_DIR", str(tmp_path))
+    monkeypatch.setattr(simulation_runner, "TMPFS_DIR", str(tmp_path))
 
     class NoLinks:
-        def all(self) -> list[Any]:
+        def all_connections(self) -> list[Any]:
             return []
 
     # With two nodes no scenario loses the leader, which keeps their number small.

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.executor.agent.response_counts import (
+from reconciler.executor.agent.http_error_counts import (
     RecentResponseCounter,
     ResponseCountsQuery,
     ResponseCountsReport,
 )
-from reconciler.plan.http_errors import describe_error_rate_rollback, exceeds_error_limit
+from reconciler.plan.error_rate_rollback import describe_error_rate_rollback, exceeds_error_limit
 from tests.language.manifests import read_texts
 
 SWITCH_S = 1_700_000_000

@@ -5,13 +5,16 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.compat import FORMAT
-from reconciler.executor.leader.admission.admit import AdmittedDeploy, find_rollback_target
+from reconciler.executor.leader.admission.deploy_admission import (
+    AdmittedDeploy,
+    find_rollback_target,
+)
 from reconciler.executor.leader.builds import revise_deploy_command_after_builds
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_deploys import RETAINED_REVISIONS, count_deploy_changes
-from reconciler.fsm.records import Deploy, DeployTrigger
+from reconciler.fsm.state_records import Deploy, DeployTrigger
+from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import AdmissionHarness
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

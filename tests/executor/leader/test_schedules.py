@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent.runtime_api import ContainerStartError
+from reconciler.executor.agent.container_runtime_interface import ContainerStartError
 from reconciler.executor.leader.tasks.controller import scheduled_run_id
-from reconciler.fsm.records import Task
+from reconciler.fsm.state_records import Task
 from tests.executor.world import ExecutorCluster, task, virtual_time_world
 
 HOUR_MS = 3_600_000

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from reconciler.executor.leader.alloc_status import describe_container_exit
 from reconciler.executor.rpc.messages import AllocReport
-from reconciler.fsm.records import DeployTrigger
+from reconciler.fsm.state_records import DeployTrigger
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent.supervisor import LEASE_DURATION_S, SingletonLease
+from reconciler.executor.agent.alloc_supervisor import LEASE_DURATION_S, SingletonLease
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import ENDED_STATUSES, DeployTrigger
+from reconciler.fsm.state_records import ENDED_STATUSES, DeployTrigger
 from reconciler.language.spec import ServiceSpec, Volume, encode_canonical_spec, spec_hash
+from reconciler.plan.deploy_plan import make_deploy_plan
 from reconciler.plan.diff import DesiredService
-from reconciler.plan.plan import make_deploy_plan
 from tests.executor.world import ExecutorCluster, service, virtual_time_world, world
 
 GIB = 1 << 30
@@ -56,7 +56,7 @@ async def test_rolling_replaces_in_batches_and_keeps_healthy_count(tmp_path: Pat
         await w.has_ended(await w.deploy(service("web", replicas=3)))
         deploy = await w.deploy(service("web", replicas=3, user="7", strategy="rolling"))
         min_healthy = 3
-        async for state in w.ledger.watch():
+        async for state in w.ledger.watch_state():
             min_healthy = min(
                 min_healthy,
                 sum(
@@ -81,7 +81,7 @@ async def test_rolling_deploy_failing_halfway_restores_replaced_replicas(tmp_pat
         for node in w.nodes.values():
             node.runtime.failing_starts["web"] = 1
         min_healthy = 3
-        async for state in w.ledger.watch():
+        async for state in w.ledger.watch_state():
             min_healthy = min(
                 min_healthy,
                 sum(
@@ -136,7 +136,7 @@ def test_lease_counts_from_heartbeat_and_survives_restart(tmp_path: Path) -> Non
 async def test_drain_stops_singleton_before_starting_it_elsewhere(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
         await w.has_ended(await w.deploy(service("clock", singleton=True)))
-        await w.ledger.propose(c.DrainNode("node-1"))
+        await w.ledger.propose_command(c.DrainNode("node-1"))
         await w.until(
             lambda s: any(
                 a.live and a.status == "healthy" and a.node != "node-1"
@@ -161,28 +161,30 @@ async def test_per_node_service_follows_drain_and_undrain(tmp_path: Path) -> Non
             )
 
         assert nodes_of("agent") == ["node-1", "node-2", "node-3"]
-        await w.ledger.propose(c.DrainNode("node-1"))
+        await w.ledger.propose_command(c.DrainNode("node-1"))
         async with asyncio.timeout(30):
-            async for state in w.ledger.watch():
+            async for state in w.ledger.watch_state():
                 remaining = {a.service for a in state.active_allocs_on_node("node-1")}
                 assert remaining != {"web"}, "it went before what it served"
                 if not remaining:
                     break
             assert nodes_of("agent") == ["node-2", "node-3"]
-            await w.ledger.propose(c.UndrainNode("node-1"))
+            await w.ledger.propose_command(c.UndrainNode("node-1"))
             await w.ledger.wait_until(lambda _: nodes_of("agent") == ["node-1", "node-2", "node-3"])
 
 
 async def start_planned_deploy(w: ExecutorCluster, *specs: ServiceSpec) -> str:
     """Plan and start a deploy that prunes all other services."""
     for spec in specs:
-        await w.ledger.propose(c.StoreSpec(spec_hash(spec), 0, 1, encode_canonical_spec(spec)))
+        await w.ledger.propose_command(
+            c.StoreSpec(spec_hash(spec), 0, 1, encode_canonical_spec(spec))
+        )
     plan = make_deploy_plan(
         [DesiredService(spec, "sha256:" + spec_hash(spec)) for spec in specs],
         w.ledger.state,
         prune=True,
     )
-    index = await w.ledger.propose(
+    index = await w.ledger.propose_command(
         c.StartDeploy(changes=plan.changes, origin=DeployTrigger(), budget_ms=60_000)
     )
     return f"d-{index}"

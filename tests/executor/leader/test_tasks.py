@@ -7,9 +7,9 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from reconciler.executor.agent.runtime_api import ContainerExit, ContainerStartError
+from reconciler.executor.agent.container_runtime_interface import ContainerExit, ContainerStartError
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Run
+from reconciler.fsm.state_records import TaskRun
 from reconciler.language.spec import TaskSpec, encode_canonical_spec, spec_hash
 from tests.executor.world import ExecutorCluster, service, task, virtual_time_world
 
@@ -17,13 +17,13 @@ from tests.executor.world import ExecutorCluster, service, task, virtual_time_wo
 async def _start_run(w: ExecutorCluster, spec: TaskSpec, run: str, node: str = "node-1") -> None:
     """Propose the commands that `mill run` would."""
     key = spec_hash(spec)
-    await w.ledger.propose(c.StoreSpec(key, 0, 1, encode_canonical_spec(spec), kind="task"))
-    await w.ledger.propose(
+    await w.ledger.propose_command(c.StoreSpec(key, 0, 1, encode_canonical_spec(spec), kind="task"))
+    await w.ledger.propose_command(
         c.StartRun(run=run, name=spec.name, spec_hash=key, digest="sha256:1", node=node)
     )
 
 
-async def _wait_for_run(w: ExecutorCluster, run: str) -> Run:
+async def _wait_for_run(w: ExecutorCluster, run: str) -> TaskRun:
     state = await w.until(lambda s: s.runs[run].has_ended)
     return state.runs[run]
 
@@ -135,7 +135,7 @@ async def test_run_can_be_stopped(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
         await _start_run(w, task("report", "ok"), "report-1")
         await w.until(lambda s: s.runs["report-1"].status == "running")
-        await w.ledger.propose(
+        await w.ledger.propose_command(
             c.SetRunStatus(
                 run="report-1", status="stopping", was="running", reason="stopped by alice"
             )

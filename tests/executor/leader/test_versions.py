@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Iterable
 
 from reconciler.alarms.rules import version_skew_warnings
-from reconciler.executor.leader.agent_pool import AgentConnection, AgentPool
-from reconciler.executor.leader.nodes.controller import NodeVersionRecorder
-from reconciler.executor.rpc.channels import PeerCredentials
+from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
+from reconciler.executor.leader.nodes.control_loops import NodeVersionRecorder
+from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.rpc.messages import NodeInventory
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
@@ -24,7 +24,7 @@ async def test_node_versions_track_rolling_upgrade_and_downgrade() -> None:
     clock = FakeClock()
     ledger, _ = memory_ledger(clock)
     for number in (1, 2):
-        await ledger.propose(
+        await ledger.propose_command(
             c.RegisterNode(
                 name=f"node-{number}",
                 number=number,
@@ -36,7 +36,10 @@ async def test_node_versions_track_rolling_upgrade_and_downgrade() -> None:
             )
         )
     pool = AgentPool(ledger, "node-1", PeerCredentials(b"", b"", b""), clock)
-    agents = {name: AgentConnection(name, "a:1", clock, pool.wake) for name in ("node-1", "node-2")}
+    agents = {
+        name: AgentConnection(name, "a:1", clock, pool.wake_report_waiters)
+        for name in ("node-1", "node-2")
+    }
     pool._agents |= agents
     loop_task = asyncio.create_task(NodeVersionRecorder(ledger, pool).run(1))
     old, new = (1, ""), (2, "0.2.0")

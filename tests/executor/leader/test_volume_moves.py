@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from reconciler.errors import Conflict, MillError
-from reconciler.executor.leader.nodes import controller
-from reconciler.executor.leader.volumes import operations as volumes_service
-from reconciler.executor.leader.volumes.operations import VolumeOperations
-from reconciler.executor.requests import MoveStep
+from reconciler.executor.leader.nodes import control_loops
+from reconciler.executor.leader.volumes import move_and_delete as volumes_service
+from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
+from reconciler.executor.requests import VolumeMoveProgress
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import VolumeRecord
+from reconciler.fsm.state_records import VolumeRecord
 from reconciler.language.spec import Volume
 from tests.executor.drain_helpers import drain_node, service
 from tests.executor.world import FAST_NODE_DOWN_TIMINGS, ExecutorCluster, world
@@ -28,7 +28,7 @@ from tests.executor.world import FAST_NODE_DOWN_TIMINGS, ExecutorCluster, world
 @pytest.fixture(autouse=True)
 def _short_leader_transfer_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the wait for a leadership transfer, because node-1 always leads these clusters."""
-    monkeypatch.setattr(controller, "LEADER_TRANSFER_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(control_loops, "LEADER_TRANSFER_TIMEOUT_S", 0.3)
 
 
 DATA = Volume(name="data", path="/data", size_bytes=10**9)
@@ -66,7 +66,7 @@ async def deploy_db(w: ExecutorCluster) -> str:
     return alloc.id
 
 
-async def move_volume(w: ExecutorCluster, to: str = "") -> list[MoveStep]:
+async def move_volume(w: ExecutorCluster, to: str = "") -> list[VolumeMoveProgress]:
     assert w.volumes is not None
     async with asyncio.timeout(60):
         return [step async for step in VolumeOperations(w.ledger, w.volumes).move("data", to)]
@@ -102,7 +102,7 @@ async def test_old_copy_is_removed_after_new_one_is_healthy_for_an_hour(tmp_path
         await deploy_db(w)
         await move_volume(w)
         w.clock.step_ms = 30 * 60 * 1000
-        await w.ledger.propose(c.SetSecret("a", b"n", b"s"))  # advance the log's time
+        await w.ledger.propose_command(c.SetSecret("a", b"n", b"s"))  # advance the log's time
         assert len(volume_record(w).copies) == 1
         w.clock.step_ms = 61 * 60 * 1000
         await w.until(lambda s: not s.volumes["data"].copies)
@@ -239,7 +239,7 @@ async def test_log_decides_which_of_two_volume_copies_is_current(tmp_path: Path)
         await w.nodes[lost].down()
         await w.until(lambda s: s.nodes[lost].status == "down")
         assert not list(w.ledger.state.active_allocs_of_service("db")), "it waits for its data"
-        await w.ledger.propose(c.MarkVolumeLost("data"))
+        await w.ledger.propose_command(c.MarkVolumeLost("data"))
         await w.until(
             lambda s: any(a.status == "healthy" for a in s.active_allocs_of_service("db"))
         )
@@ -260,7 +260,9 @@ async def test_update_never_mounts_volume_in_two_containers(tmp_path: Path) -> N
         node = volume_record(w).node
         others = {name for name in w.nodes if name != node}
         for other in others:
-            await w.ledger.propose(c.DrainNode(other))  # so that the slot is on the volume's node
+            await w.ledger.propose_command(
+                c.DrainNode(other)
+            )  # so that the slot is on the volume's node
         spec = service("db", "v2", volumes=(DATA,), strategy="recreate")
         ended = await w.has_ended(await w.deploy(spec))
         assert ended.outcome == "deployed", ended.failure
@@ -273,7 +275,7 @@ async def test_move_is_rejected_if_no_node_can_accept_volume(tmp_path: Path) -> 
         await deploy_db(w)
         assert w.volumes is not None
         other = next(name for name in w.nodes if name != volume_record(w).node)
-        await w.ledger.propose(c.DrainNode(other))
+        await w.ledger.propose_command(c.DrainNode(other))
         with pytest.raises((Conflict, MillError), match="no node can accept volume"):
             await move_volume(w)
         assert volume_record(w).move is None

@@ -8,8 +8,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import ENDED_STATUSES, DeployTrigger, ServiceChange, Slot
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import ENDED_STATUSES, DeployTrigger, ReplicaSlot, ServiceChange
 from reconciler.language.spec import Route, encode_canonical_spec, spec_hash
 from tests.executor.world import ExecutorCluster, service, virtual_time_world
 
@@ -22,7 +22,7 @@ async def deploy_watched_update(w: ExecutorCluster, watch_ms: int = 600_000) -> 
     changes = []
     for spec in (replace(WEB, user="7"), service("worker", port=None, user="7")):
         key = spec_hash(spec)
-        await w.ledger.propose(c.StoreSpec(key, 0, 1, encode_canonical_spec(spec)))
+        await w.ledger.propose_command(c.StoreSpec(key, 0, 1, encode_canonical_spec(spec)))
         changes.append(
             ServiceChange(
                 service=spec.name,
@@ -32,11 +32,11 @@ async def deploy_watched_update(w: ExecutorCluster, watch_ms: int = 600_000) -> 
                 from_revision=1,
                 to_revision=2,
                 strategy="surge",
-                slots=tuple(Slot(f"node-{n + 1}") for n in range(spec.replicas)),
+                slots=tuple(ReplicaSlot(f"node-{n + 1}") for n in range(spec.replicas)),
                 watch_ms=watch_ms if spec.routes else 0,
             )
         )
-    index = await w.ledger.propose(
+    index = await w.ledger.propose_command(
         c.StartDeploy(changes=tuple(changes), origin=DeployTrigger(), budget_ms=60_000)
     )
     await w.has_ended(f"d-{index}")
@@ -104,8 +104,8 @@ async def test_next_deploy_ends_watch(tmp_path: Path) -> None:
 async def test_lost_node_does_not_trigger_revert(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
         failed = await deploy_watched_update(w)
-        await w.ledger.propose(c.SetNodeStatus("node-1", "down"))
-        await w.ledger.propose(c.SetNodeStatus("node-2", "down"))
+        await w.ledger.propose_command(c.SetNodeStatus("node-1", "down"))
+        await w.ledger.propose_command(c.SetNodeStatus("node-2", "down"))
         state = await w.until(lambda s: live_revisions(s, "web") == [(2, "healthy")] * 2)
         assert not state.deploys[failed].reverted_by
 

@@ -11,17 +11,17 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from reconciler.alarms.rules import service_alarms
-from reconciler.alarms.task_rules import task_alarms
-from reconciler.executor.agent.probe import ProbeTarget, ResourceLimitHits
-from reconciler.executor.agent.runtime_api import ContainerExit
-from reconciler.executor.leader.lifecycle.incidents import RECORD_INTERVAL_S
+from reconciler.alarms.rules import evaluate_service_alarms
+from reconciler.alarms.task_rules import evaluate_task_alarms
+from reconciler.executor.agent.container_runtime_interface import ContainerExit
+from reconciler.executor.agent.health_probes import ProbeTarget, ResourceLimitViolationCounts
+from reconciler.executor.leader.lifecycle.container_fault_events import RECORD_INTERVAL_S
 from reconciler.executor.rpc.messages import StartRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.events import Note
-from reconciler.fsm.records import PLANNED_EXIT_REASON
+from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
-from reconciler.plan.strategy import find_alloc_failed_after_deploy
+from reconciler.fsm.state_records import PLANNED_EXIT_REASON
+from reconciler.plan.rollout_strategy import find_alloc_failed_after_deploy
 from tests.executor.world import (
     ExecutorCluster,
     MemoryRuntime,
@@ -38,12 +38,12 @@ class LimitCountingRuntime(MemoryRuntime):
     """Containers with limit counters. `worker` exits with 0 after `lifetime_s`, if that is set."""
 
     lifetime_s: float = 0.0
-    hits: ResourceLimitHits = ResourceLimitHits()  # noqa: RUF009  it is frozen
+    hits: ResourceLimitViolationCounts = ResourceLimitViolationCounts()  # noqa: RUF009  it is frozen
     stop_code: int = 143
 
     async def start(self, request: StartRequest) -> tuple[str, ...]:
         declared = await super().start(request)
-        end, self.hits = self.ended[request.alloc], ResourceLimitHits()
+        end, self.hits = self.ended[request.alloc], ResourceLimitViolationCounts()
         if self.lifetime_s and request.service == "worker":
             asyncio.get_running_loop().call_later(
                 self.lifetime_s, lambda: end.done() or end.set_result(ContainerExit(0, oom=False))
@@ -54,8 +54,8 @@ class LimitCountingRuntime(MemoryRuntime):
         await super().stop(alloc, grace_s)
         return ContainerExit(self.stop_code, oom=False)
 
-    def probe_target(self, request: StartRequest) -> ProbeTarget:
-        return replace(super().probe_target(request), limit_hits=lambda: self.hits)
+    def get_health_probe_target(self, request: StartRequest) -> ProbeTarget:
+        return replace(super().get_health_probe_target(request), limit_hits=lambda: self.hits)
 
 
 @pytest.fixture
@@ -78,12 +78,15 @@ def notes(state: State, kind: str) -> list[str]:
         event.data.message
         for chunk in state.events
         for event in chunk
-        if isinstance(event.data, Note) and event.data.kind == kind
+        if isinstance(event.data, ClusterEventData) and event.data.kind == kind
     ]
 
 
 def alarms(w: ExecutorCluster, later_ms: int = 0) -> set[str]:
-    return {alarm.kind for alarm in service_alarms(w.ledger.state, w.clock.wall_ms() + later_ms)}
+    return {
+        alarm.kind
+        for alarm in evaluate_service_alarms(w.ledger.state, w.clock.wall_ms() + later_ms)
+    }
 
 
 async def test_worker_that_exits_by_design_has_no_alarm_and_no_backoff(
@@ -160,11 +163,11 @@ async def test_limit_that_a_container_survives_is_recorded_once_and_raises_an_al
             )
         )
         (alloc,) = w.containers()
-        kernel.hits = ResourceLimitHits(**{counter: 1})
+        kernel.hits = ResourceLimitViolationCounts(**{counter: 1})
         await w.until(lambda s: len(notes(s, event)) == 1)
         assert (alarms(w), alarms(w, later_ms=2 * 3_600_000)) == ({alarm}, set())
         first_at = w.clock.monotonic()
-        kernel.hits = ResourceLimitHits(**{counter: 5})
+        kernel.hits = ResourceLimitViolationCounts(**{counter: 5})
         await w.until(lambda s: len(notes(s, event)) == 2, timeout_s=2 * RECORD_INTERVAL_S)
         assert w.clock.monotonic() - first_at >= RECORD_INTERVAL_S - 1
         await w.unlead()
@@ -177,7 +180,7 @@ async def test_limit_that_a_container_survives_is_recorded_once_and_raises_an_al
                 s.allocations[alloc].restarts == 1 and s.allocations[alloc].status == "healthy"
             )
         )
-        kernel.hits = ResourceLimitHits(**{counter: 1})
+        kernel.hits = ResourceLimitViolationCounts(**{counter: 1})
         await w.until(lambda s: len(notes(s, event)) == 3)
 
 
@@ -188,10 +191,10 @@ async def test_task_that_exits_with_0_after_an_oom_kill_succeeds_with_an_alarm(
         deploy = await w.deploy(service("web"), tasks=(task("dump", "ok", run="before"),))
         state = await w.until(lambda s: any(run.status == "running" for run in s.runs.values()))
         (run,) = state.runs
-        kernel.hits = ResourceLimitHits(oom_kills=1)
+        kernel.hits = ResourceLimitViolationCounts(oom_kills=1)
         kernel.ended[run].set_result(ContainerExit(0, oom=False))
         assert (await w.has_ended(deploy)).outcome == "deployed"
-        (alarm,) = task_alarms(w.ledger.state, ())
+        (alarm,) = evaluate_task_alarms(w.ledger.state, ())
         assert "code 0, after a process in it was killed: out of memory" in alarm.what
 
 
@@ -205,7 +208,7 @@ async def test_stop_is_recorded_only_if_it_needs_sigkill_and_all_nodes_read_the_
         (alloc,) = w.containers()
         await w.deploy(service("web", user="7"))
         w.nodes["node-2"] = Node("node-2", tmp_path / "node-2", "", None, w.ledger)  # never up
-        await w.ledger.propose(
+        await w.ledger.propose_command(
             c.RegisterNode(
                 name="node-2",
                 number=2,

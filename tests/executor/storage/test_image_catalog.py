@@ -28,7 +28,7 @@ async def test_only_external_images_are_looked_up_in_registries() -> None:
     try:
         ledger = cluster.nodes[0].ledger
         for tag in ("v1", "v2"):
-            await ledger.propose(
+            await ledger.propose_command(
                 c.PushImage(
                     repository="web",
                     tag=tag,
@@ -38,14 +38,14 @@ async def test_only_external_images_are_looked_up_in_registries() -> None:
                 )
             )
         catalog = ImageCatalog(ledger, resolve, list_tags)
-        assert await catalog.resolve("images.mill/web:v1", None) == "sha256:v1"
+        assert await catalog.resolve_tag_to_digest("images.mill/web:v1", None) == "sha256:v1"
         assert await catalog.list_tags("images.mill/web:v1", None) == ["v1", "v2"]
         with pytest.raises(NotFound) as raised:
-            await catalog.resolve("images.mill/web:v3", None)
+            await catalog.resolve_tag_to_digest("images.mill/web:v3", None)
         assert "web:v3 not found" in raised.value.what
         assert raised.value.hint == "use one of the available tags: v1, v2"
         assert external_lookups == []
-        assert await catalog.resolve("nginx:1", None) == "sha256:outside"
+        assert await catalog.resolve_tag_to_digest("nginx:1", None) == "sha256:outside"
         assert await catalog.list_tags("nginx:1", None) == ["9"]
         assert external_lookups == ["nginx:1", "nginx:1"]
     finally:

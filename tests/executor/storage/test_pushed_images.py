@@ -19,18 +19,18 @@ from typing import Any
 import httpx
 import pytest
 
-from reconciler.cli.main import run
-from reconciler.executor.containerd import rpc
+from reconciler.cli.main import run_command_line
+from reconciler.executor.containerd import grpc_methods
 from reconciler.executor.containerd.client import RuntimeNotFoundError
-from reconciler.executor.containerd.content import (
+from reconciler.executor.containerd.content_store import (
     BlobUpload,
-    ensure_lease,
+    ensure_gc_lease,
     get_blob_size,
     read_blob,
 )
 from reconciler.executor.containerd.generated import content_pb2, images_pb2
 from reconciler.executor.containerd.pull import find_pulled_image, pull_image
-from reconciler.executor.leader.agent_pool import AgentConnection
+from reconciler.executor.leader.agent_connections import AgentConnection
 from reconciler.executor.leader.image_replication import (
     PushedImageReplicator,
     RunningImageReplicator,
@@ -39,7 +39,7 @@ from reconciler.executor.storage import replication
 from reconciler.executor.storage.image_store import PushedImageStore
 from reconciler.fsm import commands as c
 from reconciler.fsm.images import CLUSTER_REGISTRY_HOST, find_image
-from reconciler.fsm.records import DeployTrigger, ServiceChange, Slot, Token
+from reconciler.fsm.state_records import DeployTrigger, ReplicaSlot, ServiceChange, Token
 from reconciler.language.spec import spec_hash
 from tests.api.cluster import TOKENS
 from tests.cli.test_push import write_docker_archive
@@ -98,7 +98,10 @@ async def is_stored_on(cluster: ImageCluster, node: str, test_image: BuiltTestIm
     return all(
         [
             await store.get_manifest(test_image.digest) is not None,
-            *[await store.lease_blob("x", digest) is not None for digest in test_image.blobs],
+            *[
+                await store.protect_blob_from_gc("x", digest) is not None
+                for digest in test_image.blobs
+            ],
         ]
     )
 
@@ -136,7 +139,7 @@ async def test_node_without_the_image_pulls_it_from_a_replica(cluster: ImageClus
         test_image.digest,
         None,
         lambda *_: None,
-        open_from_cluster=partial(storage_node.images.peer_image_source, name),
+        open_from_cluster=partial(storage_node.images.image_source_from_other_nodes, name),
     )
     assert (pulled.digest, pulled.cached) == (test_image.digest, False)
     assert pulled.config.entrypoint == ("/server",)
@@ -150,7 +153,7 @@ async def test_missing_resource_returns_404_with_its_registry_error_code(
     for number in range(up + 1, 4):  # node-2 has just died, node-3 is marked down
         await cluster.image_nodes[f"node-{number}"].close()
         if number == 3:
-            await cluster.nodes[0].ledger.propose(c.SetNodeStatus("node-3", "down"))
+            await cluster.nodes[0].ledger.propose_command(c.SetNodeStatus("node-3", "down"))
     client, unknown_digest = cluster.registry_client(), digest_of(b"never sent")
     for path, code in (
         (f"manifests/{unknown_digest}", "MANIFEST_UNKNOWN"),
@@ -303,7 +306,7 @@ async def test_garbage_collection_removes_old_images_but_not_recent_ones(
     ).raise_for_status()
 
     async def records() -> int:
-        response = await store.client.call(rpc.IMAGE_LIST, images_pb2.ListImagesRequest())
+        response = await store.client.call(grpc_methods.IMAGE_LIST, images_pb2.ListImagesRequest())
         return len(response.images)
 
     for _ in range(3):
@@ -327,12 +330,12 @@ async def test_discard_frees_the_layers_on_both_nodes_while_pushes_continue(
     await cluster.wait_for_replication(new.digest)
     for node in await cluster.wait_for_replication(old.digest):
         store = cluster.image_nodes[node].images.store
-        await store.discard(old.digest, time.time() - 600)
+        await store.delete_local_copy(old.digest, time.time() - 600)
         assert await store.get_manifest(old.digest), "it arrived again after it left the state"
-        with store.pin(old.digest):
-            await store.discard(old.digest, time.time())
+        with store.protect_from_deletion(old.digest):
+            await store.delete_local_copy(old.digest, time.time())
         assert await store.get_manifest(old.digest), "a push of it is on its way into the log"
-        await store.discard(old.digest, time.time())
+        await store.delete_local_copy(old.digest, time.time())
         assert [await get_blob_size(store.client, digest) for digest in old.blobs] == [None, None]
         assert await is_stored_on(cluster, node, new)
 
@@ -351,7 +354,9 @@ async def test_abandoned_push_is_deleted_after_an_hour(cluster: ImageCluster) ->
 
     async def is_blob_stored() -> bool:
         try:
-            await store.client.call(rpc.CONTENT_INFO, content_pb2.InfoRequest(digest=digest))
+            await store.client.call(
+                grpc_methods.CONTENT_INFO, content_pb2.InfoRequest(digest=digest)
+            )
         except RuntimeNotFoundError:
             return False
         return True
@@ -391,7 +396,7 @@ async def test_lost_replica_is_replaced(cluster: ImageCluster) -> None:
     replicator_task = asyncio.create_task(replicator.run(1))
     try:
         await cluster.image_nodes[lost].close()
-        await leader.propose(c.SetNodeStatus(lost, "down"))
+        await leader.propose_command(c.SetNodeStatus(lost, "down"))
         async with asyncio.timeout(30):
             await leader.wait_until(lambda state: spare in state.images[test_image.digest].nodes)
     finally:
@@ -417,7 +422,7 @@ async def test_replica_dropped_by_a_repeated_push_is_recorded_again(cluster: Ima
                 await leader.wait_until(
                     lambda state: len(state.images[test_image.digest].nodes) == 2
                 )
-                await leader.propose(
+                await leader.propose_command(
                     c.PushImage(
                         repository="web",
                         tag="v1",
@@ -434,7 +439,7 @@ async def test_replica_dropped_by_a_repeated_push_is_recorded_again(cluster: Ima
 class FakeAgentPool(dict[str, AgentConnection]):
     """A fake agent pool with the leader's view of each node."""
 
-    def all(self) -> list[AgentConnection]:
+    def all_connections(self) -> list[AgentConnection]:
         return list(self.values())
 
 
@@ -453,7 +458,7 @@ async def test_running_image_is_replicated_and_starts_elsewhere_without_its_regi
         to_revision=1,
         spec_hash=spec_hash(deploys.spec("web")),
         strategy="surge",
-        slots=(Slot("node-1"),),
+        slots=(ReplicaSlot("node-1"),),
     )
     deploy = await deploys.propose_deploy((change,), DeployTrigger(kind="manual"))
     agents = FakeAgentPool(
@@ -488,7 +493,7 @@ async def test_running_image_is_replicated_and_starts_elsewhere_without_its_regi
         replicator_task.cancel()
         await asyncio.wait({replicator_task})
     await cluster.image_nodes["node-1"].close()
-    await leader.propose(c.SetNodeStatus("node-1", "down"))
+    await leader.propose_command(c.SetNodeStatus("node-1", "down"))
     (last,) = cluster.image_nodes.keys() - set(await nodes_with_image())
     await cluster.image_nodes[last].images.ensure_pulled(
         name, test_image.digest, None, lambda *_: None
@@ -610,7 +615,7 @@ async def test_upload_is_streamed_to_containerd_if_the_hard_link_is_missing(
     client, data = cluster.image_nodes["node-1"].client, secrets.token_bytes(3_000_000)
     upload = BlobUpload.create(tmp_path / "uploads" / "one")
     await upload.append(iter_chunks(data), None)
-    lease = await ensure_lease(client, "test", 60)
+    lease = await ensure_gc_lease(client, "test", 60)
     await upload.commit(client, lease, tmp_path / "elsewhere", digest_of(data))
     assert await read_blob(client, digest_of(data)) == data
 
@@ -627,7 +632,7 @@ async def test_push_requires_the_deploy_role_and_access_to_the_service(
     scoped_token = Token(
         id="t-web", sha256=hashlib.sha256(b"bound").hexdigest(), role="deploy", services=("web",)
     )
-    await cluster.nodes[0].ledger.propose(c.CreateToken(scoped_token))
+    await cluster.nodes[0].ledger.propose_command(c.CreateToken(scoped_token))
     client = cluster.registry_client(token="bound")
     for repository in ("web", "web/worker"):
         (await push_as_docker(client, repository, "v1", small_image("x"))).raise_for_status()
@@ -646,7 +651,7 @@ async def test_digest_is_accessible_only_through_repositories_that_contain_it(
     scoped_token = Token(
         id="t-mine", sha256=hashlib.sha256(b"mine").hexdigest(), role="deploy", services=("mine",)
     )
-    await cluster.nodes[0].ledger.propose(c.CreateToken(scoped_token))
+    await cluster.nodes[0].ledger.propose_command(c.CreateToken(scoped_token))
     scoped_client = cluster.registry_client(token="mine")
     (await push_as_containerd(scoped_client, "mine", "v1", small_image("mine"))).raise_for_status()
     for digest in other_image.blobs:
@@ -681,7 +686,10 @@ async def test_mill_push_sends_only_missing_layers_and_keeps_the_digest(
     options = ["--address", cluster.nodes[1].url, "--token", TOKENS["admin"], "--json"]
 
     async def mill_push(*extra_args: str) -> dict[str, object]:
-        assert await asyncio.to_thread(run, ["push", str(path), *extra_args, *options]) == 0
+        assert (
+            await asyncio.to_thread(run_command_line, ["push", str(path), *extra_args, *options])
+            == 0
+        )
         _, brace, json_tail = capsys.readouterr().out.partition(
             "{\n"
         )  # skip the nodes' own log lines
@@ -696,5 +704,7 @@ async def test_mill_push_sends_only_missing_layers_and_keeps_the_digest(
     assert (await mill_push("web:v2"))["digest"] == first["digest"]
     assert received == [], "not a byte of a layer is sent twice"
     other = write_docker_archive(tmp_path / "other.tar", ["web:v3"], arch="s390x")
-    assert await asyncio.to_thread(run, ["push", str(other), *options]) == 1, "the token is right"
+    assert await asyncio.to_thread(run_command_line, ["push", str(other), *options]) == 1, (
+        "the token is right"
+    )
     assert "built for linux/s390x" in capsys.readouterr().err

@@ -21,26 +21,29 @@ from typing import Any
 import msgspec
 
 from reconciler.edge.controller import IncrementalEdgeConfig
-from reconciler.executor.agent.supervisor import AllocSupervisor
-from reconciler.executor.leader.admission.admit import DeployAdmission
-from reconciler.executor.leader.admission.operations import DeployOperations, ignore_progress
-from reconciler.executor.leader.agent_pool import AgentPool
-from reconciler.executor.leader.loops import LeaderLoops
-from reconciler.executor.leader.nodes.controller import DriftCorrectionRecorder, NodeVersionRecorder
-from reconciler.executor.leader.nodes.devices import NodeDeviceRecorder
-from reconciler.executor.leader.nodes.membership import MembershipController
-from reconciler.executor.leader.nodes.operations import NodeOperations
-from reconciler.executor.leader.rehearsal.fakes import (
-    RuntimeOperation,
-    SimAgentServer,
-    SimContainer,
-    SimCredentials,
-    SimGrpcCall,
-    SimLoop,
-    SimRuntime,
-    serve,
+from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.admission.deploy_operations import DeployOperations, ignore_progress
+from reconciler.executor.leader.agent_connections import AgentPool
+from reconciler.executor.leader.control_loops import LeaderLoops
+from reconciler.executor.leader.nodes.control_loops import (
+    DriftCorrectionRecorder,
+    NodeVersionRecorder,
 )
-from reconciler.executor.requests import DeployRequest, DrainStep
+from reconciler.executor.leader.nodes.device_inventory import NodeDeviceRecorder
+from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
+from reconciler.executor.leader.nodes.membership import MembershipController
+from reconciler.executor.leader.rehearsal.simulation_fakes import (
+    RuntimeOperation,
+    SimulatedAgentServer,
+    SimulatedContainer,
+    SimulatedContainerRuntime,
+    SimulatedGrpcCall,
+    SimulatedPeerCredentials,
+    VirtualTimeEventLoop,
+    serve_simulated_agent_session,
+)
+from reconciler.executor.requests import DeployRequest, NodeDrainProgress
 from reconciler.executor.rpc.messages import (
     AgentReport,
     AgentRequest,
@@ -52,16 +55,16 @@ from reconciler.executor.rpc.messages import (
     encode,
 )
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Deploy
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy
 from reconciler.language.spec import ServiceSpec
-from reconciler.ledger.ledger import Ledger, StateMachine
+from reconciler.ledger.replicated_state import Ledger, StateMachine
 from reconciler.raft import messages
-from reconciler.raft.config import Member, RaftSettings
-from reconciler.raft.consensus import RaftComponents, RaftNode
+from reconciler.raft.async_replica import MAX_PENDING_PROPOSALS
+from reconciler.raft.consensus import RaftNode, RaftNodeDependencies
+from reconciler.raft.disk_and_quorum_recovery import open_verified_journal
 from reconciler.raft.pysyncobj_adapter import RaftPeer
-from reconciler.raft.rejoin import open_verified_journal
-from reconciler.raft.replica import MAX_PENDING_PROPOSALS
+from reconciler.raft.settings_and_members import RaftMember, RaftSettings
 from reconciler.raft.snapshot import SnapshotStore
 from reconciler.util.clock import FakeClock
 from tests.sim.scale.meter import CostMeter
@@ -122,7 +125,7 @@ class LimitedSimReplica(SimReplica):
             self._pending -= 1
 
 
-class SteadyRuntime(SimRuntime):
+class SteadyRuntime(SimulatedContainerRuntime):
     """A container runtime whose operations take a fixed time and never fail."""
 
     async def simulate_operation(
@@ -134,9 +137,9 @@ class SteadyRuntime(SimRuntime):
         await asyncio.sleep(min(timeout_s, OPERATION_DURATIONS_S[operation]))
 
     def create_container(
-        self, request: StartRequest, previous: SimContainer | None
-    ) -> SimContainer:
-        return SimContainer(request, self._now())
+        self, request: StartRequest, previous: SimulatedContainer | None
+    ) -> SimulatedContainer:
+        return SimulatedContainer(request, self._now())
 
 
 class LargeSimNode(SimNode):
@@ -144,26 +147,26 @@ class LargeSimNode(SimNode):
 
     world: LargeSimCluster
 
-    def __init__(self, world: LargeSimCluster, name: str, founding: tuple[Member, ...]) -> None:
+    def __init__(self, world: LargeSimCluster, name: str, founding: tuple[RaftMember, ...]) -> None:
         super().__init__(world, name, founding)
         self.machine = SharedStateMachine(world)
-        self.loop = SimLoop(world.clock.monotonic, world.fail)
-        self.agent_loop = SimLoop(world.clock.monotonic, world.fail)
+        self.loop = VirtualTimeEventLoop(world.clock.monotonic, world.fail)
+        self.agent_loop = VirtualTimeEventLoop(world.clock.monotonic, world.fail)
         self.replica = LimitedSimReplica(self, self.loop)
         self.ledger = Ledger(self.replica, self.machine, world.clock)
         self.runtime = SteadyRuntime(world.clock.monotonic)
         self.connected: frozenset[str] = frozenset()
         self._edge_index = 0
         self._state_changed = asyncio.Event()
-        self.replica.on_applied(self.ledger.on_applied)
-        self.replica.on_applied(lambda _index: self._state_changed.set())
+        self.replica.add_applied_callback(self.ledger.notify_state_changed)
+        self.replica.add_applied_callback(lambda _index: self._state_changed.set())
         supervisor = AllocSupervisor(
             self.runtime,
             world.directory / name,
             self._send_report,
             world.clock.monotonic,
         )
-        self.agent = SimAgentServer(
+        self.agent = SimulatedAgentServer(
             name,
             supervisor,
             self.runtime,
@@ -174,7 +177,7 @@ class LargeSimNode(SimNode):
 
     def start(self) -> None:
         """Open the log, with the real snapshot threshold."""
-        parts = RaftComponents(
+        parts = RaftNodeDependencies(
             open_verified_journal(self.disk),
             SnapshotStore(self.disk),
             self.machine,
@@ -191,9 +194,9 @@ class LargeSimNode(SimNode):
     def on_leadership_change(self, leading: bool, term: int) -> None:
         self.replica.on_leadership_change(leading, term)
 
-    def flush(self) -> None:
+    def publish_updates_to_event_loop(self) -> None:
         if self.raft is not None:
-            self.replica.flush(self.raft)
+            self.replica.publish_updates_to_event_loop(self.raft)
 
     def _send_report(self, report: AgentReport) -> None:
         self.agent.send_report(report)
@@ -201,7 +204,7 @@ class LargeSimNode(SimNode):
     async def _run_agent(self, supervisor: AllocSupervisor) -> None:
         edge = IncrementalEdgeConfig()
         async with asyncio.TaskGroup() as group:
-            await supervisor.recover(group)
+            await supervisor.adopt_existing_containers(group)
             while True:
                 await self._state_changed.wait()
                 await asyncio.sleep(EDGE_LATENCY_S)
@@ -231,9 +234,11 @@ class LargeSimCluster(SimRaftCluster):
             node.start()
         ledger = self.leader.ledger
         self._agents = AgentPool(
-            ledger, self.leader.name, SimCredentials(self._open_session), self.clock
+            ledger, self.leader.name, SimulatedPeerCredentials(self._open_session), self.clock
         )
-        admission = DeployAdmission(ledger.read, SimManifestReader(), _resolve_image, str)
+        admission = DeployAdmission(
+            ledger.read_linearizable, SimManifestReader(), _resolve_image, str
+        )
         self._deploys = DeployOperations(ledger, admission, lambda: self._agents)
 
     @property
@@ -261,7 +266,7 @@ class LargeSimCluster(SimRaftCluster):
     def drain(self, node: str) -> None:
         """Drain a node, and follow its progress to the end as `mill drain` does."""
 
-        async def follow_drain() -> list[DrainStep]:
+        async def follow_drain() -> list[NodeDrainProgress]:
             operations = NodeOperations(self.leader.ledger)
             return [step async for step in operations.drain(node, int(MAX_WAIT_S * 1000))]
 
@@ -339,8 +344,10 @@ class LargeSimCluster(SimRaftCluster):
         ledger = self.leader.ledger
         for number, each in enumerate(self._members, start=1):
             registration = registration_of(each) | {"cpu_milli": 64_000, "memory_bytes": 1 << 38}
-            await ledger.propose(c.RegisterNode(name=each.name, number=number, **registration))
-        await ledger.propose(c.InitCluster("sim", "t", "0" * 64))
+            await ledger.propose_command(
+                c.RegisterNode(name=each.name, number=number, **registration)
+            )
+        await ledger.propose_command(c.InitCluster("sim", "t", "0" * 64))
 
     async def _run_leader_loops(self) -> None:
         ledger, agents, numbers = self.leader.ledger, self._agents, count(1)
@@ -354,9 +361,9 @@ class LargeSimCluster(SimRaftCluster):
                 "devices": NodeDeviceRecorder(ledger, agents).run,
                 "drift": DriftCorrectionRecorder(ledger, agents).run,
             },
-        ).run(ledger.term)
+        ).run(ledger.raft_term)
 
-    def _open_session(self, name: str) -> SimGrpcCall:
+    def _open_session(self, name: str) -> SimulatedGrpcCall:
         node = self.nodes[name]
         requests: asyncio.Queue[bytes] = asyncio.Queue()
 
@@ -365,7 +372,7 @@ class LargeSimCluster(SimRaftCluster):
             self._transmit(node, data, partial(requests.put_nowait, data))
 
         def deliver_report(data: bytes) -> None:
-            call.deliver(decode_report(data))
+            call.deliver_report_to_leader(decode_report(data))
             self.leader.loop.run_due_callbacks()
 
         def send_report(report: AgentReport) -> None:
@@ -377,9 +384,11 @@ class LargeSimCluster(SimRaftCluster):
                 yield decode_request(await requests.get())
 
         session = node.agent_loop.create_task(
-            serve(node.agent, self.leader.name, read_requests(), send_report)
+            serve_simulated_agent_session(
+                node.agent, self.leader.name, read_requests(), send_report
+            )
         )
-        call = SimGrpcCall(send_request, session.cancel)
+        call = SimulatedGrpcCall(send_request, session.cancel)
         return call
 
 

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from reconciler.fsm.codec import encode_state_snapshot
 from reconciler.fsm.events import DeployWarningEvent
-from reconciler.language.spec import Health, Route, ServiceSpec
+from reconciler.language.spec import HealthCheckSpec, Route, ServiceSpec
 from reconciler.raft import pysyncobj_adapter
 from tests.sim.scale.cluster import LargeSimCluster
 from tests.sim.scale.meter import CostMeter
@@ -68,7 +68,7 @@ def make_services(count: int, version: int) -> list[ServiceSpec]:
             image=f"registry.example.com/app-{number:04d}:v{version}",
             replicas=REPLICAS,
             port=80,
-            health=Health(kind="command", command=("check",)),
+            health=HealthCheckSpec(kind="command", command=("check",)),
             routes=(Route(host=f"app-{number:04d}.example.com"),),
         )
         for number in range(count)

@@ -10,11 +10,16 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from reconciler.executor.agent.lease import KILL_DELAY_S, read_lease_expiry
-from reconciler.executor.agent.runtime_api import ContainerExit, ContainerStartError
-from reconciler.executor.agent.supervisor import lease_path_for
-from reconciler.executor.leader.rehearsal.fakes import RuntimeOperation, SimContainer
-from reconciler.executor.leader.rehearsal.fakes import SimRuntime as MadeUp
+from reconciler.executor.agent.alloc_supervisor import lease_path_for
+from reconciler.executor.agent.container_runtime_interface import ContainerExit, ContainerStartError
+from reconciler.executor.agent.singleton_lease import KILL_DELAY_S, read_lease_expiry
+from reconciler.executor.leader.rehearsal.simulation_fakes import (
+    RuntimeOperation,
+    SimulatedContainer,
+)
+from reconciler.executor.leader.rehearsal.simulation_fakes import (
+    SimulatedContainerRuntime as MadeUp,
+)
 from reconciler.executor.rpc.messages import PullRequest, StartRequest
 
 if TYPE_CHECKING:
@@ -99,7 +104,7 @@ class SimContainers(MadeUp):
         for container in self.by_alloc.values():
             container.serves_at_s = min(container.serves_at_s, self._world.now_s)
 
-    def cut_power(self) -> None:
+    def simulate_power_loss(self) -> None:
         """Lose all containers."""
         self.by_alloc.clear()
 
@@ -118,15 +123,15 @@ class SimContainers(MadeUp):
             raise ContainerStartError("the registry said 404", node_fault=False)
 
     def create_container(
-        self, request: StartRequest, previous: SimContainer | None
-    ) -> SimContainer:
+        self, request: StartRequest, previous: SimulatedContainer | None
+    ) -> SimulatedContainer:
         rng, now_s, tag = self._world.rng, self._world.now_s, tag_of(request.image)
         exits = tag == TAG_DONE or (tag == TAG_EXITS and request.restarts < EXITS_BEFORE_RUNNING)
         self._world.cluster_invariants.on_container_start(self._node.name, request, previous)
         self._node.volumes |= {mount.folder for mount in request.mounts if mount.new}
         serves_at_s = now_s + rng.choice((0.0, 0.1, 0.6, 2.0))
         self._world.note(f"{self._node.name} starts {request.alloc} {request.restarts}")
-        return SimContainer(
+        return SimulatedContainer(
             request,
             serves_at_s,
             exits_at_s=now_s + rng.uniform(0.0, 1.5) if exits else float("inf"),

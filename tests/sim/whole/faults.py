@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
-from reconciler.executor.agent.runtime_api import ContainerExit
+from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from tests.sim.whole.world import SimCluster, SimClusterNode
 
 

@@ -12,7 +12,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from reconciler.fsm.records import Deploy
+from reconciler.fsm.state_records import Deploy
 from tests.sim.whole import stories
 from tests.sim.whole.users import service
 

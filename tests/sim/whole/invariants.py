@@ -8,17 +8,17 @@ from collections.abc import Iterable
 from itertools import combinations
 from typing import TYPE_CHECKING, NoReturn
 
-from reconciler.edge.table import EdgeTable, build_edge_table
+from reconciler.edge.routing_table import EdgeRoutingTable, build_edge_routing_table
 from reconciler.executor.rpc.messages import StartRequest
 from reconciler.fsm.codec import encode_state_snapshot
-from reconciler.fsm.events import Event, Note
-from reconciler.fsm.records import ENDED_STATUSES, Allocation, Deploy
+from reconciler.fsm.events import ClusterEventData, Event
 from reconciler.fsm.state import AllocOrRun, State
-from reconciler.plan.reservations import running_deploy_claims
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Deploy
+from reconciler.plan.resource_reservations import running_deploy_resource_claims
 from tests.sim.invariants import InvariantViolationError, RaftInvariants
 
 if TYPE_CHECKING:
-    from reconciler.executor.leader.rehearsal.fakes import SimContainer
+    from reconciler.executor.leader.rehearsal.simulation_fakes import SimulatedContainer
     from tests.sim.whole.world import SimCluster, SimClusterNode
 
 
@@ -166,7 +166,7 @@ class ClusterInvariants:
             for alloc in state.allocations.values()
             if alloc.status not in ENDED_STATUSES
         }
-        for service, ip, port in serving_endpoints(build_edge_table(state)):
+        for service, ip, port in serving_endpoints(build_edge_routing_table(state)):
             alloc = by_address[ip, port]
             first = not state.services[service].live
             if not (alloc.live or alloc.ahead or first) or alloc.service != service:
@@ -197,7 +197,7 @@ class ClusterInvariants:
                         item
                         for item in baseline[1]
                         if item in after.allocations
-                        and deploy.service_change(after.allocations[item].service)
+                        and deploy.find_service_change(after.allocations[item].service)
                     ]:
                         del baseline[1][alloc]
                 self._deploy_baselines[name] = (self._world.now_s, self._unaffected_allocs(after))
@@ -223,8 +223,8 @@ class ClusterInvariants:
             )
         self.concurrent_deploys[len(running)] += 1
         for item, other in combinations(running, 2):
-            if shared := running_deploy_claims(item, state).first_conflict(
-                running_deploy_claims(other, state)
+            if shared := running_deploy_resource_claims(item, state).first_conflict(
+                running_deploy_resource_claims(other, state)
             ):
                 raise InvariantViolationError(
                     f"{item.id} and {other.id} both have {shared} at {state.index}"
@@ -236,7 +236,7 @@ class ClusterInvariants:
         """
         for event in _new_events(before, after):
             note = event.data
-            if not isinstance(note, Note) or note.kind != "moved":
+            if not isinstance(note, ClusterEventData) or note.kind != "moved":
                 continue
             old_alloc = before.allocations[note.subject]
             if old_alloc.status != "healthy":
@@ -319,7 +319,7 @@ class ClusterInvariants:
         self._term_of[node.name] = term
 
     def on_container_start(
-        self, node: str, request: StartRequest, previous: SimContainer | None
+        self, node: str, request: StartRequest, previous: SimulatedContainer | None
     ) -> None:
         """Check that a starting container is assigned to the node in the log and is not already
         running.
@@ -380,7 +380,7 @@ class ClusterInvariants:
         lost node.
         """
         deploy = self.newest.deploys.get(alloc.deploy)
-        change = deploy.service_change(alloc.service) if deploy else None
+        change = deploy.find_service_change(alloc.service) if deploy else None
         if alloc.live or change is None or change.strategy != "recreate":
             return
         for machine in self._world.all_nodes.values():
@@ -438,7 +438,7 @@ class ClusterInvariants:
             ):
                 self._fail(f"{alloc.id} starts before the task {task.task} has ended well")
         for needed in spec.depends_on:
-            change = deploy.service_change(needed)
+            change = deploy.find_service_change(needed)
             new = change is not None and any(not slot.keep for slot in change.slots)
             if new and needed not in deploy.healthy:
                 self._fail(f"{alloc.id} starts before {needed}, on which it depends")
@@ -470,7 +470,9 @@ class ClusterInvariants:
             self._fail(f"{node.name} obeys {leader}, which it knows to be no node")
         self.on_agent_request(node, term, closing=closing)
 
-    def on_container_stop(self, node: str, alloc_id: str, container: SimContainer | None) -> None:
+    def on_container_stop(
+        self, node: str, alloc_id: str, container: SimulatedContainer | None
+    ) -> None:
         """Check that a node stops only containers that the log no longer wants."""
         alloc = self.newest.find_alloc_or_run(alloc_id)
         if (
@@ -503,7 +505,7 @@ class ClusterInvariants:
             self.last_fault_s[name] = self._world.now_s
 
 
-def serving_endpoints(table: EdgeTable) -> Iterable[tuple[str, str, int]]:
+def serving_endpoints(table: EdgeRoutingTable) -> Iterable[tuple[str, str, int]]:
     """Yield the service, address and port of each endpoint that accepts new requests."""
     for cluster in table.clusters:
         for endpoint in cluster.endpoints:

@@ -12,7 +12,7 @@ from functools import partial
 
 from reconciler.errors import Conflict
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Token
+from reconciler.fsm.state_records import Token
 from tests.sim.whole.process import SimProcess, registration_of
 from tests.sim.whole.users import SimUsers, UserOperation
 from tests.sim.whole.world import SimCluster, SimClusterNode, member
@@ -87,8 +87,8 @@ class SimOperator:
         """Join a machine as the real join handler does, but without a certificate."""
         me = member(int(machine.name[1:]))
         token, ledger = f"join-{me.name}", process.ledger
-        if token not in (await ledger.read()).tokens:
-            await ledger.propose(
+        if token not in (await ledger.read_linearizable()).tokens:
+            await ledger.propose_command(
                 c.CreateToken(
                     Token(
                         id=token,
@@ -100,7 +100,7 @@ class SimOperator:
                 )
             )
         key = hashlib.sha256(me.name.encode()).hexdigest()
-        await ledger.propose(
+        await ledger.propose_command(
             c.JoinNode(token=token, key_sha256=key, name=me.name, **registration_of(me))
         )
         self.world.schedule_join(

@@ -22,13 +22,13 @@ import msgspec
 
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Deploy, DeployTrigger, ReleaseGates, Source
 from reconciler.fsm.state import State
-from reconciler.git.decide import CommitDeployer, SyncOptions
+from reconciler.fsm.state_records import Deploy, DeployTrigger, ReleaseGates, Source
 from reconciler.git.forge_checks import CheckOutcome, CheckResults, ChecksUnavailable
-from reconciler.git.gatekeeper import GateReaders
-from reconciler.git.messages import BranchUnchanged, CommitManifests, PollResult
+from reconciler.git.reader_messages import BranchUnchanged, CommitManifests, PollResult
+from reconciler.git.release_gate_evaluator import ReleaseGateDependencies
 from reconciler.git.source_controller import SourceController
+from reconciler.git.sync_decisions import CommitDeployer, SyncOptions
 from reconciler.raft import pysyncobj_adapter
 from tests.sim.whole.process import SimProcess
 from tests.sim.whole.run import deferred_gc, fail_on_logged_errors
@@ -135,7 +135,7 @@ class SimForge:
             CommitDeployer(process.ledger, start_deploy, count_services),
             lambda _: "token",
             chance=self.rng.random,
-            gate_readers=GateReaders(self, self.read_checks),
+            gate_readers=ReleaseGateDependencies(self, self.read_checks),
         ).run()
 
 
@@ -233,7 +233,7 @@ class GateScenario:
         self._propose(c.ApproveCommit("prod", commit.sha, "ada"))
 
     def _propose(self, command: c.AnyCommand) -> None:
-        send(self.recorder, lambda process: process.ledger.propose(command))
+        send(self.recorder, lambda process: process.ledger.propose_command(command))
 
     def _wait(self, duration_s: float) -> None:
         until_s = self.world.now_s + duration_s

@@ -15,7 +15,11 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from reconciler.executor.leader.rehearsal.fakes import SimAgentServer, SimGrpcCall, serve
+from reconciler.executor.leader.rehearsal.simulation_fakes import (
+    SimulatedAgentServer,
+    SimulatedGrpcCall,
+    serve_simulated_agent_session,
+)
 from reconciler.executor.rpc.messages import (
     AgentReport,
     AgentRequest,
@@ -57,7 +61,7 @@ class SimStream:
         self.agent: SimProcess | None = None
         self.down = StreamDirection(leader.name, target)
         self.up = StreamDirection(target, leader.name)
-        self.call = SimGrpcCall(
+        self.call = SimulatedGrpcCall(
             lambda request: self.send(self.down, "data", encode(request)), self.close_leader_end
         )
         self.incoming: asyncio.Queue[AgentRequest] = asyncio.Queue()  # received by the agent
@@ -135,7 +139,7 @@ class SimStream:
             return False
         if kind == "data":
             self._world.note(f"{self.up.source}>{self.up.target} {data!r}")
-            self.call.deliver(decode_report(data))
+            self.call.deliver_report_to_leader(decode_report(data))
             return True
         self.call.close_with_status(data.decode() if kind == "end" else f"UNAVAILABLE {kind}")
         self.finished = True
@@ -218,7 +222,7 @@ class SimStreams:
         )  # partitioned (from, to) pairs; Raft traffic is partitioned separately
         self._all: list[SimStream] = []
 
-    def open(self, leader: SimProcess, target: str) -> SimGrpcCall:
+    def open(self, leader: SimProcess, target: str) -> SimulatedGrpcCall:
         """Open a stream from a leader's process to a node."""
         stream = SimStream(self, leader, target)
         self._all.append(stream)
@@ -240,7 +244,7 @@ class SimStreams:
                 stream.on_agent_exit(power_cut=power_cut)
 
 
-async def _serve(stream: SimStream, agent: SimAgentServer) -> None:
+async def _serve(stream: SimStream, agent: SimulatedAgentServer) -> None:
     async def requests() -> AsyncIterator[AgentRequest]:
         while True:
             request = await stream.incoming.get()
@@ -253,5 +257,5 @@ async def _serve(stream: SimStream, agent: SimAgentServer) -> None:
             stream.on_accepted(SESSION_TERM.get())
         stream.send(stream.up, "data", encode(report))
 
-    status = await serve(agent, stream.leader.name, requests(), send_report)
+    status = await serve_simulated_agent_session(agent, stream.leader.name, requests(), send_report)
     stream.send(stream.up, "end", status.encode())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.fsm.records import Deploy
+from reconciler.fsm.state_records import Deploy
 from tests.sim.whole import stories
 from tests.sim.whole.traffic import FAILING_USER
 from tests.sim.whole.users import service

@@ -11,11 +11,11 @@ import msgspec
 import pytest
 
 from reconciler.errors import MillError, Unavailable, Unprocessable
-from reconciler.executor.leader.admission.operations import ignore_progress
+from reconciler.executor.leader.admission.deploy_operations import ignore_progress
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, Source
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.raft import pysyncobj_adapter
 from tests.sim.whole.process import SimProcess
 from tests.sim.whole.run import deferred_gc, fail_on_logged_errors
@@ -69,7 +69,11 @@ def users(state: State) -> set[str]:
 def run_scenario(recorder: StoryRecorder, entries: int) -> None:
     invariants = recorder.world.cluster_invariants
     source = Source(name="shop", url="file:///shop")
-    for request in (lambda p: p.ledger.propose(c.PutSource(source)), commit("1"), commit("2")):
+    for request in (
+        lambda p: p.ledger.propose_command(c.PutSource(source)),
+        commit("1"),
+        commit("2"),
+    ):
         assert send(recorder, request) is None
         recorder.wait_for_deploys()
     assert (

@@ -7,13 +7,17 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from reconciler.executor.leader.admission.operations import ignore_progress
+from reconciler.executor.leader.admission.deploy_operations import ignore_progress
 from reconciler.executor.requests import DeployRequest
 from reconciler.executor.rpc.messages import StartRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, Source
-from reconciler.fsm.sealing import age_key_secret_name, decrypt_secret_value, encrypt_secret_value
+from reconciler.fsm.secret_encryption import (
+    age_key_secret_name,
+    decrypt_secret_value,
+    encrypt_secret_value,
+)
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.language.spec import EnvVar, SecretRef, ServiceSpec
 from tests.sim.whole import stories
 from tests.sim.whole.process import CLUSTER_KEY, decrypt_secret
@@ -48,7 +52,9 @@ class RotationStory:
             c.PutSource(Source(name="shop", url="file:///shop")),
             c.CreateSourceAgeKey("shop", nonce, key),
         ):
-            assert send(recorder, lambda process, c=command: process.ledger.propose(c)) is None
+            assert (
+                send(recorder, lambda process, c=command: process.ledger.propose_command(c)) is None
+            )
 
     @property
     def state(self) -> State:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from reconciler.executor.agent.supervisor import SingletonLease
+from reconciler.executor.agent.alloc_supervisor import SingletonLease
 from tests.sim.invariants import InvariantViolationError
 from tests.sim.whole import stories
 from tests.sim.whole.users import service

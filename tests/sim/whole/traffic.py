@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from reconciler.fsm.records import Deploy
+from reconciler.fsm.state_records import Deploy
 from tests.sim.whole.process import SimClock
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ class SimTraffic:
         """Fail the run if `deploy` was rolled back for HTTP errors that it never returned."""
         if deploy.failure is None or "HTTP 5xx" not in deploy.failure.reason:
             return
-        change = deploy.service_change("web")
+        change = deploy.find_service_change("web")
         allocations = self._world.cluster_invariants.newest.allocations.values()
         if change is None or not any(
             alloc.id in self._failed_allocs and alloc.revision == change.to_revision

@@ -12,11 +12,11 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import MillError
-from reconciler.executor.leader.admission.operations import ignore_progress
+from reconciler.executor.leader.admission.deploy_operations import ignore_progress
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger
-from reconciler.language.spec import Health, Route, ServiceSpec, TaskSpec, Volume
+from reconciler.fsm.state_records import DeployTrigger
+from reconciler.language.spec import HealthCheckSpec, Route, ServiceSpec, TaskSpec, Volume
 from tests.sim.invariants import InvariantViolationError
 from tests.sim.whole.containers import TAG_DONE, TAG_EXITS, TAG_MISSING, TAG_OK, TAG_UNHEALTHY
 from tests.sim.whole.process import SimProcess
@@ -246,7 +246,7 @@ class SimUsers:
 
     def _make_set_secret(self, name: str, sealed: bytes) -> UserAction:
         async def action(process: SimProcess) -> str:
-            await process.ledger.propose(c.SetSecret(name, b"n" * 12, sealed))
+            await process.ledger.propose_command(c.SetSecret(name, b"n" * 12, sealed))
             self.secrets[name] = sealed
             return ""
 
@@ -259,7 +259,7 @@ async def _run_action(action: UserAction, process: SimProcess) -> str:
 
 def _make_forget_volume(volume: str) -> UserAction:
     async def action(process: SimProcess) -> str:
-        await process.ledger.propose(c.MarkVolumeLost(volume))
+        await process.ledger.propose_command(c.MarkVolumeLost(volume))
         return ""
 
     return action
@@ -273,7 +273,7 @@ async def _cancel_latest_deploy(process: SimProcess) -> str:
 
 
 async def _read_state(process: SimProcess) -> str:
-    await process.ledger.read()
+    await process.ledger.read_linearizable()
     return ""
 
 
@@ -284,7 +284,7 @@ def task(name: str, tag: str = TAG_DONE, **changes: object) -> TaskSpec:
 
 def service(name: str, **changes: object) -> ServiceSpec:
     """Return a service spec with a health check. `changes` override its fields."""
-    health = Health(
+    health = HealthCheckSpec(
         kind="command", command=("check",), interval_ms=1_000, timeout_ms=500, deadline_ms=5_000
     )
     depends_on = {"web": ("api",), "api": ("db",)}.get(name, ())

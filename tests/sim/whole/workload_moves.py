@@ -20,16 +20,16 @@ import msgspec
 
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import DeployTrigger, Source
 from reconciler.fsm.state import State
-from reconciler.git.decide import CommitDeployer, SyncOptions
-from reconciler.git.messages import (
+from reconciler.fsm.state_records import DeployTrigger, Source
+from reconciler.git.reader_messages import (
     BranchOrPathMissing,
     BranchUnchanged,
     CommitManifests,
     PollResult,
 )
 from reconciler.git.source_controller import SourceController
+from reconciler.git.sync_decisions import CommitDeployer, SyncOptions
 from reconciler.raft import pysyncobj_adapter
 from tests.sim.whole.process import SimManifestReader, SimProcess
 from tests.sim.whole.run import deferred_gc, fail_on_logged_errors
@@ -65,7 +65,10 @@ class MoveScenario:
         rng = self.world.rng
         for name in SOURCES:
             source = Source(name=name, url="file:///app", path=f"/{name}", poll_ms=1_000)
-            send(self.recorder, lambda process, s=source: process.ledger.propose(c.PutSource(s)))
+            send(
+                self.recorder,
+                lambda process, s=source: process.ledger.propose_command(c.PutSource(s)),
+            )
         self._settle()
         self._services = dict(self.state.services)
         for _ in range(actions):

@@ -9,25 +9,29 @@ from msgspec import UNSET
 from starlette.responses import Response
 
 from reconciler.alarms.alarm import Alarm, group_by_root_cause
-from reconciler.alarms.last_change import find_last_change_before_each_alarm
-from reconciler.alarms.rules import ClusterObservation, evaluate_alarms
+from reconciler.alarms.last_change_before_alarm import find_last_change_before_each_alarm
+from reconciler.alarms.rules import AlarmEvaluationInputs, evaluate_alarms
 from reconciler.api.address import is_loopback, parse_host
 from reconciler.api.server import responses
-from reconciler.api.server.backend import ApiBackend
-from reconciler.api.server.endpoint import Endpoint, RequestContext, require_leader_component
-from reconciler.api.server.handlers.changes import build_change_row
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.endpoint_definitions import (
+    Endpoint,
+    RequestContext,
+    require_component_or_forward_to_leader,
+)
+from reconciler.api.server.handlers.cluster_changes import build_change_row
 from reconciler.api.types.alarms import (
     AlarmList,
+    AlarmReceiverRow,
     AlarmRow,
-    AlarmTested,
-    ReceiverRow,
-    Silence,
-    SilenceBody,
+    SilenceAlarmRequest,
+    SilenceAlarmResponse,
+    TestNotificationResponse,
 )
 from reconciler.errors import Unprocessable
 from reconciler.fsm.commands import SilenceAlarm
 from reconciler.fsm.state import State
-from reconciler.language.limits import MAX_DURATION_MS, parse_duration_ms
+from reconciler.language.name_and_size_limits import MAX_DURATION_MS, parse_duration_ms
 
 
 def nodes_run_on_separate_machines(state: State) -> bool:
@@ -35,7 +39,7 @@ def nodes_run_on_separate_machines(state: State) -> bool:
     return not all(is_loopback(parse_host(node.api)) for node in state.nodes.values())
 
 
-def compute_active_alarms(state: State, backend: ApiBackend) -> tuple[Alarm, ...]:
+def compute_active_alarms(state: State, backend: ApiServerDependencies) -> tuple[Alarm, ...]:
     """Return the active alarms as this node sees them.
 
     The local node is always included: if it cannot read its log, its state lists no nodes.
@@ -43,11 +47,14 @@ def compute_active_alarms(state: State, backend: ApiBackend) -> tuple[Alarm, ...
     notifier = backend.notifier()
     return evaluate_alarms(
         state,
-        ClusterObservation(
+        AlarmEvaluationInputs(
             nodes={
-                name: backend.health.reported_health(name) for name in {backend.node, *state.nodes}
+                name: backend.health.agent_reported_health(name)
+                for name in {backend.node, *state.nodes}
             },
-            sites=backend.certificates.list_tls_sites(state) if backend.certificates else (),
+            sites=backend.certificates.list_certificates_with_hosts(state)
+            if backend.certificates
+            else (),
             login_errors=tuple(backend.logins.warnings(state)) if backend.logins else (),
             separate_machines=nodes_run_on_separate_machines(state),
             delivery_errors=notifier.delivery_errors if notifier else {},
@@ -66,17 +73,21 @@ _ALARM_NAME_RE = re.compile(r"[\w.:@* /-]{1,300}")
 
 async def list_alarms(ctx: RequestContext) -> Response:
     """List the active alarms, most severe first, with each root cause followed by its effects."""
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     return responses.json_response(
         AlarmList(
             index=state.index,
-            stale=responses.stale_read_flag(ctx),
-            alarms=build_alarm_rows(compute_active_alarms(state, ctx.backend), ctx),
+            stale=responses.stale_read_response_field(ctx),
+            alarms=build_alarm_rows(compute_active_alarms(state, ctx.server_dependencies), ctx),
             receivers=tuple(
-                ReceiverRow(
+                AlarmReceiverRow(
                     name=name,
                     owner=receiver.owner,
-                    ways=tuple(channel for channel in receiver.spec.secrets if channel != "key"),
+                    ways=tuple(
+                        channel
+                        for channel in receiver.spec.secret_names_by_attribute
+                        if channel != "key"
+                    ),
                     only=receiver.spec.only,
                 )
                 for name, receiver in sorted(state.alarms.items())
@@ -87,7 +98,7 @@ async def list_alarms(ctx: RequestContext) -> Response:
 
 def build_alarm_rows(active_alarms: tuple[Alarm, ...], ctx: RequestContext) -> tuple[AlarmRow, ...]:
     alarms = [alarm for group in group_by_root_cause(active_alarms) for alarm in group]
-    changes = find_last_change_before_each_alarm(ctx.state, alarms)
+    changes = find_last_change_before_each_alarm(ctx.local_cluster_state, alarms)
     return tuple(
         AlarmRow(
             id=active.id,
@@ -95,7 +106,7 @@ def build_alarm_rows(active_alarms: tuple[Alarm, ...], ctx: RequestContext) -> t
             subject=active.subject,
             cause=active.cause,
             severity=active.severity,
-            since=responses.rfc3339_or_none(active.since_ms),
+            since=responses.format_optional_timestamp(active.since_ms),
             what=active.what,
             who=active.who,
             hint=active.hint,
@@ -111,14 +122,14 @@ def build_alarm_rows(active_alarms: tuple[Alarm, ...], ctx: RequestContext) -> t
 
 
 def _silenced_until(ctx: RequestContext, *names: str) -> str:
-    now_ms = ctx.backend.clock.wall_ms()
-    until = max(ctx.state.silences.get(name, 0) for name in names)
+    now_ms = ctx.server_dependencies.clock.wall_ms()
+    until = max(ctx.local_cluster_state.silences.get(name, 0) for name in names)
     return responses.format_rfc3339(until) if until > now_ms else ""
 
 
 async def silence_alarm(ctx: RequestContext) -> Response:
     """Suppress an alarm's notifications for a period. The alarm remains listed."""
-    body, name = ctx.decode_body(SilenceBody), ctx.path_param("name")
+    body, name = ctx.decode_body(SilenceAlarmRequest), ctx.path_param("name")
     silence_ms = parse_duration_ms(body.lasts) if body.lasts != "0" else 0
     if silence_ms is None or silence_ms > MAX_DURATION_MS:
         raise Unprocessable(
@@ -129,22 +140,26 @@ async def silence_alarm(ctx: RequestContext) -> Response:
         raise Unprocessable(
             f"invalid alarm name {name[:40]!r}", hint="list the names with: mill alarms -q"
         )
-    await ctx.backend.ledger.propose(SilenceAlarm(name, silence_ms))
-    state = ctx.state
+    await ctx.server_dependencies.ledger.propose_command(SilenceAlarm(name, silence_ms))
+    state = ctx.local_cluster_state
     return responses.json_response(
-        Silence(
-            index=state.index, name=name, until=responses.rfc3339_or_none(state.silences.get(name))
+        SilenceAlarmResponse(
+            index=state.index,
+            name=name,
+            until=responses.format_optional_timestamp(state.silences.get(name)),
         )
     )
 
 
 async def send_test_notification(ctx: RequestContext) -> Response:
     """Send a test notification through each channel of a receiver, and return the results."""
-    results = await require_leader_component(ctx.backend.notifier()).send_test_notifications(
-        ctx.path_param("name")
-    )
+    results = await require_component_or_forward_to_leader(
+        ctx.server_dependencies.notifier()
+    ).send_test_notifications(ctx.path_param("name"))
     return responses.json_response(
-        AlarmTested(index=ctx.state.index, name=ctx.path_param("name"), ways=results)
+        TestNotificationResponse(
+            index=ctx.local_cluster_state.index, name=ctx.path_param("name"), ways=results
+        )
     )
 
 
@@ -165,8 +180,8 @@ CALLS = (
         "Silence an alarm",
         role="deploy",
         served_by="lead",
-        body_type=SilenceBody,
-        response_type=Silence,
+        body_type=SilenceAlarmRequest,
+        response_type=SilenceAlarmResponse,
     ),
     Endpoint(
         "POST",
@@ -175,6 +190,6 @@ CALLS = (
         "Send a test notification",
         role="deploy",
         served_by="lead",
-        response_type=AlarmTested,
+        response_type=TestNotificationResponse,
     ),
 )

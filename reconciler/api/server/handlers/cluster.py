@@ -12,10 +12,15 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from reconciler.alarms.alarm import Alarm
-from reconciler.alarms.rules import ClusterObservation, evaluate_alarms
+from reconciler.alarms.rules import AlarmEvaluationInputs, evaluate_alarms
 from reconciler.api.server import responses
-from reconciler.api.server.backend import ApiBackend
-from reconciler.api.server.endpoint import MAX_INDEX, Endpoint, QueryParam, RequestContext
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.endpoint_definitions import (
+    MAX_INDEX,
+    Endpoint,
+    QueryParam,
+    RequestContext,
+)
 from reconciler.api.server.handlers.alarms import (
     build_alarm_rows,
     compute_active_alarms,
@@ -27,19 +32,19 @@ from reconciler.api.server.handlers.nodes import build_node_encryption_status, b
 from reconciler.api.server.handlers.source_responses import build_source_row
 from reconciler.api.types.rows import (
     AllocationRow,
-    Replicas,
+    ClusterStatusResponse,
+    PostDeployWatchRow,
+    ReplicaCounts,
     RevisionRow,
-    ServiceAnswer,
     ServiceList,
+    ServiceResponse,
     ServiceRow,
-    StatusAnswer,
-    WatchRow,
 )
 from reconciler.errors import NotFound
-from reconciler.fsm.records import ENDED_STATUSES, Allocation, Deploy, Revision, Service
-from reconciler.fsm.source_holds import find_commit_origin_of_revision
+from reconciler.fsm.source_deploy_holds import find_commit_origin_of_revision
 from reconciler.fsm.state import State, sort_allocations_by_id
-from reconciler.plan.constraints import misplaced_service_warnings
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Deploy, Revision, Service
+from reconciler.plan.placement_constraints import misplaced_service_warnings
 from reconciler.plan.volumes import start_blocked_reason
 
 MAX_ENDED_ALLOCATIONS = 100
@@ -50,46 +55,50 @@ async def show_status(ctx: RequestContext) -> Response:
     """Return the cluster status, now or as it was at a past index that the Raft log
     still contains.
     """
-    state = await ctx.read_state()
-    backend = ctx.backend
-    index = ctx.query_int("at", 0)
+    state = await ctx.read_cluster_state()
+    backend = ctx.server_dependencies
+    index = ctx.get_int_query_param("at", 0)
     if index:
         past = await backend.history.state_at(index)
         return responses.json_response(
-            _build_historical_status(past, backend, responses.stale_read_flag(ctx))
+            _build_historical_status(past, backend, responses.stale_read_response_field(ctx))
         )
     watches, active_alarms = (
         build_post_deploy_watch_rows(state),
         compute_active_alarms(state, backend),
     )
-    builds = [build for build in backend.deploys.builds.as_deploys() if not build.is_finished]
+    builds = [
+        build for build in backend.deploys.builds.list_as_deploy_records() if not build.is_finished
+    ]
     return responses.json_response(
         replace(
             _build_status(state, backend, backend.clock.wall_ms(), active_alarms, reversed(builds)),
             leader=backend.ledger.leader,
-            term=backend.ledger.term,
-            stale=responses.stale_read_flag(ctx),
+            term=backend.ledger.raft_term,
+            stale=responses.stale_read_response_field(ctx),
             watch=next(iter(watches), None),
             watches=watches,
-            alarms=build_alarm_rows(active_alarms, ctx) if ctx.query_flag("alarms") else UNSET,
+            alarms=build_alarm_rows(active_alarms, ctx)
+            if ctx.get_bool_query_param("alarms")
+            else UNSET,
         )
     )
 
 
 def _build_status(
     state: State,
-    backend: ApiBackend,
+    backend: ApiServerDependencies,
     now_ms: int,
     active_alarms: Iterable[Alarm],
     builds: Iterable[Deploy] = (),
-) -> StatusAnswer:
+) -> ClusterStatusResponse:
     """Build the parts of the status that come from the state; the leader and term are
     left empty.
     """
     deploys = [
         build_deploy_record(deploy, now_ms) for deploy in (*state.running_deploys(), *builds)
     ]
-    return StatusAnswer(
+    return ClusterStatusResponse(
         index=state.index,
         cluster=state.cluster,
         node=backend.node,
@@ -109,19 +118,19 @@ def _build_status(
 
 async def list_services(ctx: RequestContext) -> Response:
     """List all services, sorted by name."""
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     return responses.json_response(
         ServiceList(
             index=state.index,
-            services=build_service_rows(state, _unhealthy_reasons(state, ctx.backend)),
-            stale=responses.stale_read_flag(ctx),
+            services=build_service_rows(state, _unhealthy_reasons(state, ctx.server_dependencies)),
+            stale=responses.stale_read_response_field(ctx),
         )
     )
 
 
 async def show_service(ctx: RequestContext) -> Response:
     """Return a service with its revisions and recently finished allocations."""
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     name = ctx.path_param("name")
     service = state.services.get(name)
     if service is None:
@@ -135,17 +144,17 @@ async def show_service(ctx: RequestContext) -> Response:
     ended.sort(key=lambda alloc: alloc.ended_ms, reverse=True)
     spec = state.live_spec(name)
     return responses.json_response(
-        ServiceAnswer(
+        ServiceResponse(
             **msgspec.structs.asdict(
                 build_service_row(
                     state,
                     service,
                     allocations.get(name, []),
-                    _unhealthy_reasons(state, ctx.backend),
+                    _unhealthy_reasons(state, ctx.server_dependencies),
                 )
             ),
             index=state.index,
-            stale=responses.stale_read_flag(ctx),
+            stale=responses.stale_read_response_field(ctx),
             revisions=tuple(
                 _build_revision_row(state, service, revision) for revision in service.revisions
             ),
@@ -153,8 +162,8 @@ async def show_service(ctx: RequestContext) -> Response:
                 build_allocation_row(state, alloc) for alloc in ended[:MAX_ENDED_ALLOCATIONS]
             ),
             port=spec.port if spec and spec.port else UNSET,
-            routes=live_route_rows(state, ctx.backend, name) or UNSET,
-            ports=build_listen_port_rows(state, ctx.backend.ports, name) or UNSET,
+            routes=live_route_rows(state, ctx.server_dependencies, name) or UNSET,
+            ports=build_listen_port_rows(state, ctx.server_dependencies.ports, name) or UNSET,
             waiting=_describe_waiting_reason(state, name) or UNSET,
         )
     )
@@ -171,27 +180,27 @@ def _describe_waiting_reason(state: State, name: str) -> str:
     return "; ".join(filter(None, start_blocked_reason(state, spec)))
 
 
-def build_post_deploy_watch_rows(state: State) -> tuple[WatchRow, ...]:
+def build_post_deploy_watch_rows(state: State) -> tuple[PostDeployWatchRow, ...]:
     """Return an API row for each deploy whose new version is still being monitored for failures.
 
     During this watch period, the old replicas are kept on standby for a quick revert.
     """
     return tuple(
-        WatchRow(
+        PostDeployWatchRow(
             deploy=deploy.id,
             until=responses.format_rfc3339(deploy.watch_until_ms),
             services=tuple(change.service for change in deploy.changes if change.watch_ms),
         )
-        for deploy in state.deploys_in_watch_period()
+        for deploy in state.deploys_in_post_deploy_watch()
     )
 
 
-def _unhealthy_reasons(state: State, backend: ApiBackend) -> Mapping[str, str]:
+def _unhealthy_reasons(state: State, backend: ApiServerDependencies) -> Mapping[str, str]:
     """Return why each running allocation is unhealthy, by allocation ID, as reported to
     the leader.
     """
     return ChainMap(
-        *(dict(backend.health.reported_health(name).probe_failures) for name in state.nodes)
+        *(dict(backend.health.agent_reported_health(name).probe_failures) for name in state.nodes)
     )
 
 
@@ -219,10 +228,10 @@ def build_service_row(
 
     During the service's first deploy, that deploy's spec is used instead.
     """
-    revision = service.revision(service.live)
+    revision = service.find_revision(service.live)
     spec = state.live_spec(service.name)
-    deploy = state.running_deploy_for(service.name)
-    change = deploy.service_change(service.name) if deploy else None
+    deploy = state.running_deploy_for_workload(service.name)
+    change = deploy.find_service_change(service.name) if deploy else None
     digest = revision.digest if revision else ""
     if spec is None and change is not None:
         spec, digest = state.specs.get(change.spec_hash), change.digest
@@ -233,7 +242,7 @@ def build_service_row(
         image=spec.image if spec else "",
         digest=digest,
         revision=service.live,
-        replicas=Replicas(
+        replicas=ReplicaCounts(
             desired=state.desired_replicas(spec) if spec else 0,
             healthy=sum(alloc.status == "healthy" for alloc in live),
         ),
@@ -263,7 +272,7 @@ def build_allocation_row(
         cpu=alloc.cpu_milli / 1000,
         memory=alloc.memory_bytes,
         memory_max=memory_limit if memory_limit > alloc.memory_bytes else UNSET,
-        started_at=responses.rfc3339_or_none(alloc.started_ms),
+        started_at=responses.format_optional_timestamp(alloc.started_ms),
         restarts=alloc.restarts,
         revision=alloc.revision,
         reason="on standby" if alloc.standby else unhealthy_reason or alloc.reason,
@@ -271,13 +280,16 @@ def build_allocation_row(
 
 
 def _build_historical_status(
-    state: State, backend: ApiBackend, stale: bool | UnsetType
-) -> StatusAnswer:
+    state: State, backend: ApiServerDependencies, stale: bool | UnsetType
+) -> ClusterStatusResponse:
     """Build the status for a past state, omitting the leader, heartbeats and poll times, which are
     not in the log.
     """
     past = _build_status(
-        state, backend, state.time_ms, evaluate_alarms(state, ClusterObservation(), state.time_ms)
+        state,
+        backend,
+        state.time_ms,
+        evaluate_alarms(state, AlarmEvaluationInputs(), state.time_ms),
     )
     return replace(
         past,
@@ -304,7 +316,7 @@ def _build_revision_row(state: State, service: Service, revision: Revision) -> R
         image=spec.image if spec else "",
         digest=revision.digest,
         deploy=revision.deploy,
-        at=responses.rfc3339_or_none(revision.at_ms),
+        at=responses.format_optional_timestamp(revision.at_ms),
         commit=origin.commit if origin else UNSET,
         subject=origin.subject if origin else UNSET,
     )
@@ -318,7 +330,7 @@ CALLS = (
         "Get the cluster status",
         role="read",
         served_by="read",
-        response_type=StatusAnswer,
+        response_type=ClusterStatusResponse,
         query=(
             QueryParam(
                 "at",
@@ -346,6 +358,6 @@ CALLS = (
         "Get a service with its revisions and finished allocations",
         role="read",
         served_by="read",
-        response_type=ServiceAnswer,
+        response_type=ServiceResponse,
     ),
 )

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint import (
+from reconciler.api.server.endpoint_definitions import (
     LOCAL_STALE_PARAM,
     Endpoint,
     InvalidQueryError,
@@ -28,56 +28,56 @@ from reconciler.api.server.endpoint import (
     deploy_idempotency_key,
     read_manifest_files,
 )
+from reconciler.api.server.error_responses import ForbiddenError, error_to_problem_details
 from reconciler.api.server.handlers.logs import (
     encode_deploy_event,
     follow_deploy_with_build_output,
     parse_last_event_id,
 )
 from reconciler.api.server.handlers.source_responses import require_source
-from reconciler.api.server.problems import ForbiddenError, error_to_problem_details
 from reconciler.api.server.source_permissions import check_source_in_token_scope
 from reconciler.api.sse import cancel_and_wait, encode_sse_event, interleave_streams
 from reconciler.api.types.rows import (
-    DeployAnswer,
     DeployList,
     DeployOrigin,
+    DeployPlanResponse,
     DeployRecord,
-    DeployService,
-    Detached,
-    NotBegun,
-    PlanAnswer,
-    RollbackBody,
-    ScaleBody,
+    DeployResponse,
+    DeployServiceChangeRow,
+    DetachedDeployResponse,
+    QueuedDeployRejectedEvent,
+    RollbackServiceRequest,
+    ScaleServiceRequest,
 )
-from reconciler.api.types.sources import SourceRollbackBody
+from reconciler.api.types.sources import RollbackSourceRequest
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable, Unprocessable
-from reconciler.executor.leader.admission.admit import AdmittedDeploy
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.deploy_operations import find_deploy_by_idempotency_key
 from reconciler.executor.leader.admission.environments import find_environment_source
-from reconciler.executor.leader.admission.operations import find_deploy_by_idempotency_key
 from reconciler.executor.leader.admission.predeploy_builds import ProgressCallback
-from reconciler.executor.leader.rehearsal.verdict import RehearsalReport
+from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 from reconciler.executor.requests import (
     DEFAULT_PULL_BUDGET_MS,
     DeployRequest,
-    EarlyBuildFailedError,
+    PreDeployBuildFailedError,
     PreDeployMessage,
 )
 from reconciler.fsm.events import (
     BuildOutputEvent,
     DeployFailedEvent,
     Event,
-    PulledEvent,
-    PullingEvent,
+    ImagePulledEvent,
+    ImagePullProgressEvent,
 )
-from reconciler.fsm.records import Deploy, DeployTrigger, Source
-from reconciler.fsm.sealing import decrypt_latest_secret_version
+from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state import State
-from reconciler.git.forge import CommitStatus, send_status_once
-from reconciler.git.location import validate_branch_name
-from reconciler.language.container import attribute_granting_host_access
-from reconciler.language.limits import MAX_REPLICAS
+from reconciler.fsm.state_records import Deploy, DeployTrigger, Source
+from reconciler.git.commit_status_reporter import CommitStatus, send_status_once
+from reconciler.git.repository_url import validate_branch_name
+from reconciler.language.container_settings import attribute_granting_host_access
+from reconciler.language.name_and_size_limits import MAX_REPLICAS
 from reconciler.language.spec import Strategy, Workload
-from reconciler.plan.view import AlarmPlan, PlanView, SecretPlan, ServicePlan, TaskPlan
+from reconciler.plan.plan_json import AlarmPlan, PlanView, SecretPlan, ServicePlan, TaskPlan
 
 DEPLOY_HEADER = "mill-deploy"
 DEFAULT_DEPLOY_LIMIT, MAX_DEPLOY_LIMIT = 100, 1_000
@@ -104,13 +104,14 @@ def build_deploy_record(deploy: Deploy, now_ms: int) -> DeployRecord:
         elapsed=(end_ms - deploy.started_ms) / 1000,
         reason=deploy.failure.reason if deploy.failure else "",
         services=tuple(
-            DeployService(c.service, c.action, c.from_revision, c.to_revision)
+            DeployServiceChangeRow(c.service, c.action, c.from_revision, c.to_revision)
             for c in deploy.changes
         ),
         tasks=tuple(
-            DeployService(t.task, t.action, t.from_revision, t.to_revision) for t in deploy.tasks
+            DeployServiceChangeRow(t.task, t.action, t.from_revision, t.to_revision)
+            for t in deploy.tasks
         ),
-        origin=deploy_trigger_to_api_origin(deploy.origin),
+        origin=deploy_trigger_to_response(deploy.origin),
         reverted_by=deploy.reverted_by,
         reverts=deploy.reverts,
         logs=deploy.failure.logs if deploy.failure else (),
@@ -120,7 +121,7 @@ def build_deploy_record(deploy: Deploy, now_ms: int) -> DeployRecord:
         watched_requests=UNSET if deploy.watched_requests is None else deploy.watched_requests,
         warnings=deploy.warnings or UNSET,
         secrets=tuple(
-            DeployService(s.name, s.action, s.previous_version, s.version)
+            DeployServiceChangeRow(s.name, s.action, s.previous_version, s.version)
             for s in deploy.secrets
             if s.changes_value
         )
@@ -139,7 +140,7 @@ def _unbuilt_workloads(deploy: Deploy) -> tuple[str, ...]:
     )
 
 
-def deploy_trigger_to_api_origin(origin: DeployTrigger) -> DeployOrigin:
+def deploy_trigger_to_response(origin: DeployTrigger) -> DeployOrigin:
     """Convert the record of who or what triggered a deploy to its API representation."""
     fields = msgspec.structs.asdict(origin)
     optional = ("no_cache", "approved_by", "gates_bypassed_by")
@@ -152,14 +153,18 @@ async def start_deploy(ctx: RequestContext) -> Response:
     With `detach`, return the stream's URL instead.
     """
     request = await _parse_deploy_request(ctx)
-    await cancel_on_disconnect(ctx.request, ctx.backend.deploys.preparse(request))
-    if token_service_scope(ctx):
+    await cancel_on_disconnect(
+        ctx.request, ctx.server_dependencies.deploys.warm_manifest_parse_cache(request)
+    )
+    if services_allowed_for_token(ctx):
         await _check_deploy_scope(ctx, request)
-    wait = ctx.query_flag("wait")
+    wait = ctx.get_bool_query_param("wait")
     return await _start_and_respond(
         ctx,
-        lambda notify: ctx.backend.deploys.start(
-            request, notify if wait else None, build_first=wait and not ctx.query_flag("detach")
+        lambda notify: ctx.server_dependencies.deploys.start(
+            request,
+            notify if wait else None,
+            build_first=wait and not ctx.get_bool_query_param("detach"),
         ),
     )
 
@@ -168,10 +173,10 @@ async def _check_deploy_scope(ctx: RequestContext, request: DeployRequest) -> No
     """Raise a 403 error if a deploy affects anything outside the token's service scope."""
     if request.prune:  # pruning removes services that the manifest does not name
         reject_service_scoped_token(ctx, "prune")
-    if find_deploy_by_idempotency_key(ctx.state, request.key) is not None:
+    if find_deploy_by_idempotency_key(ctx.local_cluster_state, request.key) is not None:
         return  # a retry of the caller's own deploy, which may still be running
     # The plan lists everything that the manifest names, including unchanged services.
-    deploy_plan = await ctx.backend.deploys.plan(request)
+    deploy_plan = await ctx.server_dependencies.deploys.plan(request)
     check_services_in_token_scope(
         ctx,
         [
@@ -185,33 +190,40 @@ async def _check_deploy_scope(ctx: RequestContext, request: DeployRequest) -> No
 async def plan_deploy(ctx: RequestContext) -> Response:
     """Return the changes that deploying a manifest would make."""
     request = await _parse_dry_run_request(ctx)
-    view = await cancel_on_disconnect(ctx.request, ctx.backend.deploys.plan(request))
+    view = await cancel_on_disconnect(ctx.request, ctx.server_dependencies.deploys.plan(request))
     return responses.json_response(
-        PlanAnswer(index=ctx.state.index, **msgspec.structs.asdict(view))
+        DeployPlanResponse(index=ctx.local_cluster_state.index, **msgspec.structs.asdict(view))
     )
 
 
 async def rehearse_deploy(ctx: RequestContext) -> Response:
     """Simulate deploying a manifest, and stream the results after each scenario."""
     return await _stream_rehearsal(
-        ctx, ctx.backend.deploys.rehearse(await _parse_dry_run_request(ctx))
+        ctx, ctx.server_dependencies.deploys.rehearse(await _parse_dry_run_request(ctx))
     )
 
 
 async def rehearse_service(ctx: RequestContext) -> Response:
     """Simulate a restart, rollback or scale of a service, and stream the results."""
-    deploys, name = ctx.backend.deploys, ctx.path_param("name")
+    deploys, name = ctx.server_dependencies.deploys, ctx.path_param("name")
 
     def admit(state: State) -> Awaitable[AdmittedDeploy]:
-        match ctx.query_text("change"):
+        match ctx.get_str_query_param("change"):
             case "scale":
-                return deploys.admission.scale(
-                    state, name, ctx.query_int("replicas", 1), ctx.deploy_origin("scale")
+                return deploys.admission.admit_scale(
+                    state,
+                    name,
+                    ctx.get_int_query_param("replicas", 1),
+                    ctx.build_deploy_trigger("scale"),
                 )
             case "rollback":
-                return deploys.admission.rollback(state, name, None, ctx.deploy_origin("rollback"))
+                return deploys.admission.admit_rollback(
+                    state, name, None, ctx.build_deploy_trigger("rollback")
+                )
             case _:
-                return deploys.admission.restart(state, (name,), ctx.deploy_origin("restart"))
+                return deploys.admission.admit_restart(
+                    state, (name,), ctx.build_deploy_trigger("restart")
+                )
 
     return await _stream_rehearsal(ctx, deploys.rehearse_change(admit))
 
@@ -232,15 +244,15 @@ async def _stream_rehearsal(
 
 async def restart_services(ctx: RequestContext) -> Response:
     """Start a deploy that replaces the containers of services without changing their specs."""
-    names = sorted({ctx.path_param("name"), *ctx.query_list("also")})
+    names = sorted({ctx.path_param("name"), *ctx.get_list_query_param("also")})
     services, key = (
         [require_accessible_service(ctx, name) for name in names],
         deploy_idempotency_key(ctx),
     )
     return await _start_and_respond(
         ctx,
-        lambda notify: ctx.backend.deploys.restart(
-            services, ctx.deploy_origin("restart"), key, notify
+        lambda notify: ctx.server_dependencies.deploys.restart(
+            services, ctx.build_deploy_trigger("restart"), key, notify
         ),
     )
 
@@ -248,13 +260,13 @@ async def restart_services(ctx: RequestContext) -> Response:
 async def rollback_services(ctx: RequestContext) -> Response:
     """Start a deploy that rolls services back to an earlier revision."""
     name = require_accessible_service(ctx, ctx.path_param("name"))
-    also = [require_accessible_service(ctx, other) for other in ctx.query_list("also")]
-    body = ctx.decode_body(RollbackBody)
+    also = [require_accessible_service(ctx, other) for other in ctx.get_list_query_param("also")]
+    body = ctx.decode_body(RollbackServiceRequest)
     to, reason = body.to, _validate_hold_reason(body.reason or "")
     if body.hold:  # a hold stops the deploys of every service of the source
-        sources = {ctx.state.services[service_name].owner for service_name in (name, *also)} - {
-            "manual"
-        }
+        sources = {
+            ctx.local_cluster_state.services[service_name].owner for service_name in (name, *also)
+        } - {"manual"}
         for source in sorted(sources):
             check_source_in_token_scope(ctx, source)
     if to is not None and to < 1:
@@ -262,10 +274,10 @@ async def rollback_services(ctx: RequestContext) -> Response:
     key = deploy_idempotency_key(ctx)
     return await _start_and_respond(
         ctx,
-        lambda notify: ctx.backend.deploys.rollback(
+        lambda notify: ctx.server_dependencies.deploys.rollback(
             name,
             to,
-            ctx.deploy_origin("rollback"),
+            ctx.build_deploy_trigger("rollback"),
             key,
             notify,
             also=also,
@@ -280,8 +292,8 @@ async def rollback_source(ctx: RequestContext) -> Response:
     deploys.
     """
     check_source_in_token_scope(ctx, ctx.path_param("name"))
-    name = require_source(ctx.state, ctx.path_param("name")).name
-    body, key = ctx.decode_body(SourceRollbackBody), deploy_idempotency_key(ctx)
+    name = require_source(ctx.local_cluster_state, ctx.path_param("name")).name
+    body, key = ctx.decode_body(RollbackSourceRequest), deploy_idempotency_key(ctx)
     if body.to and not re.fullmatch(r"[0-9a-fA-F]{4,64}", body.to):
         raise Unprocessable(
             f"{body.to[:80]!r} is not a commit ID", hint="give 4 to 64 hexadecimal digits"
@@ -289,8 +301,8 @@ async def rollback_source(ctx: RequestContext) -> Response:
     reason = _validate_hold_reason(body.reason)
     return await _start_and_respond(
         ctx,
-        lambda notify: ctx.backend.deploys.rollback_source(
-            name, body.to.lower(), ctx.deploy_origin("rollback"), key, notify, reason=reason
+        lambda notify: ctx.server_dependencies.deploys.rollback_source(
+            name, body.to.lower(), ctx.build_deploy_trigger("rollback"), key, notify, reason=reason
         ),
     )
 
@@ -308,7 +320,7 @@ def _validate_hold_reason(text: str) -> str:
 async def scale_service(ctx: RequestContext) -> Response:
     """Start a deploy that changes a service's replica count."""
     name = require_accessible_service(ctx, ctx.path_param("name"))
-    replicas = ctx.decode_body(ScaleBody).replicas
+    replicas = ctx.decode_body(ScaleServiceRequest).replicas
     if not 0 <= replicas <= MAX_REPLICAS:
         raise Unprocessable(
             f"invalid number of replicas: {replicas}", hint=f"use a number from 0 to {MAX_REPLICAS}"
@@ -316,43 +328,47 @@ async def scale_service(ctx: RequestContext) -> Response:
     key = deploy_idempotency_key(ctx)
     return await _start_and_respond(
         ctx,
-        lambda notify: ctx.backend.deploys.scale(
-            name, replicas, ctx.deploy_origin("scale"), key, notify
+        lambda notify: ctx.server_dependencies.deploys.scale(
+            name, replicas, ctx.build_deploy_trigger("scale"), key, notify
         ),
     )
 
 
 async def remove_services(ctx: RequestContext) -> Response:
     """Start a deploy that permanently removes services and their allocations."""
-    names = sorted({ctx.path_param("name"), *ctx.query_list("also")})
+    names = sorted({ctx.path_param("name"), *ctx.get_list_query_param("also")})
     check_services_in_token_scope(ctx, names)  # existence is checked later: a retry finds them gone
     key = deploy_idempotency_key(ctx)
     return await _start_and_respond(
         ctx,
-        lambda notify: ctx.backend.deploys.remove(names, ctx.deploy_origin("manual"), key, notify),
+        lambda notify: ctx.server_dependencies.deploys.remove_services(
+            names, ctx.build_deploy_trigger("manual"), key, notify
+        ),
     )
 
 
 async def list_deploys(ctx: RequestContext) -> Response:
     """List deploys and builds, newest first."""
-    state = await ctx.read_state()
-    now_ms = ctx.backend.clock.wall_ms()
+    state = await ctx.read_cluster_state()
+    now_ms = ctx.server_dependencies.clock.wall_ms()
     newest = sorted(state.deploys.values(), key=deploy_start_log_index, reverse=True)
-    builds = ctx.backend.deploys.builds
-    merged = heapq.merge(newest, builds.as_deploys(), key=lambda row: row.started_ms, reverse=True)
+    builds = ctx.server_dependencies.deploys.builds
+    merged = heapq.merge(
+        newest, builds.list_as_deploy_records(), key=lambda row: row.started_ms, reverse=True
+    )
     build_ids = builds.build_ids_by_deploy()
     rows = tuple(
         replace(build_deploy_record(deploy, now_ms), build=build_ids.get(deploy.id, UNSET))
-        for deploy in list(merged)[: ctx.query_int("limit", DEFAULT_DEPLOY_LIMIT)]
+        for deploy in list(merged)[: ctx.get_int_query_param("limit", DEFAULT_DEPLOY_LIMIT)]
     )
     return responses.json_response(
-        DeployList(index=state.index, deploys=rows, stale=responses.stale_read_flag(ctx))
+        DeployList(index=state.index, deploys=rows, stale=responses.stale_read_response_field(ctx))
     )
 
 
 async def show_deploy(ctx: RequestContext) -> Response:
     """Return the record of one deploy."""
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     return _deploy_response(ctx, state, _find_deploy(ctx, state, ctx.path_param("id")))
 
 
@@ -360,13 +376,13 @@ async def follow_deploy(ctx: RequestContext) -> Response:
     """Stream a deploy's events from this node's state, from the start or after Last-Event-ID."""
     deploy_id = ctx.path_param("id")
     after = parse_last_event_id(ctx) or 0
-    if deploy_id not in ctx.state.deploys and not ctx.allows_stale_read:
+    if deploy_id not in ctx.local_cluster_state.deploys and not ctx.allows_stale_read:
         # A follower may not have replicated the deploy yet, so let the leader decide whether it
         # exists.
-        await ctx.read_state()
-    deploy_id = _find_deploy(ctx, ctx.state, deploy_id).id
-    if (build := ctx.backend.deploys.builds.get(deploy_id)) is not None:
-        steps = build.follow()
+        await ctx.read_cluster_state()
+    deploy_id = _find_deploy(ctx, ctx.local_cluster_state, deploy_id).id
+    if (build := ctx.server_dependencies.deploys.builds.get(deploy_id)) is not None:
+        steps = build.stream_progress()
         return responses.event_stream_response(
             ctx,
             _stream_queued_deploy(ctx, None, steps),
@@ -380,7 +396,7 @@ async def follow_deploy(ctx: RequestContext) -> Response:
 
 async def cancel_deploy(ctx: RequestContext) -> Response:
     """Cancel a running deploy. Its event stream reports when the rollback is complete."""
-    deploy = _find_deploy(ctx, ctx.state, ctx.path_param("id"))
+    deploy = _find_deploy(ctx, ctx.local_cluster_state, ctx.path_param("id"))
     check_services_in_token_scope(
         ctx,
         (
@@ -394,26 +410,28 @@ async def cancel_deploy(ctx: RequestContext) -> Response:
             f"cannot cancel {deploy.id}: it has already finished ({deploy.outcome})",
             hint="list the deploys with: mill deploys",
         )
-    await ctx.backend.deploys.cancel(deploy.id)
-    state = ctx.state
+    await ctx.server_dependencies.deploys.cancel(deploy.id)
+    state = ctx.local_cluster_state
     return _deploy_response(ctx, state, _find_deploy(ctx, state, deploy.id), status=202)
 
 
 async def _parse_deploy_request(ctx: RequestContext) -> DeployRequest:
-    strategy = ctx.query_text("strategy")
+    strategy = ctx.get_str_query_param("strategy")
     files = await read_manifest_files(ctx.request.headers, ctx.body)
     source = _requested_environment_source(ctx)
     return DeployRequest(
         files=files,
         variables=dict(source.variables if source else ()) | _parse_variables(ctx),
         environment_source=source.name if source else "",
-        prune=ctx.query_flag("prune"),
+        prune=ctx.get_bool_query_param("prune"),
         strategy=_STRATEGIES[strategy] if strategy else None,
-        pull_budget_ms=ctx.query_int("timeout", DEFAULT_PULL_BUDGET_MS),
-        origin=replace(ctx.deploy_origin("manual"), no_cache=ctx.query_flag("no_cache")),
+        pull_budget_ms=ctx.get_int_query_param("timeout", DEFAULT_PULL_BUDGET_MS),
+        origin=replace(
+            ctx.build_deploy_trigger("manual"), no_cache=ctx.get_bool_query_param("no_cache")
+        ),
         key=deploy_idempotency_key(ctx, files),
         privileged=ctx.token is not None and ctx.token.role == "admin",
-        allowed_services=token_service_scope(ctx),
+        allowed_services=services_allowed_for_token(ctx),
     )
 
 
@@ -421,12 +439,14 @@ def _requested_environment_source(ctx: RequestContext) -> Source | None:
     """Return the source of the environment that a manual deploy targets, or None for production."""
     if "environment" not in ctx.query:
         return None
-    if ctx.query_flag("prune"):  # it would remove the manually deployed services of production
+    if ctx.get_bool_query_param(
+        "prune"
+    ):  # it would remove the manually deployed services of production
         raise Unprocessable(
             "cannot prune in a manual deploy to an environment",
             hint="omit --prune, and remove the service from the environment's repository",
         )
-    return find_environment_source(ctx.state, ctx.query_text("environment"))
+    return find_environment_source(ctx.local_cluster_state, ctx.get_str_query_param("environment"))
 
 
 async def _parse_dry_run_request(ctx: RequestContext) -> DeployRequest:
@@ -440,7 +460,7 @@ async def _parse_dry_run_request(ctx: RequestContext) -> DeployRequest:
 
 
 def _parse_variables(ctx: RequestContext) -> dict[str, str]:
-    pairs = ctx.query_list("var")
+    pairs = ctx.get_list_query_param("var")
     if len(pairs) > MAX_VARIABLES:
         raise InvalidQueryError(
             f"the request has {len(pairs)} variables, which exceeds the limit of {MAX_VARIABLES}",
@@ -463,7 +483,7 @@ def _parse_variables(ctx: RequestContext) -> dict[str, str]:
 
 def _find_deploy(ctx: RequestContext, state: State, deploy_id: str) -> Deploy:
     """Return the deploy or the build with this id; for a finished build, the deploy it became."""
-    build = ctx.backend.deploys.builds.get(deploy_id)
+    build = ctx.server_dependencies.deploys.builds.get(deploy_id)
     if build is not None and not build.deploy_id:
         return build.record
     deploy = state.deploys.get(build.deploy_id if build else deploy_id)
@@ -475,10 +495,12 @@ def _find_deploy(ctx: RequestContext, state: State, deploy_id: str) -> Deploy:
 def _deploy_response(
     ctx: RequestContext, state: State, deploy: Deploy, status: int = 200
 ) -> Response:
-    row = build_deploy_record(deploy, ctx.backend.clock.wall_ms())
+    row = build_deploy_record(deploy, ctx.server_dependencies.clock.wall_ms())
     return responses.json_response(
-        DeployAnswer(
-            **msgspec.structs.asdict(row), index=state.index, stale=responses.stale_read_flag(ctx)
+        DeployResponse(
+            **msgspec.structs.asdict(row),
+            index=state.index,
+            stale=responses.stale_read_response_field(ctx),
         ),
         status,
     )
@@ -494,7 +516,11 @@ async def _start_and_respond(
     """
     steps = _iter_queue_updates(start)
     step = await cancel_on_disconnect(ctx.request, anext(steps))
-    if not isinstance(step, str) and ctx.query_flag("wait") and not ctx.query_flag("detach"):
+    if (
+        not isinstance(step, str)
+        and ctx.get_bool_query_param("wait")
+        and not ctx.get_bool_query_param("detach")
+    ):
         return responses.event_stream_response(
             ctx, _stream_queued_deploy(ctx, step, steps), release=steps.aclose
         )
@@ -538,7 +564,7 @@ async def _stream_queued_deploy(
                 yield encode_sse_event("progress", step)
     except Unavailable:  # no longer the leader: the client retries
         return
-    except EarlyBuildFailedError as error:
+    except PreDeployBuildFailedError as error:
         failure = error.failure
         yield encode_sse_event(
             "failed",
@@ -560,7 +586,8 @@ async def _stream_queued_deploy(
         return
     except MillError as error:
         yield encode_sse_event(
-            "failed", NotBegun(reason=error.what, problem=error_to_problem_details(error))
+            "failed",
+            QueuedDeployRejectedEvent(reason=error.what, problem=error_to_problem_details(error)),
         )
         return
     async with aclosing(_stream_deploy_events(ctx, deploy_id, 0)) as frames:
@@ -573,10 +600,12 @@ async def _started_deploy_response(ctx: RequestContext, deploy_id: str) -> Respo
     stream's URL.
     """
     headers = {DEPLOY_HEADER: deploy_id}
-    if ctx.query_flag("detach"):
+    if ctx.get_bool_query_param("detach"):
         events = f"/v1/deploys/{deploy_id}/events"
         return responses.json_response(
-            Detached(index=ctx.state.index, id=deploy_id, events=events),
+            DetachedDeployResponse(
+                index=ctx.local_cluster_state.index, id=deploy_id, events=events
+            ),
             202,
             {**headers, "location": f"/v1/deploys/{deploy_id}"},
         )
@@ -586,8 +615,8 @@ async def _started_deploy_response(ctx: RequestContext, deploy_id: str) -> Respo
 async def _stream_deploy_events(
     ctx: RequestContext, deploy_id: str, after: int
 ) -> AsyncGenerator[bytes, None]:
-    ledger = ctx.backend.ledger
-    events = follow_deploy_with_build_output(ctx.backend, deploy_id, after)
+    ledger = ctx.server_dependencies.ledger
+    events = follow_deploy_with_build_output(ctx.server_dependencies, deploy_id, after)
     if not ledger.is_leader:
         async for event in events:
             yield (
@@ -597,7 +626,9 @@ async def _stream_deploy_events(
             )
         return
     pulling = False
-    async for item in interleave_streams(events, ctx.backend.deploys.progress(deploy_id)):
+    async for item in interleave_streams(
+        events, ctx.server_dependencies.deploys.stream_image_pull_progress(deploy_id)
+    ):
         if isinstance(item, Event):
             yield encode_deploy_event(item)
             pulling = _is_pulling_after(item, pulling)
@@ -605,16 +636,18 @@ async def _stream_deploy_events(
             yield encode_sse_event("progress", item)
         elif pulling:  # byte counts are only valid from `pulling` to the last `pulled`
             progress = (
-                replace(item, total=max(item.total, 0)) if isinstance(item, PullingEvent) else item
+                replace(item, total=max(item.total, 0))
+                if isinstance(item, ImagePullProgressEvent)
+                else item
             )
             yield encode_sse_event("progress", progress)
 
 
 def _is_pulling_after(event: Event, was_pulling: bool) -> bool:
     match event.data:
-        case PullingEvent():
+        case ImagePullProgressEvent():
             return True
-        case PulledEvent(image=""):
+        case ImagePulledEvent(image=""):
             return False
         case _:
             return was_pulling and event.kind == "progress"
@@ -630,7 +663,7 @@ def deploy_start_log_index(deploy: Deploy) -> int:
 
 def check_services_in_token_scope(ctx: RequestContext, services: Iterable[str]) -> None:
     """Raise a 403 error, naming the services, if any of them is outside the token's scope."""
-    allowed = token_service_scope(ctx)
+    allowed = services_allowed_for_token(ctx)
     outside = sorted(set(services) - set(allowed)) if allowed else []
     if outside:
         more = f" and {len(outside) - 3} more" if len(outside) > 3 else ""
@@ -644,7 +677,7 @@ def reject_service_scoped_token(ctx: RequestContext, action: str) -> None:
     """Raise a 403 error if the token is limited to some services, because `action` affects others
     too.
     """
-    allowed = token_service_scope(ctx)
+    allowed = services_allowed_for_token(ctx)
     if allowed:
         raise ForbiddenError(
             f"this token may not {action}",
@@ -666,7 +699,7 @@ def check_host_access_allowed(ctx: RequestContext, spec: Workload | None, name: 
         )
 
 
-def token_service_scope(ctx: RequestContext) -> tuple[str, ...]:
+def services_allowed_for_token(ctx: RequestContext) -> tuple[str, ...]:
     """Return the services that the token is limited to, or () if it is not limited."""
     return ctx.token.services if ctx.token else ()
 
@@ -674,7 +707,7 @@ def token_service_scope(ctx: RequestContext) -> tuple[str, ...]:
 def require_accessible_service(ctx: RequestContext, name: str) -> str:
     """Check that a service exists and is within the token's scope, and return its name."""
     check_services_in_token_scope(ctx, (name,))
-    if name not in ctx.state.services:
+    if name not in ctx.local_cluster_state.services:
         raise NotFound(f"service {name} not found", hint="list them with: mill services")
     return name
 
@@ -687,17 +720,17 @@ PLAN_STATUS_SUFFIX = "/plan"
 _FULL_COMMIT_RE = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 
 
-async def plan_source(ctx: RequestContext) -> Response:
+async def plan_source_commit(ctx: RequestContext) -> Response:
     """Return the changes that deploying a commit would make, whether or not it is merged.
 
     The commit's author may be untrusted, so no credentials leave the cluster except those that read
     the repository.
     """
-    source = require_source(ctx.state, ctx.path_param("name"))
-    branch, commit = ctx.query_text("branch"), ctx.query_text("commit")
+    source = require_source(ctx.local_cluster_state, ctx.path_param("name"))
+    branch, commit = ctx.get_str_query_param("branch"), ctx.get_str_query_param("commit")
     commit = _validate_full_commit(commit) if commit else ""
-    forge_token = _decrypt_forge_token(ctx, source) if ctx.query_flag("post") else ""
-    fetched = await ctx.backend.sources.read_commit(
+    forge_token = _decrypt_forge_token(ctx, source) if ctx.get_bool_query_param("post") else ""
+    fetched = await ctx.server_dependencies.sources.read_commit(
         source.name, validate_branch_name(branch) if branch else "", commit
     )
     request = DeployRequest(
@@ -712,7 +745,7 @@ async def plan_source(ctx: RequestContext) -> Response:
         ),
     )
     try:
-        view = await ctx.backend.deploys.plan(request)
+        view = await ctx.server_dependencies.deploys.plan(request)
     except MillError as error:
         if forge_token:
             await send_status_once(
@@ -736,7 +769,7 @@ async def plan_source(ctx: RequestContext) -> Response:
             view, warnings=(*view.warnings, f"cannot post the commit status: {post_error}")
         )
     return responses.json_response(
-        PlanAnswer(index=ctx.state.index, **msgspec.structs.asdict(view))
+        DeployPlanResponse(index=ctx.local_cluster_state.index, **msgspec.structs.asdict(view))
     )
 
 
@@ -751,13 +784,13 @@ def _validate_full_commit(commit: str) -> str:
 
 def _decrypt_forge_token(ctx: RequestContext, source: Source) -> str:
     """Return the token with which commit statuses are posted to the source's forge."""
-    secret = ctx.state.secrets.get(source.forge_secret)
+    secret = ctx.local_cluster_state.secrets.get(source.forge_secret)
     if not source.forge_kind or secret is None:
         raise Unprocessable(
             f"source {source.name} has no forge token for posting commit statuses",
             hint="set one with: mill git set NAME --forge-token SECRET",
         )
-    return decrypt_latest_secret_version(ctx.backend.cluster_key, secret)
+    return decrypt_latest_secret_version(ctx.server_dependencies.cluster_key, secret)
 
 
 async def _summarize_rehearsal(ctx: RequestContext, request: DeployRequest) -> str:
@@ -765,7 +798,7 @@ async def _summarize_rehearsal(ctx: RequestContext, request: DeployRequest) -> s
     now.
     """
     try:
-        async with aclosing(ctx.backend.deploys.rehearse(request)) as results:
+        async with aclosing(ctx.server_dependencies.deploys.rehearse(request)) as results:
             baseline = await anext(results)
     except MillError:
         return ""
@@ -784,16 +817,16 @@ def _summarize_plan(plan: PlanView) -> str:
     return ", ".join(actions) or "no changes"
 
 
-async def preview_commit(ctx: RequestContext) -> Response:
+async def deploy_commit_preview(ctx: RequestContext) -> Response:
     """Deploy a temporary preview of a commit.
 
     The stream stays open after the deploy, and the preview is removed when it closes, so a
     disconnected client leaves nothing behind.
     """
-    sources = ctx.backend.sources
-    source = require_source(ctx.state, ctx.path_param("name"))
+    sources = ctx.server_dependencies.sources
+    source = require_source(ctx.local_cluster_state, ctx.path_param("name"))
     commit = await sources.read_commit(
-        source.name, "", _validate_full_commit(ctx.query_text("commit"))
+        source.name, "", _validate_full_commit(ctx.get_str_query_param("commit"))
     )
     name, deploy_id = await cancel_on_disconnect(
         ctx.request, sources.start_commit_preview(source, commit)
@@ -803,7 +836,7 @@ async def preview_commit(ctx: RequestContext) -> Response:
         async with aclosing(_stream_deploy_events(ctx, deploy_id, 0)) as events:
             async for frame in events:
                 yield frame
-        await ctx.backend.ledger.wait_until(
+        await ctx.server_dependencies.ledger.wait_until(
             lambda state: any(  # a later deploy removes it, e.g. to free capacity
                 deploy.origin.source == name and deploy_start_log_index(deploy) > int(deploy_id[2:])
                 for deploy in state.deploys.values()
@@ -845,7 +878,7 @@ _deploy_endpoint = partial(
     role="deploy",
     served_by="lead",
     checks_service_scope=True,
-    response_type=Detached,
+    response_type=DetachedDeployResponse,
     status=202,
     streams="deploy",
     query=_WAIT_PARAMS,
@@ -856,11 +889,11 @@ CALLS = (
     Endpoint(
         "POST",
         "/v1/sources/{name}/plan",
-        plan_source,
+        plan_source_commit,
         "Plan the deploy of a commit of a source",
         role="read",
         served_by="lead",
-        response_type=PlanAnswer,
+        response_type=DeployPlanResponse,
         audit_exempt=True,
         query=(
             QueryParam("branch", "Branch to plan instead of the source's branch"),
@@ -871,7 +904,7 @@ CALLS = (
     Endpoint(
         "POST",
         "/v1/sources/{name}/try",
-        preview_commit,
+        deploy_commit_preview,
         "Create a temporary preview of a commit, which is removed when the client disconnects",
         role="deploy",
         served_by="lead",
@@ -893,7 +926,7 @@ CALLS = (
         "Plan the deploy of a manifest",
         role="read",
         served_by="lead",
-        response_type=PlanAnswer,
+        response_type=DeployPlanResponse,
         accepts_manifest=True,
         query=_MANIFEST_PARAMS,
         audit_exempt=True,
@@ -951,7 +984,7 @@ CALLS = (
         "Get a deploy",
         role="read",
         served_by="read",
-        response_type=DeployAnswer,
+        response_type=DeployResponse,
     ),
     Endpoint(
         "GET",
@@ -971,7 +1004,7 @@ CALLS = (
         role="deploy",
         served_by="lead",
         checks_service_scope=True,
-        response_type=DeployAnswer,
+        response_type=DeployResponse,
         status=202,
     ),
     _deploy_endpoint(
@@ -993,7 +1026,7 @@ CALLS = (
         "/v1/services/{name}/rollback",
         rollback_services,
         "Roll a service back to an earlier revision",
-        body_type=RollbackBody,
+        body_type=RollbackServiceRequest,
         query=(_ALSO_PARAM, *_WAIT_PARAMS),
     ),
     _deploy_endpoint(
@@ -1001,10 +1034,14 @@ CALLS = (
         "/v1/sources/{name}/rollback",
         rollback_source,
         "Roll a source back to an earlier commit",
-        body_type=SourceRollbackBody,
+        body_type=RollbackSourceRequest,
     ),
     _deploy_endpoint(
-        "POST", "/v1/services/{name}/scale", scale_service, "Scale a service", body_type=ScaleBody
+        "POST",
+        "/v1/services/{name}/scale",
+        scale_service,
+        "Scale a service",
+        body_type=ScaleServiceRequest,
     ),
     _deploy_endpoint(
         "DELETE",

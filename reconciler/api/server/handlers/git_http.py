@@ -27,34 +27,35 @@ import structlog
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
+from reconciler.api.deploy_progress_text import DeployProgressFormatter, sanitize_line
 from reconciler.api.server.auth import has_permission, wait_until_token_invalid
-from reconciler.api.server.backend import ApiBackend
-from reconciler.api.server.endpoint import ServerContext
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.endpoint_definitions import ServerContext
+from reconciler.api.server.error_responses import ForbiddenError, UnauthorizedError
 from reconciler.api.server.handlers.deploys import deploy_start_log_index
-from reconciler.api.server.handlers.ingress_routes import build_listen_port_rows, live_route_rows
-from reconciler.api.server.handlers.logs import follow_deploy_with_build_output
-from reconciler.api.server.handlers.registry import (
+from reconciler.api.server.handlers.image_registry import (
     BASIC_AUTH_CHALLENGE,
     BasicAuthenticator,
     iter_body_chunks,
-    prefetch_first_chunk,
+    read_first_chunk_before_responding,
 )
-from reconciler.api.server.problems import ForbiddenError, UnauthorizedError
+from reconciler.api.server.handlers.ingress_routes import build_listen_port_rows, live_route_rows
+from reconciler.api.server.handlers.logs import follow_deploy_with_build_output
 from reconciler.api.server.responses import ClosingStreamingResponse
-from reconciler.api.sse import DeployEvent, Step
-from reconciler.api.transcript import DeployTranscript, sanitize_line
+from reconciler.api.sse import DeployEvent, ProgressEventData
 from reconciler.errors import Conflict, Malformed, MillError, NotFound, Unavailable, Unprocessable
-from reconciler.executor.storage.repositories import HostedRepositories
-from reconciler.executor.storage.repository_store import (
+from reconciler.executor.storage.git_repository_store import (
     MAX_PACK_BYTES,
     RECEIVE_PACK_CONFIG,
     ProcReceiveHook,
     spawn_git,
     spawn_receive_pack,
 )
+from reconciler.executor.storage.hosted_git_repositories import HostedRepositories
 from reconciler.fsm.apply_sources import is_commit_ref, is_preview
 from reconciler.fsm.events import BuildOutputEvent
-from reconciler.fsm.records import (
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
     BRANCH_REF_PREFIX,
     HOSTED_URL_SCHEME,
     Deploy,
@@ -65,22 +66,21 @@ from reconciler.fsm.records import (
     Token,
     sources_tracking_ref,
 )
-from reconciler.fsm.state import State
-from reconciler.git.decide import filter_preview_refs
-from reconciler.git.gate_decisions import describe_wait_of_pushed_commit
-from reconciler.git.location import TAG_REF_PREFIX, parse_location, validate_branch_name
-from reconciler.git.messages import (
+from reconciler.git.reader_messages import (
     BranchOrPathMissing,
     CommitManifests,
     CommitRejected,
     RepositoryUnreachable,
 )
-from reconciler.git.source_controller import ReadCommit
+from reconciler.git.release_gate_decisions import describe_wait_of_pushed_commit
+from reconciler.git.repository_url import TAG_REF_PREFIX, parse_location, validate_branch_name
+from reconciler.git.source_controller import ReadCommitCallback
+from reconciler.git.sync_decisions import filter_preview_refs
 from reconciler.git.tag_selection import (
     describe_followed_refs,
     describe_moved_tag,
+    is_highest_matching_tag_ref,
     is_matching_tag_ref,
-    is_winning_tag_ref,
 )
 
 log = structlog.get_logger()
@@ -160,7 +160,7 @@ class GitServer:
             )
         if kind == "receive":
             _check_may_push(token)
-            repositories.store.disk_guard.check()
+            repositories.store.disk_guard.check_space_available()
         repo_dir = await repositories.ensure_up_to_date(name)
         env = _git_protocol_env(request)
         if operation == "info/refs":
@@ -178,7 +178,7 @@ class GitServer:
             else self._push(request, repositories, name, token, env)
         )
         return ClosingStreamingResponse(
-            await prefetch_first_chunk(output),
+            await read_first_chunk_before_responding(output),
             HTTPStatus.OK,
             {"cache-control": "no-store", "content-type": f"application/x-{service}-result"},
         )
@@ -186,7 +186,8 @@ class GitServer:
     def _warm_up_commit_reader(self, name: str) -> None:
         """Read the previous commit while the client packs its push.
 
-        The reader process stays alive briefly (`git/poll.py`), so it is ready for the new commit.
+        The reader process stays alive briefly (`git/repository_poller.py`), so it is ready for the
+        new commit.
         """
         backend = self._server_context.backend
         source = next(
@@ -283,7 +284,7 @@ class GitServer:
             ) from error
 
 
-def git_push_audit_action(request: Request) -> tuple[str, str] | None:
+def describe_git_push_for_audit_log(request: Request) -> tuple[str, str] | None:
     """Return the description and repository name to audit for a `git push`, or None for any other
     request.
     """
@@ -432,9 +433,9 @@ class GitPushSession(msgspec.Struct, frozen=True):
     which ends the reporting.
     """
 
-    backend: ApiBackend
+    backend: ApiServerDependencies
     repositories: HostedRepositories
-    read_commit: ReadCommit
+    read_commit: ReadCommitCallback
     hook: ProcReceiveHook
     repository: HostedRepository
     token: Token
@@ -566,7 +567,9 @@ class GitPushSession(msgspec.Struct, frozen=True):
         return [
             source
             for source in self._sources_matching_tag(state, ref)
-            if is_winning_tag_ref(source, ref, [*self._pushed_refs, *(r.name for r in stored)])
+            if is_highest_matching_tag_ref(
+                source, ref, [*self._pushed_refs, *(r.name for r in stored)]
+            )
         ]
 
     def _sources_matching_tag(self, state: State, ref: str) -> list[Source]:
@@ -764,7 +767,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
 
     async def _print_deploy(self, deploy_id: str) -> None:
         """Print a deploy's progress until it ends, in the format of `mill deploy`."""
-        transcript = DeployTranscript()
+        transcript = DeployProgressFormatter()
         ledger = self.backend.ledger
         deploy = ledger.state.deploys[deploy_id]
         transcript.actions = {
@@ -773,12 +776,12 @@ class GitPushSession(msgspec.Struct, frozen=True):
         }
         async for event in follow_deploy_with_build_output(self.backend, deploy_id, -1):
             if isinstance(event, BuildOutputEvent):
-                step = msgspec.convert(msgspec.to_builtins(event), Step)
+                step = msgspec.convert(msgspec.to_builtins(event), ProgressEventData)
                 self.hook.send_message(
                     *transcript.format_event(DeployEvent(None, "progress", step, ""))
                 )
                 continue
-            step = msgspec.convert(event.to_wire_format(), Step)
+            step = msgspec.convert(event.to_wire_format(), ProgressEventData)
             self.hook.send_message(
                 *transcript.format_event(DeployEvent(event.index, event.kind, step, ""))
             )

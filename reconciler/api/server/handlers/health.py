@@ -5,46 +5,46 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint import Endpoint, RequestContext
-from reconciler.api.server.problems import NoLeaderError
-from reconciler.api.types.rows import Health, Ready
+from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
+from reconciler.api.server.error_responses import NoLeaderError
+from reconciler.api.types.rows import LivenessResponse, ReadinessResponse
 
 
-async def healthz(ctx: RequestContext) -> Response:
+async def handle_liveness_check(ctx: RequestContext) -> Response:
     """Report that the process is alive and its event loop is running."""
-    return responses.json_response(Health("ok", ctx.backend.node))
+    return responses.json_response(LivenessResponse("ok", ctx.server_dependencies.node))
 
 
-async def readyz(ctx: RequestContext) -> Response:
+async def handle_readiness_check(ctx: RequestContext) -> Response:
     """Report that the node has the cluster state and knows the leader."""
-    leader = ctx.backend.ledger.leader
-    if leader is None or not ctx.state.cluster:
+    leader = ctx.server_dependencies.ledger.leader
+    if leader is None or not ctx.local_cluster_state.cluster:
         raise NoLeaderError(
             "readiness check failed: this node does not know of a leader",
             hint="try again in a second",
         )
-    return responses.json_response(Ready("ready", ctx.backend.node, leader))
+    return responses.json_response(ReadinessResponse("ready", ctx.server_dependencies.node, leader))
 
 
 CALLS = (
     Endpoint(
         "GET",
         "/healthz",
-        healthz,
+        handle_liveness_check,
         "Check that the node is alive",
         role="read",
         served_by="here",
-        response_type=Health,
+        response_type=LivenessResponse,
         public=True,
     ),
     Endpoint(
         "GET",
         "/readyz",
-        readyz,
+        handle_readiness_check,
         "Check that the node is ready: it knows the leader",
         role="read",
         served_by="here",
-        response_type=Ready,
+        response_type=ReadinessResponse,
         public=True,
     ),
 )

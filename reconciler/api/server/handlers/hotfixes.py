@@ -5,20 +5,20 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint import Endpoint, RequestContext
-from reconciler.api.types.answers import Removed
+from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
+from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.sources import HotfixList, HotfixRow
 from reconciler.errors import Conflict, NotFound
-from reconciler.fsm.records import FieldChange, Service, Task
 from reconciler.fsm.state import State
-from reconciler.git.decide import SyncOptions
-from reconciler.plan.commit_labels import diff_hotfix_commits
+from reconciler.fsm.state_records import FieldChange, Service, Task
+from reconciler.git.sync_decisions import SyncOptions
 from reconciler.plan.diff import WorkloadSpec, changed_fields
+from reconciler.plan.git_commit_annotations import describe_hotfix_commit_difference
 
 
 async def list_hotfixes(ctx: RequestContext) -> Response:
     """List the hotfixes (manual changes that override a git source), services before tasks."""
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     rows = tuple(
         _build_service_hotfix_row(state, service)
         for _, service in sorted(state.services.items())
@@ -30,33 +30,35 @@ async def list_hotfixes(ctx: RequestContext) -> Response:
         if task.diverged
     )
     return responses.json_response(
-        HotfixList(index=state.index, hotfixes=rows, stale=responses.stale_read_flag(ctx))
+        HotfixList(index=state.index, hotfixes=rows, stale=responses.stale_read_response_field(ctx))
     )
 
 
 async def discard_hotfix(ctx: RequestContext) -> Response:
     """Redeploy one service or task from its git source, discarding its hotfix (manual change)."""
     name = ctx.path_param("service")
-    service = ctx.state.services.get(name) or ctx.state.tasks.get(name)
+    service = ctx.local_cluster_state.services.get(name) or ctx.local_cluster_state.tasks.get(name)
     if service is None:
         raise NotFound(f"service or task {name} not found", hint="list them with: mill services")
     if not service.diverged:
         raise Conflict(f"{name} has no hotfix", hint="list them with: mill hotfix list")
-    await ctx.backend.sources.sync(service.owner, SyncOptions(discards=(name,)))
-    return responses.json_response(Removed(index=ctx.state.index, name=name), 202)
+    await ctx.server_dependencies.sources.sync(service.owner, SyncOptions(discards=(name,)))
+    return responses.json_response(
+        DeletedResourceResponse(index=ctx.local_cluster_state.index, name=name), 202
+    )
 
 
 def _build_service_hotfix_row(state: State, service: Service) -> HotfixRow:
-    live = service.revision(service.live)
+    live = service.find_revision(service.live)
     deploy = state.deploys.get(live.deploy) if live else None
     return HotfixRow(
         service=service.name,
         source=service.owner,
-        since=responses.rfc3339_or_none(live.at_ms if live else 0),
+        since=responses.format_optional_timestamp(live.at_ms if live else 0),
         by=(deploy.origin.author or deploy.origin.token) if deploy else "",
         deploy=live.deploy if live else "",
         changes=(
-            *diff_hotfix_commits(state, service),
+            *describe_hotfix_commit_difference(state, service),
             *_diff_specs(state.specs.get(service.sourced), state.live_spec(service.name)),
         ),
     )
@@ -67,7 +69,7 @@ def _build_task_hotfix_row(state: State, task: Task) -> HotfixRow:
     return HotfixRow(
         service=task.name,
         source=task.owner,
-        since=responses.rfc3339_or_none(task.at_ms),
+        since=responses.format_optional_timestamp(task.at_ms),
         by=(deploy.origin.author or deploy.origin.token) if deploy else "",
         deploy=task.deploy,
         changes=_diff_specs(state.task_specs.get(task.sourced), state.task_specs[task.spec_hash]),
@@ -104,7 +106,7 @@ CALLS = (
         "Discard a hotfix and redeploy from the source",
         role="deploy",
         served_by="lead",
-        response_type=Removed,
+        response_type=DeletedResourceResponse,
         status=202,
     ),
 )

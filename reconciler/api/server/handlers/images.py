@@ -1,4 +1,4 @@
-"""Handlers that list and prune the cluster's images. Pushes are in `registry.py`."""
+"""Handlers that list and prune the cluster's images. Pushes are in `image_registry.py`."""
 
 from __future__ import annotations
 
@@ -7,25 +7,25 @@ import asyncio
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint import Endpoint, QueryParam, RequestContext
-from reconciler.api.types.images import PruneAnswer, PrunedImage, PrunedNode
+from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
+from reconciler.api.types.images import NodeImagePruneResult, PrunedImage, PruneImagesResponse
 from reconciler.api.types.rows import ImageList, ImageRow
 from reconciler.errors import MillError
-from reconciler.executor.rpc.peers import PeerClient
-from reconciler.executor.storage.prune import (
+from reconciler.executor.rpc.peer_client import PeerClient
+from reconciler.executor.storage.image_pruning import (
     PRUNE_MIN_FORMAT,
     PRUNE_NODE_RPC,
-    PruneNode,
+    PruneNodeImagesRequest,
     remove_expired_images,
 )
 from reconciler.fsm.images import (
     PRUNE_ALL_TAGS_RETENTION,
     PRUNE_RETENTION,
     digests_in_use,
-    is_repository_named_after_service,
+    is_image_repository_named_after_service,
 )
-from reconciler.fsm.records import Node
-from reconciler.ledger.ledger import ProposalRejectedError
+from reconciler.fsm.state_records import Node
+from reconciler.ledger.replicated_state import ProposalRejectedError
 from reconciler.oci.build_context import CONTEXT_REPOSITORY_PREFIX
 
 NODE_PRUNE_TIMEOUT_S = 300.0
@@ -34,17 +34,19 @@ NODE_PRUNE_TIMEOUT_S = 300.0
 
 async def prune_images(ctx: RequestContext) -> Response:
     """Remove unused images from the state, then from the disk of every node that is up."""
-    ledger = ctx.backend.ledger
-    await ledger.read()
+    ledger = ctx.server_dependencies.ledger
+    await ledger.read_linearizable()
     try:
         removed = await remove_expired_images(
-            ledger, PRUNE_ALL_TAGS_RETENTION if ctx.query_flag("all") else PRUNE_RETENTION
+            ledger, PRUNE_ALL_TAGS_RETENTION if ctx.get_bool_query_param("all") else PRUNE_RETENTION
         )
     except ProposalRejectedError:  # automatic cleanup was faster, or a deploy needs them now
         removed = []
     state = ledger.state
-    prune_request = PruneNode(index=state.index, build_cache=ctx.query_flag("build_cache"))
-    peers = ctx.backend.peers
+    prune_request = PruneNodeImagesRequest(
+        index=state.index, build_cache=ctx.get_bool_query_param("build_cache")
+    )
+    peers = ctx.server_dependencies.peers
     nodes = await asyncio.gather(
         *(_prune_node(peers, node, prune_request) for _, node in sorted(state.nodes.items()))
     )
@@ -55,24 +57,26 @@ async def prune_images(ctx: RequestContext) -> Response:
         if not name.repository.startswith(f"{CONTEXT_REPOSITORY_PREFIX}/")
     )
     return responses.json_response(
-        PruneAnswer(index=state.index, images=images, nodes=tuple(nodes))
+        PruneImagesResponse(index=state.index, images=images, nodes=tuple(nodes))
     )
 
 
-async def _prune_node(peers: PeerClient | None, node: Node, prune_request: PruneNode) -> PrunedNode:
+async def _prune_node(
+    peers: PeerClient | None, node: Node, prune_request: PruneNodeImagesRequest
+) -> NodeImagePruneResult:
     if peers is None or node.status == "down":
-        return PrunedNode(
+        return NodeImagePruneResult(
             node=node.name, error="the node is unreachable; it cleans up when it is back"
         )
     if node.format < PRUNE_MIN_FORMAT:
-        return PrunedNode(
+        return NodeImagePruneResult(
             node=node.name, error="the node runs an older version of mill; upgrade it"
         )
     try:
         result = await peers.call(node.name, PRUNE_NODE_RPC, prune_request, NODE_PRUNE_TIMEOUT_S)
     except MillError as error:
-        return PrunedNode(node=node.name, error=error.what)
-    return PrunedNode(
+        return NodeImagePruneResult(node=node.name, error=error.what)
+    return NodeImagePruneResult(
         node=node.name,
         unpacked=result.unpacked,
         freed_bytes=result.freed_bytes,
@@ -86,7 +90,7 @@ async def list_images(ctx: RequestContext) -> Response:
     Build contexts are omitted, because knowing their names grants access to them. A token that is
     limited to some services sees only their repositories.
     """
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     used_digests, scope = digests_in_use(state), ctx.token.services if ctx.token else ()
     rows = [
         (
@@ -105,13 +109,13 @@ async def list_images(ctx: RequestContext) -> Response:
         for image in state.images.values()
         for name in image.names
         if not name.repository.startswith(f"{CONTEXT_REPOSITORY_PREFIX}/")
-        and (not scope or is_repository_named_after_service(name.repository, scope))
+        and (not scope or is_image_repository_named_after_service(name.repository, scope))
     ]
     rows.sort(key=lambda entry: (-entry[0], entry[1].name, entry[1].tag, entry[1].digest))
     return responses.json_response(
         ImageList(
             index=state.index,
-            stale=responses.stale_read_flag(ctx),
+            stale=responses.stale_read_response_field(ctx),
             images=tuple(row for _, row in rows),
         )
     )
@@ -134,7 +138,7 @@ CALLS = (
         "Remove the images that no container and no retained revision needs",
         role="admin",
         served_by="lead",
-        response_type=PruneAnswer,
+        response_type=PruneImagesResponse,
         query=(
             QueryParam("all", "Also remove the newest tags of pushed images", "flag"),
             QueryParam("build_cache", "Also remove the build cache of idle nodes", "flag"),

@@ -8,42 +8,50 @@ from msgspec import UNSET
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.backend import ApiBackend
-from reconciler.api.server.endpoint import Endpoint, RequestContext
-from reconciler.api.types.answers import Removed
-from reconciler.api.types.rows import CertificatesAnswer, CertifiedRow, PortRow, RouteList, RouteRow
-from reconciler.executor.leader.certificates.controller import format_last_order_error
-from reconciler.executor.leader.certificates.operations import (
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
+from reconciler.api.types.answers import DeletedResourceResponse
+from reconciler.api.types.rows import (
+    CertificatesResponse,
+    HostCertificateRow,
+    PublishedPortRow,
+    RouteList,
+    RouteRow,
+)
+from reconciler.executor.leader.certificates.acme_configuration import (
     CertificateOperations,
     ca_display_name,
 )
-from reconciler.executor.requests import CertificatesBody
+from reconciler.executor.leader.certificates.renewal_loop import format_last_order_error
+from reconciler.executor.requests import ConfigureAcmeRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.hosts import hosts_needing_acme_certificate
-from reconciler.fsm.records import ACME_SERVER_ENTRY, CertificateRecord
+from reconciler.fsm.certificate_hosts import hosts_needing_acme_certificate
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import ACME_SERVER_ENTRY, CertificateRecord
 from reconciler.language.spec import Route, ServiceSpec
-from reconciler.ledger.host_certificates import TlsSite
+from reconciler.ledger.certificate_cache import CertificateWithHosts
 
 HTTP_PORT, HTTPS_PORT = 80, 443
 
 
 async def list_routes(ctx: RequestContext) -> Response:
     """List all routes, sorted by host and path."""
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     return responses.json_response(
         RouteList(
             index=state.index,
-            routes=live_route_rows(state, ctx.backend),
-            ports=build_listen_port_rows(state, ctx.backend.ports) or UNSET,
-            stale=responses.stale_read_flag(ctx),
+            routes=live_route_rows(state, ctx.server_dependencies),
+            ports=build_listen_port_rows(state, ctx.server_dependencies.ports) or UNSET,
+            stale=responses.stale_read_response_field(ctx),
         )
     )
 
 
-def live_route_rows(state: State, backend: ApiBackend, service: str = "") -> tuple[RouteRow, ...]:
+def live_route_rows(
+    state: State, backend: ApiServerDependencies, service: str = ""
+) -> tuple[RouteRow, ...]:
     """Return the routes of all live services, or of one, with this node's ingress address."""
-    sites = backend.certificates.list_tls_sites(state) if backend.certificates else ()
+    sites = backend.certificates.list_certificates_with_hosts(state) if backend.certificates else ()
     return build_route_rows(state, backend.ingress, service, sites, backend.https_port)
 
 
@@ -51,7 +59,7 @@ def build_route_rows(
     state: State,
     ingress: str,
     service: str = "",
-    sites: Iterable[TlsSite] = (),
+    sites: Iterable[CertificateWithHosts] = (),
     https_port: int = HTTPS_PORT,
 ) -> tuple[RouteRow, ...]:
     """Build the rows for the routes of all live services, or of one.
@@ -101,14 +109,16 @@ def build_route_rows(
     )
 
 
-def build_listen_port_rows(state: State, host: str, service: str = "") -> tuple[PortRow, ...]:
+def build_listen_port_rows(
+    state: State, host: str, service: str = ""
+) -> tuple[PublishedPortRow, ...]:
     """Build the rows for the TCP and UDP ports of all live services, or of one. `host` is a node's
     address.
     """
     return tuple(
         sorted(
             (
-                PortRow(
+                PublishedPortRow(
                     protocol=listen.protocol,
                     port=listen.port,
                     service=name,
@@ -133,32 +143,34 @@ def _live_specs(state: State, service: str) -> list[tuple[str, ServiceSpec]]:
 
 async def show_certificates(ctx: RequestContext) -> Response:
     """Return the ACME settings and the certificate status of each host."""
-    return responses.json_response(_build_certificates_response(ctx, await ctx.read_state()))
+    return responses.json_response(
+        _build_certificates_response(ctx, await ctx.read_cluster_state())
+    )
 
 
 async def configure_acme(ctx: RequestContext) -> Response:
     """Configure the ACME server that issues certificates. Omitted settings stay unchanged."""
-    backend = ctx.backend
+    backend = ctx.server_dependencies
     operations = CertificateOperations(backend.ledger, backend.cluster_key, backend.random_bytes)
-    await operations.configure(ctx.decode_body(CertificatesBody))
-    return responses.json_response(_build_certificates_response(ctx, ctx.state))
+    await operations.configure(ctx.decode_body(ConfigureAcmeRequest))
+    return responses.json_response(_build_certificates_response(ctx, ctx.local_cluster_state))
 
 
 async def disable_acme(ctx: RequestContext) -> Response:
     """Stop ordering certificates. Existing ones are served until they expire."""
-    index = await ctx.backend.ledger.propose(c.SetAcmeAccount(None))
-    return responses.json_response(Removed(index=index, name="authority"))
+    index = await ctx.server_dependencies.ledger.propose_command(c.SetAcmeAccount(None))
+    return responses.json_response(DeletedResourceResponse(index=index, name="authority"))
 
 
 async def renew_certificate(ctx: RequestContext) -> Response:
     """Order a new certificate for a host now."""
     host = ctx.path_param("host").lower()
-    await ctx.backend.ledger.propose(c.RenewCertificate(host))
-    return responses.json_response(_build_certificates_response(ctx, ctx.state))
+    await ctx.server_dependencies.ledger.propose_command(c.RenewCertificate(host))
+    return responses.json_response(_build_certificates_response(ctx, ctx.local_cluster_state))
 
 
-def _build_certificate_row(host: str, record: CertificateRecord) -> CertifiedRow:
-    return CertifiedRow(
+def _build_certificate_row(host: str, record: CertificateRecord) -> HostCertificateRow:
+    return HostCertificateRow(
         host=host,
         ordering=record.order is not None,
         authority=ca_display_name(record.directory) if record.pair else UNSET,
@@ -171,11 +183,11 @@ def _build_certificate_row(host: str, record: CertificateRecord) -> CertifiedRow
     )
 
 
-def _build_certificates_response(ctx: RequestContext, state: State) -> CertificatesAnswer:
+def _build_certificates_response(ctx: RequestContext, state: State) -> CertificatesResponse:
     account, ca_record = state.acme, state.certificates.get(ACME_SERVER_ENTRY)
-    return CertificatesAnswer(
+    return CertificatesResponse(
         index=state.index,
-        stale=responses.stale_read_flag(ctx),
+        stale=responses.stale_read_response_field(ctx),
         authority=ca_display_name(account.directory) if account else "",
         directory=account.directory if account else "",
         account=account.url if account else "",
@@ -208,7 +220,7 @@ CALLS = (
         "Get the ACME settings and the certificate status of each host",
         role="read",
         served_by="read",
-        response_type=CertificatesAnswer,
+        response_type=CertificatesResponse,
     ),
     Endpoint(
         "PUT",
@@ -217,8 +229,8 @@ CALLS = (
         "Configure automatic certificates for all hosts",
         role="admin",
         served_by="lead",
-        body_type=CertificatesBody,
-        response_type=CertificatesAnswer,
+        body_type=ConfigureAcmeRequest,
+        response_type=CertificatesResponse,
     ),
     Endpoint(
         "DELETE",
@@ -227,7 +239,7 @@ CALLS = (
         "Turn off automatic certificates",
         role="admin",
         served_by="lead",
-        response_type=Removed,
+        response_type=DeletedResourceResponse,
     ),
     Endpoint(
         "POST",
@@ -236,6 +248,6 @@ CALLS = (
         "Renew the certificate of a host now",
         role="admin",
         served_by="lead",
-        response_type=CertificatesAnswer,
+        response_type=CertificatesResponse,
     ),
 )

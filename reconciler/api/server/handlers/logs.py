@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.backend import ApiBackend
-from reconciler.api.server.endpoint import (
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.endpoint_definitions import (
     LOCAL_STALE_PARAM,
     MAX_INDEX,
     Endpoint,
@@ -28,7 +28,7 @@ from reconciler.api.server.endpoint import (
     parse_bounded_duration_ms,
 )
 from reconciler.api.sse import encode_sse_event, interleave_streams
-from reconciler.api.types.rows import AccessLine, EventList, EventRow, LogRow
+from reconciler.api.types.rows import AccessLogRow, EventList, EventRow, LogRow
 from reconciler.errors import Malformed, MillError, NotFound, Unavailable
 from reconciler.executor.agent.logfile import (
     NOTICE_STREAM,
@@ -38,10 +38,10 @@ from reconciler.executor.agent.logfile import (
 from reconciler.executor.agent.logsearch import TOO_EXPENSIVE, LogLineFilter
 from reconciler.executor.rpc.messages import MAX_TAIL_LINES
 from reconciler.fsm.apply_cluster import MIN_RETAINED_EVENTS
-from reconciler.fsm.events import BuildOutputEvent, Event, Note
-from reconciler.fsm.records import ENDED_STATUSES, Allocation, Run
+from reconciler.fsm.events import BuildOutputEvent, ClusterEventData, Event
 from reconciler.fsm.state import AllocOrRun, State, sort_allocations_by_id
-from reconciler.ledger.ledger import Ledger, StateHistory
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, TaskRun
+from reconciler.ledger.replicated_state import Ledger, StateHistory
 
 log = structlog.get_logger()
 
@@ -87,7 +87,7 @@ async def stream_logs(ctx: RequestContext) -> Response:
 
 async def search_logs(ctx: RequestContext) -> Response:
     """Stream the log lines of several services, tasks, allocations or runs, merged by time."""
-    names = list(dict.fromkeys(ctx.query_list("name")))
+    names = list(dict.fromkeys(ctx.get_list_query_param("name")))
     if not 0 < len(names) <= MAX_NAMES:
         raise InvalidQueryError(
             f"cannot search container logs: expected 1 to {MAX_NAMES} names, got {len(names)}",
@@ -97,8 +97,12 @@ async def search_logs(ctx: RequestContext) -> Response:
 
 
 async def _stream_logs(ctx: RequestContext, names: list[str]) -> Response:
-    state = await ctx.read_state()
-    backend, query, is_following = ctx.backend, _parse_log_query(ctx), ctx.query_flag("follow")
+    state = await ctx.read_cluster_state()
+    backend, query, is_following = (
+        ctx.server_dependencies,
+        _parse_log_query(ctx),
+        ctx.get_bool_query_param("follow"),
+    )
     if query.until and is_following:
         raise InvalidQueryError(
             "invalid log query: until cannot be combined with follow", hint="remove one of them"
@@ -183,14 +187,14 @@ async def _chain_readers(*readers: LogBatches) -> LogBatches:
 
 
 def _parse_log_query(ctx: RequestContext) -> LogQuery:
-    now_ms = ctx.backend.clock.wall_ms()
-    since = parse_time_param(ctx.query_text("since"), now_ms)
+    now_ms = ctx.server_dependencies.clock.wall_ms()
+    since = parse_time_param(ctx.get_str_query_param("since"), now_ms)
     return LogQuery(
-        ctx.query_int("tail", MAX_TAIL if since else DEFAULT_TAIL),
+        ctx.get_int_query_param("tail", MAX_TAIL if since else DEFAULT_TAIL),
         since,
-        ctx.query_flag("previous"),
-        parse_time_param(ctx.query_text("until"), now_ms, "until"),
-        ctx.query_text("grep"),
+        ctx.get_bool_query_param("previous"),
+        parse_time_param(ctx.get_str_query_param("until"), now_ms, "until"),
+        ctx.get_str_query_param("grep"),
     )
 
 
@@ -215,7 +219,7 @@ def parse_time_param(text: str, now_ms: int, parameter: str = "since") -> str:
     )
 
 
-def _select_task_runs(state: State, name: str, *, previous: bool) -> list[Run]:
+def _select_task_runs(state: State, name: str, *, previous: bool) -> list[TaskRun]:
     """Return the run with this name, or a task's active runs, or else its last run.
 
     With `previous`, return the run before that.
@@ -333,7 +337,7 @@ async def merge_log_streams_by_time(
 
 
 async def _read_previous_run(
-    backend: ApiBackend, candidates: list[Allocation], query: LogQuery
+    backend: ApiServerDependencies, candidates: list[Allocation], query: LogQuery
 ) -> LogBatches:
     """Yield the log of a container's previous execution, from the first candidate allocation that
     has one.
@@ -349,7 +353,10 @@ async def _read_previous_run(
 
 
 def _follow_containers(
-    backend: ApiBackend, names: Sequence[str], containers: Sequence[AllocOrRun], query: LogQuery
+    backend: ApiServerDependencies,
+    names: Sequence[str],
+    containers: Sequence[AllocOrRun],
+    query: LogQuery,
 ) -> LogBatches:
     """Yield log lines as they arrive, including those of allocations that later deploys start."""
     queue: asyncio.Queue[list[LogRow] | None] = asyncio.Queue(MAX_QUEUED_BATCHES)
@@ -390,7 +397,7 @@ def _follow_containers(
 
 
 async def _stream_from_queue(
-    backend: ApiBackend,
+    backend: ApiServerDependencies,
     name: str,
     queue: asyncio.Queue[list[LogRow] | None],
     produce: Callable[[], Awaitable[None]],
@@ -416,7 +423,7 @@ async def _stream_from_queue(
 
 
 async def _follow_with_resume(
-    backend: ApiBackend,
+    backend: ApiServerDependencies,
     source_id: str,
     read: Callable[[LogQuery], LogBatches],
     query: LogQuery,
@@ -457,12 +464,14 @@ async def _follow_with_resume(
                 await ledger.wait_until(lambda state: status(state) != initial_status)  # noqa: B023
 
 
-def _read_container_log(backend: ApiBackend, alloc: AllocOrRun, query: LogQuery) -> LogBatches:
+def _read_container_log(
+    backend: ApiServerDependencies, alloc: AllocOrRun, query: LogQuery
+) -> LogBatches:
     return _errors_as_notices(backend, alloc.id, _request_container_log(backend, alloc, query))
 
 
 async def _errors_as_notices(
-    backend: ApiBackend, source_id: str, batches: LogBatches
+    backend: ApiServerDependencies, source_id: str, batches: LogBatches
 ) -> LogBatches:
     """Yield the lines of one allocation or node. On error, yield a notice, so that other readers
     continue.
@@ -475,14 +484,14 @@ async def _errors_as_notices(
         yield [_unavailable_notice(backend, source_id, error)]
 
 
-def _unavailable_notice(backend: ApiBackend, source_id: str, error: MillError) -> LogRow:
+def _unavailable_notice(backend: ApiServerDependencies, source_id: str, error: MillError) -> LogRow:
     log.warning("logs_unavailable", of=source_id, reason=error.what)
     now = responses.format_rfc3339(backend.clock.wall_ms())
     return LogRow(now, source_id, NOTICE_STREAM, f"cannot read the logs: {error.what}")
 
 
 async def _request_container_log(
-    backend: ApiBackend, alloc: AllocOrRun, query: LogQuery, *, follow: bool = False
+    backend: ApiServerDependencies, alloc: AllocOrRun, query: LogQuery, *, follow: bool = False
 ) -> LogBatches:
     started_at = responses.format_rfc3339(alloc.started_ms) if query.previous else ""
     node = backend.ledger.state.nodes.get(alloc.node)
@@ -513,7 +522,7 @@ async def _request_container_log(
 
 
 async def _search_older_node(
-    backend: ApiBackend, alloc: AllocOrRun, query: LogQuery, *, follow: bool
+    backend: ApiServerDependencies, alloc: AllocOrRun, query: LogQuery, *, follow: bool
 ) -> LogBatches:
     """Apply `until` and `grep` here, for an agent that would ignore them.
 
@@ -532,7 +541,7 @@ async def _search_older_node(
 
 
 async def _filter_locally(
-    backend: ApiBackend, alloc: AllocOrRun, query: LogQuery, since: str, *, follow: bool
+    backend: ApiServerDependencies, alloc: AllocOrRun, query: LogQuery, since: str, *, follow: bool
 ) -> LogBatches:
     unfiltered = _request_container_log(
         backend, alloc, LogQuery(MAX_TAIL_LINES, since, query.previous), follow=follow
@@ -568,12 +577,12 @@ ACCESS_STREAM_NAME = "access"
 
 async def stream_access_log(ctx: RequestContext) -> Response:
     """Stream the access logs of all nodes, for all services or one."""
-    state = await ctx.read_state()
-    service = ctx.query_text("service")
+    state = await ctx.read_cluster_state()
+    service = ctx.get_str_query_param("service")
     if service and service not in state.services:
         raise NotFound(f"service {service} not found", hint="list them with: mill ps")
-    backend, query = ctx.backend, _parse_log_query(ctx)
-    if ctx.query_flag("follow"):
+    backend, query = ctx.server_dependencies, _parse_log_query(ctx)
+    if ctx.get_bool_query_param("follow"):
         lines = _follow_access_logs(backend, service, query)
     else:
         lines = merge_log_streams_by_time(
@@ -585,7 +594,9 @@ async def stream_access_log(ctx: RequestContext) -> Response:
     return responses.event_stream_response(ctx, encode_log_events(lines))
 
 
-def _follow_access_logs(backend: ApiBackend, service: str, query: LogQuery) -> LogBatches:
+def _follow_access_logs(
+    backend: ApiServerDependencies, service: str, query: LogQuery
+) -> LogBatches:
     """Yield access log lines as they arrive, including those of nodes that join later."""
     queue: asyncio.Queue[list[LogRow] | None] = asyncio.Queue(MAX_QUEUED_BATCHES)
 
@@ -616,7 +627,12 @@ def _follow_access_logs(backend: ApiBackend, service: str, query: LogQuery) -> L
 
 
 async def _read_access_log(
-    backend: ApiBackend, node: str, service: str, query: LogQuery, *, follow: bool = False
+    backend: ApiServerDependencies,
+    node: str,
+    service: str,
+    query: LogQuery,
+    *,
+    follow: bool = False,
 ) -> LogBatches:
     async with aclosing(  # close promptly: it holds a connection to the node
         backend.logs.follow_access_log(node, query.tail, follow, query.since, service)
@@ -643,7 +659,7 @@ def _convert_envoy_line(line: str, node: str) -> str:
     return msgspec.json.encode(replace(entry, node=node, service=service, alloc=alloc)).decode()
 
 
-_access_line_decoder = msgspec.json.Decoder(AccessLine)
+_access_line_decoder = msgspec.json.Decoder(AccessLogRow)
 
 
 # -- deploy events and cluster events --------------------------------------------------------------
@@ -670,7 +686,7 @@ async def follow_deploy_events(
         events = state.deploy_events.get(deploy_id, ())
         for event in events[bisect_right(events, after, key=_event_index) :]:
             after = event.index
-            if isinstance(event.data, Note):
+            if isinstance(event.data, ClusterEventData):
                 continue  # notes are not part of the deploy stream, only of `/v1/events`
             yield event
         # The entry that finishes a deploy also emits its last event, so no event is missed.
@@ -681,7 +697,7 @@ async def follow_deploy_events(
 
 
 def follow_deploy_with_build_output(
-    backend: ApiBackend, deploy_id: str, after: int
+    backend: ApiServerDependencies, deploy_id: str, after: int
 ) -> AsyncGenerator[Event | BuildOutputEvent, None]:
     """Yield a deploy's events, interleaved with the output of its builds."""
     events: AsyncGenerator[Event | BuildOutputEvent, None] = follow_deploy_events(
@@ -731,17 +747,20 @@ async def list_cluster_events(ctx: RequestContext) -> Response:
     """List cluster events with a consistent read or, with `follow`, stream them from this node's
     state.
     """
-    limit, deploy = ctx.query_int("limit", DEFAULT_EVENT_LIMIT), ctx.query_text("deploy")
-    after = ctx.query_int("after", -1)
-    if ctx.query_flag("follow"):
+    limit, deploy = (
+        ctx.get_int_query_param("limit", DEFAULT_EVENT_LIMIT),
+        ctx.get_str_query_param("deploy"),
+    )
+    after = ctx.get_int_query_param("after", -1)
+    if ctx.get_bool_query_param("follow"):
         resumed = parse_last_event_id(ctx)
         first = resumed if resumed is not None else after
         if first < 0:
-            first = _index_before_newest(ctx.state, limit)
+            first = _index_before_newest(ctx.local_cluster_state, limit)
         return responses.event_stream_response(
-            ctx, _stream_cluster_events(ctx.backend.ledger, first, deploy)
+            ctx, _stream_cluster_events(ctx.server_dependencies.ledger, first, deploy)
         )
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     if deploy:  # deploy events are retained longer than other events
         deploy_events = [
             event for event in state.deploy_events.get(deploy, ()) if event.index > after
@@ -749,10 +768,12 @@ async def list_cluster_events(ctx: RequestContext) -> Response:
         events = deploy_events[:limit] if after >= 0 else deploy_events[-limit:]
     else:
         after = after if after >= 0 else _index_before_newest(state, limit)
-        events = await _read_events_with_history(ctx.backend.history, state, after, limit)
+        events = await _read_events_with_history(
+            ctx.server_dependencies.history, state, after, limit
+        )
     rows = tuple(map(build_event_row, events))
     return responses.json_response(
-        EventList(index=state.index, events=rows, stale=responses.stale_read_flag(ctx))
+        EventList(index=state.index, events=rows, stale=responses.stale_read_response_field(ctx))
     )
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint import Endpoint, RequestContext
+from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
 from reconciler.api.types.manifests import EffectiveManifest
 from reconciler.errors import NotFound
-from reconciler.language.workloads import render_spec_fields
-from reconciler.plan.diff import truncate_with_hash
-from reconciler.plan.view import format_pinned_image
+from reconciler.language.service_and_task_blocks import render_spec_fields
+from reconciler.plan.diff import truncate_and_append_hash
+from reconciler.plan.plan_json import format_pinned_image
 
 
 async def show_manifest(ctx: RequestContext) -> Response:
@@ -18,7 +18,7 @@ async def show_manifest(ctx: RequestContext) -> Response:
 
     Secrets are shown by name only.
     """
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     name = ctx.path_param("name")
     if name not in state.services:
         raise NotFound(f"service {name[:64]} not found", hint="list them with: mill services")
@@ -27,7 +27,7 @@ async def show_manifest(ctx: RequestContext) -> Response:
         spec = state.spec_of_revision(revision)
         # Long values are cut as in `mill plan` and `mill why`, which have the same audience.
         settings = {
-            field: truncate_with_hash(text)
+            field: truncate_and_append_hash(text)
             for field, text in render_spec_fields(spec).items()
             if text
         }
@@ -36,7 +36,7 @@ async def show_manifest(ctx: RequestContext) -> Response:
     return responses.json_response(
         EffectiveManifest(
             index=state.index,
-            stale=responses.stale_read_flag(ctx),
+            stale=responses.stale_read_response_field(ctx),
             name=name,
             revision=revision.number if revision else 0,
             settings=settings,

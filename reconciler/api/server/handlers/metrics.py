@@ -11,18 +11,18 @@ from itertools import chain
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint import Endpoint, RequestContext
+from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
 from reconciler.api.server.handlers.alarms import compute_active_alarms
 from reconciler.api.server.handlers.cluster import build_service_rows
 from reconciler.api.server.handlers.nodes import build_node_rows
 from reconciler.api.types.alarms import (
-    CurveAnswer,
-    HostCurve,
-    ServiceCurve,
-    TopAlloc,
-    TopAnswer,
-    TopHost,
-    TopNode,
+    AllocResourceUsage,
+    HostTrafficStats,
+    HostTrafficTimeSeries,
+    NodeResourceUsage,
+    ResourceUsageResponse,
+    ServiceUsageTimeSeries,
+    TimeSeriesResponse,
 )
 from reconciler.errors import MillError
 from reconciler.executor.agent.metrics import (
@@ -37,11 +37,11 @@ from reconciler.executor.agent.metrics import (
     TrafficCounts,
     estimate_p90_latency_ms,
 )
-from reconciler.fsm.apply_release_gates import find_waiting_verdict
+from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
 from reconciler.fsm.apply_tasks import latest_run_per_workload
-from reconciler.fsm.hosts import live_service_specs
-from reconciler.fsm.records import VolumeBackups
+from reconciler.fsm.certificate_hosts import live_service_specs
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import VolumeBackups
 from reconciler.plan.volumes import requested_volume_size
 
 PROMETHEUS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -60,10 +60,14 @@ async def _collect_node_metrics(
     ctx: RequestContext, *, with_time_series: bool = False
 ) -> dict[str, NodeMetrics]:
     """Fetch the metrics of every node that responds, by node name."""
-    peers = ctx.backend.peers
+    peers = ctx.server_dependencies.peers
     if peers is None:
         return {}
-    up = [name for name, node in sorted(ctx.state.nodes.items()) if node.status != "down"]
+    up = [
+        name
+        for name, node in sorted(ctx.local_cluster_state.nodes.items())
+        if node.status != "down"
+    ]
     results = await asyncio.gather(
         *(
             peers.call(name, METRICS_RPC, MetricsRequest(with_time_series), NODE_METRICS_TIMEOUT_S)
@@ -86,7 +90,7 @@ async def _collect_node_metrics(
 
 async def export_metrics(ctx: RequestContext) -> Response:
     """Return the metrics of the whole cluster in the Prometheus text format."""
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     node_metrics = await _collect_node_metrics(ctx)
     families = chain(
         _service_metrics(state, node_metrics),
@@ -196,7 +200,7 @@ def _service_metrics(
 def _node_metrics(
     ctx: RequestContext, state: State, node_metrics: Mapping[str, NodeMetrics]
 ) -> Iterator[Iterator[str]]:
-    nodes = build_node_rows(state, ctx.backend)
+    nodes = build_node_rows(state, ctx.server_dependencies)
     yield _format_gauge(
         "node_up",
         "1 if the node is up, otherwise 0",
@@ -240,7 +244,9 @@ def _node_metrics(
     yield _format_gauge(
         "log_index", "Index of the last applied Raft log entry", iter([({}, state.index)])
     )
-    yield _format_gauge("log_term", "Current Raft term", iter([({}, ctx.backend.ledger.term)]))
+    yield _format_gauge(
+        "log_term", "Current Raft term", iter([({}, ctx.server_dependencies.ledger.raft_term)])
+    )
     yield _format_gauge(
         "log_leader",
         "1 if the node is the Raft leader, otherwise 0",
@@ -286,7 +292,7 @@ def _deploy_metrics(state: State) -> Iterator[Iterator[str]]:
         (
             ({"source": name, "gate": gate.gate}, int(gate.is_open))
             for name, item in sorted(state.sources.items())
-            if (verdict := find_waiting_verdict(item))
+            if (verdict := find_gate_verdict_of_waiting_commit(item))
             for gate in verdict.states
         ),
     )
@@ -314,7 +320,7 @@ def _deploy_metrics(state: State) -> Iterator[Iterator[str]]:
 
 
 def _storage_and_alarm_metrics(ctx: RequestContext, state: State) -> Iterator[Iterator[str]]:
-    backend = ctx.backend
+    backend = ctx.server_dependencies
     yield _format_gauge(
         "volume_size_bytes",
         "Configured size of a volume, in bytes",
@@ -331,7 +337,11 @@ def _storage_and_alarm_metrics(ctx: RequestContext, state: State) -> Iterator[It
             ({"volume": name, "node": item.node}, used)
             for name, item in sorted(state.volumes.items())
             if item.node
-            if (used := backend.health.reported_health(item.node).volume_sizes.get(item.folder, -1))
+            if (
+                used := backend.health.agent_reported_health(item.node).volume_sizes.get(
+                    item.folder, -1
+                )
+            )
             >= 0
         ),
     )
@@ -349,7 +359,11 @@ def _storage_and_alarm_metrics(ctx: RequestContext, state: State) -> Iterator[It
         "Unix time at which the certificate of a host expires",
         (
             ({"host": host}, site.certificate.not_after_ms / 1000)
-            for site in (backend.certificates.list_tls_sites(state) if backend.certificates else ())
+            for site in (
+                backend.certificates.list_certificates_with_hosts(state)
+                if backend.certificates
+                else ()
+            )
             if site.certificate
             for host in site.hosts
         ),
@@ -449,7 +463,7 @@ async def show_time_series(ctx: RequestContext) -> Response:
 
     The values are combined over the nodes that respond.
     """
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     node_metrics = await _collect_node_metrics(ctx, with_time_series=True)
     from_s = max((item.from_s for item in node_metrics.values()), default=0)
     hosts: dict[str, list[list[int]]] = {}
@@ -475,17 +489,19 @@ async def show_time_series(ctx: RequestContext) -> Response:
                 for step, value in enumerate(added[lag_steps:]):
                     row[step] += value
     return responses.json_response(
-        CurveAnswer(
+        TimeSeriesResponse(
             index=state.index,
-            stale=responses.stale_read_flag(ctx),
+            stale=responses.stale_read_response_field(ctx),
             step=STEP_DURATION_S,
             from_=responses.format_rfc3339(from_s * 1000),
             hosts=tuple(
-                HostCurve(host=name, requests=rows[0], failed=rows[1], slowest_tenth_ms=rows[2])
+                HostTrafficTimeSeries(
+                    host=name, requests=rows[0], failed=rows[1], slowest_tenth_ms=rows[2]
+                )
                 for name, rows in sorted(hosts.items())
             ),
             services=tuple(
-                ServiceCurve(
+                ServiceUsageTimeSeries(
                     service=name,
                     cpu=[item / 1000 for item in rows[0]],
                     memory=[item << 20 for item in rows[1]],
@@ -499,7 +515,7 @@ async def show_time_series(ctx: RequestContext) -> Response:
 
 async def show_resource_usage(ctx: RequestContext) -> Response:
     """Return the current resource usage of nodes and allocations, and the traffic of each host."""
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     node_metrics = await _collect_node_metrics(ctx)
     hosts: dict[str, list[int]] = {}
     requests: dict[str, dict[str, int]] = {}
@@ -516,11 +532,11 @@ async def show_resource_usage(ctx: RequestContext) -> Response:
         for name in (item.alloc for item in report.used)
     }
     return responses.json_response(
-        TopAnswer(
+        ResourceUsageResponse(
             index=state.index,
-            stale=responses.stale_read_flag(ctx),
+            stale=responses.stale_read_response_field(ctx),
             nodes=tuple(
-                TopNode(
+                NodeResourceUsage(
                     name=name,
                     cpu=sum(item.cpu_milli for item in report.used) / 1000,
                     cpu_total=state.nodes[name].cpu_milli / 1000,
@@ -533,7 +549,7 @@ async def show_resource_usage(ctx: RequestContext) -> Response:
                 if name in state.nodes
             ),
             allocations=tuple(
-                TopAlloc(
+                AllocResourceUsage(
                     id=item.alloc,
                     service=item.service,
                     node=node,
@@ -548,7 +564,7 @@ async def show_resource_usage(ctx: RequestContext) -> Response:
                 if (holder := specs.get(item.alloc)) is not None
             ),
             hosts=tuple(
-                TopHost(
+                HostTrafficStats(
                     host=host,
                     codes=requests[host],
                     requests=sum(buckets),
@@ -578,7 +594,7 @@ CALLS = (
         "Get time series of the last 24 hours for each host and service",
         role="read",
         served_by="read",
-        response_type=CurveAnswer,
+        response_type=TimeSeriesResponse,
     ),
     Endpoint(
         "GET",
@@ -587,6 +603,6 @@ CALLS = (
         "Get the current resource usage of nodes and allocations",
         role="read",
         served_by="read",
-        response_type=TopAnswer,
+        response_type=ResourceUsageResponse,
     ),
 )

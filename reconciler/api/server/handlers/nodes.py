@@ -10,63 +10,63 @@ from starlette.responses import Response
 from reconciler.alarms.alarm import MACHINE_ALARM_KINDS
 from reconciler.api.client.join import FORMAT, VERSION
 from reconciler.api.server import responses
-from reconciler.api.server.backend import ApiBackend
-from reconciler.api.server.endpoint import Endpoint, QueryParam, RequestContext
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
 from reconciler.api.server.handlers.alarms import (
     compute_active_alarms,
     format_alarm_lines,
     nodes_run_on_separate_machines,
 )
-from reconciler.api.server.handlers.tokens import require_join_operations
-from reconciler.api.types.answers import Removed
+from reconciler.api.server.handlers.tokens import require_node_join_support
+from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.rows import (
-    Advisory,
     CpuUse,
     DiskUse,
-    EncryptionAnswer,
-    EncryptionRow,
     MemoryUse,
-    NodeAnswer,
+    MissingNodeFeatureNotice,
     NodeList,
+    NodeResponse,
     NodeRow,
+    NodeTrafficEncryptionResponse,
+    NodeTrafficEncryptionStatus,
 )
 from reconciler.errors import Conflict, NotFound, Unavailable, printable
-from reconciler.executor.leader.nodes.operations import NodeOperations
+from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
 from reconciler.executor.requests import JoinRequest, JoinResponse
 from reconciler.executor.rpc.messages import MachineUsage
-from reconciler.fsm.codec import NodeVersion, node_mill_version
-from reconciler.fsm.records import Allocation, Node
+from reconciler.fsm.codec import NodeSoftwareVersion, node_mill_version
 from reconciler.fsm.state import AllocOrRun, State
+from reconciler.fsm.state_records import Allocation, Node
 
 
 async def list_nodes(ctx: RequestContext) -> Response:
     """List all nodes, sorted by name."""
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     return responses.json_response(
         NodeList(
             index=state.index,
-            nodes=build_node_rows(state, ctx.backend),
+            nodes=build_node_rows(state, ctx.server_dependencies),
             warnings=format_alarm_lines(
                 alarm
-                for alarm in compute_active_alarms(state, ctx.backend)
+                for alarm in compute_active_alarms(state, ctx.server_dependencies)
                 if alarm.kind in MACHINE_ALARM_KINDS
             )
             or UNSET,
-            stale=responses.stale_read_flag(ctx),
+            stale=responses.stale_read_response_field(ctx),
         )
     )
 
 
-def build_node_encryption_status(state: State) -> EncryptionRow | UnsetType:
+def build_node_encryption_status(state: State) -> NodeTrafficEncryptionStatus | UnsetType:
     """Return the status of encryption between nodes, or UNSET if they all run on one machine."""
     if not nodes_run_on_separate_machines(state):
         return UNSET
-    return EncryptionRow(
+    return NodeTrafficEncryptionStatus(
         encrypted=state.keys > 0, generation=state.keys, next_generation=state.next_keys
     )
 
 
-def build_node_rows(state: State, backend: ApiBackend) -> tuple[NodeRow, ...]:
+def build_node_rows(state: State, backend: ApiServerDependencies) -> tuple[NodeRow, ...]:
     """Return the API description of each node, sorted by name."""
     containers_by_node: dict[str, list[AllocOrRun]] = {}
     for container in state.active_allocs_and_runs():
@@ -77,14 +77,14 @@ def build_node_rows(state: State, backend: ApiBackend) -> tuple[NodeRow, ...]:
     )
 
 
-def build_node_row(state: State, name: str, backend: ApiBackend) -> NodeRow:
+def build_node_row(state: State, name: str, backend: ApiServerDependencies) -> NodeRow:
     """Return the API description of one node, which must exist."""
     return _build_row(state.nodes[name], list(state.active_allocs_and_runs(name)), backend)
 
 
-def _build_row(node: Node, containers: list[AllocOrRun], backend: ApiBackend) -> NodeRow:
+def _build_row(node: Node, containers: list[AllocOrRun], backend: ApiServerDependencies) -> NodeRow:
     """Build a node's row. Task runs count towards its resource usage, but not its allocations."""
-    health = backend.health.reported_health(node.name)
+    health = backend.health.agent_reported_health(node.name)
     return NodeRow(
         id=node.name,
         name=node.name,
@@ -95,12 +95,13 @@ def _build_row(node: Node, containers: list[AllocOrRun], backend: ApiBackend) ->
         cpu=CpuUse(node.cpu_milli / 1000, sum(a.cpu_milli for a in containers) / 1000),
         memory=MemoryUse(node.memory_bytes, sum(a.memory_bytes for a in containers)),
         allocations=sum(isinstance(container, Allocation) for container in containers),
-        last_seen=responses.rfc3339_or_none(backend.health.last_seen(node.name)),
+        last_seen=responses.format_optional_timestamp(backend.health.last_seen(node.name)),
         version=node_mill_version(node),
         disk=_disk_usage(health.usage),
         labels=node.labels or UNSET,
         advisories=tuple(
-            Advisory(fault.name, fault.what, fault.line) for fault in health.advisories
+            MissingNodeFeatureNotice(fault.name, fault.what, fault.line)
+            for fault in health.advisories
         )
         or UNSET,
     )
@@ -120,7 +121,7 @@ async def drain_node(ctx: RequestContext) -> Response:
     """Drain a node, and stream the progress until it is empty or the timeout expires."""
     node = _require_node(ctx)
     steps = _require_node_operations(ctx).drain(
-        node.name, ctx.query_int("timeout", DEFAULT_DRAIN_TIMEOUT_MS), ctx.caller_name
+        node.name, ctx.get_int_query_param("timeout", DEFAULT_DRAIN_TIMEOUT_MS), ctx.caller_name
     )
     return responses.job_progress_stream_response(ctx, steps, await anext(aiter(steps)))
 
@@ -129,15 +130,19 @@ async def undrain_node(ctx: RequestContext) -> Response:
     """Make a drained node accept allocations again."""
     node = _require_node(ctx)
     await _require_node_operations(ctx).undrain(node.name, ctx.caller_name)
-    row = build_node_row(ctx.state, node.name, ctx.backend)
-    return responses.json_response(NodeAnswer(**msgspec.structs.asdict(row), index=ctx.state.index))
+    row = build_node_row(ctx.local_cluster_state, node.name, ctx.server_dependencies)
+    return responses.json_response(
+        NodeResponse(**msgspec.structs.asdict(row), index=ctx.local_cluster_state.index)
+    )
 
 
 async def remove_node(ctx: RequestContext) -> Response:
     """Remove a node from the cluster. Fails if anything still runs or is stored on it."""
     node = _require_node(ctx)
     await _require_node_operations(ctx).remove(node.name, ctx.caller_name)
-    return responses.json_response(Removed(index=ctx.state.index, name=node.name))
+    return responses.json_response(
+        DeletedResourceResponse(index=ctx.local_cluster_state.index, name=node.name)
+    )
 
 
 async def configure_encryption(ctx: RequestContext) -> Response:
@@ -145,24 +150,26 @@ async def configure_encryption(ctx: RequestContext) -> Response:
     intentional.
     """
     nodes = _require_node_operations(ctx)
-    if not build_node_encryption_status(ctx.state):
+    if not build_node_encryption_status(ctx.local_cluster_state):
         raise Conflict("encryption does not apply to mill dev: all its nodes run on one machine")
     await (
         nodes.keep_node_traffic_unencrypted()
-        if ctx.query_flag("off")
+        if ctx.get_bool_query_param("off")
         else nodes.rotate_tunnel_keys()
     )
-    row = build_node_encryption_status(ctx.state)
+    row = build_node_encryption_status(ctx.local_cluster_state)
     assert row, "nodes do not come together"
     return responses.json_response(
-        EncryptionAnswer(**msgspec.structs.asdict(row), index=ctx.state.index)
+        NodeTrafficEncryptionResponse(
+            **msgspec.structs.asdict(row), index=ctx.local_cluster_state.index
+        )
     )
 
 
-async def download_join_ca(ctx: RequestContext) -> Response:
+async def download_cluster_ca_for_joining_node(ctx: RequestContext) -> Response:
     """Return the cluster's CA certificate, which is public and grants no access."""
     return Response(
-        require_join_operations(ctx).ca_pem,
+        require_node_join_support(ctx).ca_pem,
         200,
         {"cache-control": "no-store"},
         media_type=PEM_MEDIA_TYPE,
@@ -173,35 +180,35 @@ async def join_node(ctx: RequestContext) -> Response:
     """Add a machine to the cluster. The join token in the body authenticates the request."""
     request = ctx.decode_body(JoinRequest)
     return responses.json_response(
-        await require_join_operations(ctx).join(
+        await require_node_join_support(ctx).admit_new_node(
             request, _parse_version_headers(ctx.request.headers)
         )
     )
 
 
-def _parse_version_headers(headers: Headers) -> NodeVersion:
+def _parse_version_headers(headers: Headers) -> NodeSoftwareVersion:
     """Return the format and version of a joining node. The first release does not send these
     headers.
     """
     number = headers.get(FORMAT, "")
     is_valid = number.isascii() and number.isdigit()
     return (
-        NodeVersion(int(number[:9]), printable(headers.get(VERSION, ""))[:32])
+        NodeSoftwareVersion(int(number[:9]), printable(headers.get(VERSION, ""))[:32])
         if is_valid
-        else NodeVersion()
+        else NodeSoftwareVersion()
     )
 
 
 def _require_node(ctx: RequestContext) -> Node:
     name = ctx.path_param("id")
-    node = ctx.state.nodes.get(name)
+    node = ctx.local_cluster_state.nodes.get(name)
     if node is None:
         raise NotFound(f"node {name[:64]} not found", hint="list them with: mill nodes")
     return node
 
 
 def _require_node_operations(ctx: RequestContext) -> NodeOperations:
-    operations = ctx.backend.nodes
+    operations = ctx.server_dependencies.nodes
     if operations is None:
         raise Unavailable(
             "this node cannot drain or remove nodes", hint="send the request to another node"
@@ -236,7 +243,7 @@ CALLS = (
         "Enable encryption between nodes, or rotate its keys",
         role="admin",
         served_by="lead",
-        response_type=EncryptionAnswer,
+        response_type=NodeTrafficEncryptionResponse,
         query=(
             QueryParam(
                 "off",
@@ -252,7 +259,7 @@ CALLS = (
         "Undrain a node so that it accepts allocations again",
         role="admin",
         served_by="lead",
-        response_type=NodeAnswer,
+        response_type=NodeResponse,
     ),
     Endpoint(
         "DELETE",
@@ -261,12 +268,12 @@ CALLS = (
         "Remove a node that has no allocations",
         role="admin",
         served_by="lead",
-        response_type=Removed,
+        response_type=DeletedResourceResponse,
     ),
     Endpoint(
         "GET",
         "/v1/join/ca",
-        download_join_ca,
+        download_cluster_ca_for_joining_node,
         "Get the cluster's CA certificate, for nodes that join",
         role="read",
         served_by="here",

@@ -7,7 +7,7 @@ import re
 from msgspec import UNSET
 from starlette.responses import Response
 
-from reconciler.api.server.endpoint import (
+from reconciler.api.server.endpoint_definitions import (
     Endpoint,
     QueryParam,
     RequestContext,
@@ -18,7 +18,7 @@ from reconciler.api.server.handlers.source_responses import (
     require_source,
 )
 from reconciler.api.server.source_environments import SECRET_PATTERN_RE
-from reconciler.api.types.sources import PreviewsBody, SourceAnswer
+from reconciler.api.types.sources import ConfigurePreviewsRequest, GitSourceResponse
 from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.fsm.apply_sources import (
     BRANCH_PREFIX,
@@ -28,12 +28,12 @@ from reconciler.fsm.apply_sources import (
     is_pull_request_ref,
 )
 from reconciler.fsm.commands import RecordPreviewDecision, SetPreviews
-from reconciler.fsm.records import PreviewSettings
-from reconciler.fsm.sealing import generated_secret_names
+from reconciler.fsm.secret_encryption import generated_secret_names
 from reconciler.fsm.state import State
-from reconciler.git.decide import SyncOptions
-from reconciler.git.location import HEAD, validate_branch_name
-from reconciler.language.limits import SECRET_NAME_RE
+from reconciler.fsm.state_records import PreviewSettings
+from reconciler.git.repository_url import HEAD, validate_branch_name
+from reconciler.git.sync_decisions import SyncOptions
+from reconciler.language.name_and_size_limits import SECRET_NAME_RE
 from reconciler.language.routes import normalize_host
 
 MAX_PREVIEW_LIMIT = 100
@@ -47,8 +47,11 @@ _PULL_REQUEST_RE = re.compile(
 
 async def set_previews(ctx: RequestContext) -> Response:
     """Enable branch previews for a source, or change their settings."""
-    state, source = ctx.state, require_source(ctx.state, ctx.path_param("name"))
-    body = ctx.decode_body(PreviewsBody)
+    state, source = (
+        ctx.local_cluster_state,
+        require_source(ctx.local_cluster_state, ctx.path_param("name")),
+    )
+    body = ctx.decode_body(ConfigurePreviewsRequest)
     if is_preview(state, source.name):
         raise Conflict(
             f"cannot configure previews for {source.name}: it is a preview itself",
@@ -71,29 +74,29 @@ async def set_previews(ctx: RequestContext) -> Response:
                 f"*.{other.host} is already used by the previews of {name}",
                 hint=f"use another host, such as *.{source.name}.{other.host}",
             )
-    await ctx.backend.ledger.propose(SetPreviews(source.name, previews))
-    return build_git_source_response(ctx, ctx.state, source.name)
+    await ctx.server_dependencies.ledger.propose_command(SetPreviews(source.name, previews))
+    return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
 
 
 async def disable_previews(ctx: RequestContext) -> Response:
     """Turn off a source's previews and delete the existing ones."""
-    source = require_source(ctx.state, ctx.path_param("name"))
-    if source.name in ctx.state.previews:
-        await ctx.backend.ledger.propose(SetPreviews(source.name, None))
-    return build_git_source_response(ctx, ctx.state, source.name)
+    source = require_source(ctx.local_cluster_state, ctx.path_param("name"))
+    if source.name in ctx.local_cluster_state.previews:
+        await ctx.server_dependencies.ledger.propose_command(SetPreviews(source.name, None))
+    return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
 
 
 async def allow_preview(ctx: RequestContext) -> Response:
     """Allow a preview of a pull request at its current commit, or of a branch whose preview was
     removed.
     """
-    source = require_source(ctx.state, ctx.path_param("name"))
-    if source.name not in ctx.state.previews:
+    source = require_source(ctx.local_cluster_state, ctx.path_param("name"))
+    if source.name not in ctx.local_cluster_state.previews:
         raise Unprocessable(
             f"previews are not enabled for source {source.name}",
             hint=f"enable them with: mill git previews {source.name} --host HOST",
         )
-    ref_name, commit = ctx.query_text("ref"), ctx.query_text("commit").lower()
+    ref_name, commit = ctx.get_str_query_param("ref"), ctx.get_str_query_param("commit").lower()
     if not ref_name:
         raise Unprocessable(
             "cannot allow a preview: no pull request or branch was given",
@@ -105,7 +108,7 @@ async def allow_preview(ctx: RequestContext) -> Response:
         if pull
         else (BRANCH_PREFIX + validate_branch_name(ref_name),)
     )
-    commits = await ctx.backend.sources.resolve_refs(source.name, refs)
+    commits = await ctx.server_dependencies.sources.resolve_refs(source.name, refs)
     matched_ref = next((ref for ref in refs if ref in commits), "")
     if not matched_ref:
         kind = "pull request" if is_pull_request_ref(refs[0]) else "branch"
@@ -116,16 +119,16 @@ async def allow_preview(ctx: RequestContext) -> Response:
             f"{commit[:64]}",
             hint="review the new commits, then allow the latest one",
         )
-    await ctx.backend.ledger.propose(
+    await ctx.server_dependencies.ledger.propose_command(
         RecordPreviewDecision(source.name, matched_ref, commits[matched_ref], True)
     )
-    for name, preview in sorted(ctx.state.previewed.items()):
+    for name, preview in sorted(ctx.local_cluster_state.previewed.items()):
         if (preview.of, preview.ref) == (source.name, matched_ref):
-            await ctx.backend.sources.sync(name, SyncOptions(forced=True))
-    return build_git_source_response(ctx, ctx.state, source.name)
+            await ctx.server_dependencies.sources.sync(name, SyncOptions(forced=True))
+    return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
 
 
-def _resolve_preview_auth(state: State, source: str, body: PreviewsBody) -> str:
+def _resolve_preview_auth(state: State, source: str, body: ConfigurePreviewsRequest) -> str:
     """Return the previews' password secret. Older clients omit it, and must not remove it."""
     if body.auth is UNSET:
         return state.previews[source].auth if source in state.previews else ""
@@ -138,7 +141,7 @@ def _resolve_preview_auth(state: State, source: str, body: PreviewsBody) -> str:
     return body.auth
 
 
-def _validate_preview_settings(body: PreviewsBody, auth: str) -> PreviewSettings:
+def _validate_preview_settings(body: ConfigurePreviewsRequest, auth: str) -> PreviewSettings:
     domain, host_error = normalize_host(body.host.removeprefix("*."))
     if host_error or "*" in domain or "." not in domain:
         raise Unprocessable(
@@ -189,8 +192,8 @@ CALLS = (
         "Enable or configure branch previews",
         role="admin",
         served_by="lead",
-        response_type=SourceAnswer,
-        body_type=PreviewsBody,
+        response_type=GitSourceResponse,
+        body_type=ConfigurePreviewsRequest,
     ),
     Endpoint(
         "DELETE",
@@ -199,7 +202,7 @@ CALLS = (
         "Turn off previews and delete them with their data",
         role="admin",
         served_by="lead",
-        response_type=SourceAnswer,
+        response_type=GitSourceResponse,
     ),
     Endpoint(
         "POST",
@@ -208,7 +211,7 @@ CALLS = (
         "Allow a preview of the current commit of a pull request",
         role="deploy",
         served_by="lead",
-        response_type=SourceAnswer,
+        response_type=GitSourceResponse,
         query=(
             QueryParam("ref", "Pull request number or branch name"),
             QueryParam("commit", "Reject the request unless the ref is still at this commit"),

@@ -6,59 +6,67 @@ import re
 
 from starlette.responses import Response
 
-from reconciler.api.server.endpoint import Endpoint, QueryParam, RequestContext
-from reconciler.api.server.gate_validation import merge_and_validate_gates
+from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
 from reconciler.api.server.handlers.source_responses import (
     build_git_source_response,
     require_source,
 )
-from reconciler.api.types.release_gates import GatesBody
-from reconciler.api.types.sources import SourceAnswer
+from reconciler.api.server.release_gate_validation import merge_and_validate_gates
+from reconciler.api.types.release_gates import SetReleaseGatesRequest
+from reconciler.api.types.sources import GitSourceResponse
 from reconciler.errors import Conflict, Unprocessable
-from reconciler.fsm.apply_release_gates import find_waiting_verdict
+from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
 from reconciler.fsm.commands import ApproveCommit, SetReleaseGates
-from reconciler.fsm.records import ReleaseGates, Source
-from reconciler.fsm.verified_commits import find_verified_commits
+from reconciler.fsm.state_records import ReleaseGates, Source
+from reconciler.fsm.successfully_deployed_commits import find_successfully_deployed_commits
 
 _COMMIT_PREFIX_RE = re.compile(r"[0-9a-f]{7,64}")
 
 
 async def set_gates(ctx: RequestContext) -> Response:
     """Change the gates that the request names, and keep the others."""
-    source = require_source(ctx.state, ctx.path_param("name"))
-    gates = merge_and_validate_gates(ctx.state, source, ctx.decode_body(GatesBody))
+    source = require_source(ctx.local_cluster_state, ctx.path_param("name"))
+    gates = merge_and_validate_gates(
+        ctx.local_cluster_state, source, ctx.decode_body(SetReleaseGatesRequest)
+    )
     return await _store_gates(ctx, source, gates)
 
 
 async def remove_gates(ctx: RequestContext) -> Response:
     """Turn off all gates of a source."""
-    return await _store_gates(ctx, require_source(ctx.state, ctx.path_param("name")), None)
+    return await _store_gates(
+        ctx, require_source(ctx.local_cluster_state, ctx.path_param("name")), None
+    )
 
 
 async def _store_gates(ctx: RequestContext, source: Source, gates: ReleaseGates | None) -> Response:
     if gates != source.gates:
-        await ctx.backend.ledger.propose(
+        await ctx.server_dependencies.ledger.propose_command(
             SetReleaseGates(source.name, gates, was=source.gates, by=ctx.caller_name)
         )
-    return build_git_source_response(ctx, ctx.state, source.name)
+    return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
 
 
 async def approve_commit(ctx: RequestContext) -> Response:
     """Approve the commit that waits at a source's gates, or the one that the request names."""
-    source = require_source(ctx.state, ctx.path_param("name"))
+    source = require_source(ctx.local_cluster_state, ctx.path_param("name"))
     if source.gates is None or not source.gates.approval:
         raise Conflict(
             f"cannot approve a commit: source {source.name} does not require approval",
             hint=f"to require it, run: mill git gate {source.name} --approval",
         )
-    commit = await _resolve_commit_to_approve(ctx, source, ctx.query_text("commit").lower())
-    await ctx.backend.ledger.propose(ApproveCommit(source.name, commit, ctx.caller_name))
-    return build_git_source_response(ctx, ctx.state, source.name)
+    commit = await _resolve_commit_to_approve(
+        ctx, source, ctx.get_str_query_param("commit").lower()
+    )
+    await ctx.server_dependencies.ledger.propose_command(
+        ApproveCommit(source.name, commit, ctx.caller_name)
+    )
+    return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
 
 
 async def _resolve_commit_to_approve(ctx: RequestContext, source: Source, prefix: str) -> str:
     """Return the full id of the commit to approve. Raises Conflict unless it can still deploy."""
-    verdict = find_waiting_verdict(source)
+    verdict = find_gate_verdict_of_waiting_commit(source)
     if not prefix:
         if verdict is None:
             raise Conflict(
@@ -72,12 +80,14 @@ async def _resolve_commit_to_approve(ctx: RequestContext, source: Source, prefix
         )
     known = [source.head, verdict.branch_head if verdict else ""]
     if source.gates and source.gates.after:
-        now_ms = ctx.backend.clock.wall_ms()
-        known += find_verified_commits(ctx.state, source.gates.after, now_ms).commits[:1]
+        now_ms = ctx.server_dependencies.clock.wall_ms()
+        known += find_successfully_deployed_commits(
+            ctx.local_cluster_state, source.gates.after, now_ms
+        ).commits[:1]
     if commit := next((commit for commit in known if commit.startswith(prefix)), ""):
         return commit
     # The commit may have been pushed since the last poll.
-    head = (await ctx.backend.sources.read_commit(source.name, "", "")).sha
+    head = (await ctx.server_dependencies.sources.read_commit(source.name, "", "")).sha
     if head.startswith(prefix):
         return head
     raise Conflict(
@@ -95,8 +105,8 @@ CALLS = (
         "Set release gates of a source",
         role="admin",
         served_by="lead",
-        response_type=SourceAnswer,
-        body_type=GatesBody,
+        response_type=GitSourceResponse,
+        body_type=SetReleaseGatesRequest,
     ),
     Endpoint(
         "DELETE",
@@ -105,7 +115,7 @@ CALLS = (
         "Turn off all release gates of a source",
         role="admin",
         served_by="lead",
-        response_type=SourceAnswer,
+        response_type=GitSourceResponse,
     ),
     Endpoint(
         "POST",
@@ -114,7 +124,7 @@ CALLS = (
         "Approve a commit for deployment",
         role="deploy",
         served_by="lead",
-        response_type=SourceAnswer,
+        response_type=GitSourceResponse,
         query=(
             QueryParam(
                 "commit", "Commit to approve; by default, the one that is waiting", is_audited=True

@@ -8,23 +8,27 @@ from msgspec import UNSET, UnsetType
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint import (
+from reconciler.api.server.endpoint_definitions import (
     Endpoint,
     RequestContext,
     find_idempotent_request_result,
     idempotent_request_id,
 )
 from reconciler.api.server.secret_permissions import check_token_may_set_secret
-from reconciler.api.types.answers import Removed
-from reconciler.api.types.rows import SecretAnswer, SecretBody, SecretList, SecretName, SecretSet
-from reconciler.compat import min_data_format_version_for
+from reconciler.api.types.answers import DeletedResourceResponse
+from reconciler.api.types.rows import (
+    SecretList,
+    SecretListEntry,
+    SecretValueResponse,
+    SetSecretRequest,
+    SetSecretResponse,
+)
 from reconciler.errors import Conflict, Malformed, NotFound, Unprocessable
 from reconciler.fsm.apply_cluster import non_container_secret_users
 from reconciler.fsm.codec import check_all_nodes_support_format
 from reconciler.fsm.commands import BindSecretToRegistries, DeleteSecret, SetSecret
 from reconciler.fsm.declared_secrets import is_declared_by_source
-from reconciler.fsm.records import Secret
-from reconciler.fsm.sealing import (
+from reconciler.fsm.secret_encryption import (
     MAX_SECRET_VALUE_BYTES,
     NONCE_BYTES,
     decrypt_latest_secret_version,
@@ -33,13 +37,15 @@ from reconciler.fsm.sealing import (
     is_age_key_secret_name,
 )
 from reconciler.fsm.state import State
-from reconciler.language.limits import SECRET_NAME_RE
+from reconciler.fsm.state_records import Secret
+from reconciler.language.name_and_size_limits import SECRET_NAME_RE
 from reconciler.oci.image import ImageRef
+from reconciler.versioned_structs import min_data_format_version_for
 
 
 async def list_secrets(ctx: RequestContext) -> Response:
     """List the names of all secrets, except mill's internal keys."""
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     names = sorted(state.secrets.keys() - generated_secret_names(state))
     return responses.json_response(
         SecretList(
@@ -49,15 +55,15 @@ async def list_secrets(ctx: RequestContext) -> Response:
                 for name in names
                 if not is_age_key_secret_name(name)
             ),
-            stale=responses.stale_read_flag(ctx),
+            stale=responses.stale_read_response_field(ctx),
         )
     )
 
 
-def _secret_row(state: State, secret: Secret) -> SecretName:
+def _secret_row(state: State, secret: Secret) -> SecretListEntry:
     if is_declared_by_source(state, secret):
-        return SecretName(secret.name, secret.registries or UNSET, secret.source, secret.file)
-    return SecretName(secret.name, secret.registries or UNSET)
+        return SecretListEntry(secret.name, secret.registries or UNSET, secret.source, secret.file)
+    return SecretListEntry(secret.name, secret.registries or UNSET)
 
 
 async def set_secret(ctx: RequestContext) -> Response:
@@ -69,12 +75,13 @@ async def set_secret(ctx: RequestContext) -> Response:
             hint="use at most 128 letters, digits, '.', '_' and '-', starting with "
             "a letter or a digit",
         )
-    body = ctx.decode_body(SecretBody)
+    body = ctx.decode_body(SetSecretRequest)
     registries = tuple(sorted({_normalize_registry_host(host) for host in body.registries}))
-    check_token_may_set_secret(ctx.token, ctx.state, name, registries)
+    check_token_may_set_secret(ctx.token, ctx.local_cluster_state, name, registries)
     if registries:
         check_all_nodes_support_format(
-            min_data_format_version_for(BindSecretToRegistries(name, registries)), ctx.state
+            min_data_format_version_for(BindSecretToRegistries(name, registries)),
+            ctx.local_cluster_state,
         )
     if isinstance(body.value, UnsetType):
         return await _add_registries(ctx, name, registries)
@@ -85,13 +92,13 @@ async def set_secret(ctx: RequestContext) -> Response:
             f"the value of secret {name} is too large: {size} bytes",
             hint=f"use at most {MAX_SECRET_VALUE_BYTES // 1024} KiB",
         )
-    backend = ctx.backend
+    backend = ctx.server_dependencies
     nonce, request_id = backend.random_bytes(NONCE_BYTES), idempotent_request_id(ctx)
     previous = find_idempotent_request_result(ctx, request_id)
     index = (
         previous.index
         if previous
-        else await backend.ledger.propose(
+        else await backend.ledger.propose_command(
             SetSecret(
                 name,
                 nonce,
@@ -102,15 +109,15 @@ async def set_secret(ctx: RequestContext) -> Response:
         )
     )
     if registries:
-        await backend.ledger.propose(BindSecretToRegistries(name, registries))
+        await backend.ledger.propose_command(BindSecretToRegistries(name, registries))
     previous = find_idempotent_request_result(ctx, request_id)
     return responses.json_response(
-        SecretSet(
+        SetSecretResponse(
             index=index,
             name=name,
             version=previous.version
             if previous
-            else _find_version_by_nonce(ctx.state, name, nonce),
+            else _find_version_by_nonce(ctx.local_cluster_state, name, nonce),
         )
     )
 
@@ -122,9 +129,13 @@ async def _add_registries(ctx: RequestContext, name: str, registries: tuple[str,
             "invalid request body: `value` is missing",
             hint="see the schema at GET /v1/openapi.json",
         )
-    newest = require_secret(ctx.state, name).versions[-1]
-    index = await ctx.backend.ledger.propose(BindSecretToRegistries(name, registries))
-    return responses.json_response(SecretSet(index=index, name=name, version=newest.version))
+    newest = require_secret(ctx.local_cluster_state, name).versions[-1]
+    index = await ctx.server_dependencies.ledger.propose_command(
+        BindSecretToRegistries(name, registries)
+    )
+    return responses.json_response(
+        SetSecretResponse(index=index, name=name, version=newest.version)
+    )
 
 
 def _normalize_registry_host(host: str) -> str:
@@ -143,15 +154,15 @@ def _normalize_registry_host(host: str) -> str:
 
 async def get_secret(ctx: RequestContext) -> Response:
     """Return the newest version of a secret in plain text."""
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     secret = require_secret(state, ctx.path_param("name"))
     return responses.json_response(
-        SecretAnswer(
+        SecretValueResponse(
             index=state.index,
             name=secret.name,
-            value=decrypt_latest_secret_version(ctx.backend.cluster_key, secret),
+            value=decrypt_latest_secret_version(ctx.server_dependencies.cluster_key, secret),
             version=secret.versions[-1].version,
-            stale=responses.stale_read_flag(ctx),
+            stale=responses.stale_read_response_field(ctx),
         )
     )
 
@@ -161,18 +172,18 @@ async def delete_secret(ctx: RequestContext) -> Response:
     name, request_id = ctx.path_param("name"), idempotent_request_id(ctx)
     previous = find_idempotent_request_result(ctx, request_id)
     if previous is not None:
-        return responses.json_response(Removed(index=previous.index, name=name))
-    secret = require_secret(ctx.state, name)
-    users = non_container_secret_users(ctx.state, name)
+        return responses.json_response(DeletedResourceResponse(index=previous.index, name=name))
+    secret = require_secret(ctx.local_cluster_state, name)
+    users = non_container_secret_users(ctx.local_cluster_state, name)
     if users:
         raise Conflict(
             f"secret {name} is used by {', '.join(users)}",
             hint="remove it from their manifests and deploy them first",
         )
-    index = await ctx.backend.ledger.propose(
+    index = await ctx.server_dependencies.ledger.propose_command(
         DeleteSecret(secret.name, by=ctx.caller_name, request=request_id)
     )
-    return responses.json_response(Removed(index=index, name=secret.name))
+    return responses.json_response(DeletedResourceResponse(index=index, name=secret.name))
 
 
 def _find_version_by_nonce(state: State, name: str, nonce: bytes) -> int:
@@ -220,8 +231,8 @@ CALLS = (
         "Set a secret",
         role="admin",
         served_by="lead",
-        response_type=SecretSet,
-        body_type=SecretBody,
+        response_type=SetSecretResponse,
+        body_type=SetSecretRequest,
         admits_secret_setters=True,
     ),
     Endpoint(
@@ -232,7 +243,7 @@ CALLS = (
         role="admin",
         right="secrets",
         served_by="read",
-        response_type=SecretAnswer,
+        response_type=SecretValueResponse,
     ),
     Endpoint(
         "DELETE",
@@ -241,6 +252,6 @@ CALLS = (
         "Delete an unused secret",
         role="admin",
         served_by="lead",
-        response_type=Removed,
+        response_type=DeletedResourceResponse,
     ),
 )

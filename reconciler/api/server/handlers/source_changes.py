@@ -10,28 +10,28 @@ from msgspec import UNSET
 from msgspec.structs import replace
 from starlette.responses import Response
 
-from reconciler.api.server.endpoint import Endpoint, RequestContext
+from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
 from reconciler.api.server.handlers.source_responses import (
     build_git_source_response,
     require_source,
 )
 from reconciler.api.server.handlers.webhooks import generate_webhook_secret
 from reconciler.api.server.source_settings import prepare_repository, validate_source
-from reconciler.api.types.source_changes import ForgeChangeBody, SourceChangeBody
-from reconciler.api.types.sources import ForgeBody, SourceAnswer, SourceBody
-from reconciler.compat import DataFormatRequirement
+from reconciler.api.types.source_changes import CommitStatusSettingsUpdate, UpdateSourceRequest
+from reconciler.api.types.sources import AddSourceRequest, CommitStatusSettings, GitSourceResponse
 from reconciler.errors import Conflict, Unprocessable
 from reconciler.fsm.apply_source_changes import CHANGEABLE_SETTINGS
 from reconciler.fsm.codec import check_all_nodes_support_format
 from reconciler.fsm.commands import RollBackDeploy, UpdateSource
-from reconciler.fsm.records import DeployFailure, Source
-from reconciler.fsm.sealing import webhook_secret_name
+from reconciler.fsm.secret_encryption import webhook_secret_name
 from reconciler.fsm.state import State
-from reconciler.git.decide import preview_secret_ref
-from reconciler.git.location import HEAD, parse_location
-from reconciler.git.superseded_builds import find_building_deploy
-from reconciler.language.render import format_duration
-from reconciler.ledger.ledger import Ledger, ProposalRejectedError
+from reconciler.fsm.state_records import DeployFailure, Source
+from reconciler.git.cancel_outdated_builds import find_deploy_still_building_images
+from reconciler.git.repository_url import HEAD, parse_location
+from reconciler.git.sync_decisions import preview_secret_ref
+from reconciler.language.value_formatting import format_duration
+from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
+from reconciler.versioned_structs import DataFormatRequirement
 
 SOURCE_CHANGES_FORMAT = 7
 MAX_SUMMARY_VALUE_CHARS = 200
@@ -49,7 +49,7 @@ _SETTING_LABELS = {
 
 async def change_source(ctx: RequestContext) -> Response:
     """Change some settings of a source, and keep its keys, gates, previews and history."""
-    state, change = ctx.state, ctx.decode_body(SourceChangeBody)
+    state, change = ctx.local_cluster_state, ctx.decode_body(UpdateSourceRequest)
     current = require_source(state, ctx.path_param("name"))
     check_all_nodes_support_format(
         DataFormatRequirement(SOURCE_CHANGES_FORMAT, "changing a source"), state
@@ -66,24 +66,24 @@ async def change_source(ctx: RequestContext) -> Response:
     if change.object_format or change.secret_ref == "" or {"url", "known_hosts"} & {*settings}:
         await prepare_repository(ctx, desired, change.object_format or None, current)
     if not settings:
-        return build_git_source_response(ctx, ctx.state, current.name)
+        return build_git_source_response(ctx, ctx.local_cluster_state, current.name)
     summary = ", ".join(_describe_change(name, current, desired) for name in settings)
-    await ctx.backend.ledger.propose(
+    await ctx.server_dependencies.ledger.propose_command(
         UpdateSource(desired, settings, preview_secret_ref(desired), summary)
     )
     if _BUILD_CONTEXT_SETTINGS & {*settings}:
-        await _cancel_outdated_builds(ctx.backend.ledger, current.name)
-    ctx.backend.sources.schedule_poll(current.name)
+        await _cancel_outdated_builds(ctx.server_dependencies.ledger, current.name)
+    ctx.server_dependencies.sources.schedule_poll(current.name)
     needs_webhook = (
         "url" in settings
         and parse_location(desired.url).kind != "own"
-        and webhook_secret_name(current.name) not in ctx.state.secrets
+        and webhook_secret_name(current.name) not in ctx.local_cluster_state.secrets
     )
     secret = await generate_webhook_secret(ctx, current.name) if needs_webhook else ""
-    return build_git_source_response(ctx, ctx.state, current.name, secret=secret)
+    return build_git_source_response(ctx, ctx.local_cluster_state, current.name, secret=secret)
 
 
-def _check_source_can_change(state: State, source: Source, change: SourceChangeBody) -> None:
+def _check_source_can_change(state: State, source: Source, change: UpdateSourceRequest) -> None:
     if preview := state.previewed.get(source.name):
         raise Conflict(
             f"cannot change {source.name}: it is a preview, which uses its source's settings",
@@ -98,9 +98,9 @@ def _check_source_can_change(state: State, source: Source, change: SourceChangeB
         )
 
 
-def _validate_change(state: State, current: Source, change: SourceChangeBody) -> Source:
+def _validate_change(state: State, current: Source, change: UpdateSourceRequest) -> Source:
     """Return the source's settings after the change, validated like those of a new source."""
-    body = SourceBody(
+    body = AddSourceRequest(
         name=current.name,
         url=current.url,
         branch="main" if change.tags else current.branch,
@@ -146,7 +146,7 @@ def _merge_variables(source: Source, changes: dict[str, str | None]) -> dict[str
     return variables
 
 
-def _merge_forge(source: Source, change: SourceChangeBody) -> ForgeBody | None:
+def _merge_forge(source: Source, change: UpdateSourceRequest) -> CommitStatusSettings | None:
     """Return the forge settings to validate, or None if there are none or they do not change."""
     forge = change.forge
     if forge is UNSET:
@@ -162,13 +162,13 @@ def _merge_forge(source: Source, change: SourceChangeBody) -> ForgeBody | None:
     is_same_host = parse_location(change.url or source.url).host == parse_location(source.url).host
     kind = source.forge_kind if is_same_host and forge.kind is UNSET else forge.kind or ""
     keeps_url = is_same_host and kind == source.forge_kind and forge.url is UNSET
-    return ForgeBody(
+    return CommitStatusSettings(
         secret_ref=secret, kind=kind, url=source.forge_url if keeps_url else forge.url or ""
     )
 
 
 def _check_credentials_stay_on_their_host(
-    current: Source, desired: Source, change: SourceChangeBody
+    current: Source, desired: Source, change: UpdateSourceRequest
 ) -> None:
     """Raise Unprocessable if a secret would go to a new host, and the request does not name it."""
     old, new = parse_location(current.url), parse_location(desired.url)
@@ -179,7 +179,10 @@ def _check_credentials_stay_on_their_host(
             hint=f"confirm that with --secret-ref {current.secret_ref}, name another secret, or "
             "use none with --secret-ref ''",
         )
-    if not desired.forge_secret or (change.forge or ForgeChangeBody()).secret_ref is not UNSET:
+    if (
+        not desired.forge_secret
+        or (change.forge or CommitStatusSettingsUpdate()).secret_ref is not UNSET
+    ):
         return
     if new.host != old.host or urlsplit(desired.forge_url)[:2] != urlsplit(current.forge_url)[:2]:
         raise Unprocessable(
@@ -232,9 +235,9 @@ async def _cancel_outdated_builds(ledger: Ledger, source: str) -> None:
         reason="its source was changed while it was building", cancelled=True, outside=True
     )
     for name in (source, *previews):
-        if deploy := find_building_deploy(state, name):
+        if deploy := find_deploy_still_building_images(state, name):
             with contextlib.suppress(ProposalRejectedError):  # it has just ended
-                await ledger.propose(RollBackDeploy(deploy.id, failure))
+                await ledger.propose_command(RollBackDeploy(deploy.id, failure))
 
 
 CALLS = (
@@ -245,7 +248,7 @@ CALLS = (
         "Change a source",
         role="admin",
         served_by="lead",
-        response_type=SourceAnswer,
-        body_type=SourceChangeBody,
+        response_type=GitSourceResponse,
+        body_type=UpdateSourceRequest,
     ),
 )

@@ -7,28 +7,34 @@ from msgspec import UNSET, UnsetType
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.backend import ApiBackend
-from reconciler.api.server.endpoint import RequestContext
-from reconciler.api.server.gate_rows import build_gates_row, build_waiting_commit_row
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.release_gate_responses import build_gates_row, build_waiting_commit_row
 from reconciler.api.server.source_environments import list_source_urls
-from reconciler.api.server.sync_status import (
+from reconciler.api.server.source_sync_status import (
     describe_source_deploy_hold,
     list_out_of_sync_workloads,
 )
-from reconciler.api.types.sources import MovingRow, PreviewRow, PreviewsRow, SourceAnswer, SourceRow
+from reconciler.api.types.sources import (
+    GitSourceResponse,
+    PendingWorkloadMoveRow,
+    PreviewRow,
+    PreviewSettingsRow,
+    SourceRow,
+)
 from reconciler.errors import NotFound
 from reconciler.fsm.apply_sources import git_ref_display_name
-from reconciler.fsm.records import Source, hosted_repository_name
-from reconciler.fsm.sealing import decrypt_latest_secret_version, deploy_key_secret_name
+from reconciler.fsm.display_messages import format_stored_reason_for_display
+from reconciler.fsm.moves_between_sources import list_pending_moves
+from reconciler.fsm.secret_encryption import decrypt_latest_secret_version, deploy_key_secret_name
 from reconciler.fsm.state import State
-from reconciler.fsm.stored_message_wording import format_stored_reason_for_display
-from reconciler.fsm.workload_moves import list_pending_moves
+from reconciler.fsm.state_records import Source, hosted_repository_name
 from reconciler.git.ssh_keys import format_public_key
 from reconciler.git.tag_selection import find_deployed_tag, find_followed_tag
-from reconciler.language.render import format_duration
+from reconciler.language.value_formatting import format_duration
 
 
-def build_source_row(source: Source, state: State, backend: ApiBackend) -> SourceRow:
+def build_source_row(source: Source, state: State, backend: ApiServerDependencies) -> SourceRow:
     """Build the API description of a git source, with its settings and sync status."""
     hosted_repository = state.repositories.get(hosted_repository_name(source.url))
     next_ms = None if source.status == "suspended" else backend.sources.next_poll_ms(source.name)
@@ -49,13 +55,13 @@ def build_source_row(source: Source, state: State, backend: ApiBackend) -> Sourc
         variables=dict(source.variables),
         status=source.status,
         reason=format_stored_reason_for_display(source.reason),
-        since=responses.rfc3339_or_none(source.since_ms),
+        since=responses.format_optional_timestamp(source.since_ms),
         head=source.head,
         applied=source.applied,
-        next_poll=responses.rfc3339_or_none(next_ms),
+        next_poll=responses.format_optional_timestamp(next_ms),
         images=backend.sources.image_update_status(source.name),
         rewritten=source.rewritten,
-        rewritten_at=responses.rfc3339_or_none(source.rewritten_ms),
+        rewritten_at=responses.format_optional_timestamp(source.rewritten_ms),
         forge=source.forge_url,
         forge_problem=backend.sources.commit_status_error(source.name) or UNSET,
         no_rewrites=source.no_rewrites,
@@ -70,7 +76,7 @@ def build_source_row(source: Source, state: State, backend: ApiBackend) -> Sourc
         kept_on=hosted_repository.nodes if hosted_repository else UNSET,
         hold=describe_source_deploy_hold(source),
         moving=tuple(
-            MovingRow(name=move.workload, to=move.receiver)
+            PendingWorkloadMoveRow(name=move.workload, to=move.receiver)
             for move in list_pending_moves(state, source.name)
         )
         or UNSET,
@@ -92,12 +98,12 @@ def build_git_source_response(
     ctx: RequestContext, state: State, name: str, status: int = 200, secret: str = ""
 ) -> Response:
     """Build the response that all endpoints for a single source return."""
-    row = build_source_row(require_source(state, name), state, ctx.backend)
+    row = build_source_row(require_source(state, name), state, ctx.server_dependencies)
     return responses.json_response(
-        SourceAnswer(
+        GitSourceResponse(
             **msgspec.structs.asdict(row),
             index=state.index,
-            stale=responses.stale_read_flag(ctx),
+            stale=responses.stale_read_response_field(ctx),
             webhook_secret=secret or UNSET,
             deploy_key=_public_deploy_key(ctx, name) or UNSET,
         ),
@@ -107,10 +113,11 @@ def build_git_source_response(
 
 def _public_deploy_key(ctx: RequestContext, source: str) -> str:
     """Return the public half of the source's generated deploy key, or "" if it has none."""
-    stored = ctx.state.secrets.get(deploy_key_secret_name(source))
+    stored = ctx.local_cluster_state.secrets.get(deploy_key_secret_name(source))
     return (
         format_public_key(
-            decrypt_latest_secret_version(ctx.backend.cluster_key, stored), f"mill-{source}"
+            decrypt_latest_secret_version(ctx.server_dependencies.cluster_key, stored),
+            f"mill-{source}",
         )
         if stored
         else ""
@@ -118,14 +125,14 @@ def _public_deploy_key(ctx: RequestContext, source: str) -> str:
 
 
 def build_preview_settings_row(
-    source: Source, state: State, backend: ApiBackend
-) -> PreviewsRow | UnsetType:
+    source: Source, state: State, backend: ApiServerDependencies
+) -> PreviewSettingsRow | UnsetType:
     """Return a source's preview settings and running previews, or UNSET if previews are off."""
     stored = state.previews.get(source.name)
     if stored is None:
         return UNSET
     waiting, reason = backend.sources.branches_waiting_for_preview(source.name)
-    return PreviewsRow(
+    return PreviewSettingsRow(
         host=f"*.{stored.host}",
         branches=stored.branches,
         most=stored.most,
@@ -143,7 +150,9 @@ def build_preview_settings_row(
     )
 
 
-def build_preview_row(source: Source, state: State, backend: ApiBackend) -> PreviewRow | UnsetType:
+def build_preview_row(
+    source: Source, state: State, backend: ApiServerDependencies
+) -> PreviewRow | UnsetType:
     """Return a preview's parent source, branch and URLs, or UNSET if the source is not
     a preview.
     """

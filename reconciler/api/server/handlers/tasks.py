@@ -13,8 +13,8 @@ from starlette.responses import Response
 from starlette.types import Receive, Send
 
 from reconciler.api.server import responses
-from reconciler.api.server.auth import check_token_has_right
-from reconciler.api.server.endpoint import (
+from reconciler.api.server.auth import check_token_has_permission
+from reconciler.api.server.endpoint_definitions import (
     Endpoint,
     InvalidQueryError,
     QueryParam,
@@ -29,12 +29,11 @@ from reconciler.api.server.handlers.deploys import (
     check_services_in_token_scope,
     reject_service_scoped_token,
 )
-from reconciler.api.types.rows import RunAnswer, RunRow, TaskAnswer, TaskList, TaskRow
-from reconciler.compat import DataFormatRequirement, min_data_format_version_for
+from reconciler.api.types.rows import TaskList, TaskResponse, TaskRow, TaskRunResponse, TaskRunRow
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable, printable
-from reconciler.executor.leader.tasks.operations import TaskOperations
-from reconciler.executor.requests import RunBody
-from reconciler.executor.rpc.exec_frames import (
+from reconciler.executor.leader.tasks.on_demand_runs import TaskOperations
+from reconciler.executor.requests import StartTaskRunRequest
+from reconciler.executor.rpc.exec_session_frames import (
     EXIT_CONNECTION_LOST,
     ExitFrame,
     encode_control_frame,
@@ -45,14 +44,15 @@ from reconciler.executor.rpc.messages import (
     CopyOutRequest,
     ExecRequest,
     ExecSessionRequest,
-    ForwardPort,
+    PortForwardRequest,
 )
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_tasks import latest_run_per_workload
 from reconciler.fsm.codec import check_all_nodes_support_format
-from reconciler.fsm.records import ENDED_STATUSES, Allocation, Run, Task
+from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
-from reconciler.fsm.stored_message_wording import format_stored_reason_for_display
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Task, TaskRun
+from reconciler.versioned_structs import DataFormatRequirement, min_data_format_version_for
 
 MAX_LISTED_RUNS = 200
 """How many of the newest runs a list contains."""
@@ -63,25 +63,25 @@ async def list_tasks(ctx: RequestContext) -> Response:
     """List the tasks, sorted by name and each with its last run, and the recent runs,
     newest first.
     """
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     last = {run.name: run for run in latest_run_per_workload(state)}
     runs = sorted(state.runs.values(), key=_newest_first_key)
     return responses.json_response(
         TaskList(
             index=state.index,
-            stale=responses.stale_read_flag(ctx),
+            stale=responses.stale_read_response_field(ctx),
             tasks=tuple(
                 build_task_row(state, state.tasks[name], last.get(name))
                 for name in sorted(state.tasks)
             ),
-            runs=tuple(build_run_row(run) for run in runs[:MAX_LISTED_RUNS]),
+            runs=tuple(build_task_run_row(run) for run in runs[:MAX_LISTED_RUNS]),
         )
     )
 
 
 async def show_task_or_run(ctx: RequestContext) -> Response:
     """Return a task with its runs, or a single run, optionally after waiting for it to finish."""
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     name = ctx.path_param("id")
     task = state.tasks.get(name)
     if task is not None:
@@ -90,59 +90,61 @@ async def show_task_or_run(ctx: RequestContext) -> Response:
         )
         row = build_task_row(state, task, runs[0] if runs else None)
         return responses.json_response(
-            TaskAnswer(
+            TaskResponse(
                 **msgspec.structs.asdict(row),
                 index=state.index,
-                stale=responses.stale_read_flag(ctx),
-                runs=tuple(map(build_run_row, runs)),
+                stale=responses.stale_read_response_field(ctx),
+                runs=tuple(map(build_task_run_row, runs)),
             )
         )
     run = state.runs.get(name)
-    if run is not None and ctx.query_int("wait", 0) and not run.has_ended:
-        timeout_s = min(MAX_WAIT_S, ctx.query_int("wait", 0) / 1000)
+    if run is not None and ctx.get_int_query_param("wait", 0) and not run.has_ended:
+        timeout_s = min(MAX_WAIT_S, ctx.get_int_query_param("wait", 0) / 1000)
         run = await _task_operations(ctx).wait_for_run(name, timeout_s)
     if run is None:
         raise NotFound(f"task or run {name[:64]} not found", hint="list them with: mill tasks")
     return _run_response(ctx, run)
 
 
-async def start_run(ctx: RequestContext) -> Response:
+async def start_task_run(ctx: RequestContext) -> Response:
     """Validate and start a run of a task or command."""
-    body = ctx.decode_body(RunBody)
+    body = ctx.decode_body(StartTaskRunRequest)
     if body.image:
         reject_service_scoped_token(ctx, "run arbitrary images")
     check_services_in_token_scope(ctx, filter(None, (body.task, body.service)))
     if ctx.token is not None and (body.image or body.command or body.env):
-        check_token_has_right("exec", ctx.token)
+        check_token_has_permission("exec", ctx.token)
     if body.command or body.env:  # an unmodified task was authorized when it was deployed
-        task = ctx.state.tasks.get(body.task)
+        task = ctx.local_cluster_state.tasks.get(body.task)
         check_host_access_allowed(
             ctx,
-            ctx.state.task_specs[task.spec_hash]
+            ctx.local_cluster_state.task_specs[task.spec_hash]
             if task
-            else ctx.state.live_spec(body.service or body.task),
+            else ctx.local_cluster_state.live_spec(body.service or body.task),
             body.task or body.service,
         )
     key, request_id = (
-        read_idempotency_key(ctx) or ctx.backend.random_bytes(16).hex(),
+        read_idempotency_key(ctx) or ctx.server_dependencies.random_bytes(16).hex(),
         idempotent_request_id(ctx),
     )
     find_idempotent_request_result(
         ctx, request_id
     )  # only rejects a reused key; the run is deduplicated by name
-    run = await _task_operations(ctx).spawn(body, ctx.token_id, f"{ctx.token_id} {key}", request_id)
+    run = await _task_operations(ctx).start_on_demand_run(
+        body, ctx.token_id, f"{ctx.token_id} {key}", request_id
+    )
     return _run_response(ctx, run, 201)
 
 
-async def stop_run(ctx: RequestContext) -> Response:
+async def stop_task_run(ctx: RequestContext) -> Response:
     """Stop a running task or one-off command.
 
     A service's allocation cannot be stopped this way, as it would only be replaced.
     """
     name = ctx.path_param("id")
-    run = ctx.state.runs.get(name)
+    run = ctx.local_cluster_state.runs.get(name)
     if run is None:
-        alloc = ctx.state.allocations.get(name)
+        alloc = ctx.local_cluster_state.allocations.get(name)
         hint = (
             (
                 f"it is an allocation of service {alloc.service}; use: mill restart "
@@ -157,7 +159,7 @@ async def stop_run(ctx: RequestContext) -> Response:
     return _run_response(ctx, await _task_operations(ctx).stop(run.id, actor))
 
 
-def build_task_row(state: State, task: Task, last: Run | None) -> TaskRow:
+def build_task_row(state: State, task: Task, last: TaskRun | None) -> TaskRow:
     """Build the API description of a task, with its schedule and last run."""
     spec = state.task_specs[task.spec_hash]
     return TaskRow(
@@ -170,17 +172,17 @@ def build_task_row(state: State, task: Task, last: Run | None) -> TaskRow:
         run=spec.run,
         schedule=spec.schedule,
         timezone=spec.timezone,
-        next_due=responses.rfc3339_or_none(task.next_due_ms),
-        last=build_run_row(last) if last else None,
+        next_due=responses.format_optional_timestamp(task.next_due_ms),
+        last=build_task_run_row(last) if last else None,
         missed=task.missed,
-        missed_at=responses.rfc3339_or_none(task.missed_ms),
+        missed_at=responses.format_optional_timestamp(task.missed_ms),
         missed_reason=format_stored_reason_for_display(task.missed_reason),
     )
 
 
-def build_run_row(run: Run) -> RunRow:
+def build_task_run_row(run: TaskRun) -> TaskRunRow:
     """Build the API description of a task run, which includes the last log lines if it failed."""
-    return RunRow(
+    return TaskRunRow(
         id=run.id,
         name=run.name,
         status=run.status,
@@ -192,27 +194,27 @@ def build_run_row(run: Run) -> RunRow:
         exit_code=run.exit_code,
         reason=format_stored_reason_for_display(run.reason),
         deploy=run.deploy,
-        due=responses.rfc3339_or_none(run.due_ms),
-        started_at=responses.rfc3339_or_none(run.started_ms),
-        ended_at=responses.rfc3339_or_none(run.ended_ms),
+        due=responses.format_optional_timestamp(run.due_ms),
+        started_at=responses.format_optional_timestamp(run.started_ms),
+        ended_at=responses.format_optional_timestamp(run.ended_ms),
         logs=run.logs,
         piped=run.piped,
     )
 
 
-def _run_response(ctx: RequestContext, run: Run, status: int = 200) -> Response:
-    row = build_run_row(run)
+def _run_response(ctx: RequestContext, run: TaskRun, status: int = 200) -> Response:
+    row = build_task_run_row(run)
     return responses.json_response(
-        RunAnswer(**msgspec.structs.asdict(row), index=ctx.state.index), status
+        TaskRunResponse(**msgspec.structs.asdict(row), index=ctx.local_cluster_state.index), status
     )
 
 
-def _newest_first_key(run: Run) -> tuple[int, str]:
+def _newest_first_key(run: TaskRun) -> tuple[int, str]:
     return -run.scheduled_ms, run.id
 
 
 def _task_operations(ctx: RequestContext) -> TaskOperations:
-    deploys = ctx.backend.deploys
+    deploys = ctx.server_dependencies.deploys
     return TaskOperations(deploys.ledger, deploys.admission)
 
 
@@ -241,24 +243,24 @@ async def authorize_exec(ctx: RequestContext) -> Response:
     between that node and the container's, so the session survives a leader change.
     """
     exec_request = parse_exec_request(ctx.path_param("alloc"), ctx.query)
-    container = _find_exec_container(ctx.state, exec_request)
+    container = _find_exec_container(ctx.local_cluster_state, exec_request)
     check_services_in_token_scope(ctx, (container.service,))
     _check_host_access(ctx, container)
-    if isinstance(exec_request, ForwardPort):
+    if isinstance(exec_request, PortForwardRequest):
         check_all_nodes_support_format(
             DataFormatRequirement(
                 min_data_format_version_for(exec_request).format, "port forwarding"
             ),
-            ctx.state,
+            ctx.local_cluster_state,
         )
-    node = ctx.state.nodes.get(container.node)
+    node = ctx.local_cluster_state.nodes.get(container.node)
     if node is None or node.status == "down":
         raise Unavailable(
             f"{exec_request.alloc} is on {container.node}, which is down",
             hint="check the node with: mill nodes",
         )
     by = (ctx.token.name or ctx.token.id) if ctx.token else ""
-    await ctx.backend.ledger.propose(
+    await ctx.server_dependencies.ledger.propose_command(
         c.RecordExec(
             container=exec_request.alloc,
             node=container.node,
@@ -269,11 +271,11 @@ async def authorize_exec(ctx: RequestContext) -> Response:
     return responses.json_response(ExecTarget(container.node, node.agent))
 
 
-def _check_host_access(ctx: RequestContext, container: Allocation | Run) -> None:
-    state = ctx.state
+def _check_host_access(ctx: RequestContext, container: Allocation | TaskRun) -> None:
+    state = ctx.local_cluster_state
     spec = (
         state.task_specs.get(container.spec_hash)
-        if isinstance(container, Run)
+        if isinstance(container, TaskRun)
         else state.spec_of_alloc(container)
     )
     check_host_access_allowed(ctx, spec, container.id)
@@ -295,7 +297,7 @@ def parse_exec_request(alloc: str, query: dict[str, object]) -> ExecSessionReque
                 "invalid query: `port` cannot be combined with other parameters",
                 hint="to forward a port, send only that parameter, such as ?port=5432",
             )
-        return msgspec.convert({"alloc": alloc, **options}, ForwardPort)
+        return msgspec.convert({"alloc": alloc, **options}, PortForwardRequest)
     match query.get("copy"), options.keys():
         case None, names if names.isdisjoint({"path", "attach"}):
             fields = {"alloc": alloc, "type": "exec", "command": (), **options}
@@ -324,7 +326,7 @@ def describe_exec_request(exec_request: ExecSessionRequest) -> str:
             text = f"copies files from {exec_request.path}"
         case AttachRequest():
             text = "attaches to it"
-        case ForwardPort():
+        case PortForwardRequest():
             text = f"forwards port {exec_request.port}"
         case _:
             assert_never(exec_request)
@@ -334,7 +336,7 @@ def describe_exec_request(exec_request: ExecSessionRequest) -> str:
     )
 
 
-def _find_exec_container(state: State, exec_request: ExecSessionRequest) -> Allocation | Run:
+def _find_exec_container(state: State, exec_request: ExecSessionRequest) -> Allocation | TaskRun:
     """Return the running allocation or run that an exec request names. An attach may also name a
     finished run.
     """
@@ -348,7 +350,7 @@ def _find_exec_container(state: State, exec_request: ExecSessionRequest) -> Allo
         )
         raise NotFound(f"service or allocation {name} not found", hint=hint)
     if isinstance(exec_request, AttachRequest):
-        if not (isinstance(container, Run) and (container.terminal or container.piped)):
+        if not (isinstance(container, TaskRun) and (container.terminal or container.piped)):
             raise Conflict(
                 f"cannot attach to {name}: it was started without a terminal",
                 hint=f"open a shell with: mill exec {name}",
@@ -358,7 +360,7 @@ def _find_exec_container(state: State, exec_request: ExecSessionRequest) -> Allo
     return container
 
 
-async def serve(
+async def relay_exec_websocket(
     server_context: ServerContext,
     target: ExecTarget,
     exec_request: ExecSessionRequest,
@@ -505,13 +507,13 @@ CALLS = (
     Endpoint(
         "POST",
         "/v1/tasks/spawn",
-        start_run,
+        start_task_run,
         "Run a task, or a command in a service's image or any other image",
         role="deploy",
         served_by="lead",
         status=201,
-        response_type=RunAnswer,
-        body_type=RunBody,
+        response_type=TaskRunResponse,
+        body_type=StartTaskRunRequest,
         checks_service_scope=True,
     ),
     Endpoint(
@@ -521,17 +523,17 @@ CALLS = (
         "Get a task with its runs, or a run by its ID",
         role="read",
         served_by="read",
-        response_type=TaskAnswer,
+        response_type=TaskResponse,
         query=(QueryParam("wait", "Wait up to this long for the run to finish", "duration"),),
     ),
     Endpoint(
         "DELETE",
         "/v1/tasks/{id}",
-        stop_run,
+        stop_task_run,
         "Stop a run",
         role="deploy",
         served_by="lead",
-        response_type=RunAnswer,
+        response_type=TaskRunResponse,
         checks_service_scope=True,
     ),
 )

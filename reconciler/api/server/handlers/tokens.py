@@ -15,19 +15,23 @@ from msgspec import UNSET
 from msgspec.structs import replace
 from starlette.responses import Response
 
-from reconciler.api.address import base_url
+from reconciler.api.address import address_to_base_url
 from reconciler.api.server import responses
 from reconciler.api.server.auth import hash_token, parse_bearer_token
-from reconciler.api.server.backend import ApiBackend
-from reconciler.api.server.endpoint import (
+from reconciler.api.server.browser_session import (
+    LOGIN_LINK_TTL_MS,
+    BrowserSession,
+    SessionCookieCipher,
+)
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.endpoint_definitions import (
     Endpoint,
     RequestContext,
     find_idempotent_request_result,
     idempotent_request_id,
     parse_bounded_duration_ms,
 )
-from reconciler.api.server.problems import ForbiddenError
-from reconciler.api.server.session import LOGIN_LINK_TTL_MS, BrowserSession, SessionCookieCipher
+from reconciler.api.server.error_responses import ForbiddenError
 from reconciler.api.token_formats import (
     MAX_LOGIN_ADDRESSES,
     JoinToken,
@@ -35,26 +39,32 @@ from reconciler.api.token_formats import (
     format_join_token,
     format_login_code,
 )
-from reconciler.api.types.answers import Removed
+from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.tokens import (
-    Entry,
-    PagesAnswer,
-    PagesBody,
-    SignInBody,
-    TokenBody,
+    CallerTokenResponse,
+    ConfigureWebUiRequest,
+    CreateTokenRequest,
+    CreateTokenResponse,
+    LoginLinkResponse,
+    SingleSignOnSettings,
     TokenList,
-    TokenMade,
     TokenRow,
-    WhoAsks,
+    WebUiSettingsResponse,
 )
 from reconciler.errors import Conflict, NotFound, Unavailable, Unprocessable
-from reconciler.executor.leader.nodes.join import JoinOperations
+from reconciler.executor.leader.nodes.join import NodeJoinOperations
 from reconciler.fsm.apply_tokens import MAX_JOIN_TOKEN_USES
 from reconciler.fsm.commands import ConfigureWebUi, CreateToken, RevokeToken
-from reconciler.fsm.records import UI_ROLES, SignInProvider, Token, TokenPermission, UiSettings
 from reconciler.fsm.state import State
-from reconciler.language.limits import MAX_DURATION_MS, NAME_RE
-from reconciler.ledger.ledger import ProposalRejectedError
+from reconciler.fsm.state_records import (
+    UI_ROLES,
+    SignInProvider,
+    Token,
+    TokenPermission,
+    UiSettings,
+)
+from reconciler.language.name_and_size_limits import MAX_DURATION_MS, NAME_RE
+from reconciler.ledger.replicated_state import ProposalRejectedError
 
 SECRET_BYTES = 32
 ID_BYTES = 5
@@ -70,7 +80,7 @@ DEFAULT_JOIN_TOKEN_TTL_MS = 3_600_000
 
 async def create_token(ctx: RequestContext) -> Response:
     """Create a token. This response is the only place where its secret value is shown."""
-    body = ctx.decode_body(TokenBody)
+    body = ctx.decode_body(CreateTokenRequest)
     if body.set_secrets:
         body = _restrict_secret_setter(body)
     without = _validate_excluded_rights(ctx, body)
@@ -106,7 +116,7 @@ async def create_token(ctx: RequestContext) -> Response:
     return await _store_token_and_respond(ctx, token, secret)
 
 
-def _restrict_secret_setter(body: TokenBody) -> TokenBody:
+def _restrict_secret_setter(body: CreateTokenRequest) -> CreateTokenRequest:
     """Return the request for a token that sets secrets, without the rights that would read them."""
     if body.role not in ("deploy", "read") or body.services:
         raise Unprocessable(
@@ -118,7 +128,9 @@ def _restrict_secret_setter(body: TokenBody) -> TokenBody:
     return replace(body, without=("exec", "secrets")) if body.role == "deploy" else body
 
 
-def _validate_excluded_rights(ctx: RequestContext, body: TokenBody) -> tuple[TokenPermission, ...]:
+def _validate_excluded_rights(
+    ctx: RequestContext, body: CreateTokenRequest
+) -> tuple[TokenPermission, ...]:
     """Validate and return the rights (`exec`, `secrets`) that a new token is created without.
 
     They must include every right that the caller lacks. This also applies to join tokens, because a
@@ -141,7 +153,7 @@ def _validate_excluded_rights(ctx: RequestContext, body: TokenBody) -> tuple[Tok
     return without
 
 
-def _validate_issuer(body: TokenBody) -> str:
+def _validate_issuer(body: CreateTokenRequest) -> str:
     issuer = body.issuer or ""
     if issuer and not (body.name and body.expires):
         raise Unprocessable(
@@ -152,7 +164,7 @@ def _validate_issuer(body: TokenBody) -> str:
     return issuer[:MAX_ISSUER_CHARS]
 
 
-async def _create_join_token(ctx: RequestContext, body: TokenBody) -> Response:
+async def _create_join_token(ctx: RequestContext, body: CreateTokenRequest) -> Response:
     if body.role is not None or body.services or body.name:
         raise Unprocessable(
             "a join token cannot have a role, services or a name",
@@ -164,7 +176,7 @@ async def _create_join_token(ctx: RequestContext, body: TokenBody) -> Response:
             f"invalid number of uses for the join token: {uses}",
             hint=f"use a number from 1 to {MAX_JOIN_TOKEN_USES}",
         )
-    local_node = ctx.state.nodes.get(ctx.backend.node)
+    local_node = ctx.local_cluster_state.nodes.get(ctx.server_dependencies.node)
     if local_node is None:
         raise Unavailable(
             "cannot create a join token: this node does not know its own address yet",
@@ -181,11 +193,11 @@ async def _create_join_token(ctx: RequestContext, body: TokenBody) -> Response:
     text = format_join_token(
         JoinToken(
             address=local_node.api.partition("://")[2] or local_node.api,
-            fingerprint=_ca_fingerprint(require_join_operations(ctx).ca_pem),
+            fingerprint=_ca_fingerprint(require_node_join_support(ctx).ca_pem),
             id=token.id,
             secret=secret,
-            prefix=ctx.state.prefix,
-            clear=ctx.state.clear,
+            prefix=ctx.local_cluster_state.prefix,
+            clear=ctx.local_cluster_state.clear,
         )
     )
     return await _store_token_and_respond(ctx, token, text)
@@ -193,13 +205,13 @@ async def _create_join_token(ctx: RequestContext, body: TokenBody) -> Response:
 
 async def list_tokens(ctx: RequestContext) -> Response:
     """List all tokens, oldest first, without their secret values."""
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     rows = sorted(state.tokens.values(), key=lambda token: (token.at_ms, token.id))
     return responses.json_response(
         TokenList(
             index=state.index,
             tokens=tuple(map(_build_token_row, rows)),
-            stale=responses.stale_read_flag(ctx),
+            stale=responses.stale_read_response_field(ctx),
         )
     )
 
@@ -207,18 +219,18 @@ async def list_tokens(ctx: RequestContext) -> Response:
 async def revoke_token(ctx: RequestContext) -> Response:
     """Revoke a token, effective when the response is sent."""
     name = ctx.path_param("id")
-    if name not in ctx.state.tokens:
+    if name not in ctx.local_cluster_state.tokens:
         # The caller may have sent the token itself by mistake, so the error does not repeat it.
         raise NotFound(
             "cannot revoke the token: no token has that ID", hint="list them with: mill token list"
         )
-    index = await ctx.backend.ledger.propose(RevokeToken(name))
-    return responses.json_response(Removed(index=index, name=name))
+    index = await ctx.server_dependencies.ledger.propose_command(RevokeToken(name))
+    return responses.json_response(DeletedResourceResponse(index=index, name=name))
 
 
-def require_join_operations(ctx: RequestContext) -> JoinOperations:
+def require_node_join_support(ctx: RequestContext) -> NodeJoinOperations:
     """Return the component that admits new nodes. Raises Unavailable if this node has none."""
-    operations = ctx.backend.joining
+    operations = ctx.server_dependencies.joining
     if operations is None:
         raise Unavailable(
             "machines cannot join through this node",
@@ -236,16 +248,18 @@ async def _store_token_and_respond(ctx: RequestContext, token: Token, text: str)
             hint="a token is shown only once: find it with mill token list, revoke it, "
             "and create another with a new Idempotency-Key",
         )
-    index = await ctx.backend.ledger.propose(CreateToken(token, request=request))
+    index = await ctx.server_dependencies.ledger.propose_command(
+        CreateToken(token, request=request)
+    )
     return responses.json_response(
-        TokenMade(
+        CreateTokenResponse(
             index=index,
             id=token.id,
             token=text,
             role=token.role,
             services=token.services,
             uses=token.uses if token.role == "join" else UNSET,
-            expires_at=responses.rfc3339_or_none(token.expires_ms),
+            expires_at=responses.format_optional_timestamp(token.expires_ms),
             name=token.name or UNSET,
             login=_build_login_code(ctx, token, text) if token.name else UNSET,
             without=token.without or UNSET,
@@ -260,12 +274,12 @@ def _build_token_row(token: Token) -> TokenRow:
         id=token.id,
         role=token.role,
         services=token.services,
-        created_at=responses.rfc3339_or_none(token.at_ms),
+        created_at=responses.format_optional_timestamp(token.at_ms),
         uses=token.uses,
         used=len(token.joined),
-        expires_at=responses.rfc3339_or_none(token.expires_ms),
+        expires_at=responses.format_optional_timestamp(token.expires_ms),
         name=token.name or UNSET,
-        last_used=responses.rfc3339_or_none(token.used_ms),
+        last_used=responses.format_optional_timestamp(token.used_ms),
         without=token.without or UNSET,
         set_secrets=token.sets_secrets or UNSET,
         issuer=token.issuer or UNSET,
@@ -286,22 +300,22 @@ def _build_login_code(ctx: RequestContext, token: Token, text: str) -> str:
     """Build the login code that a user passes to `mill login`, with this node's address listed
     first.
     """
-    state, local_node = ctx.state, ctx.backend.node
+    state, local_node = ctx.local_cluster_state, ctx.server_dependencies.node
     nodes = sorted(state.nodes.values(), key=lambda node: (node.name != local_node, node.name))
     addresses = tuple(node.api for node in nodes)[:MAX_LOGIN_ADDRESSES]
-    uses_tls = any(base_url(node.api).startswith("https:") for node in nodes)
+    uses_tls = any(address_to_base_url(node.api).startswith("https:") for node in nodes)
     return format_login_code(
         LoginCode(
             state.cluster,
             addresses,
             text,
             token.name,
-            _ca_fingerprint(require_join_operations(ctx).ca_pem) if uses_tls else "",
+            _ca_fingerprint(require_node_join_support(ctx).ca_pem) if uses_tls else "",
         )
     )
 
 
-def _validate_services(body: TokenBody) -> tuple[str, ...]:
+def _validate_services(body: CreateTokenRequest) -> tuple[str, ...]:
     """Validate and return the token's service names. The services need not exist yet."""
     names = tuple(sorted(set(body.services)))
     if len(names) > MAX_SERVICES:
@@ -324,7 +338,7 @@ def _compute_expiry_ms(ctx: RequestContext, expires: str, default_ms: int) -> in
             f"invalid token expiry {expires[:40]!r}",
             hint=f"use a duration such as 1h or 30d, at most {MAX_DURATION_MS // 86_400_000}d",
         )
-    return ctx.backend.clock.wall_ms() + ttl_ms if ttl_ms else 0
+    return ctx.server_dependencies.clock.wall_ms() + ttl_ms if ttl_ms else 0
 
 
 def _ca_fingerprint(ca_pem: bytes) -> str:
@@ -332,11 +346,13 @@ def _ca_fingerprint(ca_pem: bytes) -> str:
 
 
 def _random_urlsafe_text(ctx: RequestContext, count: int) -> str:
-    return base64.urlsafe_b64encode(ctx.backend.random_bytes(count)).rstrip(b"=").decode()
+    return (
+        base64.urlsafe_b64encode(ctx.server_dependencies.random_bytes(count)).rstrip(b"=").decode()
+    )
 
 
 def _new_token_id(ctx: RequestContext) -> str:
-    return "t-" + base64.b32encode(ctx.backend.random_bytes(ID_BYTES)).decode().lower()
+    return "t-" + base64.b32encode(ctx.server_dependencies.random_bytes(ID_BYTES)).decode().lower()
 
 
 async def show_caller_token(ctx: RequestContext) -> Response:
@@ -344,13 +360,13 @@ async def show_caller_token(ctx: RequestContext) -> Response:
     token = ctx.token
     assert token is not None, "no open call"
     return responses.json_response(
-        WhoAsks(
-            index=ctx.state.index,
+        CallerTokenResponse(
+            index=ctx.local_cluster_state.index,
             id=token.id,
             name=token.name or token.id,
             role=token.role,
             services=token.services,
-            expires_at=responses.rfc3339_or_none(token.expires_ms),
+            expires_at=responses.format_optional_timestamp(token.expires_ms),
             without=token.without or UNSET,
             set_secrets=token.sets_secrets or UNSET,
         )
@@ -363,13 +379,13 @@ async def create_login_link(ctx: RequestContext) -> Response:
     """
     if ctx.server_context.preload_ui is not None:
         ctx.server_context.preload_ui()
-    until_ms = ctx.backend.clock.wall_ms() + LOGIN_LINK_TTL_MS
-    sealed = SessionCookieCipher(ctx.backend.cluster_key).encrypt(
+    until_ms = ctx.server_dependencies.clock.wall_ms() + LOGIN_LINK_TTL_MS
+    sealed = SessionCookieCipher(ctx.server_dependencies.cluster_key).encrypt(
         BrowserSession(parse_bearer_token(ctx.request.headers), until_ms)
     )
     return responses.json_response(
-        Entry(
-            index=ctx.state.index,
+        LoginLinkResponse(
+            index=ctx.local_cluster_state.index,
             path=f"/in/{sealed}",
             expires_at=responses.format_rfc3339(until_ms),
         ),
@@ -392,12 +408,14 @@ _VISIBLE_TEXT_RE = re.compile(r"[^\x00-\x20\x7f]+")
 
 async def show_ui_settings(ctx: RequestContext) -> Response:
     """Return the web UI's host and single sign-on settings."""
-    return responses.json_response(_build_ui_settings_response(await ctx.read_state(), ctx.backend))
+    return responses.json_response(
+        _build_ui_settings_response(await ctx.read_cluster_state(), ctx.server_dependencies)
+    )
 
 
 async def set_ui_settings(ctx: RequestContext) -> Response:
     """Update the web UI's settings. Omitted fields stay unchanged."""
-    body, before = ctx.decode_body(PagesBody), ctx.state.pages
+    body, before = ctx.decode_body(ConfigureWebUiRequest), ctx.local_cluster_state.pages
     pages = before
     if body.host is not UNSET:
         host = body.host.lower()
@@ -410,23 +428,27 @@ async def set_ui_settings(ctx: RequestContext) -> Response:
     if body.sign_in is None:
         pages = replace(pages, sign_in=None)
     elif body.sign_in is not UNSET:
-        pages = replace(pages, sign_in=await _validate_oidc_settings(ctx.state, body.sign_in))
-    await ctx.backend.ledger.propose(ConfigureWebUi(pages))
-    await _revoke_sessions_of_other_providers(ctx.backend)
-    return responses.json_response(_build_ui_settings_response(ctx.state, ctx.backend))
+        pages = replace(
+            pages, sign_in=await _validate_oidc_settings(ctx.local_cluster_state, body.sign_in)
+        )
+    await ctx.server_dependencies.ledger.propose_command(ConfigureWebUi(pages))
+    await _revoke_sessions_of_other_providers(ctx.server_dependencies)
+    return responses.json_response(
+        _build_ui_settings_response(ctx.local_cluster_state, ctx.server_dependencies)
+    )
 
 
-async def _revoke_sessions_of_other_providers(backend: ApiBackend) -> None:
+async def _revoke_sessions_of_other_providers(backend: ApiServerDependencies) -> None:
     """Sign out the users of an OIDC provider that was removed or replaced."""
     state = backend.ledger.state
     issuer = state.pages.sign_in.issuer if state.pages.sign_in else ""
     for token in state.tokens.values():
         if token.issuer not in ("", issuer):
             with contextlib.suppress(ProposalRejectedError):  # the user has just signed out
-                await backend.ledger.propose(RevokeToken(token.id))
+                await backend.ledger.propose_command(RevokeToken(token.id))
 
 
-async def _validate_oidc_settings(state: State, body: SignInBody) -> SignInProvider:
+async def _validate_oidc_settings(state: State, body: SingleSignOnSettings) -> SignInProvider:
     """Validate OIDC settings as far as possible without a sign-in, including the provider's
     discovery document.
     """
@@ -470,12 +492,14 @@ async def _validate_oidc_settings(state: State, body: SignInBody) -> SignInProvi
     )
 
 
-def _build_ui_settings_response(state: State, backend: ApiBackend) -> PagesAnswer:
+def _build_ui_settings_response(
+    state: State, backend: ApiServerDependencies
+) -> WebUiSettingsResponse:
     pages, port = state.pages, "" if backend.https_port == 443 else f":{backend.https_port}"
     public_urls = [f"https://{pages.host}{port}"] if pages.host else []
     url = public_urls[0] if public_urls else ""
-    nodes = [base_url(state.nodes[name].api) for name in sorted(state.nodes)]
-    return PagesAnswer(
+    nodes = [address_to_base_url(state.nodes[name].api) for name in sorted(state.nodes)]
+    return WebUiSettingsResponse(
         index=state.index,
         host=pages.host,
         url=url,
@@ -486,11 +510,11 @@ def _build_ui_settings_response(state: State, backend: ApiBackend) -> PagesAnswe
     )
 
 
-def _oidc_settings_body(pages: UiSettings) -> SignInBody | None:
+def _oidc_settings_body(pages: UiSettings) -> SingleSignOnSettings | None:
     sign_in = pages.sign_in
     if sign_in is None:
         return None
-    return SignInBody(
+    return SingleSignOnSettings(
         issuer=sign_in.issuer,
         client=sign_in.client,
         secret=sign_in.secret,
@@ -516,7 +540,7 @@ CALLS = (
         "Get the name and permissions of the caller's token",
         role="read",
         served_by="here",
-        response_type=WhoAsks,
+        response_type=CallerTokenResponse,
     ),
     Endpoint(
         "POST",
@@ -525,7 +549,7 @@ CALLS = (
         "Create a login link for the web UI, valid for one minute",
         role="read",
         served_by="here",
-        response_type=Entry,
+        response_type=LoginLinkResponse,
         status=201,
         checks_service_scope=True,
         audit_exempt=True,
@@ -547,9 +571,9 @@ CALLS = (
         "Create an API token or a join token",
         role="admin",
         served_by="lead",
-        response_type=TokenMade,
+        response_type=CreateTokenResponse,
         status=201,
-        body_type=TokenBody,
+        body_type=CreateTokenRequest,
     ),
     Endpoint(
         "DELETE",
@@ -558,7 +582,7 @@ CALLS = (
         "Revoke a token",
         role="admin",
         served_by="lead",
-        response_type=Removed,
+        response_type=DeletedResourceResponse,
     ),
     Endpoint(
         "GET",
@@ -567,7 +591,7 @@ CALLS = (
         "Get the host and single sign-on settings of the web UI",
         role="read",
         served_by="read",
-        response_type=PagesAnswer,
+        response_type=WebUiSettingsResponse,
     ),
     Endpoint(
         "PUT",
@@ -576,7 +600,7 @@ CALLS = (
         "Configure the host or single sign-on of the web UI",
         role="admin",
         served_by="lead",
-        body_type=PagesBody,
-        response_type=PagesAnswer,
+        body_type=ConfigureWebUiRequest,
+        response_type=WebUiSettingsResponse,
     ),
 )

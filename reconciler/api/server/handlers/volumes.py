@@ -10,27 +10,27 @@ import msgspec
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint import (
+from reconciler.api.server.endpoint_definitions import (
     Endpoint,
     QueryParam,
     RequestContext,
     find_idempotent_request_result,
     idempotent_request_id,
-    require_leader_component,
+    require_component_or_forward_to_leader,
 )
-from reconciler.api.types.answers import Removed
+from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.volumes import (
-    LeftRow,
-    Restored,
-    StoreAnswer,
-    StoreBody,
-    StorePassword,
-    StoreSet,
-    VolumeAnswer,
+    AdoptedVolumeResponse,
+    BackupPasswordResponse,
+    BackupStoreResponse,
+    ClusterRestoreResponse,
+    OrphanedVolumeDataRow,
+    SetBackupStoreRequest,
+    SetBackupStoreResponse,
     VolumeBackupRow,
     VolumeCopyRow,
-    VolumeKept,
     VolumeList,
+    VolumeResponse,
     VolumeRow,
 )
 from reconciler.errors import NotFound, Unprocessable
@@ -38,17 +38,18 @@ from reconciler.executor.leader.cluster_backup import (
     MAX_FILE_BYTES,
     MAX_PACKS_BYTES,
     DecryptedBackup,
+    assign_nodes_to_restored_repositories,
     check_passphrase,
     create_backup,
     decrypt_backup,
     restore_backup,
-    with_repository_nodes,
 )
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
-from reconciler.executor.leader.volumes.operations import VolumeOperations
+from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.fsm.apply_restore import restore_conflict_reason
 from reconciler.fsm.apply_volumes import services_using_volumes
-from reconciler.fsm.records import (
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,
     IMAGES_BACKUP_KEY,
     BackupJobKind,
@@ -56,30 +57,29 @@ from reconciler.fsm.records import (
     VolumeRecord,
     persistent_volumes,
 )
-from reconciler.fsm.state import State
 from reconciler.plan.backups import (
     missing_image_hints,
     restorable_volumes,
     services_awaiting_image_restore,
-    workloads_without_image_backup,
+    workloads_whose_image_has_no_backup,
 )
-from reconciler.plan.restore_warnings import restore_warnings
+from reconciler.plan.restore_warnings import warn_about_secrets_newer_than_backup
 from reconciler.plan.volumes import requested_volume_size
 
 
 async def list_volumes(ctx: RequestContext) -> Response:
     """List all volumes by name, and the data that containers left outside volumes."""
-    state, operations = await ctx.read_state(), ctx.backend.volumes()
+    state, operations = await ctx.read_cluster_state(), ctx.server_dependencies.volumes()
     return responses.json_response(
         VolumeList(
             index=state.index,
-            stale=responses.stale_read_flag(ctx),
+            stale=responses.stale_read_response_field(ctx),
             volumes=tuple(
                 _build_volume_row(state, state.volumes[name], operations)
                 for name in sorted(state.volumes)
             ),
             left=tuple(
-                LeftRow(
+                OrphanedVolumeDataRow(
                     id=orphan.id,
                     service=orphan.service,
                     path=orphan.path,
@@ -95,25 +95,27 @@ async def list_volumes(ctx: RequestContext) -> Response:
 
 async def show_volume(ctx: RequestContext) -> Response:
     """Return a volume with its backups, even if only the backups remain."""
-    state, name = await ctx.read_state(), ctx.path_param("name")
+    state, name = await ctx.read_cluster_state(), ctx.path_param("name")
     backups = state.backups.get(name)
     record = state.volumes.get(name) or (VolumeRecord(name=name) if backups and name else None)
     if record is None:
         raise NotFound(f"volume {name[:64]} not found", hint="list them with: mill volume list")
     backups = backups or VolumeBackups()
     return responses.json_response(
-        VolumeAnswer(
-            **msgspec.structs.asdict(_build_volume_row(state, record, ctx.backend.volumes())),
+        VolumeResponse(
+            **msgspec.structs.asdict(
+                _build_volume_row(state, record, ctx.server_dependencies.volumes())
+            ),
             index=state.index,
-            stale=responses.stale_read_flag(ctx),
+            stale=responses.stale_read_response_field(ctx),
             backup_failure=backups.failure,
-            restore_warnings=restore_warnings(state, name),
+            restore_warnings=warn_about_secrets_newer_than_backup(state, name),
             backups=tuple(
                 VolumeBackupRow(
                     id=snapshot.id,
-                    at=responses.rfc3339_or_none(snapshot.at_ms),
+                    at=responses.format_optional_timestamp(snapshot.at_ms),
                     bytes=snapshot.bytes,
-                    verified=responses.rfc3339_or_none(snapshot.verified_ms),
+                    verified=responses.format_optional_timestamp(snapshot.verified_ms),
                     fault=snapshot.fault,
                 )
                 for snapshot in backups.snapshots
@@ -127,22 +129,26 @@ async def delete_volume(ctx: RequestContext) -> Response:
     name, request = ctx.path_param("name"), idempotent_request_id(ctx)
     if find_idempotent_request_result(ctx, request) is None:
         operations = _volume_operations(ctx)
-        await (operations.forget if ctx.query_flag("lost") else operations.delete)(name, request)
-    return responses.json_response(Removed(index=ctx.state.index, name=name))
+        await (
+            operations.mark_data_as_lost if ctx.get_bool_query_param("lost") else operations.delete
+        )(name, request)
+    return responses.json_response(
+        DeletedResourceResponse(index=ctx.local_cluster_state.index, name=name)
+    )
 
 
 async def keep_orphaned_data_as_volume(ctx: RequestContext) -> Response:
     """Turn the data that a container left outside any volume into a volume."""
     orphan, name, node = await _volume_operations(ctx).adopt_orphaned_data(
-        ctx.path_param("name"), ctx.query_text("as")
+        ctx.path_param("name"), ctx.get_str_query_param("as")
     )
     is_declared = any(
         (volume.name, volume.path) == (name, orphan.path)
-        for volume in persistent_volumes(ctx.state.live_spec(orphan.service))
+        for volume in persistent_volumes(ctx.local_cluster_state.live_spec(orphan.service))
     )
     return responses.json_response(
-        VolumeKept(
-            index=ctx.state.index,
+        AdoptedVolumeResponse(
+            index=ctx.local_cluster_state.index,
             name=name,
             node=node,
             service=orphan.service,
@@ -157,7 +163,7 @@ async def move_volume(ctx: RequestContext) -> Response:
     """Move a volume and its services to another node. Validation errors are raised before the
     stream starts.
     """
-    steps = _volume_operations(ctx).move(ctx.path_param("name"), ctx.query_text("to"))
+    steps = _volume_operations(ctx).move(ctx.path_param("name"), ctx.get_str_query_param("to"))
     return responses.job_progress_stream_response(ctx, steps, await anext(aiter(steps)))
 
 
@@ -181,7 +187,7 @@ def _build_volume_row(
         moving_to=record.move.to if record.move else "",
         moved_bytes=copy_progress.bytes if copy_progress else None,
         fault=record.fault,
-        last_backup=responses.rfc3339_or_none(
+        last_backup=responses.format_optional_timestamp(
             backups.newest_snapshot.at_ms if backups.newest_snapshot else 0
         ),
         tried=any(item.verified_ms and not item.fault for item in backups.snapshots),
@@ -195,7 +201,7 @@ def _build_volume_row(
                 node=item.node,
                 folder=item.folder,
                 why=item.why,
-                since=responses.rfc3339_or_none(item.since_ms),
+                since=responses.format_optional_timestamp(item.since_ms),
                 goes=item.why in ("moved", "partial", "deleted"),
             )
             for item in record.copies
@@ -231,8 +237,8 @@ async def download_cluster_backup(ctx: RequestContext) -> Response:
     """
     passphrase = _read_passphrase(ctx)
     check_passphrase(passphrase)
-    state = await ctx.read_state()
-    backend = ctx.backend
+    state = await ctx.read_cluster_state()
+    backend = ctx.server_dependencies
     async with ctx.server_context.backup_crypto_slot:
         packs = (
             await backend.repositories.pack_for_backup(state, MAX_PACKS_BYTES)
@@ -262,11 +268,13 @@ async def restore_cluster_from_file(ctx: RequestContext) -> Response:
     return responses.json_response(await apply_cluster_backup(ctx, cluster_backup))
 
 
-async def apply_cluster_backup(ctx: RequestContext, cluster_backup: DecryptedBackup) -> Restored:
+async def apply_cluster_backup(
+    ctx: RequestContext, cluster_backup: DecryptedBackup
+) -> ClusterRestoreResponse:
     """Restore a decrypted cluster backup, and return a summary once it is fully applied."""
-    backend = ctx.backend
-    if backend.repositories is not None and not restore_conflict_reason(ctx.state):
-        cluster_backup = with_repository_nodes(
+    backend = ctx.server_dependencies
+    if backend.repositories is not None and not restore_conflict_reason(ctx.local_cluster_state):
+        cluster_backup = assign_nodes_to_restored_repositories(
             cluster_backup,
             {
                 name: await backend.repositories.restore_from_pack(
@@ -279,7 +287,7 @@ async def apply_cluster_backup(ctx: RequestContext, cluster_backup: DecryptedBac
     index, restored = await restore_backup(
         backend.ledger, cluster_backup, backend.cluster_key, backend.random_bytes
     )
-    return Restored(
+    return ClusterRestoreResponse(
         index=index,
         cluster=restored.cluster,
         backup_index=restored.index,
@@ -311,21 +319,21 @@ def _read_passphrase(ctx: RequestContext) -> str:
 
 async def show_backup_store(ctx: RequestContext) -> Response:
     """Return the backup location and the time of the last cluster backup."""
-    state = await ctx.read_state()
+    state = await ctx.read_cluster_state()
     store, cluster_backups = state.store, state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups())
     return responses.json_response(
-        StoreAnswer(
+        BackupStoreResponse(
             index=state.index,
             location=store.location if store else "",
-            since=responses.rfc3339_or_none(store.at_ms if store else 0),
-            cluster_backup=responses.rfc3339_or_none(
+            since=responses.format_optional_timestamp(store.at_ms if store else 0),
+            cluster_backup=responses.format_optional_timestamp(
                 cluster_backups.newest_snapshot.at_ms if cluster_backups.newest_snapshot else 0
             ),
             failure=cluster_backups.failure
             or state.backups.get(IMAGES_BACKUP_KEY, VolumeBackups()).failure,
-            stale=responses.stale_read_flag(ctx),
+            stale=responses.stale_read_response_field(ctx),
             volumes=tuple(restorable_volumes(state)),
-            without_image=tuple(workloads_without_image_backup(state)),
+            without_image=tuple(workloads_whose_image_has_no_backup(state)),
         )
     )
 
@@ -334,14 +342,14 @@ async def set_backup_store(ctx: RequestContext) -> Response:
     """Set the backup location and test it from every node. A generated password is included in the
     response.
     """
-    body = ctx.decode_body(StoreBody)
+    body = ctx.decode_body(SetBackupStoreRequest)
     generated_password, warnings = await _backup_operations(ctx).set_backup_location(
         body.location, body.key, body.password
     )
-    store = ctx.state.store
+    store = ctx.local_cluster_state.store
     return responses.json_response(
-        StoreSet(
-            index=ctx.state.index,
+        SetBackupStoreResponse(
+            index=ctx.local_cluster_state.index,
             warnings=warnings,
             password=generated_password,
             location=store.location if store else "",
@@ -351,16 +359,21 @@ async def set_backup_store(ctx: RequestContext) -> Response:
 
 async def show_backup_store_password(ctx: RequestContext) -> Response:
     """Return the backup store's password in plain text. It requires the same rights as a secret."""
-    await ctx.read_state()
+    await ctx.read_cluster_state()
     return responses.json_response(
-        StorePassword(index=ctx.state.index, password=_backup_operations(ctx).password())
+        BackupPasswordResponse(
+            index=ctx.local_cluster_state.index,
+            password=_backup_operations(ctx).get_backup_password(),
+        )
     )
 
 
 async def unset_backup_store(ctx: RequestContext) -> Response:
     """Unset the backup location, which stops all backups. Existing backups are not deleted."""
     await _backup_operations(ctx).unset_backup_location()
-    return responses.json_response(Removed(index=ctx.state.index, name="store"))
+    return responses.json_response(
+        DeletedResourceResponse(index=ctx.local_cluster_state.index, name="store")
+    )
 
 
 async def back_up_volume(ctx: RequestContext) -> Response:
@@ -382,7 +395,7 @@ async def restore_cluster_from_store(ctx: RequestContext) -> Response:
     """Restore services, secrets and sources from the backup store into an empty cluster."""
     async with ctx.server_context.backup_crypto_slot:
         data, password = await _backup_operations(ctx).fetch_cluster_backup(
-            ctx.query_text("at"), ctx.query_text("cluster")
+            ctx.get_str_query_param("at"), ctx.get_str_query_param("cluster")
         )
         cluster_backup = await asyncio.to_thread(decrypt_backup, data, password)
     return responses.json_response(await apply_cluster_backup(ctx, cluster_backup))
@@ -396,20 +409,20 @@ async def _start_backup_job(ctx: RequestContext, kind: BackupJobKind) -> Respons
     job = await operations.start_job(
         kind,
         volume,
-        ctx.query_text("at"),
+        ctx.get_str_query_param("at"),
         idempotent_request_id(ctx).partition("\n")[0],
         ctx.caller_name,
-        ctx.query_text("from") if "from" in ctx.query else None,
+        ctx.get_str_query_param("from") if "from" in ctx.query else None,
     )
     return responses.job_progress_stream_response(ctx, operations.follow_job(volume, job))
 
 
 def _volume_operations(ctx: RequestContext) -> VolumeOperations:
-    return require_leader_component(ctx.backend.volumes())
+    return require_component_or_forward_to_leader(ctx.server_dependencies.volumes())
 
 
 def _backup_operations(ctx: RequestContext) -> BackupOperations:
-    return require_leader_component(ctx.backend.backups())
+    return require_component_or_forward_to_leader(ctx.server_dependencies.backups())
 
 
 _BACKUP_ID_PARAM = QueryParam("at", "ID or ID prefix of a backup (default: the newest)")
@@ -431,7 +444,7 @@ CALLS = (
         "Get a volume with its copies and backups",
         role="read",
         served_by="lead",
-        response_type=VolumeAnswer,
+        response_type=VolumeResponse,
     ),
     Endpoint(
         "DELETE",
@@ -440,7 +453,7 @@ CALLS = (
         "Delete a volume's data, or an old copy by its directory name",
         role="admin",
         served_by="lead",
-        response_type=Removed,
+        response_type=DeletedResourceResponse,
         query=(
             QueryParam(
                 "lost",
@@ -457,7 +470,7 @@ CALLS = (
         "Create a volume from data that a container wrote outside any volume",
         role="admin",
         served_by="lead",
-        response_type=VolumeKept,
+        response_type=AdoptedVolumeResponse,
         query=(QueryParam("as", "Name of the volume (default: the service's own volume)"),),
     ),
     Endpoint(
@@ -488,7 +501,7 @@ CALLS = (
         "Restore a backup file into an empty cluster; its sources are suspended",
         role="admin",
         served_by="lead",
-        response_type=Restored,
+        response_type=ClusterRestoreResponse,
         upload_media_type=OCTET_STREAM,
         max_body_bytes=MAX_FILE_BYTES,
         headers=((PASSPHRASE_HEADER, "Passphrase that decrypts the backup, percent-encoded"),),
@@ -500,7 +513,7 @@ CALLS = (
         "Get the backup location",
         role="read",
         served_by="read",
-        response_type=StoreAnswer,
+        response_type=BackupStoreResponse,
     ),
     Endpoint(
         "PUT",
@@ -510,8 +523,8 @@ CALLS = (
         role="admin",
         right="secrets",
         served_by="lead",
-        body_type=StoreBody,
-        response_type=StoreSet,
+        body_type=SetBackupStoreRequest,
+        response_type=SetBackupStoreResponse,
     ),
     Endpoint(
         "GET",
@@ -521,7 +534,7 @@ CALLS = (
         right="secrets",
         role="admin",
         served_by="lead",
-        response_type=StorePassword,
+        response_type=BackupPasswordResponse,
     ),
     Endpoint(
         "DELETE",
@@ -530,7 +543,7 @@ CALLS = (
         "Unset the backup location",
         role="admin",
         served_by="lead",
-        response_type=Removed,
+        response_type=DeletedResourceResponse,
     ),
     Endpoint(
         "POST",
@@ -539,7 +552,7 @@ CALLS = (
         "Restore a cluster backup from the backup store into an empty cluster",
         role="admin",
         served_by="lead",
-        response_type=Restored,
+        response_type=ClusterRestoreResponse,
         query=(
             _BACKUP_ID_PARAM,
             QueryParam(

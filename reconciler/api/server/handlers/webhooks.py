@@ -5,12 +5,12 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint import Endpoint, RequestContext
+from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
 from reconciler.api.server.handlers.source_responses import require_source
-from reconciler.api.types.sources import HookMade, Taken
+from reconciler.api.types.sources import WebhookAcceptedResponse, WebhookSecretResponse
 from reconciler.errors import MillError
 from reconciler.fsm.commands import SetSecret
-from reconciler.fsm.sealing import (
+from reconciler.fsm.secret_encryption import (
     NONCE_BYTES,
     decrypt_latest_secret_version,
     encrypt_secret_value,
@@ -37,9 +37,9 @@ class WebhookSignatureError(MillError):
 
 async def store_generated_secret(ctx: RequestContext, name: str, value: str) -> None:
     """Encrypt a generated value and store it as an ordinary secret."""
-    backend = ctx.backend
+    backend = ctx.server_dependencies
     nonce = backend.random_bytes(NONCE_BYTES)
-    await backend.ledger.propose(
+    await backend.ledger.propose_command(
         SetSecret(name, nonce, encrypt_secret_value(backend.cluster_key, nonce, name, value))
     )
 
@@ -48,7 +48,7 @@ async def generate_webhook_secret(ctx: RequestContext, source: str) -> str:
     """Generate and store a source's webhook secret, replacing the previous one. Return it in plain
     text.
     """
-    secret = make_webhook_secret(ctx.backend.random_bytes(WEBHOOK_SECRET_BYTES))
+    secret = make_webhook_secret(ctx.server_dependencies.random_bytes(WEBHOOK_SECRET_BYTES))
     await store_generated_secret(ctx, webhook_secret_name(source), secret)
     return secret
 
@@ -60,14 +60,19 @@ async def receive_webhook(ctx: RequestContext) -> Response:
     unknown source and a bad signature get the same response, so that source names do not leak.
     """
     name = ctx.path_param("name")
-    source, stored = ctx.state.sources.get(name), ctx.state.secrets.get(webhook_secret_name(name))
+    source, stored = (
+        ctx.local_cluster_state.sources.get(name),
+        ctx.local_cluster_state.secrets.get(webhook_secret_name(name)),
+    )
     headers = {name.lower(): value for name, value in ctx.request.headers.items()}
     secret = (
-        decrypt_latest_secret_version(ctx.backend.cluster_key, stored)
+        decrypt_latest_secret_version(ctx.server_dependencies.cluster_key, stored)
         if stored
-        else make_webhook_secret(ctx.backend.random_bytes(WEBHOOK_SECRET_BYTES))
+        else make_webhook_secret(ctx.server_dependencies.random_bytes(WEBHOOK_SECRET_BYTES))
     )
-    signed = is_webhook_authentic(headers, ctx.body, secret, ctx.backend.clock.wall_ms() / 1000)
+    signed = is_webhook_authentic(
+        headers, ctx.body, secret, ctx.server_dependencies.clock.wall_ms() / 1000
+    )
     if source is None or not signed:
         raise WebhookSignatureError(
             f"the webhook is not signed with the secret of source {name[:64]}, or the "
@@ -75,22 +80,22 @@ async def receive_webhook(ctx: RequestContext) -> Response:
             hint=f"create a new secret with: mill git webhook {name[:64]}",
         )
     branch = parse_pushed_branch(headers, ctx.body)
-    polls_on_any_push = source.branch == "HEAD" or source.name in ctx.state.previews
+    polls_on_any_push = source.branch == "HEAD" or source.name in ctx.local_cluster_state.previews
     triggers_poll = (
         polls_on_any_push
         or is_push_of_followed_tag(source, headers, ctx.body)
         or (not source.tags and branch in ("", source.branch))
     )
     if triggers_poll and source.status != "suspended":
-        ctx.backend.sources.schedule_poll(source.name)
-    return responses.json_response(Taken(looks=triggers_poll), 202)
+        ctx.server_dependencies.sources.schedule_poll(source.name)
+    return responses.json_response(WebhookAcceptedResponse(looks=triggers_poll), 202)
 
 
 async def rotate_webhook_secret(ctx: RequestContext) -> Response:
     """Create a new webhook secret for a source, which invalidates the previous one."""
-    source = require_source(ctx.state, ctx.path_param("name"))
+    source = require_source(ctx.local_cluster_state, ctx.path_param("name"))
     return responses.json_response(
-        HookMade(
+        WebhookSecretResponse(
             name=source.name,
             path=f"/v1/hooks/{source.name}",
             webhook_secret=await generate_webhook_secret(ctx, source.name),
@@ -107,7 +112,7 @@ CALLS = (
         "Receive a push webhook from a forge (signed; needs no token)",
         role="read",
         served_by="lead",
-        response_type=Taken,
+        response_type=WebhookAcceptedResponse,
         status=202,
         public=True,
         upload_media_type="application/json",
@@ -121,7 +126,7 @@ CALLS = (
         "Create a new webhook secret for a source",
         role="admin",
         served_by="lead",
-        response_type=HookMade,
+        response_type=WebhookSecretResponse,
         status=201,
     ),
 )

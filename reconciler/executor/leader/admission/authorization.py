@@ -14,12 +14,15 @@ from typing import assert_never
 from reconciler.errors import Malformed
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.environment_names import is_shared_production_secret
-from reconciler.fsm.images import is_repository_named_after_service, strip_cluster_registry_prefix
-from reconciler.fsm.records import DeployTrigger, Source
-from reconciler.fsm.sealing import generated_secret_names
+from reconciler.fsm.images import (
+    is_image_repository_named_after_service,
+    strip_cluster_registry_prefix,
+)
+from reconciler.fsm.secret_encryption import generated_secret_names
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.language.read import ManifestReadResult, SourcePosition
-from reconciler.language.source import InvalidManifestError, Problem
+from reconciler.language.source_text_and_errors import InvalidManifestError, Problem
 from reconciler.language.spec import (
     READABLE_SECRET_PURPOSES,
     ResourceRef,
@@ -41,7 +44,7 @@ class ManifestForbiddenError(InvalidManifestError):
     status = 403
 
 
-def internal_secret_use_problems(reading: ManifestReadResult, state: State) -> list[Problem]:
+def find_uses_of_internal_secrets(reading: ManifestReadResult, state: State) -> list[Problem]:
     """Return a problem for each use of a secret that mill generated for itself."""
     internal_keys = generated_secret_names(state)
     return (
@@ -60,7 +63,7 @@ def internal_secret_use_problems(reading: ManifestReadResult, state: State) -> l
     )
 
 
-def alarm_authorization_problems(
+def find_unauthorized_alarm_blocks(
     reading: ManifestReadResult, state: State, request: DeployRequest
 ) -> Iterator[Problem]:
     """Yield problems for alarms that are not allowed, or whose secrets are missing or internal.
@@ -74,7 +77,7 @@ def alarm_authorization_problems(
                 f"alarm {alarm.name} covers services outside the scope of this token or source",
                 "ask an admin to deploy it",
             )
-        for field, secret in alarm.secrets.items():
+        for field, secret in alarm.secret_names_by_attribute.items():
             if secret not in state.secrets or secret in internal_keys:
                 yield reading.field_position(alarm.name, field).to_problem(
                     f"secret `{secret}` is an internal key and cannot be used by an alarm"
@@ -86,7 +89,9 @@ def alarm_authorization_problems(
                 )
 
 
-def check_manifest_scope(reading: ManifestReadResult, state: State, request: DeployRequest) -> None:
+def check_manifest_within_caller_scope(
+    reading: ManifestReadResult, state: State, request: DeployRequest
+) -> None:
     """Raise ManifestForbiddenError if the manifest exceeds the token's scope, or would send a
     secret to a registry without an admin's approval.
 
@@ -113,7 +118,9 @@ def check_manifest_scope(reading: ManifestReadResult, state: State, request: Dep
 # only other services use it.
 
 
-def source_scope_problems(reading: ManifestReadResult, state: State, owner: str) -> list[Problem]:
+def find_violations_of_source_limits(
+    reading: ManifestReadResult, state: State, owner: str
+) -> list[Problem]:
     """Return a problem for each service name, host, port or resource in a manifest that its git
     source is not allowed to use.
 
@@ -296,7 +303,7 @@ def _can_use_image(image: str, state: State, scope: Collection[str]) -> bool:
     if local_name:
         names = names & {local_name} if digest else {local_name}
     if local_name or pushed:
-        return any(is_repository_named_after_service(entry, scope) for entry in names)
+        return any(is_image_repository_named_after_service(entry, scope) for entry in names)
     return not any(
         spec.registry_auth
         and (_image_repository(spec.image) == _image_repository(image) or digest == live_digest)
@@ -309,7 +316,7 @@ def _live_specs_with_digests(
 ) -> Iterator[tuple[Workload, str]]:
     """Yield the spec and image digest of each live service and task that is not excluded."""
     for name, service in state.services.items():
-        live = service.revision(service.live)
+        live = service.find_revision(service.live)
         if live is not None and name not in excluded:
             yield state.spec_of_revision(live), live.digest
     for name, task in state.tasks.items():

@@ -13,42 +13,52 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from reconciler.compat import DataFormatRequirement
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
-from reconciler.executor.leader.admission.checks import (
+from reconciler.executor.leader.admission.environments import environment_of_request
+from reconciler.executor.leader.admission.image_resolver import UnsealSecret
+from reconciler.executor.leader.admission.manifest_checks import (
     raise_if_problems,
     route_auth_secret_problems,
     route_certificate_problems,
 )
-from reconciler.executor.leader.admission.environments import environment_of_request
-from reconciler.executor.leader.admission.image_resolver import UnsealSecret
 from reconciler.executor.leader.admission.sops_decryption import decrypt_sops_file
 from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.certificate_hosts import certificate_secret_names, tls_secret_names
 from reconciler.fsm.codec import check_all_nodes_support_format
 from reconciler.fsm.declared_secrets import (
     DECLARED_SECRETS_FORMAT,
     current_version_number,
     is_declared_by_source,
-    versions_of_failed_deploys,
+    secret_versions_of_failed_deploys,
 )
-from reconciler.fsm.hosts import certificate_secret_names, tls_secret_names
-from reconciler.fsm.records import SealedText, Secret, SecretChange, SecretPin, SecretVersion
-from reconciler.fsm.sealing import MAX_SECRET_VALUE_BYTES, SecretSealer, age_key_secret_name
+from reconciler.fsm.secret_encryption import (
+    MAX_SECRET_VALUE_BYTES,
+    SecretEncryptor,
+    age_key_secret_name,
+)
 from reconciler.fsm.secret_versions import next_version_number
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
+    EncryptedText,
+    PinnedSecretVersion,
+    Secret,
+    SecretChange,
+    SecretVersion,
+)
 from reconciler.language.read import ManifestReadResult, SourcePosition
 from reconciler.language.secret_blocks import SecretDeclaration
 from reconciler.language.sops_file import SopsFileError
-from reconciler.language.source import Problem
+from reconciler.language.source_text_and_errors import Problem
 from reconciler.language.spec import Workload, referenced_resources
 from reconciler.language.suffixed_names import environment_secret_name, matches_any_pattern
 from reconciler.plan.declared_secrets import DeclaredSecretsPlan
 from reconciler.plan.diff import MANUAL_OWNER
+from reconciler.versioned_structs import DataFormatRequirement
 
 _RESERVED_NAME_RE = re.compile(r"git\.[^.]+\.(?:webhook|key)")
 """The names of the webhook secrets and deploy keys of present and future sources."""
 _CERTIFICATE_SUFFIXES = (".crt", ".key")
-_PLACEHOLDER_VALUE = SealedText(b"", b"")
+_PLACEHOLDER_VALUE = EncryptedText(b"", b"")
 """Stands for a value in a plan that may not decrypt. Such a plan is never deployed."""
 
 
@@ -57,7 +67,7 @@ def plan_declared_secrets(
     state: State,
     request: DeployRequest,
     unseal: UnsealSecret,
-    sealer: SecretSealer | None,
+    sealer: SecretEncryptor | None,
 ) -> DeclaredSecretsPlan:
     """Return the secrets that a deploy creates, changes or no longer declares.
 
@@ -128,7 +138,7 @@ def _with_other_routes_using_passwords(
             ),
         )
         for name in sorted(state.services.keys() - names)
-        if (spec := state.live_spec(name)) and rotated & {*spec.auth_secrets}
+        if (spec := state.live_spec(name)) and rotated & {*spec.basic_auth_secret_names}
     )
     positions = dict(reading.positions)
     for spec in others:
@@ -149,7 +159,7 @@ class _DeclaredSecretsPlanner:
         state: State,
         request: DeployRequest,
         unseal: UnsealSecret,
-        sealer: SecretSealer | None,
+        sealer: SecretEncryptor | None,
     ) -> None:
         self._reading = reading
         self._state = state
@@ -158,13 +168,13 @@ class _DeclaredSecretsPlanner:
         self._optional_sealer = sealer
         self._source = "" if request.owner == MANUAL_OWNER else request.owner
         self._changes: list[SecretChange] = []
-        self._versions: list[SecretPin] = []
+        self._versions: list[PinnedSecretVersion] = []
         self._problems: list[Problem] = []
         self._undecrypted_files: set[str] = set()
         self._entries_by_file: dict[str, dict[str, bytes] | None] = {}
 
     @property
-    def _sealer(self) -> SecretSealer:
+    def _sealer(self) -> SecretEncryptor:
         assert self._optional_sealer is not None, "a node always passes its sealer"
         return self._optional_sealer
 
@@ -257,7 +267,7 @@ class _DeclaredSecretsPlanner:
             value = (
                 _PLACEHOLDER_VALUE
                 if request.is_untrusted
-                else self._sealer.seal_random_text(name, declaration.generated_chars)
+                else self._sealer.generate_encrypted_random_value(name, declaration.generated_chars)
             )
             self._changes.append(
                 SecretChange(
@@ -303,8 +313,8 @@ class _DeclaredSecretsPlanner:
         elif secret is not None and self._has_value(name, secret.versions[-1], value):
             version, sealed = previous, None
         else:
-            version, sealed = self._number_for_value(name, value), self._sealer.seal(name, value)
-        self._versions.append(SecretPin(name, version))
+            version, sealed = self._number_for_value(name, value), self._sealer.encrypt(name, value)
+        self._versions.append(PinnedSecretVersion(name, version))
         if secret is not None and sealed is None:
             self._keep_value(secret, file=path, generated=False)
         else:
@@ -363,7 +373,9 @@ class _DeclaredSecretsPlanner:
             return False
         if is_declared_by_source(state, secret):
             return bool(owner_users)
-        return bool(users) or any(secret.name in a.secrets.values() for a in manifest.alarms)
+        return bool(users) or any(
+            secret.name in a.secret_names_by_attribute.values() for a in manifest.alarms
+        )
 
     def _report_foreign_secret(self, secret: Secret, declaration: SecretDeclaration) -> None:
         if is_declared_by_source(self._state, secret):
@@ -389,7 +401,7 @@ class _DeclaredSecretsPlanner:
         A value that failed before keeps its number, so that a later commit which still has it is
         recognized as already rolled back.
         """
-        for version in versions_of_failed_deploys(self._state, name):
+        for version in secret_versions_of_failed_deploys(self._state, name):
             if self._has_value(name, version, value):
                 return version.version
         return next_version_number(self._state, name)

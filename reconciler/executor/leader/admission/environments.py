@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from reconciler.errors import NotFound, Unprocessable
 from reconciler.executor.leader.admission.authorization import list_secret_names
 from reconciler.executor.requests import DeployRequest
-from reconciler.fsm.records import Source
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Source
 from reconciler.language.environment import EnvironmentSettings
 from reconciler.language.read import ManifestReadResult
-from reconciler.language.source import Problem
+from reconciler.language.source_text_and_errors import Problem
 from reconciler.language.spec import (
     Manifest,
     ResourceRef,
@@ -74,7 +74,7 @@ def environment_of_request(state: State, request: DeployRequest) -> EnvironmentS
     )
 
 
-def check_hotfix_has_all_routes(
+def check_manual_deploy_includes_all_routed_services(
     manifest: Manifest, state: State, environment: EnvironmentSettings
 ) -> None:
     """Raise Unprocessable if a manual deploy to an environment omits a service that has routes.
@@ -179,7 +179,7 @@ def _users_of_foreign_secrets(state: State, environment: str) -> dict[str, str]:
     users: dict[str, str] = {}
     own: set[str] = set()
     for name, alarm in state.alarms.items():
-        users |= dict.fromkeys(alarm.spec.secrets.values(), f"alarm {name}")
+        users |= dict.fromkeys(alarm.spec.secret_names_by_attribute.values(), f"alarm {name}")
     for name, source in state.sources.items():
         users |= dict.fromkeys((source.secret_ref, source.forge_secret), f"source {name}")
     for spec, owner in _running_workloads(state):

@@ -10,11 +10,11 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from reconciler.executor.storage.replication import live_replica_nodes
-from reconciler.fsm.commit_images import find_commit_images, name_in_manifest
 from reconciler.fsm.images import WorkloadImage, strip_cluster_registry_prefix
-from reconciler.fsm.records import DeployTrigger
+from reconciler.fsm.images_by_commit import find_commit_images, name_in_manifest
 from reconciler.fsm.state import State
-from reconciler.language.spec import Build, Workload
+from reconciler.fsm.state_records import DeployTrigger
+from reconciler.language.spec import ImageBuildSpec, Workload
 
 
 class PromotedImages(NamedTuple):
@@ -74,7 +74,7 @@ def _find_obstacle(
     return ""
 
 
-def _list_different_inputs(build: Build, other: Build) -> Iterator[str]:
+def _list_different_inputs(build: ImageBuildSpec, other: ImageBuildSpec) -> Iterator[str]:
     """Name the build inputs that differ. Values are left out, because they may be long."""
     for name in sorted({arg.name for arg in {*build.args} ^ {*other.args}}):
         yield f"the build argument {name}"

@@ -17,15 +17,15 @@ import structlog
 from reconciler.errors import MillError, printable
 from reconciler.executor.storage.replication import live_replica_nodes
 from reconciler.fsm.images import find_image, strip_cluster_registry_prefix
-from reconciler.fsm.records import Secret
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Secret
 from reconciler.language.spec import ServiceSpec, Workload
 from reconciler.oci.registry_session import ImagePullError
 from reconciler.plan.diff import is_same_declared_spec
-from reconciler.util.aio import completes_within
+from reconciler.util.asyncio_helpers import completes_within
 
 if TYPE_CHECKING:
-    from reconciler.executor.leader.agent_pool import AgentConnection
+    from reconciler.executor.leader.agent_connections import AgentConnection
 
 log = structlog.get_logger()
 
@@ -231,7 +231,7 @@ def last_resolved_digests(state: State) -> dict[str, str]:
     return {image: candidate[3] for image, candidate in latest.items()}
 
 
-async def skip_image_volume_lookup(_image: str, _digest: str, _auth: str | None) -> tuple[str, ...]:
+async def assume_no_image_volumes(_image: str, _digest: str, _auth: str | None) -> tuple[str, ...]:
     """Return no volumes. This is the default if images cannot be inspected."""
     return ()
 
@@ -243,7 +243,7 @@ class ImageVolumeCache(msgspec.Struct, frozen=True):
     plan, because registries count that as a pull.
     """
 
-    read: ReadImageVolumes = skip_image_volume_lookup
+    read: ReadImageVolumes = assume_no_image_volumes
     agents: Callable[[], Iterable[AgentConnection]] = lambda: ()
     _cache: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
 

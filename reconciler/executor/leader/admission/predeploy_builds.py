@@ -14,10 +14,10 @@ from contextlib import contextmanager
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError
-from reconciler.executor.leader.admission.admit import AdmittedDeploy
-from reconciler.executor.requests import EarlyBuildFailedError, PreDeployMessage
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.requests import PreDeployBuildFailedError, PreDeployMessage
 from reconciler.fsm.events import BuildOutputEvent
-from reconciler.fsm.records import Deploy, DeployFailure, DeployTrigger
+from reconciler.fsm.state_records import Deploy, DeployFailure, DeployTrigger
 from reconciler.language.spec import Workload
 
 MAX_FINISHED_BUILDS = 50
@@ -27,27 +27,27 @@ MAX_MESSAGES = 2_000
 
 ProgressCallback = Callable[[PreDeployMessage], None]
 BuildImageFunction = Callable[[Workload, DeployTrigger, ProgressCallback, str], Awaitable[str]]
-"""Builds an image under a build id, and returns its digest. Raises EarlyBuildFailedError."""
+"""Builds an image under a build id, and returns its digest. Raises PreDeployBuildFailedError."""
 
 
-class EarlyBuildRegistry:
+class PreDeployBuildRegistry:
     """The leader's in-memory list of running and recently finished image builds that precede their
     deploys.
     """
 
     def __init__(self) -> None:
-        self._builds: dict[str, EarlyBuild] = {}
+        self._builds: dict[str, PreDeployBuild] = {}
 
-    def add(self, build: EarlyBuild) -> None:
+    def add(self, build: PreDeployBuild) -> None:
         self._builds[build.id] = build
         finished = [old.id for old in self._builds.values() if old.is_finished]
         for build_id in finished[:-MAX_FINISHED_BUILDS]:
             del self._builds[build_id]
 
-    def get(self, build_id: str) -> EarlyBuild | None:
+    def get(self, build_id: str) -> PreDeployBuild | None:
         return self._builds.get(build_id)
 
-    def as_deploys(self) -> list[Deploy]:
+    def list_as_deploy_records(self) -> list[Deploy]:
         """Return the builds that have not become a deploy, newest first."""
         return [build.record for build in reversed(self._builds.values()) if not build.deploy_id]
 
@@ -56,7 +56,7 @@ class EarlyBuildRegistry:
         return {build.deploy_id: build.id for build in self._builds.values() if build.deploy_id}
 
 
-class EarlyBuild:
+class PreDeployBuild:
     """Tracks the image builds of one deploy request, until its deploy is recorded in the Raft log.
 
     `digests` maps the images built so far to their digests.
@@ -64,7 +64,7 @@ class EarlyBuild:
 
     def __init__(
         self,
-        builds: EarlyBuildRegistry,
+        builds: PreDeployBuildRegistry,
         build: BuildImageFunction,
         on_progress: ProgressCallback,
         now_ms: Callable[[], int],
@@ -98,7 +98,7 @@ class EarlyBuild:
     async def run(self, request: Awaitable[str]) -> str:
         """Wait for the deploy request to finish its builds and start, and return the deploy's id.
 
-        Raises EarlyBuildFailedError if a build fails or is cancelled.
+        Raises PreDeployBuildFailedError if a build fails or is cancelled.
         """
         self._request = asyncio.ensure_future(request)
         try:
@@ -107,8 +107,8 @@ class EarlyBuild:
             task = asyncio.current_task()
             if self.record.failure is None or (task is not None and task.cancelling()):
                 raise
-            raise EarlyBuildFailedError(self.record.failure) from None
-        except EarlyBuildFailedError as error:
+            raise PreDeployBuildFailedError(self.record.failure) from None
+        except PreDeployBuildFailedError as error:
             self._fail(error.failure)
             raise
         except MillError as error:
@@ -121,7 +121,7 @@ class EarlyBuild:
 
     async def build_images(self, admitted: AdmittedDeploy) -> None:
         """Build all images that the deploy lacks, concurrently."""
-        self.update(admitted)
+        self.update_planned_changes(admitted)
         self._builds.add(self)
         specs = {spec.image: spec for spec in reversed(admitted.unbuilt_specs)}
         tasks = [
@@ -137,7 +137,7 @@ class EarlyBuild:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    def update(self, admitted: AdmittedDeploy) -> None:
+    def update_planned_changes(self, admitted: AdmittedDeploy) -> None:
         """Copy the request's latest planned changes into the deploy record that users see for this
         build.
         """
@@ -152,7 +152,7 @@ class EarlyBuild:
         )
 
     @contextmanager
-    def uncancellable(self) -> Iterator[None]:
+    def prevent_cancellation(self) -> Iterator[None]:
         """Reject cancellation while the deploy is written to the log, which cannot be undone."""
         self._is_starting = True
         try:
@@ -170,8 +170,8 @@ class EarlyBuild:
         self._fail(DeployFailure(reason="cancelled", cancelled=True))
         self._request.cancel()
 
-    async def follow(self) -> AsyncGenerator[PreDeployMessage | str, None]:
-        """Yield all progress messages, then the deploy's id. Raises EarlyBuildFailedError on
+    async def stream_progress(self) -> AsyncGenerator[PreDeployMessage | str, None]:
+        """Yield all progress messages, then the deploy's id. Raises PreDeployBuildFailedError on
         failure.
         """
         position = 0
@@ -182,7 +182,7 @@ class EarlyBuild:
             else:
                 await self._changed.wait()
         if self.record.failure is not None:
-            raise EarlyBuildFailedError(self.record.failure)
+            raise PreDeployBuildFailedError(self.record.failure)
         yield self.deploy_id
 
     def _fail(self, failure: DeployFailure) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import hashlib
 import hmac
 
-from reconciler.fsm.sealing import KEY_BYTES, decrypt_file_data
+from reconciler.fsm.secret_encryption import KEY_BYTES, decrypt_file_data
 from reconciler.language.sops_file import RESTORE_FILE_HINT, SopsFile, SopsFileError
-from reconciler.language.source import quote_for_message
+from reconciler.language.source_text_and_errors import quote_for_message
 from reconciler.pki.age_keys import age_public_key, decrypt_age_message
 
 _MAC_ONLY_ENCRYPTED_PREFIX = hashlib.sha256(b"sops").digest()

@@ -1,4 +1,4 @@
 """Order and renew HTTPS certificates with ACME.
 
-Runs on the leader. Start with `controller.py`.
+Runs on the leader. Start with `renewal_loop.py`.
 """

@@ -46,11 +46,11 @@ from reconciler.executor.leader.certificates.errors import (
     AcmeRejectedError,
     AcmeUnavailableError,
 )
-from reconciler.fsm.records import HttpChallengeResponse
-from reconciler.net.outbound import (
+from reconciler.fsm.state_records import HttpChallengeResponse
+from reconciler.net.external_http import (
     USER_AGENT,
-    proxy_for,
-    retry_after_s,
+    parse_retry_after_s,
+    proxy_url_for,
     ssl_context_for_ca,
     system_ssl_context,
 )
@@ -149,19 +149,21 @@ class AcmeClient:
         """The server's time in its last response, or 0 if it sent none."""
         return self._network.server_time_ms
 
-    def directory(self) -> AcmeDirectory:
+    def get_acme_directory(self) -> AcmeDirectory:
         """Return the server's ACME directory, which is fetched only once."""
         if self._directory is None:
             with translate_acme_errors(self._url, self._network):
                 self._directory = _decode_json(self._network.get(self._url).content, AcmeDirectory)
         return self._directory
 
-    def register(self, contact: tuple[str, ...], eab_credentials: tuple[str, str] | None) -> str:
+    def register_account(
+        self, contact: tuple[str, ...], eab_credentials: tuple[str, str] | None
+    ) -> str:
         """Create or look up the account for this key, agreeing to the terms, and return its URL.
 
         `eab_credentials` are the key ID and base64url key for External Account Binding.
         """
-        url = self.directory().new_account
+        url = self.get_acme_directory().new_account
         fields: dict[str, object] = {
             "termsOfServiceAgreed": True,
             "contact": [f"mailto:{address}" for address in contact],
@@ -190,7 +192,7 @@ class AcmeClient:
         `replaces` is the `certificate_renewal_id` of the certificate being renewed, which exempts
         the order from rate limits.
         """
-        directory = self.directory()
+        directory = self.get_acme_directory()
         profile = profile or next(
             (name for name in PREFERRED_PROFILES if name in directory.meta.profiles), ""
         )
@@ -206,7 +208,7 @@ class AcmeClient:
                 pass  # already replaced, or unknown to the server: place an ordinary order
         return self._post_new_order(host, AcmePayload(**fields))
 
-    def advance_order(self, url: str, host: str, key_pem: str) -> str | None:
+    def perform_next_order_step(self, url: str, host: str, key_pem: str) -> str | None:
         """Take an order's next step. Return the PEM chain once it is issued, or None until then.
 
         Raises AcmeRejectedError if the order has failed.
@@ -249,7 +251,7 @@ class AcmeClient:
 
         Returns None if the server does not offer renewal information (RFC 9773).
         """
-        base = self.directory().renewal_info
+        base = self.get_acme_directory().renewal_info
         if not base:
             return None
         with translate_acme_errors(self._url, self._network):
@@ -259,7 +261,7 @@ class AcmeClient:
 
     def _post_new_order(self, host: str, body: AcmePayload) -> NewAcmeOrder:
         with translate_acme_errors(self._url, self._network):
-            response = self._post(self.directory().new_order, body)
+            response = self._post(self.get_acme_directory().new_order, body)
             order, url = (
                 _decode_json(response.content, _AcmeOrder),
                 str(response.headers["Location"]),
@@ -334,7 +336,7 @@ class AcmeClient:
         )
 
     def _post(self, url: str, body: AcmePayload | None = None) -> Response:
-        return self._network.post(url, body, new_nonce_url=self.directory().new_nonce)
+        return self._network.post(url, body, new_nonce_url=self.get_acme_directory().new_nonce)
 
 
 def generate_key_pem() -> str:
@@ -478,13 +480,13 @@ class AcmeTransport(ClientNetwork):
         return super().post(*args, **kwargs)
 
     def _send_request(self, method: str, url: str, *args: Any, **kwargs: Any) -> requests.Response:
-        proxy = proxy_for(url)
+        proxy = proxy_url_for(url)
         kwargs["proxies"] = {urlsplit(url).scheme: proxy} if proxy else {}
         response = super()._send_request(method, url, *args, **kwargs)
         self.status = response.status_code
         self.server_time_ms = _parse_http_date_ms(response.headers.get("Date", ""))
         retry_after = response.headers.get("Retry-After", "")
-        self.requested_delay_s = retry_after_s(response.status_code, response.headers) or (
+        self.requested_delay_s = parse_retry_after_s(response.status_code, response.headers) or (
             float(retry_after) if retry_after.isdecimal() and retry_after.isascii() else 0.0
         )
         return response

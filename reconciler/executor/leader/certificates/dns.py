@@ -13,10 +13,10 @@ import structlog
 
 from reconciler.errors import MillError, Unavailable, Unprocessable
 from reconciler.executor.leader.certificates.errors import AcmeUnavailableError
-from reconciler.executor.leader.tasks.operations import TaskOperations
-from reconciler.executor.requests import RunBody
-from reconciler.fsm.records import AcmeOrder
+from reconciler.executor.leader.tasks.on_demand_runs import TaskOperations
+from reconciler.executor.requests import StartTaskRunRequest
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import AcmeOrder
 
 log = structlog.get_logger()
 
@@ -29,7 +29,7 @@ MAX_LISTED_ADDRESSES = 3
 ANY_ADDRESS = "0.0.0.0/0"
 
 
-class HostNotPointedHereError(MillError):
+class HostDoesNotResolveToClusterError(MillError):
     """The host has no DNS address, or none that belongs to the cluster."""
 
     problem_type = "leads-elsewhere"
@@ -46,8 +46,9 @@ class HostDnsChecker:
     def __init__(self, resolve: Callable[[str], Awaitable[list[str]]]) -> None:
         self._resolve = resolve
 
-    async def check(self, host: str, state: State) -> None:
-        """Raise HostNotPointedHereError unless the host resolves to a node or a configured address.
+    async def check_resolves_to_cluster(self, host: str, state: State) -> None:
+        """Raise HostDoesNotResolveToClusterError unless the host resolves to a node or a configured
+        address.
 
         The lookup is skipped if any address is configured as acceptable.
         """
@@ -58,7 +59,7 @@ class HostDnsChecker:
         try:
             resolved = await self._resolve(host)
         except MillError as error:
-            raise HostNotPointedHereError(error.what, hint=error.hint) from error
+            raise HostDoesNotResolveToClusterError(error.what, hint=error.hint) from error
         if any(
             _is_cluster_address(address, node_addresses, extra_networks) for address in resolved
         ):
@@ -67,10 +68,10 @@ class HostDnsChecker:
         if _uses_public_ca(state) and not any(map(_is_global, node_addresses)):
             target = f"the public address of your nodes (their private addresses are {target})"
         if not resolved:
-            raise HostNotPointedHereError(
+            raise HostDoesNotResolveToClusterError(
                 f"{host} has no address in DNS", hint=f"point it to {target}"
             )
-        raise HostNotPointedHereError(
+        raise HostDoesNotResolveToClusterError(
             f"{host} resolves to {_format_addresses(resolved)}, which is not a node of this "
             "cluster",
             hint=f"point it to {target}; or, if that address forwards to the cluster, run: mill "
@@ -163,7 +164,9 @@ class DnsChallengeSolver(msgspec.Struct, frozen=True):
     lookup_txt: Callable[[str], Awaitable[frozenset[str]]]
 
     @contextlib.asynccontextmanager
-    async def present(self, task: str, host: str, order: AcmeOrder) -> AsyncGenerator[None, None]:
+    async def publish_txt_records(
+        self, task: str, host: str, order: AcmeOrder
+    ) -> AsyncGenerator[None, None]:
         """Create the order's TXT records, wait until they are visible, and remove them when it
         finishes.
 
@@ -192,10 +195,10 @@ class DnsChallengeSolver(msgspec.Struct, frozen=True):
     async def _run_dns_task(
         self, task: str, name: str, value: str, action: str, order: str
     ) -> None:
-        request = RunBody(
+        request = StartTaskRunRequest(
             task=task, env={"ACME_NAME": name, "ACME_VALUE": value, "ACME_ACTION": action}
         )
-        run = await self.tasks.spawn(request, "", f"{order} {value} {action}")
+        run = await self.tasks.start_on_demand_run(request, "", f"{order} {value} {action}")
         result = await self.tasks.wait_for_run(run.id, DNS_TASK_TIMEOUT_S)
         if result is None or result.status != "stopped":
             reason = (

@@ -15,19 +15,19 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from reconciler.executor.leader.deploy.context import (
+from reconciler.executor.leader.deploy.rollout import ContainerStartStage
+from reconciler.executor.leader.deploy.stage_context import (
     DeployContext,
     DeployFailedError,
     ImagePullStage,
 )
-from reconciler.executor.leader.deploy.rollout import ContainerStartStage
 from reconciler.executor.leader.tasks.controller import DeployTaskRunner
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_allocations import vacated_slots_without_healthy_alloc
+from reconciler.fsm.apply_allocations import stopped_replicas_awaiting_replacement
 from reconciler.fsm.apply_deploys import count_deploy_changes
-from reconciler.fsm.records import ENDED_STATUSES, DeployFailure
 from reconciler.fsm.state import State
-from reconciler.ledger.ledger import ProposalRejectedError
+from reconciler.fsm.state_records import ENDED_STATUSES, DeployFailure
+from reconciler.ledger.replicated_state import ProposalRejectedError
 
 log = structlog.get_logger()
 
@@ -48,17 +48,24 @@ class DeployPipeline(msgspec.Struct, frozen=True):
 
     async def run(self) -> None:
         """Run the deploy until its final event is in the log."""
-        if self.ctx.deploy.outcome == "running" and not self.ctx.deploy.committed:
+        if (
+            self.ctx.current_deploy_record.outcome == "running"
+            and not self.ctx.current_deploy_record.committed
+        ):
             await self._run_until_commit_or_failure()
-        if self.ctx.deploy.outcome == "rolling_back":
+        if self.ctx.current_deploy_record.outcome == "rolling_back":
             await self._finish_rollback()
-        elif self.ctx.deploy.outcome == "running":
+        elif self.ctx.current_deploy_record.outcome == "running":
             await self._finish()
 
     async def _run_until_commit_or_failure(self) -> None:
-        remaining_s = (self.ctx.deploy.deadline_ms - self.ctx.ledger.clock.wall_ms()) / 1000
+        remaining_s = (
+            self.ctx.current_deploy_record.deadline_ms - self.ctx.ledger.clock.wall_ms()
+        ) / 1000
         forward = asyncio.create_task(self._run_stages())
-        stopped = asyncio.create_task(self.ctx.ledger.wait_until(lambda _: self.ctx.has_stopped))
+        stopped = asyncio.create_task(
+            self.ctx.ledger.wait_until(lambda _: self.ctx.is_cancelled_or_ended)
+        )
         try:
             async with asyncio.timeout(max(0.0, remaining_s)):
                 await asyncio.wait({forward, stopped}, return_when=asyncio.FIRST_COMPLETED)
@@ -75,7 +82,10 @@ class DeployPipeline(msgspec.Struct, frozen=True):
 
     def _timeout_failure(self) -> DeployFailure:
         """Return the failure for a timed-out deploy. Slow pulls are not blamed on the version."""
-        deploy, hint = self.ctx.deploy, "allow more time with `mill deploy --timeout 15m`"
+        deploy, hint = (
+            self.ctx.current_deploy_record,
+            "allow more time with `mill deploy --timeout 15m`",
+        )
         unpulled = [
             alloc
             for alloc in self.ctx.ledger.state.allocs_of_deploy(deploy.id)
@@ -103,17 +113,19 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             alloc=failure.alloc,
             node=failure.node,
         )
-        await self.ctx.try_propose(c.RollBackDeploy(self.ctx.deploy_id, failure))
+        await self.ctx.try_propose_command(c.RollBackDeploy(self.ctx.deploy_id, failure))
 
     # -- before the commit -------------------------------------------------------------------------
 
     async def _run_stages(self) -> None:
         try:
             await self.ctx.build(self.ctx)
-            if self.ctx.replica_slots_to_start() and not self.ctx.deploy.pulls_begun:
-                await self.ctx.try_propose(c.BeginPulls(self.ctx.deploy_id))
-            for message in self.ctx.deploy.warnings[self.ctx.deploy.warned :]:
-                await self.ctx.try_propose(c.WarnDeploy(self.ctx.deploy_id, message))
+            if self.ctx.replica_slots_to_start() and not self.ctx.current_deploy_record.pulls_begun:
+                await self.ctx.try_propose_command(c.BeginPulls(self.ctx.deploy_id))
+            for message in self.ctx.current_deploy_record.warnings[
+                self.ctx.current_deploy_record.warned :
+            ]:
+                await self.ctx.try_propose_command(c.WarnDeploy(self.ctx.deploy_id, message))
             if self.ctx.replica_slots_to_start():
                 await self._schedule()
                 await self._wait_for_agents()
@@ -140,11 +152,11 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             for change, number in self.ctx.replica_slots_to_start()
             if self.ctx.alloc_for_slot(change.service, number) is None
         ]
-        results = await asyncio.gather(*map(self.ctx.try_propose, missing))
+        results = await asyncio.gather(*map(self.ctx.try_propose_command, missing))
         for command, placed in zip(missing, results, strict=True):
             if (
                 not placed
-                and not self.ctx.has_stopped
+                and not self.ctx.is_cancelled_or_ended
                 and not await self._schedule_on_other_node(command)
             ):
                 raise DeployFailedError(
@@ -158,10 +170,10 @@ class DeployPipeline(msgspec.Struct, frozen=True):
 
     async def _schedule_on_other_node(self, command: c.ScheduleAlloc) -> bool:
         """Schedule an allocation on the next best node, because its planned node has gone down."""
-        change = self.ctx.deploy.service_change(command.service)
+        change = self.ctx.current_deploy_record.find_service_change(command.service)
         assert change is not None, "it was scheduled for a change"
         node = self.ctx.find_node_for_failed_replica(change, command.node)
-        return node is not None and await self.ctx.try_propose(replace(command, node=node))
+        return node is not None and await self.ctx.try_propose_command(replace(command, node=node))
 
     async def _wait_for_agents(self) -> None:
         """Wait briefly for the agents' inventories, which list the images and containers they
@@ -169,8 +181,8 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         """
         nodes = {a.node for a in self.ctx.ledger.state.allocs_of_deploy(self.ctx.deploy_id)}
         agents = self.ctx.agents
-        if not await agents.within(
-            INVENTORY_TIMEOUT_S, lambda: all(map(agents.get_connected, nodes))
+        if not await agents.wait_until_or_timeout(
+            INVENTORY_TIMEOUT_S, lambda: all(map(agents.get_if_connected, nodes))
         ):
             log.info("agents_not_all_connected", deploy=self.ctx.deploy_id)
 
@@ -183,14 +195,14 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         Raises DeployFailedError if the entry is rejected because an allocation or a node has just
         failed.
         """
-        deploy = self.ctx.deploy
+        deploy = self.ctx.current_deploy_record
         has_changes = deploy.changes or deploy.tasks or deploy.alarms or deploy.secrets
         if not has_changes or deploy.committed:
             return
         try:
-            await self.ctx.ledger.propose(c.CommitDeploy(self.ctx.deploy_id))
+            await self.ctx.ledger.propose_command(c.CommitDeploy(self.ctx.deploy_id))
         except ProposalRejectedError as rejection:
-            if self.ctx.has_stopped:
+            if self.ctx.is_cancelled_or_ended:
                 return
             # New allocations were watched until now, so an unchanged allocation or a node has
             # failed.
@@ -205,7 +217,9 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         Stops early if the post-deploy health watch reverts and finishes the deploy first.
         """
         forward = asyncio.create_task(self._after_commit())
-        stopped = asyncio.create_task(self.ctx.ledger.wait_until(lambda _: self.ctx.has_stopped))
+        stopped = asyncio.create_task(
+            self.ctx.ledger.wait_until(lambda _: self.ctx.is_cancelled_or_ended)
+        )
         try:
             await asyncio.wait({forward, stopped}, return_when=asyncio.FIRST_COMPLETED)
             if forward.done():
@@ -216,25 +230,27 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             await asyncio.gather(forward, stopped, return_exceptions=True)
 
     async def _after_commit(self) -> None:
-        if count_deploy_changes(self.ctx.deploy):
-            if not self.ctx.deploy.routed:
+        if count_deploy_changes(self.ctx.current_deploy_record):
+            if not self.ctx.current_deploy_record.routed:
                 for node in await self._wait_for_edges():
-                    await self.ctx.try_propose(
+                    await self.ctx.try_propose_command(
                         c.WarnDeploy(
                             self.ctx.deploy_id,
                             f"{node} may still route traffic to the previous version: see mill "
                             "alarms",
                         )
                     )
-                await self.ctx.try_propose(c.ConfirmDeployRoutes(self.ctx.deploy_id))
+                await self.ctx.try_propose_command(c.ConfirmDeployRoutes(self.ctx.deploy_id))
             await self._run_post_deploy_tasks()
             await self._wait_for_old_allocs()
-        await self.ctx.try_propose(c.FinishDeploy(self.ctx.deploy_id))
+        await self.ctx.try_propose_command(c.FinishDeploy(self.ctx.deploy_id))
 
     async def _run_post_deploy_tasks(self) -> None:
         """Run the `after` tasks. Meanwhile the retire loop stops the old allocations."""
         tasks = DeployTaskRunner(self.ctx)
-        await asyncio.gather(*map(tasks.run_post_deploy_task, tasks.changes("after")))
+        await asyncio.gather(
+            *map(tasks.run_post_deploy_task, tasks.task_changes_for_phase("after"))
+        )
 
     async def _wait_for_edges(self) -> list[str]:
         """Wait for every live edge proxy to route to the new version, and return the nodes that do
@@ -245,13 +261,15 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         def lagging_nodes() -> list[str]:
             return [
                 agent.node
-                for agent in self.ctx.agents.agents_with_active_edge()
+                for agent in self.ctx.agents.agents_serving_traffic()
                 if agent.edge_index < index or agent.heartbeat.edge_error
             ]
 
         return (
             []
-            if await self.ctx.agents.within(EDGE_CONFIRM_TIMEOUT_S, lambda: not lagging_nodes())
+            if await self.ctx.agents.wait_until_or_timeout(
+                EDGE_CONFIRM_TIMEOUT_S, lambda: not lagging_nodes()
+            )
             else lagging_nodes()
         )
 
@@ -260,7 +278,9 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         background.
         """
         names = {
-            change.service for change in self.ctx.deploy.changes if change.action != "unchanged"
+            change.service
+            for change in self.ctx.current_deploy_record.changes
+            if change.action != "unchanged"
         }
 
         def all_ended(state: State) -> bool:
@@ -271,7 +291,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             )
 
         if not await self.ctx.ledger.wait_until_or_timeout(RETIRE_TIMEOUT_S, all_ended):
-            await self.ctx.try_propose(
+            await self.ctx.try_propose_command(
                 c.WarnDeploy(self.ctx.deploy_id, "old instances are still stopping")
             )
 
@@ -282,7 +302,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
 
         The retire loop stops the new allocations, and healing restores the old ones.
         """
-        failure = self.ctx.deploy.failure
+        failure = self.ctx.current_deploy_record.failure
 
         def count_remaining(state: State) -> int:
             return (
@@ -290,7 +310,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
                     a.status not in ENDED_STATUSES
                     for a in state.allocs_of_deploy(self.ctx.deploy_id)
                 )
-                + len(vacated_slots_without_healthy_alloc(state, self.ctx.deploy))
+                + len(stopped_replicas_awaiting_replacement(state, self.ctx.current_deploy_record))
                 + sum(
                     not run.has_ended and run.deploy == self.ctx.deploy_id
                     for run in state.runs.values()
@@ -306,9 +326,9 @@ class DeployPipeline(msgspec.Struct, frozen=True):
                 async with asyncio.timeout(ROLLBACK_TIMEOUT_S + self._rollback_allowance_s()):
                     await self.ctx.ledger.wait_until(partial(has_progressed, before))
         except TimeoutError:
-            await self.ctx.try_propose(c.EndRollback(self.ctx.deploy_id, "rollback_failed"))
+            await self.ctx.try_propose_command(c.EndRollback(self.ctx.deploy_id, "rollback_failed"))
         else:
-            await self.ctx.try_propose(
+            await self.ctx.try_propose_command(
                 c.EndRollback(
                     self.ctx.deploy_id,
                     "cancelled" if failure is not None and failure.cancelled else "rolled_back",
@@ -323,12 +343,14 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         old ones.
         """
         state = self.ctx.ledger.state
-        restored_specs = [state.live_spec(service) for service, _ in self.ctx.deploy.vacated]
+        restored_specs = [
+            state.live_spec(service) for service, _ in self.ctx.current_deploy_record.vacated
+        ]
         healthy_ms = max((spec.health.deadline_ms for spec in restored_specs if spec), default=0)
         return healthy_ms / 1000 + max(
             (
-                self.ctx.spec(change).stop_timeout_ms / 1000
-                for change in self.ctx.deploy.changes
+                self.ctx.get_service_spec(change).stop_timeout_ms / 1000
+                for change in self.ctx.current_deploy_record.changes
                 if change.action in ("create", "update")
             ),
             default=0.0,

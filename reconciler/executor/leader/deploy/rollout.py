@@ -13,23 +13,24 @@ from collections.abc import Callable, Collection, Iterable
 import msgspec
 
 from reconciler.executor.leader.alloc_status import (
-    alloc_condition,
+    alloc_condition_from_report,
     describe_container_exit,
     is_planned_exit,
     next_alloc_status,
 )
-from reconciler.executor.leader.deploy.context import (
+from reconciler.executor.leader.container_start_request import alloc_start_request
+from reconciler.executor.leader.deploy.stage_context import (
     DeployContext,
     DeployFailedError,
     ImagePullStage,
     NodeFaultError,
 )
-from reconciler.executor.leader.start_request import alloc_start_request
 from reconciler.executor.leader.tasks.controller import DeployTaskRunner
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm import commands as c
 from reconciler.fsm.events import DeployWarningEvent
-from reconciler.fsm.records import (
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
     ENDED_STATUSES,
     PLANNED_EXIT_REASON,
     Allocation,
@@ -37,9 +38,12 @@ from reconciler.fsm.records import (
     ServiceChange,
     TaskChange,
 )
-from reconciler.fsm.state import State
-from reconciler.plan.plan import add_pre_deploy_task_dependencies, build_dependency_graph
-from reconciler.plan.volumes import VolumeHandover, find_volume_handovers, unpersisted_data_warnings
+from reconciler.plan.deploy_plan import add_pre_deploy_task_dependencies, build_dependency_graph
+from reconciler.plan.volumes import (
+    VolumeTransferBetweenServices,
+    find_volume_transfers_between_services,
+    unpersisted_data_warnings,
+)
 
 START_TIMEOUT_S = 60.0
 """A node has failed a waiting allocation if it starts no container at all for this long."""
@@ -61,7 +65,7 @@ class ContainerStartStage(msgspec.Struct):
     _passed: dict[str, asyncio.Event] = msgspec.field(default_factory=dict)
     _dependencies: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
     _replicas: dict[str, ReplicaHealthTracker] = msgspec.field(default_factory=dict)
-    _volume_handovers: tuple[VolumeHandover, ...] = ()
+    _volume_handovers: tuple[VolumeTransferBetweenServices, ...] = ()
     _warned: set[str] = msgspec.field(default_factory=set)
     _passed_count: int = 0
     _passed_count_at_start: dict[str, int] = msgspec.field(default_factory=dict)
@@ -72,18 +76,20 @@ class ContainerStartStage(msgspec.Struct):
 
         The first failure fails the deploy.
         """
-        starting = [c_ for c_ in self.ctx.deploy.changes if c_.action in ("create", "update")]
+        starting = [
+            c_ for c_ in self.ctx.current_deploy_record.changes if c_.action in ("create", "update")
+        ]
         tasks = DeployTaskRunner(self.ctx)
-        before = tasks.changes("before")
+        before = tasks.task_changes_for_phase("before")
         specs = self.ctx.ledger.state.task_specs
         self._dependencies = add_pre_deploy_task_dependencies(
-            build_dependency_graph(map(self.ctx.spec, starting)),
+            build_dependency_graph(map(self.ctx.get_service_spec, starting)),
             {change.task: specs[change.spec_hash].depends_on for change in before},
         )
-        self._volume_handovers = find_volume_handovers(
+        self._volume_handovers = find_volume_transfers_between_services(
             {
                 change.service: self.ctx.ledger.state.specs.get(change.spec_hash)
-                for change in self.ctx.deploy.changes
+                for change in self.ctx.current_deploy_record.changes
                 if change.action != "unchanged"
             },
             [specs[change.spec_hash] for change in before],
@@ -127,7 +133,7 @@ class ContainerStartStage(msgspec.Struct):
         meanwhile.
         """
         bakes = [
-            self.ctx.spec(change).bake_ms
+            self.ctx.get_service_spec(change).bake_ms
             for change in starting
             if change.action == "update" and any(not slot.keep for slot in change.slots)
         ]
@@ -147,7 +153,7 @@ class ContainerStartStage(msgspec.Struct):
         for giver in [
             handover.giver for handover in self._volume_handovers if handover.taker == name
         ]:
-            change = self.ctx.deploy.service_change(giver)
+            change = self.ctx.current_deploy_record.find_service_change(giver)
             if change is not None and change.batch:
                 numbers = tuple(range(len(change.slots)))
                 await ServiceRollout(
@@ -174,8 +180,8 @@ class ContainerStartStage(msgspec.Struct):
             await _STRATEGIES[change.strategy if change.batch else "surge"](
                 ServiceRollout(self.ctx, change, numbers, replicas, start_slots)
             )
-            if numbers and change.service not in self.ctx.deploy.healthy:
-                await self.ctx.try_propose(
+            if numbers and change.service not in self.ctx.current_deploy_record.healthy:
+                await self.ctx.try_propose_command(
                     c.MarkServiceHealthy(
                         self.ctx.deploy_id,
                         change.service,
@@ -219,7 +225,7 @@ class ContainerStartStage(msgspec.Struct):
             # Its container may still be running, so a second one must not start.
             raise self._node_failure_error(alloc, fault)
         if alloc.status not in ENDED_STATUSES:
-            await self.ctx.try_propose(
+            await self.ctx.try_propose_command(
                 c.SetAllocStatus(
                     alloc=alloc.id, status="failed", was=alloc.status, reason=str(fault)
                 )
@@ -232,7 +238,7 @@ class ContainerStartStage(msgspec.Struct):
         if node is None:
             raise self._node_failure_error(alloc, fault)
         new = self.ctx.new_id(alloc.service)
-        if not await self.ctx.try_propose(
+        if not await self.ctx.try_propose_command(
             c.ScheduleAlloc(
                 alloc=new,
                 service=alloc.service,
@@ -271,23 +277,25 @@ class ContainerStartStage(msgspec.Struct):
     ) -> None:
         """Start an allocation and record its status changes until the deploy commits or fails."""
         marked_healthy = False
-        deadline = _StartupDeadline(self.ctx, self.ctx.spec(change).health.deadline_ms / 1000)
+        deadline = _StartupDeadline(
+            self.ctx, self.ctx.get_service_spec(change).health.deadline_ms / 1000
+        )
         while True:
-            next_report = self.ctx.agents.next_report_event_for(first.id)
-            alloc = self.ctx.alloc(first.id)
+            next_report = self.ctx.agents.event_for_next_report_about(first.id)
+            alloc = self.ctx.get_allocation(first.id)
             if alloc.status in ENDED_STATUSES:
                 raise NodeFaultError(alloc, alloc.reason or f"it is {alloc.status}")
             report = self._ensure_start_sent(alloc)
             exit_unobserved = (
                 report is not None
-                and alloc_condition(alloc, report) == "ended"
+                and alloc_condition_from_report(alloc, report) == "ended"
                 and report.phase == "exited"
                 and report.exit_code is None
             )
             if exit_unobserved or self._has_vanished(alloc):
                 marked_healthy = False
                 replicas.mark_failed(alloc.slot)
-                await self.ctx.try_propose(
+                await self.ctx.try_propose_command(
                     c.SetAllocStatus(
                         alloc=alloc.id,
                         status="starting",
@@ -300,7 +308,7 @@ class ContainerStartStage(msgspec.Struct):
             if report is not None and is_planned_exit(alloc, report):
                 marked_healthy, deadline = False, _StartupDeadline(self.ctx, deadline.deadline_s)
                 replicas.mark_restarting(alloc.slot)
-                await self.ctx.try_propose(
+                await self.ctx.try_propose_command(
                     c.SetAllocStatus(
                         alloc=alloc.id,
                         status="starting",
@@ -318,7 +326,7 @@ class ContainerStartStage(msgspec.Struct):
                     replicas.mark_failed(alloc.slot)
                     continue
                 await self._apply_report(alloc, report)
-                alloc = self.ctx.alloc(first.id)
+                alloc = self.ctx.get_allocation(first.id)
             if (
                 alloc.status == "healthy"
                 and report is not None
@@ -338,7 +346,9 @@ class ContainerStartStage(msgspec.Struct):
         just built.
         """
         state = self.ctx.ledger.state
-        for text in unpersisted_data_warnings(self.ctx.spec(change), report.volumes, state):
+        for text in unpersisted_data_warnings(
+            self.ctx.get_service_spec(change), report.volumes, state
+        ):
             recorded = {
                 event.data.message
                 for event in state.deploy_events.get(self.ctx.deploy_id, ())
@@ -346,19 +356,19 @@ class ContainerStartStage(msgspec.Struct):
             }
             if text not in self._warned | recorded:
                 self._warned.add(text)
-                await self.ctx.try_propose(c.WarnDeploy(self.ctx.deploy_id, text))
+                await self.ctx.try_propose_command(c.WarnDeploy(self.ctx.deploy_id, text))
 
     def _ensure_start_sent(self, alloc: Allocation) -> AllocReport | None:
         """Ask the agent to start the allocation, once per connection, and return the agent's latest
         report about it, if any.
         """
-        agent = self.ctx.agents.get_connected(alloc.node)
+        agent = self.ctx.agents.get_if_connected(alloc.node)
         if agent is None or alloc.status == "stopping":
             return None
         agent.send_start_request_once(
             alloc.id,
             alloc.restarts,
-            lambda: alloc_start_request(self.ctx.ledger.state, alloc, self.ctx.ledger.term),
+            lambda: alloc_start_request(self.ctx.ledger.state, alloc, self.ctx.ledger.raft_term),
         )
         return agent.allocs.get(alloc.id)
 
@@ -366,7 +376,7 @@ class ContainerStartStage(msgspec.Struct):
         """Return True if a running allocation is unknown to its connected agent, as after a power
         loss.
         """
-        agent = self.ctx.agents.get_connected(alloc.node)
+        agent = self.ctx.agents.get_if_connected(alloc.node)
         return (
             alloc.status in ("running", "healthy")
             and agent is not None
@@ -384,7 +394,7 @@ class ContainerStartStage(msgspec.Struct):
             change.action != "create"
             or report.phase != "exited"
             or report.oom
-            or alloc_condition(alloc, report) != "ended"
+            or alloc_condition_from_report(alloc, report) != "ended"
             or alloc.restarts >= len(EARLY_EXIT_BACKOFF_S)
         ):
             return False
@@ -394,7 +404,7 @@ class ContainerStartStage(msgspec.Struct):
             return False
         self._passed_count_at_start[alloc.id] = self._passed_count
         await asyncio.sleep(EARLY_EXIT_BACKOFF_S[alloc.restarts])
-        return await self.ctx.try_propose(
+        return await self.ctx.try_propose_command(
             c.SetAllocStatus(
                 alloc=alloc.id,
                 status="starting",
@@ -408,7 +418,7 @@ class ContainerStartStage(msgspec.Struct):
     async def _apply_report(self, alloc: Allocation, report: AllocReport) -> None:
         """Record the progress that a report shows, or raise if the allocation has failed."""
         label = f"{alloc.id} on {alloc.node}"
-        current = alloc_condition(alloc, report)
+        current = alloc_condition_from_report(alloc, report)
         if current == "ended":
             if report.phase == "error" and report.node_fault:
                 raise NodeFaultError(alloc, report.error)
@@ -430,13 +440,13 @@ class ContainerStartStage(msgspec.Struct):
             elapsed_ms = (
                 self._ms_since_first_start(alloc.service) if next_status == "healthy" else 0
             )
-            if not await self.ctx.try_propose(
+            if not await self.ctx.try_propose_command(
                 c.SetAllocStatus(
                     alloc=alloc.id, status=next_status, was=alloc.status, elapsed_ms=elapsed_ms
                 )
             ):
                 return
-            alloc = self.ctx.alloc(alloc.id)
+            alloc = self.ctx.get_allocation(alloc.id)
 
     async def _confirm_health(self, alloc: Allocation) -> bool:
         """Return True if the leader's own probe agrees that the allocation is healthy; otherwise
@@ -468,7 +478,7 @@ class ContainerStartStage(msgspec.Struct):
         except TimeoutError:
             if remaining_s > POLL_INTERVAL_S:
                 return
-            if not self.ctx.agents.get_connected(alloc.node):
+            if not self.ctx.agents.get_if_connected(alloc.node):
                 raise NodeFaultError(alloc, "the node is not responding") from None
             if report is None or report.phase == "starting":
                 raise NodeFaultError(
@@ -527,7 +537,7 @@ class _StartupDeadline(msgspec.Struct):
                 self._running_since = now - report.since_start_s
             return self._running_since + self.deadline_s - now
         self._running_since = None
-        agent = self.ctx.agents.get_connected(alloc.node)
+        agent = self.ctx.agents.get_if_connected(alloc.node)
         if agent is None:
             return self._waiting_since + self.deadline_s - now
         return max(self._waiting_since, agent.progress_at) + START_TIMEOUT_S - now
@@ -593,7 +603,7 @@ class ServiceRollout(msgspec.Struct, frozen=True):
         """Wait until the new replicas in these slots have stayed healthy for the bake time
         (observation period).
         """
-        bake_s = self.ctx.spec(self.change).bake_ms / 1000
+        bake_s = self.ctx.get_service_spec(self.change).bake_ms / 1000
         while True:
             await self.replicas.wait_until_healthy(slots)
             failures_before = self.replicas.failure_count
@@ -605,7 +615,7 @@ class ServiceRollout(msgspec.Struct, frozen=True):
         """Return True if this deploy has already requested that the old allocations in all these
         replica slots stop.
         """
-        vacated = self.ctx.deploy.vacated
+        vacated = self.ctx.current_deploy_record.vacated
         return all((self.change.service, slot) in vacated for slot in slots)
 
     async def stop_old_allocs_in_slots(self, slots: Collection[int]) -> bool:
@@ -616,7 +626,7 @@ class ServiceRollout(msgspec.Struct, frozen=True):
         """
         if (
             not self.is_old_allocs_stop_requested(slots)
-            and not await self.ctx.try_propose(
+            and not await self.ctx.try_propose_command(
                 c.StopOldReplicas(self.ctx.deploy_id, self.change.service, tuple(slots))
             )
             and not self.is_old_allocs_stop_requested(slots)

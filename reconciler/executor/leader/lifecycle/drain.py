@@ -15,12 +15,12 @@ import msgspec
 import structlog
 
 from reconciler.errors import Conflict, MillError
-from reconciler.executor.leader.agent_pool import AgentPool
-from reconciler.executor.leader.lifecycle.pacing import pause_between_passes_s
+from reconciler.executor.leader.agent_connections import AgentPool
+from reconciler.executor.leader.lifecycle.loop_throttling import delay_between_loop_iterations_s
 from reconciler.fsm import commands as c
-from reconciler.fsm.records import Allocation
 from reconciler.fsm.state import State
-from reconciler.ledger.ledger import Ledger, ProposalRejectedError
+from reconciler.fsm.state_records import Allocation
+from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.drain import (
     DrainMove,
     can_stop_old_alloc_early,
@@ -54,7 +54,7 @@ STEP_DOWN_TIMEOUT_S = 3.0
 LEADER_POLL_INTERVAL_S = 0.02
 
 
-async def reject_leadership_transfer(to: str) -> None:
+async def fail_as_leadership_transfer_unsupported(to: str) -> None:
     """Raise Conflict. This is the default if leadership cannot be transferred."""
     raise Conflict(
         f"cannot transfer leadership to {to}: this leader does not support leadership transfers"
@@ -85,7 +85,7 @@ class DrainController(msgspec.Struct):
     ledger: Ledger
     agents: AgentPool
     new_id: Callable[[str], str]
-    transfer: TransferLeadership = reject_leadership_transfer
+    transfer: TransferLeadership = fail_as_leadership_transfer_unsupported
     _healthy_since: dict[str, tuple[float, int]] = msgspec.field(default_factory=dict)
     _capacity_retry_at: dict[str, float] = msgspec.field(default_factory=dict)
     _transfer_attempts: int = 0
@@ -94,14 +94,14 @@ class DrainController(msgspec.Struct):
 
     async def run(self) -> None:
         while True:
-            next_report = self.agents.next_report_event
+            next_report = self.agents.event_for_next_report
             state = self.ledger.state
             try:
                 await self._reconcile()
             except ProposalRejectedError as error:
                 log.info("command_refused", reason=error.what)
             if self._may_have_moves or draining_nodes(state):
-                if pause_s := pause_between_passes_s(state):
+                if pause_s := delay_between_loop_iterations_s(state):
                     await asyncio.sleep(pause_s)
                 await self.agents.wait_for_change(state, next_report, POLL_INTERVAL_S)
             else:
@@ -165,13 +165,13 @@ class DrainController(msgspec.Struct):
         now = self.ledger.clock.monotonic()
         since, index = self._healthy_since.setdefault(pair.survivor.id, (now, state.index))
         # Right after an election no agent is connected yet, which must not count as confirmation.
-        connected = [agent for agent in self.agents.all() if agent.connected]
+        connected = [agent for agent in self.agents.all_connections() if agent.connected]
         return now - since >= EDGE_CONFIRM_TIMEOUT_S or (
             bool(connected) and all(agent.edge_index >= index for agent in connected)
         )
 
     async def _retire(self, pair: DrainMove) -> None:
-        await self.ledger.propose(
+        await self.ledger.propose_command(
             c.StopReplacedAlloc(pair.retiring.id, pair.survivor.id, was=pair.retiring.status)
         )
         log.info(
@@ -204,7 +204,7 @@ class DrainController(msgspec.Struct):
         if spec is not None and spec.forbids_concurrent_containers:
             await self._stop(alloc)  # healing then fills the vacant slot on another node
             return
-        await self.ledger.propose(
+        await self.ledger.propose_command(
             c.ScheduleAlloc(
                 alloc=self.new_id(alloc.service),
                 service=alloc.service,
@@ -216,7 +216,7 @@ class DrainController(msgspec.Struct):
         )
 
     async def _stop(self, alloc: Allocation) -> None:
-        await self.ledger.propose(
+        await self.ledger.propose_command(
             c.SetAllocStatus(
                 alloc=alloc.id,
                 status="stopping",

@@ -17,16 +17,16 @@ import msgspec
 import structlog
 
 from reconciler.errors import MillError, Unavailable
-from reconciler.executor.rpc.peers import RpcHandlers, RpcMethod, call_unary
+from reconciler.executor.rpc.peer_client import RpcHandlers, RpcMethod, call_unary
 from reconciler.fsm.commands import SetClusterCa
-from reconciler.fsm.records import Node, SealedClusterCa
-from reconciler.fsm.sealing import NONCE_BYTES, decrypt_file_data, encrypt_file_data
+from reconciler.fsm.secret_encryption import NONCE_BYTES, decrypt_file_data, encrypt_file_data
 from reconciler.fsm.state import State
-from reconciler.ledger.ledger import Ledger, ProposalRejectedError
+from reconciler.fsm.state_records import EncryptedClusterCa, Node
+from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.pki.certificates import CsrSigner
 
 if TYPE_CHECKING:
-    from reconciler.executor.rpc.channels import PeerCredentials
+    from reconciler.executor.rpc.grpc_channels import PeerCredentials
 
 log = structlog.get_logger()
 
@@ -60,7 +60,7 @@ async def bootstrap_ca(
     with contextlib.suppress(
         ProposalRejectedError
     ):  # another node stored its CA first, which then applies
-        await ledger.propose(SetClusterCa(SealedClusterCa(ca_pem, nonce, sealed)))
+        await ledger.propose_command(SetClusterCa(EncryptedClusterCa(ca_pem, nonce, sealed)))
 
 
 def decrypt_cluster_ca(state: State, cluster_key: bytes) -> tuple[bytes, bytes]:
@@ -108,7 +108,9 @@ class NodeCertificateIssuer:
         log.info("cluster_key_given", node=caller)
         return ClusterKeyResponse(self._cluster_key)
 
-    async def _handle_sign(self, caller: str, request: SignRequest) -> SignResponse:
+    async def _handle_sign(
+        self, caller: str, request: SignCertificateRequest
+    ) -> SignCertificateResponse:
         """Sign a new certificate for the calling node. Only the leader can serve this."""
         if not self._ledger.is_leader:
             raise Unavailable(
@@ -118,7 +120,7 @@ class NodeCertificateIssuer:
         node = await self._require_node(caller)
         certificate = self.sign_node_certificate(node, request.csr)
         log.info("certificate_renewed", node=caller)
-        return SignResponse(certificate)
+        return SignCertificateResponse(certificate)
 
     def sign_node_certificate(self, node: Node, csr_pem: bytes) -> bytes:
         """Sign a node's certificate, with the name and address from its record, not from
@@ -133,7 +135,7 @@ class NodeCertificateIssuer:
         """Return a node's record from a linearizable read, since it may have just joined or been
         removed.
         """
-        node = (await self._ledger.read()).nodes.get(name)
+        node = (await self._ledger.read_linearizable()).nodes.get(name)
         if node is None:
             raise UnknownNodeError(
                 f"{name or 'the caller'} is not a node of this cluster",
@@ -178,13 +180,13 @@ class ClusterKeyResponse(msgspec.Struct, frozen=True):
         return "ClusterKeyResponse(***)"
 
 
-class SignRequest(msgspec.Struct, frozen=True):
+class SignCertificateRequest(msgspec.Struct, frozen=True):
     """A certificate request (PEM, PKCS #10) for the caller's own name."""
 
     csr: bytes
 
 
-class SignResponse(msgspec.Struct, frozen=True):
+class SignCertificateResponse(msgspec.Struct, frozen=True):
     """A signed node certificate in PEM format."""
 
     certificate: bytes
@@ -193,7 +195,9 @@ class SignResponse(msgspec.Struct, frozen=True):
 CLUSTER_KEY_RPC = RpcMethod(
     "ClusterKey", EmptyRequest, ClusterKeyResponse, streaming=False, pass_caller=True
 )
-SIGN_RPC = RpcMethod("Sign", SignRequest, SignResponse, streaming=False, pass_caller=True)
+SIGN_RPC = RpcMethod(
+    "Sign", SignCertificateRequest, SignCertificateResponse, streaming=False, pass_caller=True
+)
 
 
 async def fetch_cluster_key(
@@ -217,7 +221,7 @@ async def renew_node_certificate(
     """Request a PEM certificate for this node's new key from the leader's agent."""
     return (
         await _call_with_retry(
-            address, leader, credentials, SIGN_RPC, SignRequest(csr_pem), within_s
+            address, leader, credentials, SIGN_RPC, SignCertificateRequest(csr_pem), within_s
         )
     ).certificate
 

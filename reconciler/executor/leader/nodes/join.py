@@ -9,24 +9,24 @@ from collections.abc import Callable
 
 import structlog
 
-from reconciler.compat import copy_shared_fields
 from reconciler.errors import Unprocessable
 from reconciler.executor.leader.nodes.ca import NodeCertificateIssuer, host_of_address
 from reconciler.executor.requests import (
-    JoinedMember,
-    JoinedNode,
     JoinRequest,
     JoinResponse,
+    JoinResponseNodeInfo,
+    JoinResponseRaftMember,
     JoinTokenExpiredError,
     UnknownJoinTokenError,
 )
-from reconciler.fsm.codec import LOCAL_VERSION, NodeVersion, check_version_can_join
+from reconciler.fsm.codec import LOCAL_VERSION, NodeSoftwareVersion, check_version_can_join
 from reconciler.fsm.commands import JoinNode
-from reconciler.fsm.records import Node
 from reconciler.fsm.state import State
-from reconciler.ledger.ledger import Ledger, ProposalRejectedError
+from reconciler.fsm.state_records import Node
+from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.pki.certificates import CsrSigner
-from reconciler.raft.config import Member
+from reconciler.raft.settings_and_members import RaftMember
+from reconciler.versioned_structs import copy_shared_fields
 
 log = structlog.get_logger()
 
@@ -41,11 +41,11 @@ MAX_CPU_MILLI = 1_000_000
 MAX_MEMORY_BYTES = 1 << 46
 _JOIN_TOKEN_HINT = "create a join token with: mill token create --join"  # noqa: S105
 
-GetRaftMembers = Callable[[], tuple[tuple[Member, bool], ...]]
+GetRaftMembers = Callable[[], tuple[tuple[RaftMember, bool], ...]]
 """Returns the current Raft members, each with whether it is a voter."""
 
 
-class JoinOperations:
+class NodeJoinOperations:
     """Admits new machines to the cluster. `join` runs only on the leader."""
 
     def __init__(
@@ -62,8 +62,8 @@ class JoinOperations:
         self._members = members
         self.ca_pem = ca_pem
 
-    async def join(
-        self, request: JoinRequest, node_version: NodeVersion = LOCAL_VERSION
+    async def admit_new_node(
+        self, request: JoinRequest, node_version: NodeSoftwareVersion = LOCAL_VERSION
     ) -> JoinResponse:
         """Register a machine as a node and sign its certificate. A rejected request does not use
         the token.
@@ -71,7 +71,7 @@ class JoinOperations:
         Raises UnknownJoinTokenError or JoinTokenExpiredError for a bad token, Conflict if the name
         is taken or the machine's version is too old, and Unprocessable for an invalid request.
         """
-        state = await self._ledger.read()
+        state = await self._ledger.read_linearizable()
         csr_pem = request.csr.encode()
         # Check the token first, so that an unauthenticated caller learns no names or addresses.
         _check_token_secret(state, request)
@@ -82,7 +82,7 @@ class JoinOperations:
         # Sign once as a dry run, so that a CSR for the wrong name does not use up the token.
         self._ca.sign_node_certificate(Node(number=0, **copy_shared_fields(request, Node)), csr_pem)
         try:
-            await self._ledger.propose(
+            await self._ledger.propose_command(
                 JoinNode(
                     token=request.id,
                     key_sha256=key_sha256,
@@ -188,16 +188,19 @@ def _check_token_secret(state: State, request: JoinRequest) -> None:
         )
 
 
-def _joined_nodes(state: State) -> tuple[JoinedNode, ...]:
+def _joined_nodes(state: State) -> tuple[JoinResponseNodeInfo, ...]:
     return tuple(
-        JoinedNode(**copy_shared_fields(n, JoinedNode))
+        JoinResponseNodeInfo(**copy_shared_fields(n, JoinResponseNodeInfo))
         for n in sorted(state.nodes.values(), key=lambda node: node.number)
     )
 
 
-def _joined_members(members: tuple[tuple[Member, bool], ...]) -> tuple[JoinedMember, ...]:
+def _joined_members(
+    members: tuple[tuple[RaftMember, bool], ...],
+) -> tuple[JoinResponseRaftMember, ...]:
     return tuple(
-        JoinedMember(name=m.name, host=m.host, port=m.port, voter=votes) for m, votes in members
+        JoinResponseRaftMember(name=m.name, host=m.host, port=m.port, voter=votes)
+        for m, votes in members
     )
 
 

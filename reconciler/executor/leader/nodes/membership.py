@@ -14,22 +14,22 @@ import msgspec
 import structlog
 
 from reconciler.errors import MillError
-from reconciler.fsm.records import Node
 from reconciler.fsm.state import State
-from reconciler.ledger.ledger import Ledger
-from reconciler.raft.config import (
+from reconciler.fsm.state_records import Node
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.raft.settings_and_members import (
     AddLearner,
     DemoteVoter,
     FollowerProgress,
-    Member,
     MembershipChange,
     PromoteLearner,
+    RaftMember,
     RemoveMember,
 )
-from reconciler.raft.config import Membership as Members
+from reconciler.raft.settings_and_members import Membership as Members
 
 if TYPE_CHECKING:
-    from reconciler.raft.replica import RaftReplica
+    from reconciler.raft.async_replica import RaftReplica
 
 log = structlog.get_logger()
 
@@ -150,7 +150,7 @@ def _next_learner_step(view: _MembershipView) -> MembershipStep | None:
             continue
         member = members_by_name.get(node.name)
         if member is None or (member.host, member.port) != address:
-            return AddLearner(Member(node.name, *address))
+            return AddLearner(RaftMember(node.name, *address))
     for member in sorted(view.members.learners, key=lambda m: m.name):
         if member.name in view.removed:
             return RemoveMember(member.name)
@@ -247,7 +247,7 @@ class MembershipController(msgspec.Struct):
         step = next_membership_step(
             self.ledger.state,
             self.log.membership,
-            self.log.progress(),
+            self.log.follower_progress(),
             self.local_node,
             self.ledger.clock.wall_ms(),
         )
@@ -266,7 +266,7 @@ class MembershipController(msgspec.Struct):
                 log.info("handing_over", to=step.to)
                 await self.log.transfer_leadership(step.to)
             case (
-                AddLearner(Member(name))
+                AddLearner(RaftMember(name))
                 | PromoteLearner(name)
                 | DemoteVoter(name)
                 | RemoveMember(name)

@@ -17,26 +17,36 @@ import structlog
 from msgspec.structs import replace
 
 from reconciler.errors import MillError
-from reconciler.executor.leader.agent_pool import AgentConnection, AgentPool
+from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
 from reconciler.executor.leader.alloc_status import describe_container_exit
-from reconciler.executor.leader.deploy.context import (
+from reconciler.executor.leader.container_start_request import (
+    image_pull_request_for,
+    task_run_start_request,
+)
+from reconciler.executor.leader.deploy.stage_context import (
     MAX_PULL_ATTEMPTS,
     PULL_BACKOFF_S,
     DeployContext,
     DeployFailedError,
 )
-from reconciler.executor.leader.start_request import image_pull_request_for, task_run_start_request
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_tasks import runs_of_workload
+from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.events import DeployWarningEvent
 from reconciler.fsm.images import is_image_awaiting_restore
-from reconciler.fsm.records import AllocStatus, DeployFailure, Run, Task, TaskChange, TaskRunPhase
 from reconciler.fsm.state import State
-from reconciler.fsm.stored_message_wording import format_stored_reason_for_display
-from reconciler.language.render import format_duration
+from reconciler.fsm.state_records import (
+    AllocStatus,
+    DeployFailure,
+    Task,
+    TaskChange,
+    TaskRun,
+    TaskRunPhase,
+)
 from reconciler.language.spec import TaskSpec
-from reconciler.ledger.ledger import Ledger, ProposalRejectedError
+from reconciler.language.value_formatting import format_duration
+from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.capacity import find_node_for_task_run
 from reconciler.plan.diff import latest_secret_versions
 from reconciler.plan.tasks import count_due_times, latest_due_time_ms, next_due_time_ms
@@ -73,7 +83,7 @@ class TaskRunController(msgspec.Struct):
 
     async def run(self) -> None:
         while True:
-            next_report, state = self.agents.next_report_event, self.ledger.state
+            next_report, state = self.agents.event_for_next_report, self.ledger.state
             active = [
                 run for run in state.runs.values() if not run.has_ended and run.status != "stopping"
             ]
@@ -89,8 +99,8 @@ class TaskRunController(msgspec.Struct):
         """Wait until the runs differ from those in `state`."""
         await self.ledger.wait_until(lambda current: current.runs is not state.runs)
 
-    async def _reconcile_run(self, run: Run) -> None:
-        agent = self.agents.get_connected(run.node)
+    async def _reconcile_run(self, run: TaskRun) -> None:
+        agent = self.agents.get_if_connected(run.node)
         if agent is None:
             return  # an unreachable node eventually becomes `down`, and its runs `lost`
         report = agent.allocs.get(run.id)
@@ -103,20 +113,20 @@ class TaskRunController(msgspec.Struct):
                 agent.send_start_request_once(
                     run.id,
                     0,
-                    lambda: task_run_start_request(self.ledger.state, run, self.ledger.term),
+                    lambda: task_run_start_request(self.ledger.state, run, self.ledger.raft_term),
                 )
         except ProposalRejectedError as rejection:
             log.info("command_refused", run=run.id, reason=rejection.what)
         except MillError as error:
             log.warning("run_waits", run=run.id, reason=error.what)
 
-    async def _apply_report(self, run: Run, report: AllocReport) -> None:
+    async def _apply_report(self, run: TaskRun, report: AllocReport) -> None:
         match report.phase:
             case "absent" | "starting":
                 pass
             case "running":
                 if run.status == "pending":
-                    await self.ledger.propose(
+                    await self.ledger.propose_command(
                         c.SetRunStatus(run=run.id, status="running", was=run.status)
                     )
             case "exited":
@@ -130,7 +140,7 @@ class TaskRunController(msgspec.Struct):
             case _:
                 assert_never(report.phase)
 
-    async def _retry_on_other_node(self, run: Run) -> None:
+    async def _retry_on_other_node(self, run: TaskRun) -> None:
         """Retry a scheduled run on another node. The retry has no due time, so it is not retried
         again.
         """
@@ -142,7 +152,7 @@ class TaskRunController(msgspec.Struct):
             else None
         )
         if isinstance(target, str):
-            await self.ledger.propose(
+            await self.ledger.propose_command(
                 c.StartRun(
                     run=deterministic_run_id(run.name, run.id),
                     name=run.name,
@@ -154,7 +164,7 @@ class TaskRunController(msgspec.Struct):
                 )
             )
 
-    async def _record_exit(self, run: Run, report: AllocReport) -> None:
+    async def _record_exit(self, run: TaskRun, report: AllocReport) -> None:
         reason, spec = "", self.ledger.state.task_specs.get(run.spec_hash)
         if report.timed_out:
             reason = f"timed out after {format_duration(spec.timeout_ms if spec else 0)}"
@@ -164,7 +174,7 @@ class TaskRunController(msgspec.Struct):
         warning = (
             describe_container_exit(replace(report, oom=True), spec) if report.oom_kills else ""
         )
-        await self.ledger.propose(
+        await self.ledger.propose_command(
             c.SetRunStatus(
                 run=run.id,
                 status="failed" if reason else "stopped",
@@ -186,14 +196,14 @@ class TaskRunController(msgspec.Struct):
 
     async def _finish_run(
         self,
-        run: Run,
+        run: TaskRun,
         status: AllocStatus,
         reason: str,
         *,
         ran_ms: int = -1,
         node_fault: bool = False,
     ) -> None:
-        await self.ledger.propose(
+        await self.ledger.propose_command(
             c.SetRunStatus(
                 run=run.id,
                 status=status,
@@ -207,7 +217,7 @@ class TaskRunController(msgspec.Struct):
 
     # -- image pulls -------------------------------------------------------------------------------
 
-    async def _ensure_image(self, run: Run, agent: AgentConnection) -> bool:
+    async def _ensure_image(self, run: TaskRun, agent: AgentConnection) -> bool:
         """Request the run's image if needed, and return True once the node has it.
 
         The pull comes first because, once a start request is sent, the run must be assumed to have
@@ -233,7 +243,7 @@ class TaskRunController(msgspec.Struct):
                 report is None or report.state != "pulling"
             ):  # otherwise a pull is already in progress
                 agent.pulls.pop(key, None)
-                agent.send(image_pull_request_for(self.ledger.state, run, self.ledger.term))
+                agent.send(image_pull_request_for(self.ledger.state, run, self.ledger.raft_term))
         return False
 
 
@@ -353,7 +363,7 @@ class TaskScheduleController(msgspec.Struct):
         if not isinstance(node, str):
             self._blocked_reasons[task.name] = node.text
             return
-        await self.ledger.propose(
+        await self.ledger.propose_command(
             c.StartRun(
                 run=scheduled_run_id(task.name, newest),
                 name=task.name,
@@ -383,7 +393,7 @@ class TaskScheduleController(msgspec.Struct):
         missed: int = 0,
         reason: str = "",
     ) -> None:
-        await self.ledger.propose(
+        await self.ledger.propose_command(
             c.AdvanceTaskSchedule(
                 task=task.name,
                 revision=task.revision,
@@ -422,9 +432,9 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
 
     ctx: DeployContext
 
-    def changes(self, when: TaskRunPhase) -> list[TaskChange]:
+    def task_changes_for_phase(self, when: TaskRunPhase) -> list[TaskChange]:
         """Return the deploy's task changes that run in the phase `when`."""
-        return [change for change in self.ctx.deploy.tasks if change.run == when]
+        return [change for change in self.ctx.current_deploy_record.tasks if change.run == when]
 
     async def run_pre_deploy_task(self, change: TaskChange) -> None:
         """Run a pre-deploy task to completion. Raises DeployFailedError unless it succeeds."""
@@ -461,14 +471,14 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
         warning = f"{change.task}, which runs after the deploy, failed: {reason}"
         events = self.ctx.ledger.state.deploy_events.get(self.ctx.deploy_id, ())
         if all(event.data != DeployWarningEvent(warning) for event in events):
-            await self.ctx.try_propose(c.WarnDeploy(self.ctx.deploy_id, warning))
+            await self.ctx.try_propose_command(c.WarnDeploy(self.ctx.deploy_id, warning))
 
-    async def _run_to_completion(self, change: TaskChange) -> Run | None:
+    async def _run_to_completion(self, change: TaskChange) -> TaskRun | None:
         """Start or resume the task's run and return it once finished, or None if it cannot be
         placed.
         """
         rejections = 0
-        while rejections < MAX_REJECTED_PROPOSALS and not self.ctx.has_stopped:
+        while rejections < MAX_REJECTED_PROPOSALS and not self.ctx.is_cancelled_or_ended:
             runs = sorted(
                 (
                     run
@@ -485,7 +495,7 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
             node = self._choose_node(change, failed_node=runs[-1].node if runs else "")
             if node is None:
                 return runs[-1] if runs else None
-            placed = await self.ctx.try_propose(
+            placed = await self.ctx.try_propose_command(
                 c.StartRun(
                     run=self.ctx.new_id(change.task),
                     name=change.task,
@@ -500,7 +510,7 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
             rejections = 0 if placed else rejections + 1
         return None
 
-    async def _wait_for_run(self, run_id: str) -> Run:
+    async def _wait_for_run(self, run_id: str) -> TaskRun:
         state = await self.ctx.ledger.wait_until(lambda s: s.runs[run_id].has_ended)
         return state.runs[run_id]
 
@@ -519,7 +529,7 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
         return target if isinstance(target, str) else None
 
 
-def _describe_run_failure(run: Run) -> str:
+def _describe_run_failure(run: TaskRun) -> str:
     if run.status == "lost":
         return f"{run.id} was lost: {run.reason}"
     return f"{run.id} on {run.node} {format_stored_reason_for_display(run.reason) or 'was stopped'}"

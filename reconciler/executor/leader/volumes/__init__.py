@@ -1,4 +1,4 @@
 """Volume moves, backups and restores.
 
-Runs on the leader. Start with `operations.py` and `backups.py`.
+Runs on the leader. Start with `move_and_delete.py` and `backup_scheduler.py`.
 """

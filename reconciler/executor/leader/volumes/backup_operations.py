@@ -12,17 +12,21 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError, NotFound, Unprocessable
-from reconciler.executor.leader.volumes.backups import (
+from reconciler.executor.leader.volumes.backup_scheduler import (
     BackupJobClient,
     BackupJobFailedError,
     backup_repository_config,
 )
-from reconciler.executor.leader.volumes.seeding import check_volume_can_be_seeded, seeding_warnings
-from reconciler.executor.requests import BackupStep
-from reconciler.executor.rpc.messages import FetchClusterBackupRequest, OpenStoreRequest
+from reconciler.executor.leader.volumes.restore_from_other_volume import (
+    check_can_restore_from_other_volume,
+    restore_from_other_volume_warnings,
+)
+from reconciler.executor.requests import BackupJobProgress
+from reconciler.executor.rpc.messages import FetchClusterBackupRequest, OpenBackupStoreRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_backups import find_volume_copy
-from reconciler.fsm.records import (
+from reconciler.fsm.secret_encryption import decrypt_secret_value, encrypt_with_new_nonce
+from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,
     IMAGES_BACKUP_KEY,
     STORE_KEY_LABEL,
@@ -30,14 +34,13 @@ from reconciler.fsm.records import (
     BackupJob,
     BackupJobKind,
     BackupStore,
-    SealedText,
+    EncryptedText,
     VolumeBackups,
 )
-from reconciler.fsm.sealing import decrypt_secret_value, encrypt_with_new_nonce
 from reconciler.language.backups import parse_backup_location
-from reconciler.ledger.ledger import Ledger
+from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.backups import NO_STORE_HINT, NO_STORE_MESSAGE, find_backup_policy
-from reconciler.plan.restore_warnings import restore_warnings
+from reconciler.plan.restore_warnings import warn_about_secrets_newer_than_backup
 
 # Set the backup location, and start a backup, restore or verification.
 #
@@ -112,12 +115,12 @@ class BackupOperations(msgspec.Struct, frozen=True):
                 else None,
             )
             await self._initialize_store(store, has_password=bool(password))
-            await self.ledger.propose(c.SetBackupStore(store))
+            await self.ledger.propose_command(c.SetBackupStore(store))
             return generated, await self._store_access_warnings()
 
     async def unset_backup_location(self) -> None:
         """Remove the backup location from the configuration. Existing backups are not deleted."""
-        await self.ledger.propose(c.SetBackupStore(None))
+        await self.ledger.propose_command(c.SetBackupStore(None))
 
     async def start_job(
         self,
@@ -137,25 +140,27 @@ class BackupOperations(msgspec.Struct, frozen=True):
             return existing
         command = self._begin_job_command(kind, volume, snapshot.strip(), job, backups)
         if from_volume is not None and from_volume != volume:
-            check_volume_can_be_seeded(self.ledger.state, volume, from_volume, command.snapshot)
+            check_can_restore_from_other_volume(
+                self.ledger.state, volume, from_volume, command.snapshot
+            )
             command = replace(command, like=from_volume)
-        await self.ledger.propose(replace(command, by=by) if kind == "restore" else command)
+        await self.ledger.propose_command(replace(command, by=by) if kind == "restore" else command)
         started = _find_job(self.ledger.state.backups[volume], job)
         assert started is not None, "it was applied"
         return started
 
-    async def follow_job(self, volume: str, job: BackupJob) -> AsyncIterator[BackupStep]:
+    async def follow_job(self, volume: str, job: BackupJob) -> AsyncIterator[BackupJobProgress]:
         """Yield a job's progress, and then its result."""
         clock, last_progress = self.ledger.clock, ""
-        yield BackupStep(phase="begun", volume=volume, node=job.node, message=job.kind)
+        yield BackupJobProgress(phase="begun", volume=volume, node=job.node, message=job.kind)
         if job.kind == "restore":
             state = self.ledger.state
             for warning in (
-                seeding_warnings(state, volume, job.like)
+                restore_from_other_volume_warnings(state, volume, job.like)
                 if job.like
-                else restore_warnings(state, volume, job.snapshot)
+                else warn_about_secrets_newer_than_backup(state, volume, job.snapshot)
             ):
-                yield BackupStep(phase="doing", volume=volume, message=f"warning: {warning}")
+                yield BackupJobProgress(phase="doing", volume=volume, message=f"warning: {warning}")
         while True:
             backups = self.ledger.state.backups.get(volume, VolumeBackups())
             if backups.last is not None and backups.last.id == job.id:
@@ -170,7 +175,7 @@ class BackupOperations(msgspec.Struct, frozen=True):
             progress = self.job_progress(job.id)
             if progress and progress != last_progress:
                 last_progress = progress
-                yield BackupStep(
+                yield BackupJobProgress(
                     phase="doing",
                     volume=volume,
                     message=progress,
@@ -182,7 +187,7 @@ class BackupOperations(msgspec.Struct, frozen=True):
                 lambda current, seen=backups: current.backups.get(volume) is not seen,  # type: ignore[misc]
             )
 
-    def password(self) -> str:
+    def get_backup_password(self) -> str:
         """Return the password that encrypts the backups, for an admin who has lost it."""
         store = self.ledger.state.store
         if store is None:
@@ -200,14 +205,14 @@ class BackupOperations(msgspec.Struct, frozen=True):
         _, data = await self.jobs.run_to_completion(
             self.local_node,
             FetchClusterBackupRequest(
-                term=self.ledger.term,
+                term=self.ledger.raft_term,
                 job=self.random(8).hex(),
                 place=place,
                 snapshot=snapshot,
                 cluster=cluster,
             ),
         )
-        return data, self.password()
+        return data, self.get_backup_password()
 
     def _begin_job_command(
         self, kind: BackupJobKind, volume: str, snapshot: str, job: str, backups: VolumeBackups
@@ -253,7 +258,7 @@ class BackupOperations(msgspec.Struct, frozen=True):
             secret=secret,
         )
 
-    def _seal(self, name: str, value: str) -> SealedText:
+    def _seal(self, name: str, value: str) -> EncryptedText:
         return encrypt_with_new_nonce(self.cluster_key, self.random, name, value)
 
     async def _initialize_store(self, store: BackupStore, *, has_password: bool) -> None:
@@ -281,8 +286,8 @@ class BackupOperations(msgspec.Struct, frozen=True):
         place = backup_repository_config(replace(state, store=store), CLUSTER_BACKUP_KEY)
         await self.jobs.run_to_completion(
             node,
-            OpenStoreRequest(
-                term=self.ledger.term,
+            OpenBackupStoreRequest(
+                term=self.ledger.raft_term,
                 job=self.random(8).hex(),
                 new=new,
                 place=replace(place, marked=not new),
@@ -322,9 +327,9 @@ def _find_job(backups: VolumeBackups, job: str) -> BackupJob | None:
     )
 
 
-def _final_step(volume: str, backups: VolumeBackups, last: BackupJob) -> BackupStep:
+def _final_step(volume: str, backups: VolumeBackups, last: BackupJob) -> BackupJobProgress:
     newest = backups.newest_snapshot
-    return BackupStep(
+    return BackupJobProgress(
         phase="failed" if last.error else "done",
         volume=volume,
         node=last.node,

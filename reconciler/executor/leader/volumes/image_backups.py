@@ -10,14 +10,14 @@ from reconciler.errors import Unprocessable
 from reconciler.executor.rpc.messages import (
     ImageBackupRequest,
     ImageRestoreRequest,
-    RepositoryConfig,
+    ResticRepositoryConfig,
 )
 from reconciler.executor.storage.replication import live_replica_nodes, rank_nodes_for_image_replica
 from reconciler.fsm import commands as c
 from reconciler.fsm.codec import images_to_back_up
 from reconciler.fsm.images import is_image_awaiting_restore
-from reconciler.fsm.records import IMAGES_BACKUP_KEY, BackupJob, VolumeBackups
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import IMAGES_BACKUP_KEY, BackupJob, VolumeBackups
 
 IMAGE_BACKUP_FORMAT = 5
 """The first format version with image backup jobs."""
@@ -112,7 +112,11 @@ def assign_image_uploads(state: State, default_node: str) -> dict[str, tuple[str
 
 
 def image_job_request(
-    state: State, job: BackupJob, place: RepositoryConfig, cluster: RepositoryConfig, term: int
+    state: State,
+    job: BackupJob,
+    place: ResticRepositoryConfig,
+    cluster: ResticRepositoryConfig,
+    term: int,
 ) -> ImageBackupRequest | ImageRestoreRequest:
     """Return the agent request for an image backup or restore job."""
     required = images_to_back_up(state)

@@ -112,7 +112,7 @@ async def test_container_survives_log_process_kill_without_losing_lines(
 ) -> None:
     logs = LogStore(tmp_path / "logs")
     try:
-        stdout, _ = await logs.attach(ALLOC)
+        stdout, _ = await logs.start_capturing_output(ALLOC)
         await wait_until((runtime.directory / "containerd.sock").exists)
         os.mkfifo(runtime.root / "go")
         await asyncio.to_thread(
@@ -128,12 +128,12 @@ async def test_container_survives_log_process_kill_without_losing_lines(
         await wait_until(
             lambda: "pipe_write" in (proc_dir / "wchan").read_text()
         )  # its pipe is full
-        await logs.ensure_running()
+        await logs.ensure_log_writer_running()
         await wait_until(lambda: not proc_dir.exists())
         await wait_until(lambda: runtime.state("one") == "STOPPED")
         deleted = await asyncio.to_thread(runtime.ctr, "tasks", "delete", "one")
         assert "exited with non-zero" not in deleted
-        await logs.detach(ALLOC)
+        await logs.stop_capturing_output(ALLOC)
         lines = [line.split(" .")[0] for line in await read_texts(logs)]
         assert lines == ["up", *(f"line {number}" for number in range(40_000))]
     finally:

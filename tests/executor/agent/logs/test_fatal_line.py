@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent.logfile import LogFile, read_tail_with_errors
+from reconciler.executor.agent.logfile import LogFile, read_last_lines_including_stderr
 from reconciler.executor.agent.logs import LogStore
 
 
@@ -13,7 +13,7 @@ def numbered_lines(count: int) -> list[bytes]:
 
 
 def last_lines(directory: Path) -> list[str]:
-    return [line.line for line in read_tail_with_errors(directory, 20)]
+    return [line.line for line in read_last_lines_including_stderr(directory, 20)]
 
 
 @pytest.mark.parametrize("count", [30, 20_000])
@@ -36,7 +36,7 @@ def test_stderr_displaces_at_most_half_of_the_last_lines(tmp_path: Path) -> None
 def test_error_of_an_earlier_run_is_not_brought_back(tmp_path: Path) -> None:
     file = LogFile(tmp_path)
     file.append(b"stderr", [b"fatal"])
-    file.mark_new_run()
+    file.mark_container_restart()
     file.append(b"stdout", numbered_lines(20))
     file.close()
     assert last_lines(tmp_path) == [f"line {n}" for n in range(20)]
@@ -45,10 +45,10 @@ def test_error_of_an_earlier_run_is_not_brought_back(tmp_path: Path) -> None:
 async def test_error_without_a_newline_is_logged_at_the_exit(tmp_path: Path) -> None:
     store = LogStore(tmp_path / "logs")
     try:
-        _, stderr = await store.attach("web-1")
+        _, stderr = await store.start_capturing_output("web-1")
         write_fifo(stderr, "fatal")
-        await store.drain("web-1")
-        assert [line.line for line in await store.tail_with_errors("web-1", 20)] == ["fatal"]
+        await store.wait_until_output_logged("web-1")
+        assert [line.line for line in await store.tail_including_stderr("web-1", 20)] == ["fatal"]
     finally:
         await store.stop()
 

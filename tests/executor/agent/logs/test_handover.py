@@ -65,7 +65,7 @@ async def test_no_line_is_lost_while_a_newer_version_takes_over(
         while len(await logs.tail(ALLOC, 100)) < 100:
             await asyncio.sleep(0.01)
     before = companion_pids(logs_dir)
-    await logs.ensure_running()
+    await logs.ensure_log_writer_running()
     assert companion_pids(logs_dir) == before
     await logs.upgrade_log_process()
     assert logs.upgrade_error == ""
@@ -75,8 +75,8 @@ async def test_no_line_is_lost_while_a_newer_version_takes_over(
     await logs.upgrade_log_process()  # the same version replaces nothing
     assert companion_pids(logs_dir) == after
     count = await stop_continuous_writer(writer_process)
-    await logs.attach(ALLOC)
-    await logs.detach(ALLOC)
+    await logs.start_capturing_output(ALLOC)
+    await logs.stop_capturing_output(ALLOC)
     assert await read_texts(logs) == [f"line {number} is whole" for number in range(count)]
 
 
@@ -86,7 +86,7 @@ async def test_partial_line_is_completed_after_handover(
     stdout = await attach_with_version(
         cached_source_tree(create_next_version, tmp_path_factory), logs_dir
     )
-    await logs.attach(ALLOC)
+    await logs.start_capturing_output(ALLOC)
     write_fifo(stdout, b"first\nbegun by the one")
     await wait_until_logged(logs, ALLOC, "first")
     await logs.upgrade_log_process()

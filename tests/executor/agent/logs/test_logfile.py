@@ -22,9 +22,9 @@ from reconciler.executor.agent.logfile import (
     LogFile,
     LogFollower,
     LogLine,
-    find_tail_start,
+    find_start_of_last_lines,
     parse_log_lines,
-    read_tail,
+    read_last_lines,
     split_log_block_into_chunks,
 )
 
@@ -96,7 +96,7 @@ def test_long_non_utf8_line_is_split() -> None:
 def test_each_line_has_unique_rfc3339_utc_timestamp(tmp_path: Path) -> None:
     append_lines(tmp_path, [b"one", b"two"])
     append_lines(tmp_path, [b"three"], b"stderr")  # reopened: continues after the last timestamp
-    lines = read_tail(tmp_path, 10)
+    lines = read_last_lines(tmp_path, 10)
     assert [(line.stream, line.line) for line in lines] == [
         ("stdout", "one"),
         ("stdout", "two"),
@@ -112,20 +112,22 @@ def test_timestamps_stay_ordered_across_second_boundary(tmp_path: Path) -> None:
     """As after the clock was set back, each timestamp is a microsecond after the previous one."""
     (tmp_path / "current").write_bytes(b"2999-12-31T23:59:59.999997Z stdout one\n")
     append_lines(tmp_path, [b"two", b"three", b"four"])
-    assert [line.ts[19:] for line in read_tail(tmp_path, 4)] == [
+    assert [line.ts[19:] for line in read_last_lines(tmp_path, 4)] == [
         ".999997Z",
         ".999998Z",
         ".999999Z",
         ".000000Z",
     ]
-    assert read_tail(tmp_path, 1) == [LogLine("3000-01-01T00:00:00.000000Z", "stdout", "four")]
+    assert read_last_lines(tmp_path, 1) == [
+        LogLine("3000-01-01T00:00:00.000000Z", "stdout", "four")
+    ]
 
 
 def test_text_round_trips_with_invalid_utf8_replaced(tmp_path: Path) -> None:
     append_lines(
         tmp_path, [b"", b" two  spaces ", b"cr\rlf\x0b\x0c\x85", b"\xff\xfe", "ä€".encode()]
     )
-    assert line_texts(read_tail(tmp_path, 9)) == [
+    assert line_texts(read_last_lines(tmp_path, 9)) == [
         "",
         " two  spaces ",
         "cr\rlf\x0b\x0c\ufffd",
@@ -141,10 +143,10 @@ def test_rotation_keeps_three_files_of_bounded_size(tmp_path: Path) -> None:
     file.close()
     assert sorted(path.name for path in tmp_path.iterdir()) == sorted(LOG_FILE_NAMES)
     assert all(path.stat().st_size <= 1000 for path in tmp_path.iterdir())
-    retained = line_texts(read_tail(tmp_path, 1000))
+    retained = line_texts(read_last_lines(tmp_path, 1000))
     assert retained == [f"{number:03}" for number in range(100 - len(retained), 100)]
     assert len(retained) > 2 * (1000 // 40)
-    assert line_texts(read_tail(tmp_path, 30)) == retained[-30:]
+    assert line_texts(read_last_lines(tmp_path, 30)) == retained[-30:]
 
 
 def test_line_truncated_by_kill_is_skipped(tmp_path: Path) -> None:
@@ -152,7 +154,7 @@ def test_line_truncated_by_kill_is_skipped(tmp_path: Path) -> None:
     with (tmp_path / "current").open("ab") as file:
         file.write(b"2026-01-01T00:00:0")
     append_lines(tmp_path, [b"two"])
-    assert line_texts(read_tail(tmp_path, 10)) == ["one", "two"]
+    assert line_texts(read_last_lines(tmp_path, 10)) == ["one", "two"]
 
 
 @settings(deadline=None)
@@ -163,12 +165,12 @@ def test_garbage_in_log_file_never_raises(garbage: bytes) -> None:
         directory = Path(name)
         (directory / "current").write_bytes(garbage)
         append_lines(directory, [b"after"])
-        assert line_texts(read_tail(directory, 100))[-1:] == ["after"]
+        assert line_texts(read_last_lines(directory, 100))[-1:] == ["after"]
 
 
 def test_tail_of_missing_log_is_empty(tmp_path: Path) -> None:
-    assert read_tail(tmp_path / "none", 5) == []
-    assert read_tail(tmp_path, 0) == []
+    assert read_last_lines(tmp_path / "none", 5) == []
+    assert read_last_lines(tmp_path, 0) == []
 
 
 @settings(max_examples=40, deadline=None)
@@ -203,7 +205,7 @@ def test_follower_starts_after_given_timestamp(tmp_path: Path) -> None:
     file = LogFile(tmp_path, file_bytes=1000)
     for number in range(60):
         file.append(b"stdout", [b"%d" % number])
-    lines = read_tail(tmp_path, 60)
+    lines = read_last_lines(tmp_path, 60)
     for start in (0, 10, len(lines) - 1):
         follower = LogFollower(tmp_path, lines[start].ts)
         seen: list[LogLine] = []
@@ -222,7 +224,7 @@ def test_long_log_is_read_with_bounded_memory(tmp_path: Path) -> None:
     file.close()
     tracemalloc.start()
     try:
-        follower, count = LogFollower(tmp_path, find_tail_start(tmp_path, 1_900)), 0
+        follower, count = LogFollower(tmp_path, find_start_of_last_lines(tmp_path, 1_900)), 0
         while block := follower.read():
             count += block.count(b"\n")
         follower.close()
@@ -259,7 +261,7 @@ def test_full_disk_drops_lines_and_logs_their_count(small_disk: Path) -> None:
     ballast.unlink()
     file.append(b"stdout", [b"after"])
     file.close()
-    lines = line_texts(read_tail(directory, 100))
+    lines = line_texts(read_last_lines(directory, 100))
     notices = [line for line in lines if line.startswith("mill: ")]
     assert lines[0] == "before"
     assert lines[-1] == "after"

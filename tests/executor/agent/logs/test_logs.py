@@ -55,8 +55,11 @@ from pathlib import Path
 from reconciler.executor.agent.logs import LogStore
 async def main():
     logs = LogStore(Path(sys.argv[1]))
-    await logs.ensure_running()
-    print(*await logs.attach(sys.argv[2]), flush=True)
+    if hasattr(logs, "attach"):  # releases before 0.7.0
+        logs.ensure_log_writer_running = logs.ensure_running
+        logs.start_capturing_output = logs.attach
+    await logs.ensure_log_writer_running()
+    print(*await logs.start_capturing_output(sys.argv[2]), flush=True)
     await asyncio.Event().wait()
 asyncio.run(main())
 """
@@ -135,7 +138,7 @@ async def wait_until_logged(
 
 
 async def test_stdout_and_stderr_are_labelled(logs: LogStore) -> None:
-    stdout, stderr = await logs.attach(ALLOC)
+    stdout, stderr = await logs.start_capturing_output(ALLOC)
     write_fifo(stdout, b"hello\n")
     await wait_until_logged(logs, ALLOC, "hello")
     write_fifo(stderr, b"oh no\n")
@@ -149,8 +152,8 @@ async def test_stdout_and_stderr_are_labelled(logs: LogStore) -> None:
 async def test_concurrent_starts_create_one_log_process(logs: LogStore, logs_dir: Path) -> None:
     await logs.stop()
     others = [LogStore(logs_dir) for _ in range(4)]
-    await asyncio.gather(*(store.ensure_running() for store in (logs, *others)))
-    await logs.ensure_running()
+    await asyncio.gather(*(store.ensure_log_writer_running() for store in (logs, *others)))
+    await logs.ensure_log_writer_running()
     (pid,) = companion_pids(logs_dir)
     assert "node-1" not in command_line(pid)
 
@@ -159,7 +162,7 @@ async def test_log_process_command_line_shows_node_label(tmp_path: Path) -> None
     directory = long_node_dir(tmp_path)
     store = LogStore(directory, "mill-0a1b2c3d-n1")
     try:
-        await store.ensure_running()
+        await store.ensure_log_writer_running()
         (pid,) = companion_pids(directory)
         assert command_line(pid).split("\0")[-2] == "mill-0a1b2c3d-n1"
     finally:
@@ -173,13 +176,13 @@ async def test_no_line_is_lost_while_agents_are_killed(logs: LogStore, logs_dir:
     for _ in range(2):
         await read_first_line_and_kill(AGENT_SCRIPT, logs_dir, ALLOC)
     count = await stop_continuous_writer(writer_process)
-    await logs.detach(ALLOC)
+    await logs.stop_capturing_output(ALLOC)
     assert await read_texts(logs) == [f"line {number} is whole" for number in range(count)]
 
 
 async def test_killed_log_process_restarts_and_resumes(logs: LogStore, logs_dir: Path) -> None:
-    stdout, stderr = await logs.attach(ALLOC)
-    await logs.attach("api-bbbbbb")
+    stdout, stderr = await logs.start_capturing_output(ALLOC)
+    await logs.start_capturing_output("api-bbbbbb")
     dots = "." * 200
     await (await start_writer(stdout, 0, 1000, dots)).wait()
     await wait_until_logged(logs, ALLOC, f"line 999{dots}")
@@ -189,10 +192,10 @@ async def test_killed_log_process_restarts_and_resumes(logs: LogStore, logs_dir:
     # Write more than a pipe holds while there is no reader: the writer blocks but does not fail.
     count = 3 * PIPE_BYTES // len(dots)
     writer = await start_writer(stdout, 1000, count, dots)
-    await logs.ensure_running()
+    await logs.ensure_log_writer_running()
     assert await writer.wait() == 0
     write_fifo(stderr, b"and on\n")
-    await logs.detach(ALLOC)
+    await logs.stop_capturing_output(ALLOC)
     lines = await read_lines(logs)
     out = [line.line for line in lines if line.stream == "stdout"]
     assert out == [f"line {number}{dots}" for number in range(1000 + count)]
@@ -204,24 +207,24 @@ async def test_killed_log_process_restarts_and_resumes(logs: LogStore, logs_dir:
 async def test_output_written_while_log_process_is_down_is_kept(
     logs: LogStore, logs_dir: Path
 ) -> None:
-    stdout, _ = await logs.attach(ALLOC)
+    stdout, _ = await logs.start_capturing_output(ALLOC)
     (pid,) = companion_pids(logs_dir)
     os.kill(pid, signal.SIGKILL)
     await wait_until(lambda: not companion_pids(logs_dir))
     assert (
         await (await start_writer(stdout, 0, 10)).wait() == 0
     )  # it has exited; its output is in the pipe
-    await logs.detach(ALLOC)
+    await logs.stop_capturing_output(ALLOC)
     assert [line.line for line in await logs.tail(ALLOC, 100)] == [f"line {n}" for n in range(10)]
 
 
 async def test_detach_drains_output_and_finishes_partial_line(logs: LogStore) -> None:
     for _ in range(2):  # an allocation can be attached again
-        stdout, stderr = await logs.attach(ALLOC)
+        stdout, stderr = await logs.start_capturing_output(ALLOC)
         write_fifo(stdout, b"x" * 50_000 + b"\nwhole\ntorn")
         write_fifo(stderr, b"also torn")
-        await logs.detach(ALLOC)
-        await logs.detach(ALLOC)
+        await logs.stop_capturing_output(ALLOC)
+        await logs.stop_capturing_output(ALLOC)
     lines = await logs.tail(ALLOC, 100)
     out = [line.line for line in lines if line.stream == "stdout"]
     assert out[-2:] == ["whole", "torn"]
@@ -230,7 +233,7 @@ async def test_detach_drains_output_and_finishes_partial_line(logs: LogStore) ->
 
 
 async def test_stop_finishes_partial_lines_and_keeps_logs(logs: LogStore, logs_dir: Path) -> None:
-    stdout, _ = await logs.attach(ALLOC)
+    stdout, _ = await logs.start_capturing_output(ALLOC)
     write_fifo(stdout, b"whole\ntorn")
     await wait_until_logged(logs, ALLOC, "whole")
     await logs.stop()
@@ -240,34 +243,34 @@ async def test_stop_finishes_partial_lines_and_keeps_logs(logs: LogStore, logs_d
 
 
 async def test_attach_works_again_after_stop(logs: LogStore) -> None:
-    await logs.attach(ALLOC)
+    await logs.start_capturing_output(ALLOC)
     await logs.stop()
-    stdout, _ = await logs.attach(ALLOC)
+    stdout, _ = await logs.start_capturing_output(ALLOC)
     write_fifo(stdout, b"hello\n")
     assert len(await wait_until_logged(logs, ALLOC, "hello")) == 1
 
 
 async def test_follow_crosses_rotations_and_ends_on_detach(logs: LogStore) -> None:
     count, dots = 25_000, "." * 900  # 24 MB in the files: two rotations
-    stdout, _ = await logs.attach(ALLOC)
+    stdout, _ = await logs.start_capturing_output(ALLOC)
     follow_task = asyncio.create_task(read_texts(logs))
     assert await (await start_writer(stdout, 0, count, dots)).wait() == 0
     assert not follow_task.done()
-    await logs.detach(ALLOC)
+    await logs.stop_capturing_output(ALLOC)
     seen = await asyncio.wait_for(follow_task, TIMEOUT_S)
     assert seen == [f"line {number}{dots}" for number in range(count)]
 
 
 async def test_follow_starts_after_given_timestamp(logs: LogStore) -> None:
-    stdout, _ = await logs.attach(ALLOC)
+    stdout, _ = await logs.start_capturing_output(ALLOC)
     write_fifo(stdout, b"one\ntwo\nthree\n")
     lines = await wait_until_logged(logs, ALLOC, "three")
-    await logs.detach(ALLOC)
+    await logs.stop_capturing_output(ALLOC)
     assert await read_texts(logs, lines[0].ts) == ["two", "three"]
 
 
 async def test_remove_deletes_log_and_is_idempotent(logs: LogStore, logs_dir: Path) -> None:
-    stdout, _ = await logs.attach(ALLOC)
+    stdout, _ = await logs.start_capturing_output(ALLOC)
     write_fifo(stdout, b"hello\n")
     await wait_until_logged(logs, ALLOC, "hello")
     await logs.remove(ALLOC)
@@ -278,8 +281,8 @@ async def test_remove_deletes_log_and_is_idempotent(logs: LogStore, logs_dir: Pa
 
 
 async def test_noisy_allocation_does_not_starve_another(logs: LogStore) -> None:
-    loud, _ = await logs.attach("loud-aaaaaa")
-    quiet, _ = await logs.attach("quiet-bbbbbb")
+    loud, _ = await logs.start_capturing_output("loud-aaaaaa")
+    quiet, _ = await logs.start_capturing_output("quiet-bbbbbb")
     endless = "import os,sys\nfd=os.open(sys.argv[1],1)\nwhile 1: os.write(fd, b'x' * 99 + b'\\n')"
     writer = await asyncio.create_subprocess_exec(sys.executable, "-c", endless, loud)
     try:
@@ -287,14 +290,14 @@ async def test_noisy_allocation_does_not_starve_another(logs: LogStore) -> None:
         write_fifo(quiet, b"hello\n")
         assert await wait_until_logged(logs, "quiet-bbbbbb", "hello")
         assert writer.returncode is None
-        await logs.detach("loud-aaaaaa")  # returns although the writer continues
+        await logs.stop_capturing_output("loud-aaaaaa")  # returns although the writer continues
     finally:
         writer.kill()
         await writer.wait()
 
 
 async def test_log_files_are_accessible_only_to_root(logs: LogStore, logs_dir: Path) -> None:
-    stdout, _ = await logs.attach(ALLOC)
+    stdout, _ = await logs.start_capturing_output(ALLOC)
     write_fifo(stdout, b"hello\n")
     await wait_until_logged(logs, ALLOC, "hello")
     assert find_non_private_paths(logs_dir) == []
@@ -312,20 +315,20 @@ def find_non_private_paths(root: Path) -> list[Path]:
 @pytest.mark.parametrize("alloc", ["", ".lock", "../x", "a/b"])
 async def test_unsafe_alloc_id_is_rejected(logs: LogStore, alloc: str) -> None:
     with pytest.raises(ValueError, match="allocation"):
-        await logs.attach(alloc)
+        await logs.start_capturing_output(alloc)
 
 
 async def test_uncreatable_log_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(LogProcessError, match="Not a directory") as caught:
-        await LogStore(tmp_path / "file" / "logs").ensure_running()
+        await LogStore(tmp_path / "file" / "logs").ensure_log_writer_running()
     assert caught.value.at == str(tmp_path / "file" / "logs")
 
 
 async def test_log_process_responds_with_sixty_attached_allocations(logs: LogStore) -> None:
-    await asyncio.gather(*(logs.attach(f"web-{number:06}") for number in range(60)))
+    await asyncio.gather(*(logs.start_capturing_output(f"web-{number:06}") for number in range(60)))
     for number in range(60):
-        write_fifo(str((await logs.attach(f"web-{number:06}"))[0]), b"hello\n")
+        write_fifo(str((await logs.start_capturing_output(f"web-{number:06}"))[0]), b"hello\n")
     for number in range(60):
         assert len(await wait_until_logged(logs, f"web-{number:06}", "hello")) == 1
 
@@ -334,13 +337,13 @@ async def test_run_boundaries_keep_last_output_with_its_run(logs: LogStore) -> N
     """This includes unfinished lines, and output that was still unread when the next
     run started.
     """
-    assert await logs.read_run_boundaries(ALLOC) == []
-    stdout, _ = await logs.attach(ALLOC)
+    assert await logs.read_container_restart_times(ALLOC) == []
+    stdout, _ = await logs.start_capturing_output(ALLOC)
     for run in range(3):
-        await logs.mark_new_run(ALLOC)
+        await logs.mark_container_restart(ALLOC)
         write_fifo(stdout, f"run {run} begins\nrun {run} brea".encode())
-    await logs.mark_new_run(ALLOC)
-    start, end = await logs.read_run_boundaries(ALLOC)
+    await logs.mark_container_restart(ALLOC)
+    start, end = await logs.read_container_restart_times(ALLOC)
     assert [line.line for line in await logs.tail(ALLOC, 100, start, end)] == [
         "run 2 begins",
         "run 2 brea",
@@ -350,7 +353,7 @@ async def test_run_boundaries_keep_last_output_with_its_run(logs: LogStore) -> N
 
 
 async def test_read_since_timestamp_has_no_line_limit(logs: LogStore) -> None:
-    stdout, _ = await logs.attach(ALLOC)
+    stdout, _ = await logs.start_capturing_output(ALLOC)
     assert await (await start_writer(stdout, 0, 30_000)).wait() == 0
     lines = await wait_until_logged(logs, ALLOC, "line 29999", 30_000)
     output = await read_texts(logs, lines[9_999].ts, follow=False)
@@ -358,7 +361,7 @@ async def test_read_since_timestamp_has_no_line_limit(logs: LogStore) -> None:
 
 
 async def test_tap_receives_every_byte_with_backpressure(logs: LogStore, tmp_path: Path) -> None:
-    stdout, _ = await logs.attach(ALLOC)
+    stdout, _ = await logs.start_capturing_output(ALLOC)
     noise = os.urandom(3_000_000)  # more than all pipes in between hold
     fifos = [tmp_path / name for name in ("out", "err")]
     for fifo in fifos:
@@ -377,7 +380,7 @@ async def test_tap_receives_every_byte_with_backpressure(logs: LogStore, tmp_pat
 
     assert await asyncio.to_thread(read, pipes[0], len(noise) - 5) == noise[:-5]
     await writer
-    await logs.flush(ALLOC)
+    await logs.flush_output_to_attached_client(ALLOC)
     assert await asyncio.to_thread(read, pipes[0], 100) == noise[-5:]
     assert await asyncio.to_thread(read, pipes[1], 100) == b""
 
@@ -393,7 +396,7 @@ async def test_lagging_follower_gets_notice(
     logs: LogStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("reconciler.executor.agent.logs.LAG_NOTICE_THRESHOLD_S", 0.0)
-    stdout, _ = await logs.attach(ALLOC)
+    stdout, _ = await logs.start_capturing_output(ALLOC)
     write_fifo(stdout, b"history\n")
     await wait_until_logged(logs, ALLOC, "history")
     async with asyncio.timeout(TIMEOUT_S), aclosing(logs.read(ALLOC)) as blocks:

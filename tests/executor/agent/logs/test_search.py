@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.executor.agent.logfile import LogFile, parse_log_lines, read_tail
+from reconciler.executor.agent.logfile import LogFile, parse_log_lines, read_last_lines
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.logsearch import TOO_EXPENSIVE, LogLineFilter, PatternError
 
@@ -60,12 +60,12 @@ async def test_tail_counts_matches_across_rotated_files(tmp_path: Path, grep: st
         for first in range(1, 10_000, 500):
             file.append(b"stdout", [b"%d done" % n for n in range(first, first + 500)])
     timestamps = {
-        int(line.line.split()[0]): line.ts for line in read_tail(tmp_path / ALLOC, 10_000)
+        int(line.line.split()[0]): line.ts for line in read_last_lines(tmp_path / ALLOC, 10_000)
     }
     logs = LogStore(tmp_path)
 
     async def search(count: int, after: str = "", until: str = "~") -> list[int]:
-        start = await logs.find_matching_tail_start(ALLOC, count, after, until, grep)
+        start = await logs.find_start_of_last_matching_lines(ALLOC, count, after, until, grep)
         return [
             int(line.line.split()[0])
             async for block in logs.read(ALLOC, start, until, follow=False, grep=grep)

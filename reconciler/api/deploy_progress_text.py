@@ -1,0 +1,183 @@
+"""Format a deploy's events as transcript lines, for the CLI and for `git push`.
+
+The contract defines the kinds of lines and their order. Lines follow the order of events, except
+for a failure, because the stream reports the rollback before it names the failed service. This
+module is pure and is shared with the CLI, so it imports no server code.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from reconciler.api.address import is_loopback, parse_host
+from reconciler.errors import printable
+
+if TYPE_CHECKING:
+    from reconciler.api.sse import DeployEvent, ProgressEventData
+    from reconciler.api.types.rows import PublishedPortRow, RouteRow
+
+
+_MAX_REMEMBERED_BUILD_LINES = 100
+"""More build lines than a failure event repeats."""
+
+
+class DeployProgressFormatter:
+    """Converts a deploy's events to lines of text.
+
+    `actions` (service name to action, from the deploy record) must be set before the first
+    `stopped` event and the terminal event. `interrupt_message` says what an interrupt abandons
+    while there is no `deploy_id` yet.
+    """
+
+    def __init__(self) -> None:
+        self.deploy_id = ""
+        self.interrupt_message = ""
+        self.actions: Mapping[str, str] = {}
+        self._stopped_old_instances = False
+        self._early_build_s = 0.0
+        self._build_lines: deque[str] = deque(maxlen=_MAX_REMEMBERED_BUILD_LINES)
+
+    def format_event(self, event: DeployEvent) -> list[str]:
+        """Return the transcript lines for one event."""
+        step = event.step
+        match event.event:
+            case "done":
+                return self._format_done(step)
+            case "failed":
+                return self._format_failure(step)
+            case _:
+                return self._format_progress(step)
+
+    @property
+    def changed_services(self) -> set[str]:
+        """Return the names of the services that were created or updated."""
+        return {name for name, action in self.actions.items() if action in ("create", "update")}
+
+    def format_changed_service_addresses(
+        self, routes: Iterable[RouteRow], ports: Iterable[PublishedPortRow]
+    ) -> list[str]:
+        """Return a line for each route and port of the changed services."""
+        entries = [(route.service, format_route_address(route)) for route in routes]
+        entries += [(port.service, format_port_address(port)) for port in ports]
+        changed = self.changed_services
+        return [
+            f"  {sanitize_line(service)}: {sanitize_line(address)}"
+            for service, address in entries
+            if service in changed
+        ]
+
+    def _format_progress(self, step: ProgressEventData) -> list[str]:
+        match step.phase:
+            case "waiting":
+                self.interrupt_message = f"stopped waiting for {step.waits_for}"
+                return [
+                    f"  waiting for {sanitize_line(step.waits_for)}: {sanitize_line(step.reason)}"
+                ]
+            case "started":
+                self.deploy_id = step.deploy
+            case "building":
+                self.interrupt_message = "its build was stopped"
+                return [
+                    f"  {sanitize_line(step.service)}: building on {sanitize_line(step.node)}..."
+                ]
+            case "build_output":
+                self._build_lines.append(step.message)
+                return [f"    {sanitize_line(step.message)}"]
+            case "built":
+                if not self.deploy_id:  # parallel builds that precede the deploy's own elapsed time
+                    self._early_build_s = max(self._early_build_s, step.elapsed or 0.0)
+                return [f"  {sanitize_line(step.service)}: built ({format_seconds(step.elapsed)})"]
+            case "pulling" if not step.image:
+                return ["  pulling images..."]
+            case "scheduled":
+                return [f"  {sanitize_line(step.service)}: scheduled on {sanitize_line(step.node)}"]
+            case "healthy" if not step.alloc:
+                return [
+                    f"  {sanitize_line(step.service)}: healthy ({format_seconds(step.elapsed)})"
+                ]
+            case "task" if step.elapsed is None:
+                return [f"  {sanitize_line(step.task)}: running on {sanitize_line(step.node)}"]
+            case "task":
+                return [f"  {sanitize_line(step.task)}: done ({format_seconds(step.elapsed)})"]
+            case "stopped":
+                self._stopped_old_instances = True
+                if self.actions.get(step.service) != "remove":
+                    return [f"  {sanitize_line(step.service)}: old instance stopped"]
+            case "warning":
+                return [f"  warning: {sanitize_line(step.message)}"]
+            case _:  # includes phases from newer versions
+                pass
+        return []
+
+    def _format_elapsed(self, end: ProgressEventData) -> str:
+        return format_seconds(self._early_build_s + (end.elapsed or 0.0))
+
+    def _format_done(self, step: ProgressEventData) -> list[str]:
+        if step.changed == 0:
+            return ["  no changes"]
+        removed = sorted(name for name, action in self.actions.items() if action == "remove")
+        return [
+            *(f"  {sanitize_line(name)}: removed" for name in removed),
+            f"  deployed ({self._format_elapsed(step)})",
+        ]
+
+    def _format_failure(self, step: ProgressEventData) -> list[str]:
+        prefix = f"{sanitize_line(step.service)}: " if step.service else ""
+        lines = []
+        if step.outcome != "cancelled":
+            lines.append(f"  {prefix}failed: {sanitize_line(step.reason)}")
+            # Do not repeat build output that was already printed.
+            lines += [
+                f"    {sanitize_line(line)}" for line in step.logs if line not in self._build_lines
+            ]
+        lines.append("  rolling back...")
+        final_state = (
+            "previous revisions restored" if self._stopped_old_instances else "nothing changed"
+        )
+        elapsed = self._format_elapsed(step)
+        match step.outcome:
+            case "rollback_failed":
+                lines.append(
+                    f"  rollback failed ({elapsed}): some new containers have not stopped; "
+                    "check them with: mill ps"
+                )
+            case "cancelled":
+                lines.append(f"  cancelled ({elapsed}): {final_state}")
+            case _:
+                lines.append(f"  rolled back ({elapsed}): {final_state}")
+        return lines
+
+
+def format_route_address(route: RouteRow) -> str:
+    """Return the URL at which a route can be reached.
+
+    If the host does not resolve to the cluster, as with `mill dev`, return a curl command that sets
+    the host.
+    """
+    if route.host == "*":
+        return route.address
+    is_localhost = route.host == "localhost" or route.host.endswith(".localhost")
+    if is_localhost or not is_loopback(parse_host(route.address)):
+        return route.url
+    if route.certificate_ends:
+        url = route.url.replace("*", "any")
+        authority = url.partition("://")[2].partition("/")[0]
+        return f"curl --resolve {authority}:{parse_host(route.address)} {url}"
+    return f"curl -H 'Host: {route.host.replace('*', 'any')}' {route.address}"
+
+
+def format_port_address(port: PublishedPortRow) -> str:
+    """Format a TCP or UDP port as `protocol://host:port`."""
+    return f"{port.protocol}://{port.address}"
+
+
+def format_seconds(duration_s: float | None) -> str:
+    """Format a duration like `4.8s`."""
+    return f"{duration_s or 0.0:.1f}s"
+
+
+def sanitize_line(text: str) -> str:
+    """Make untrusted text safe to print on one line, without control characters."""
+    return printable(text.expandtabs())

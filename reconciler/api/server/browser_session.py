@@ -1,0 +1,86 @@
+"""Web UI sessions: the user's token, encrypted into a cookie with a key that every node has.
+
+Any node can therefore serve a session without storing anything. A session ends when its token does,
+or after 12 hours. The browser never sees the token.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import hmac
+import os
+from typing import TypeVar
+
+import msgspec
+
+from reconciler.fsm.secret_encryption import NONCE_BYTES, decrypt_file_data, encrypt_file_data
+
+SESSION_TTL_MS = 12 * 3_600_000
+LOGIN_LINK_TTL_MS = 60_000
+"""How long the login link from `mill open` is valid."""
+MAX_COOKIE_CHARS = 4_000
+
+
+class BrowserSession(msgspec.Struct, frozen=True):
+    """A web UI session: the user's API token and the session's expiry time.
+
+    `own`: the token was created for this session at sign-in, and is revoked at sign-out.
+    """
+
+    token: str
+    until_ms: int
+    own: bool = False
+
+
+class PendingSignIn(msgspec.Struct, frozen=True):
+    """An OpenID Connect sign-in that awaits the provider's redirect. `verifier` is the PKCE code
+    verifier.
+    """
+
+    state: str
+    nonce: str
+    verifier: str
+    until_ms: int
+
+
+CookiePayload = BrowserSession | PendingSignIn
+K = TypeVar("K", BrowserSession, PendingSignIn)
+ASSOCIATED_DATA: dict[type, bytes] = {BrowserSession: b"session", PendingSignIn: b"pending"}
+"""Authenticated with each cookie. Changing a value signs every user out."""
+
+
+class SessionCookieCipher:
+    """Encrypts and decrypts session cookies with a key derived from the cluster key."""
+
+    def __init__(self, cluster_key: bytes) -> None:
+        purpose = b"mill: sessions of pages, 1"
+        self._key = hmac.new(cluster_key, purpose, hashlib.sha256).digest()
+
+    def encrypt(self, session: CookiePayload) -> str:
+        """Encrypt a session or pending sign-in as a cookie value."""
+        nonce = os.urandom(NONCE_BYTES)
+        associated_data = ASSOCIATED_DATA[type(session)]
+        data = nonce + encrypt_file_data(
+            self._key, nonce, associated_data, msgspec.msgpack.encode(session)
+        )
+        return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
+
+    def decrypt_session(self, text: str, now_ms: int) -> BrowserSession | None:
+        """Decrypt a session cookie. Return None if it is invalid or expired."""
+        return self.decrypt_cookie(BrowserSession, text, now_ms)
+
+    def decrypt_cookie(self, kind: type[K], text: str, now_ms: int) -> K | None:
+        """Decrypt a cookie of the given type. Return None if it is invalid or expired."""
+        if not text or len(text) > MAX_COOKIE_CHARS:
+            return None
+        try:
+            data = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
+            associated_data = ASSOCIATED_DATA[kind]
+            plaintext = decrypt_file_data(
+                self._key, data[:NONCE_BYTES], associated_data, data[NONCE_BYTES:]
+            )
+            payload = msgspec.msgpack.decode(plaintext or b"", type=kind)
+        except (ValueError, msgspec.MsgspecError):
+            return None
+        return payload if now_ms < payload.until_ms else None

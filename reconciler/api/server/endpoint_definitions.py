@@ -1,0 +1,668 @@
+"""Endpoint definitions and request parsing.
+
+Routing, role checks and openapi.json are all derived from `Endpoint` values. This module also
+parses a request's query, idempotency key and body.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import re
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal, TypeVar, assert_never
+
+import msgspec
+from python_multipart.multipart import parse_options_header
+from starlette.datastructures import Headers, UploadFile
+from starlette.formparsers import MultiPartException, MultiPartParser
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+
+from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.error_responses import (
+    AuthFailureLimiter,
+    BodyTooLargeError,
+    UnsupportedMediaTypeError,
+)
+from reconciler.api.types.rows import ManifestFilesRequest
+from reconciler.errors import Malformed, MillError, NotFound, Unavailable, Unprocessable
+from reconciler.executor.requests import (
+    MAX_KEY_CHARS,
+    encode_idempotency_key_for_storage,
+    find_matching_idempotency_key,
+)
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger, OriginKind, Token, TokenPermission
+from reconciler.fsm.state_records import IdempotentRequestRecord as IdempotencyRequest
+from reconciler.language.name_and_size_limits import MAX_DURATION_MS, parse_duration_ms
+from reconciler.versioned_structs import DECODE_ERRORS
+
+T = TypeVar("T")
+Role = Literal["read", "deploy", "admin"]
+ServedBy = Literal["lead", "read", "here"]
+"""Which node handles an endpoint. `lead`: the leader (writes). `read`: the leader after a read
+barrier, or any node with `?stale=ok`. `here`: the node that received the request.
+"""
+
+STREAM_KEEPALIVE_INTERVAL_S = 15.0
+"""How often an idle stream gets a comment line (contracts: The deploy stream)."""
+
+MAX_BODY_BYTES = 2 * 1024 * 1024
+"""The size limit for all files of a manifest (mill-language.md, rule 8), also used for most other
+bodies.
+"""
+MAX_INDEX = 10**18
+"""An upper bound for log indexes."""
+ACTOR_SINCE = 6
+"""The first Raft log format version in which commands record who requested them."""
+
+
+class InvalidQueryError(Unprocessable):
+    """A query parameter is unknown to the endpoint, or has an invalid value."""
+
+    problem_type = "bad-query"
+
+
+class ForwardToLeaderError(MillError):
+    """Raised by a handler on a follower to have the request forwarded to the leader."""
+
+    problem_type = "ask-leader"
+    status = 503
+
+
+class QueryParam(msgspec.Struct, frozen=True):
+    """A query parameter of an endpoint. `values` lists the allowed strings; `minimum` and `maximum`
+    bound an integer. With `is_audited`, the audit record contains the value.
+    """
+
+    name: str
+    description: str
+    kind: Literal["flag", "text", "integer", "duration", "list"] = "text"
+    values: tuple[str, ...] = ()
+    minimum: int = 0
+    maximum: int = 0
+    is_audited: bool = False
+
+
+STALE_PARAM = QueryParam(
+    "stale",
+    "Respond from this node's local state, without confirming it with a quorum",
+    values=("ok",),
+)
+LOCAL_STALE_PARAM = QueryParam("stale", "Respond from this node's local state", values=("ok",))
+"""The `stale` parameter for endpoints that every node handles locally."""
+
+
+class ForwardedRequestTracker:
+    """Tracks when another node last forwarded a request here, assuming this node to be
+    the leader.
+    """
+
+    def __init__(self) -> None:
+        self._last_s = float("-inf")
+
+    def record(self) -> None:
+        """Record that a forwarded request has arrived."""
+        self._last_s = asyncio.get_running_loop().time()
+
+    async def wait_until_requests_stop_arriving(self, quiet_s: float, timeout_s: float) -> None:
+        """Wait until no request has been forwarded for `quiet_s`, but at most `timeout_s`."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        # Sleep, because there is no event for the absence of requests.
+        while (remaining_s := min(self._last_s + quiet_s, deadline) - loop.time()) > 0:  # noqa: ASYNC110
+            await asyncio.sleep(remaining_s)
+
+
+@dataclass(frozen=True)
+class ServerContext:
+    """State shared by all requests of one API server.
+
+    Setting `closing` ends all streams. `auth_failures` counts invalid tokens per client.
+    `forwarded_requests` tracks when another node last treated this one as the leader.
+    `exec_sessions` are notified before the server closes. `backup_crypto_slot` allows one backup to
+    be encrypted or decrypted at a time, as each takes a core and 64 MiB.
+    """
+
+    backend: ApiServerDependencies
+    closing: asyncio.Event = field(default_factory=asyncio.Event)
+    heartbeat_s: float = STREAM_KEEPALIVE_INTERVAL_S
+    backup_crypto_slot: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(1))
+    auth_failures: AuthFailureLimiter = field(init=False)
+    forwarded_requests: ForwardedRequestTracker = field(default_factory=ForwardedRequestTracker)
+    exec_sessions: set[asyncio.Future[None]] = field(default_factory=set)
+    preload_ui: Callable[[], None] | None = None
+    """Starts loading the web UI's templates; None if this server has no web UI."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "auth_failures", AuthFailureLimiter(self.backend.clock))
+
+
+class RequestContext(msgspec.Struct, frozen=True):
+    """An API request that has been validated against its endpoint's definition."""
+
+    server_context: ServerContext
+    request: Request
+    token: Token | None
+    query: dict[str, object]
+    body: bytes
+
+    @property
+    def server_dependencies(self) -> ApiServerDependencies:
+        """Return the node's components that handlers use."""
+        return self.server_context.backend
+
+    @property
+    def local_cluster_state(self) -> State:
+        """Return this node's latest state, without a read barrier. Use it for writes on the leader,
+        and for streams.
+        """
+        return self.server_dependencies.ledger.state
+
+    @property
+    def token_id(self) -> str:
+        """Return the ID of the caller's token, for the deploy record."""
+        return self.token.id if self.token else ""
+
+    @property
+    def caller_name(self) -> str:
+        """Return the name of the caller's token, to record in a Raft command's `by` field.
+
+        Returns "" while any node is too old to read that field.
+        """
+        if self.token is None or not self.local_cluster_state.all_nodes_support_format(ACTOR_SINCE):
+            return ""
+        return self.token.name or self.token.id
+
+    def build_deploy_trigger(self, kind: OriginKind) -> DeployTrigger:
+        """Return a record of who triggered a deploy with this request, and how.
+
+        It includes the token's name, which outlives the token.
+        """
+        return DeployTrigger(
+            kind=kind, token=self.token_id, author=self.token.name if self.token else ""
+        )
+
+    @property
+    def allows_stale_read(self) -> bool:
+        """Return True if the caller accepts this node's local state (`?stale=ok`)."""
+        return self.query.get("stale") == "ok"
+
+    def path_param(self, name: str) -> str:
+        """Return the value of a path parameter."""
+        return str(self.request.path_params[name])
+
+    def get_bool_query_param(self, name: str) -> bool:
+        """Return a boolean query parameter, or False if it is absent."""
+        return self.query.get(name) is True
+
+    def get_str_query_param(self, name: str) -> str:
+        """Return a string query parameter, or "" if it is absent."""
+        value = self.query.get(name, "")
+        assert isinstance(value, str)
+        return value
+
+    def get_int_query_param(self, name: str, default: int) -> int:
+        """Return an integer query parameter, or a duration parameter in milliseconds."""
+        value = self.query.get(name, default)
+        assert isinstance(value, int)
+        return value
+
+    def get_list_query_param(self, name: str) -> tuple[str, ...]:
+        """Return all values of a repeatable query parameter."""
+        value = self.query.get(name, ())
+        assert isinstance(value, tuple)
+        return value
+
+    def decode_body(self, kind: type[T]) -> T:
+        """Decode the JSON request body with `decode_json`."""
+        return decode_json(self.request.headers, self.body, kind)
+
+    async def read_cluster_state(self) -> State:
+        """Return the state after a linearizable read barrier, or the local state with `?stale=ok`.
+
+        Raises ForwardToLeaderError on a follower, and `NoQuorumError` if the leader cannot reach a
+        quorum.
+        """
+        ledger = self.server_dependencies.ledger
+        if self.allows_stale_read:
+            return ledger.state
+        if not ledger.is_leader:
+            raise ForwardToLeaderError("this node is not the leader")
+        return await ledger.read_linearizable()
+
+
+Handler = Callable[[RequestContext], Awaitable[Response]]
+
+
+def require_component_or_forward_to_leader(component: T | None) -> T:
+    """Return a component that runs only on the leader, or raise Unavailable if it is None.
+
+    It is None if this node has only just become the leader.
+    """
+    if component is None:
+        raise Unavailable(
+            "cannot handle the API request: this node is not ready to act as the leader yet",
+            hint="try again",
+        )
+    return component
+
+
+class Endpoint(msgspec.Struct, frozen=True):
+    """An HTTP method and path of the API, with its handler, permissions and documentation.
+
+    `response_type` is the struct of the JSON response, and `streams` names the struct in a stream's
+    `data:` lines. A token that is limited to some services may call only endpoints of role `read`
+    and those with `checks_service_scope`, whose handlers enforce the limit. `error_statuses` are
+    specific to this endpoint. `audit_exempt` marks an endpoint that is not a plain read, but
+    changes nothing and reveals no secret. `right` is a right that the token must have. The two
+    media types describe a binary response or request body. `headers` lists additional request
+    headers, each with a description.
+    """
+
+    method: Literal["GET", "POST", "PUT", "DELETE"]
+    path: str
+    handler: Handler
+    summary: str
+    role: Role
+    served_by: ServedBy
+    response_type: type | None = None
+    status: int = 200
+    streams: str = ""
+    body_type: type | None = None
+    accepts_manifest: bool = False
+    query: tuple[QueryParam, ...] = ()
+    public: bool = False
+    download_media_type: str = ""
+    upload_media_type: str = ""
+    headers: tuple[tuple[str, str], ...] = ()
+    max_body_bytes: int = MAX_BODY_BYTES
+    checks_service_scope: bool = False
+    audit_exempt: bool = False
+    right: TokenPermission | None = None
+    admits_secret_setters: bool = False
+    """Tokens that were created with `--set-secrets` may call it, whatever their role."""
+    error_statuses: tuple[int, ...] = ()
+
+    @property
+    def all_query_params(self) -> tuple[QueryParam, ...]:
+        """Return the endpoint's query parameters, including `stale` for reads."""
+        return (*self.query, STALE_PARAM) if self.served_by == "read" else self.query
+
+
+def parse_query(endpoint: Endpoint, request: Request) -> dict[str, object]:
+    """Parse and validate all query parameters.
+
+    Raises InvalidQueryError for the first invalid one.
+    """
+    values: dict[str, object] = {}
+    if not request.scope["query_string"]:
+        return values
+    params_by_name = {query.name: query for query in endpoint.all_query_params}
+    for name in dict.fromkeys(key for key, _ in request.query_params.multi_items()):
+        if name == "at" and name not in params_by_name:
+            raise NotFound(
+                "this endpoint does not support the query parameter `at`",
+                hint="use /v1/status?at=INDEX",
+            )
+        if name not in params_by_name:
+            raise InvalidQueryError(
+                f"unknown query parameter {name!r}", hint=_valid_params_hint(endpoint)
+            )
+        query = params_by_name[name]
+        texts = request.query_params.getlist(name)
+        if query.kind == "list":
+            values[name] = tuple(texts)
+        elif len(texts) > 1:
+            raise InvalidQueryError(
+                f"query parameter {name} is given {len(texts)} times", hint="pass it only once"
+            )
+        else:
+            values[name] = _parse_query_value(query, texts[0])
+    return values
+
+
+def parse_bounded_duration_ms(text: str) -> int | None:
+    """Parse a duration such as `500ms` or `1h30m` into milliseconds. Return None unless it is from
+    1 ms to 30 days.
+    """
+    total = parse_duration_ms(text)
+    return total if total is not None and 0 < total <= MAX_DURATION_MS else None
+
+
+def _valid_params_hint(endpoint: Endpoint) -> str:
+    names = ", ".join(query.name for query in endpoint.all_query_params)
+    return (
+        f"use one of these parameters: {names}"
+        if names
+        else ("remove it; this endpoint takes no parameters")
+    )
+
+
+def _parse_query_value(query: QueryParam, text: str) -> object:
+    def invalid_value(hint: str) -> InvalidQueryError:
+        return InvalidQueryError(
+            f"invalid value for query parameter {query.name}: {text[:40]!r}", hint=hint
+        )
+
+    if query.values and text not in query.values:
+        raise invalid_value(f"use one of {', '.join(query.values)}")
+    match query.kind:
+        case "flag":
+            if text not in ("true", "false", "1", "0"):
+                raise invalid_value("use true or false for this query parameter")
+            return text in ("true", "1")
+        case "integer":
+            if (
+                not re.fullmatch(r"\d{1,18}", text, re.ASCII)
+                or not query.minimum <= int(text) <= query.maximum
+            ):
+                raise invalid_value(f"use an integer from {query.minimum} to {query.maximum}")
+            return int(text)
+        case "duration":
+            duration = parse_bounded_duration_ms(text)
+            if duration is None:
+                raise invalid_value("use a duration such as 30s, 5m or 1h30m, at most 30d")
+            return duration
+        case "text" | "list":
+            return text
+        case _:
+            assert_never(query.kind)
+
+
+# -- `Idempotency-Key`: a retried write takes effect once, even on a new leader --------------------
+
+_WAIT_PARAMS = frozenset({"detach", "timeout", "wait"})
+"""Parameters that affect only how the caller waits, and so are not part of a request's identity."""
+_FINGERPRINT_CHARS = 16
+
+
+def read_idempotency_key(ctx: RequestContext) -> str:
+    """Return the Idempotency-Key header, or "" if it is absent.
+
+    Raises Malformed if it is invalid.
+    """
+    key = ctx.request.headers.get("idempotency-key", "")
+    if len(key) > MAX_KEY_CHARS or not (key.isascii() and key.isprintable()):
+        raise Malformed(
+            "invalid Idempotency-Key header",
+            hint=f"use at most {MAX_KEY_CHARS} printable ASCII characters",
+        )
+    return key
+
+
+def idempotent_request_id(ctx: RequestContext) -> str:
+    """Return the ID by which the Raft log recognizes a retry of this request, or "" without an
+    idempotency key.
+
+    A key is scoped to the caller's token and the endpoint. The ID ends in a fingerprint of the
+    request's content.
+    """
+    return encode_idempotency_key_for_storage(
+        ctx.local_cluster_state, _build_request_id(ctx, _canonicalize_json(ctx.body))
+    )
+
+
+def deploy_idempotency_key(ctx: RequestContext, files: Mapping[str, bytes] | None = None) -> str:
+    """Return the idempotency ID for a request that starts a deploy, from its manifest files or its
+    body.
+    """
+    request = _build_request_id(
+        ctx, _canonicalize_json(ctx.body) if files is None else sorted(files.items())
+    )
+    return f"{read_idempotency_key(ctx)}\n{request}" if request else ""
+
+
+def _build_request_id(ctx: RequestContext, content: object) -> str:
+    key, request = read_idempotency_key(ctx), ctx.request
+    if not key:
+        return ""
+    query = sorted((name, value) for name, value in ctx.query.items() if name not in _WAIT_PARAMS)
+    # Use a keyed hash: the body may contain a secret, which a reader of the log could otherwise
+    # guess.
+    fingerprint = hmac.digest(
+        ctx.server_dependencies.cluster_key,
+        b"request " + msgspec.msgpack.encode((content, query)),
+        "sha256",
+    ).hex()[:_FINGERPRINT_CHARS]
+    return f"{ctx.token_id} {request.method} {request.scope['path']} {key}\n{fingerprint}"
+
+
+def find_idempotent_request_result(ctx: RequestContext, request: str) -> IdempotencyRequest | None:
+    """Return the recorded result of an earlier identical request, or None.
+
+    Raises `IdempotencyKeyReusedError` if the idempotency key was used for a different request.
+    """
+    recorded = ctx.local_cluster_state.requests
+    return recorded.get(find_matching_idempotency_key(recorded, request)) if request else None
+
+
+def _canonicalize_json(body: bytes) -> object:
+    """Return a JSON body in canonical form, so that formatting and key order do not matter."""
+    try:
+        return msgspec.json.encode(msgspec.json.decode(body), order="deterministic")
+    except DECODE_ERRORS:
+        return body
+
+
+# -- cancelling work when the client disconnects ---------------------------------------------------
+
+
+async def cancel_on_disconnect(request: Request, work: Coroutine[Any, Any, T]) -> T:
+    """Return the result of `work`, or cancel it and raise ClientDisconnect if the client
+    disconnects first.
+
+    Use this only for work that writes nothing, and only after the request body has been read.
+    """
+    work_task = asyncio.ensure_future(work)
+    disconnect_task = asyncio.ensure_future(_wait_for_disconnect(request))
+    try:
+        await asyncio.wait({work_task, disconnect_task}, return_when=asyncio.FIRST_COMPLETED)
+        if not work_task.done():
+            raise ClientDisconnect
+        return work_task.result()
+    finally:
+        work_task.cancel()
+        disconnect_task.cancel()
+        await asyncio.gather(work_task, disconnect_task, return_exceptions=True)
+
+
+async def _wait_for_disconnect(request: Request) -> None:
+    while (await request.receive())["type"] != "http.disconnect":
+        pass
+
+
+# -- request bodies: size limits, JSON and manifests -----------------------------------------------
+
+MAX_FILES = 1_000
+MAX_FILE_NAME_CHARS = 255
+BODY_TIMEOUT_S, MIN_BODY_BYTES_PER_S = 60.0, 10_000
+"""A body may take one minute, plus time for each byte received, so that a backup can upload over a
+slow link. Anything slower is treated as deliberate stalling.
+"""
+DEFAULT_MANIFEST_NAME = "mill.mill"
+"""The file name that error positions use for a manifest that was sent without a name."""
+
+_MANIFEST_HINT = (
+    "send text/plain (one manifest), multipart/form-data (one part per file) "
+    'or application/json ({"files": {"NAME": "TEXT"}})'
+)
+
+
+async def read_body(request: Request, max_bytes: int = MAX_BODY_BYTES) -> bytes:
+    """Read the whole request body. Raises a 413 error as soon as it is known to
+    exceed `max_bytes`.
+    """
+    declared = request.headers.get("content-length", "").lstrip(
+        "0"
+    )  # int() limits the number of digits
+    if declared.isdecimal() and int(declared) > max_bytes:
+        raise _body_too_large_error(max_bytes)
+    body = bytearray()
+    try:
+        async with asyncio.timeout(BODY_TIMEOUT_S) as timeout:
+            started_at = asyncio.get_running_loop().time()
+            async for chunk in request.stream():
+                body += chunk
+                timeout.reschedule(started_at + BODY_TIMEOUT_S + len(body) / MIN_BODY_BYTES_PER_S)
+                if len(body) > max_bytes:
+                    raise _body_too_large_error(max_bytes)
+    except TimeoutError as error:
+        raise Malformed(
+            f"timed out reading the request body after {len(body)} bytes",
+            hint="send the request again",
+        ) from error
+    return bytes(body)
+
+
+def decode_json(headers: Headers, body: bytes, kind: type[T]) -> T:
+    """Decode a JSON body as `kind`. Raises Malformed for invalid JSON, and Unprocessable for a
+    schema mismatch.
+    """
+    media, _ = _parse_content_type(headers)
+    if body and media and media != "application/json":
+        raise UnsupportedMediaTypeError(
+            f"unsupported content type {media}", hint="send application/json"
+        )
+    try:
+        return msgspec.json.decode(body or b"{}", type=kind)
+    except msgspec.ValidationError as error:
+        # msgspec's message has the location and types but never a value, so it cannot leak a
+        # secret.
+        raise Unprocessable(
+            f"invalid request body: {error}", hint="see the schema at GET /v1/openapi.json"
+        ) from error
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise Malformed(
+            f"the request body is not valid JSON: {_describe_json_error(error)}",
+            hint="check it with a JSON parser",
+        ) from error
+
+
+async def read_manifest_files(headers: Headers, body: bytes) -> dict[str, bytes]:
+    """Return a manifest's files by name, from a plain text, JSON or multipart body."""
+    media, charset = _parse_content_type(headers)
+    if charset not in ("", "utf-8", "utf8", "us-ascii"):
+        raise UnsupportedMediaTypeError(
+            f"unsupported charset {charset}: manifests must be UTF-8",
+            hint="convert the manifest to UTF-8",
+        )
+    match media:
+        case "text/plain":
+            files = {DEFAULT_MANIFEST_NAME: body}
+        case "application/json":
+            decoded = decode_json(headers, body, ManifestFilesRequest)
+            files = {name: text.encode() for name, text in decoded.files.items()} | decoded.binary
+        case "multipart/form-data":
+            files = await _parse_multipart(headers, body)
+        case _:
+            raise UnsupportedMediaTypeError(
+                f"unsupported content type for a manifest: {media or 'none given'}",
+                hint=_MANIFEST_HINT,
+            )
+    _check_file_names(files)
+    return files
+
+
+def _body_too_large_error(max_bytes: int) -> BodyTooLargeError:
+    return BodyTooLargeError(
+        f"the request body exceeds the limit of {max_bytes // (1024 * 1024)} MiB",
+        hint="split it into several smaller requests",
+    )
+
+
+def _parse_content_type(headers: Headers) -> tuple[str, str]:
+    media, *parameters = headers.get("content-type", "").split(";")
+    charset = ""
+    for parameter in parameters:
+        key, _, value = parameter.partition("=")
+        if key.strip().lower() == "charset":
+            charset = value.strip().strip('"').lower()
+    return media.strip().lower(), charset
+
+
+def _describe_json_error(error: Exception) -> str:
+    # A UnicodeDecodeError's own text would quote the bytes.
+    return "it is not UTF-8" if isinstance(error, UnicodeDecodeError) else str(error)
+
+
+async def _parse_multipart(headers: Headers, body: bytes) -> dict[str, bytes]:
+    async def stream_body() -> AsyncGenerator[bytes, None]:
+        yield body
+
+    _check_closing_delimiter(headers, body)
+    parser = MultiPartParser(
+        headers,
+        stream_body(),
+        max_files=MAX_FILES,
+        max_fields=MAX_FILES,
+        max_part_size=MAX_BODY_BYTES,
+    )
+    try:
+        form = await parser.parse()
+    except MultiPartException as error:
+        raise Malformed(
+            f"cannot parse the multipart body: {error.message}",
+            hint="send one part per file, as curl -F does",
+        ) from error
+    except (
+        ValueError,
+        TypeError,
+        LookupError,
+    ) as error:  # python-multipart raises these for bad part headers
+        raise Malformed(
+            "the multipart body has a malformed boundary or part header",
+            hint="send one part per file, as curl -F does",
+        ) from error
+    files: dict[str, bytes] = {}
+    try:
+        for field, part in form.multi_items():
+            name = part.filename or field if isinstance(part, UploadFile) else field
+            if name in files:
+                raise Unprocessable(
+                    f"the multipart body has two parts named {name[:60]!r}",
+                    hint="give each file its own name",
+                )
+            files[name] = await part.read() if isinstance(part, UploadFile) else part.encode()
+    finally:
+        await form.close()
+    return files
+
+
+def _check_closing_delimiter(headers: Headers, body: bytes) -> None:
+    """Raise Malformed if the closing delimiter is missing; the parser would silently drop a
+    truncated file.
+    """
+    try:
+        _, options = parse_options_header(headers["content-type"])
+    except (ValueError, TypeError, LookupError) as error:  # from malformed RFC 2231 parameters
+        raise Malformed(
+            "cannot parse the parameters of the Content-Type header",
+            hint="send multipart/form-data; boundary=TEXT",
+        ) from error
+    delimiter = b"--" + options.get(b"boundary", b"")
+    last = body.rfind(delimiter)
+    if len(delimiter) == 2 or last < 0 or body[last + len(delimiter) :][:2] != b"--":
+        raise Malformed(
+            "the multipart body has no closing delimiter",
+            hint="send one part per file, as curl -F does",
+        )
+
+
+def _check_file_names(files: dict[str, bytes]) -> None:
+    if not files:
+        raise Unprocessable(
+            "cannot read the manifests: the request body contains no files", hint=_MANIFEST_HINT
+        )
+    if len(files) > MAX_FILES:
+        raise Unprocessable(
+            f"the request has {len(files)} manifest files, which exceeds the limit of {MAX_FILES}",
+            hint="put several services into one file",
+        )
+    for name in files:
+        if not name or len(name) > MAX_FILE_NAME_CHARS or not name.isprintable():
+            raise Unprocessable(
+                f"invalid file name {name[:60]!r}", hint="use 1 to 255 printable characters"
+            )

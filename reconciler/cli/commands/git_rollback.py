@@ -1,0 +1,168 @@
+"""`mill git rollback` returns a git source to an earlier commit, and `mill git wait` waits until a
+commit is deployed.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+import click
+
+from reconciler.cli.contexts import run_with_client
+from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.output import SHORT_COMMIT_CHARS, print_notice, print_result, sanitize_line
+from reconciler.cli.source_sync_status import describe_out_of_sync_services
+from reconciler.errors import Conflict, Unavailable
+
+if TYPE_CHECKING:
+    from reconciler.api.client import Client
+    from reconciler.api.types.sources import GitSourceResponse, SourceRow
+
+POLL_INTERVAL_S = 0.5
+
+
+def _validate_commit_option(
+    _context: click.Context, _option: click.Parameter, value: str | None
+) -> str:
+    """Validate a commit ID. An empty one, as from an unset variable in CI, is an error."""
+    if value is not None and not re.fullmatch(r"[0-9a-fA-F]{4,64}", value):
+        raise click.BadParameter(
+            "expected 4 to 64 hexadecimal digits, as git rev-parse prints them"
+        )
+    return (value or "").lower()
+
+
+@click.command("rollback", cls=MillCommand)
+@click.argument("name", metavar="SOURCE")
+@click.option(
+    "--to",
+    metavar="COMMIT",
+    callback=_validate_commit_option,
+    help="Roll back to this deployed commit instead of the previous one",
+)
+@click.option(
+    "--reason",
+    default="",
+    metavar="TEXT",
+    help="Reason for the rollback, shown while the git source's deploys are paused",
+)
+@pass_settings
+def rollback_source(settings: CliSettings, name: str, to: str, reason: str) -> int:
+    """Roll all services of a source back to an earlier commit.
+
+    This is one atomic deploy. Nothing is built, and migrations are not undone. The source is then
+    held until `mill git resume`, or until the branch is reverted.
+
+    Arguments:
+      SOURCE: Source name
+
+    Examples:
+      mill git rollback shop
+      mill git rollback shop --to 9ec33af --reason 'checkout returns 500'
+    """
+    from reconciler.cli.commands.deploy import follow_deploy_stream
+
+    return follow_deploy_stream(
+        settings, lambda client: client.rollback_source(name, to, reason=reason)
+    )
+
+
+@click.command("wait", cls=MillCommand)
+@click.argument("name", metavar="SOURCE")
+@click.option(
+    "--commit",
+    metavar="ID",
+    callback=_validate_commit_option,
+    help="Wait for this commit instead of the newest one that the cluster has seen",
+)
+@click.option(
+    "--timeout", default="20m", show_default=True, metavar="TIME", help="Time limit for the wait"
+)
+@pass_settings
+def wait_until_commit_deployed(settings: CliSettings, name: str, commit: str, timeout: str) -> None:
+    """Wait until a commit is running.
+
+    Fails if the commit is not deployed, so a CI job can run it after `git push`.
+
+    Arguments:
+      SOURCE: Source name
+
+    Examples:
+      mill git wait shop
+      mill git wait shop --commit 9ec33af --timeout 10m
+    """
+    import asyncio
+
+    from reconciler.language.name_and_size_limits import parse_duration_ms
+
+    timeout_ms = parse_duration_ms(timeout)
+    if not timeout_ms:
+        raise click.UsageError("--timeout must be a duration such as 90s or 10m")
+
+    async def work(client: Client) -> GitSourceResponse:
+        loop, last = asyncio.get_running_loop(), ""
+        deadline = loop.time() + timeout_ms / 1000
+        while True:
+            try:
+                source = await client.source(name)
+            except Unavailable:  # a leader election does not decide the outcome
+                if not last or loop.time() >= deadline:
+                    raise
+            else:
+                if is_commit_running(source, commit):
+                    return source
+                progress = (
+                    f"{name} is {source.status} at "
+                    f"{source.head[:SHORT_COMMIT_CHARS] or 'no commit'}"
+                )
+                if source.status == "gated":
+                    progress += f": {source.reason}"
+                if loop.time() >= deadline:
+                    raise Conflict(
+                        "the git source has not deployed the requested version: "
+                        f"{commit[:SHORT_COMMIT_CHARS] or 'the branch'} is not running after "
+                        f"{timeout}: {progress}",
+                        hint=f"check the source with: mill git show {name}",
+                    )
+                if progress != last and not settings.json:
+                    print_notice(settings, f"  waiting: {sanitize_line(progress)}")
+                last = progress
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    response = run_with_client(settings, work)
+    print_result(
+        settings,
+        response,
+        lambda: [f"  {sanitize_line(name)}: {response.applied[:SHORT_COMMIT_CHARS]} is running"],
+    )
+
+
+def is_commit_running(source: SourceRow, commit: str) -> bool:
+    """Return True if the git source has deployed the commit and its services still match it.
+
+    Raises Conflict if they do not and further waiting cannot help.
+    """
+    commit = commit or source.head
+    if not commit and source.status not in ("failing", "suspended"):
+        return False
+    is_head = source.head.startswith(commit)
+    if (
+        commit
+        and source.applied.startswith(commit)
+        and not source.out_of_sync
+        and not source.hold
+        and (source.status in ("synced", "suspended") or not is_head)
+    ):
+        return True
+    if source.status == "suspended" or (is_head and source.status in ("synced", "failing", "held")):
+        reason = (
+            "; ".join(filter(None, (describe_out_of_sync_services(source), source.reason)))
+            or source.status
+        )
+        raise Conflict(
+            "the git source has not deployed the requested version: "
+            f"{commit[:SHORT_COMMIT_CHARS] or 'the branch'} is not running: {reason}",
+            hint=f"check the source with: mill git show {source.name}",
+        )
+    return False

@@ -1,0 +1,154 @@
+"""`mill git set`: change the settings of a git source in place."""
+
+from __future__ import annotations
+
+import copy
+import re
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import click
+from click.core import ParameterSource
+
+from reconciler.cli.branch_and_tag_formatting import describe_followed_refs
+from reconciler.cli.contexts import run_with_client
+from reconciler.cli.git_source_setup import (
+    load_known_hosts,
+    print_repository_setup,
+    read_optional_file,
+    resolve_local_path,
+)
+from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.output import print_json, print_lines, sanitize_line
+
+if TYPE_CHECKING:
+    from reconciler.api.client import Client
+    from reconciler.api.types.source_changes import UpdateSourceRequest
+    from reconciler.api.types.sources import GitSourceResponse
+
+_RENAMED_FIELDS = {"folder": "path", "shared_secrets": "secrets"}
+_FORGE_FIELDS = {"forge": "kind", "forge_url": "url", "forge_token": "secret_ref"}
+_OPPOSITE_FLAGS = {"allow_force_push": "no_rewrites", "no_privileged": "privileged"}
+_VALUE_PARSERS: dict[str, Callable[[str], object]] = {
+    "url": resolve_local_path,
+    "known_hosts": load_known_hosts,
+    "require_signed": read_optional_file,
+    "secrets": lambda names: names.replace(",", " ").split(),
+}
+_UNCHANGEABLE_OPTIONS = ("environment", "object_format")
+"""Accepted, so that the error can explain why they cannot change, but not listed in the help."""
+
+
+@click.command("set", cls=MillCommand)
+@click.argument("name")
+@click.option("--url", metavar="URL", help="Repository to poll")
+@click.option("--unset-var", multiple=True, metavar="NAME", help="Variable to remove (repeatable)")
+@click.option("--allow-force-push", is_flag=True, help="Undo --no-force-push")
+@click.option("--no-privileged", is_flag=True, help="Undo --privileged")
+@pass_settings
+def change_source(settings: CliSettings, /, name: str, **options: Any) -> None:
+    """Change the settings of a source.
+
+    Only the given options change, and '' clears one. The source keeps its webhook secret, deploy
+    key, gates, previews and history. A change that affects its manifests deploys the current commit
+    again.
+
+    Arguments:
+      NAME: Source name
+
+    Examples:
+      mill git set shop --branch trunk
+      mill git set shop --var replicas=3 --unset-var debug
+      mill git set shop --url https://git.example.org/team/shop.git --secret-ref git.token
+
+    See also:
+      docs/gitops.md#changing-a-source
+    """
+    context = click.get_current_context()
+    given = {
+        option: value
+        for option, value in options.items()
+        if context.get_parameter_source(option) is ParameterSource.COMMANDLINE
+    }
+    if not given:
+        raise click.UsageError("expected at least one option to change, such as --branch", context)
+    body = _build_change_body(given)
+
+    async def work(client: Client) -> tuple[GitSourceResponse, GitSourceResponse]:
+        return await client.source(name), await client.change_source(name, body)
+
+    before, after = run_with_client(settings, work)
+    if settings.json:
+        print_json(after)
+    elif not settings.quiet:
+        for variable in given.get("unset_var", ()):
+            if variable not in before.variables:
+                print_lines([f"  {sanitize_line(name)} had no variable {sanitize_line(variable)}"])
+        print_lines([_format_result(after)])
+        print_repository_setup(
+            settings,
+            after,
+            shows_deploy_key=(before.url, before.deploy_key) != (after.url, after.deploy_key),
+        )
+
+
+def copy_source_options(add_command: click.Command) -> None:
+    """Give `mill git set` every option of `mill git add`, without its default."""
+    # `mill git suspend` and `mill git resume` take the place of --suspended.
+    omitted = {"suspended", *(param.name for param in change_source.params)}
+    options = [
+        copy.copy(param)
+        for param in add_command.params
+        if isinstance(param, click.Option) and param.expose_value and param.name not in omitted
+    ]
+    for option in options:
+        option.show_default = False
+        option.hidden = option.name in _UNCHANGEABLE_OPTIONS
+        option.help = re.sub(r"^With --environment: | \(default: .*\)$", "", option.help or "")
+        option.help = option.help[:1].upper() + option.help[1:]
+    change_source.params[2:2] = options  # after NAME and --url
+
+
+def _build_change_body(given: dict[str, Any]) -> UpdateSourceRequest:
+    """Convert the options that were given on the command line to the request body."""
+    import msgspec
+
+    from reconciler.api.types.source_changes import UpdateSourceRequest
+    from reconciler.cli.commands.manifests import parse_manifest_variables
+
+    fields = {_RENAMED_FIELDS.get(option, option): value for option, value in given.items()}
+    for flag, field in _OPPOSITE_FLAGS.items():
+        if fields.pop(flag, False):
+            if field in fields:
+                raise click.UsageError(
+                    f"--{flag.replace('_', '-')} cannot be combined with its opposite"
+                )
+            fields[field] = False
+    variables = parse_manifest_variables(fields.pop("pairs", ()))
+    removed = dict.fromkeys(fields.pop("unset_var", ()))
+    if both := sorted(variables.keys() & removed):
+        raise click.UsageError(f"variable {both[0]} is given to both --var and --unset-var")
+    if variables or removed:
+        fields["variables"] = {**variables, **removed}
+    forge = {
+        field: fields.pop(option) for option, field in _FORGE_FIELDS.items() if option in fields
+    }
+    if forge:
+        fields["forge"] = forge
+    for field in fields.keys() & _VALUE_PARSERS:
+        fields[field] = _VALUE_PARSERS[field](fields[field])
+    return msgspec.convert(fields, UpdateSourceRequest)
+
+
+def _format_result(source: GitSourceResponse) -> str:
+    name = sanitize_line(source.name)
+    paused = "suspended" if source.status == "suspended" else "held" if source.hold else ""
+    next_step = (
+        f"it is still {paused}; resume it with: mill git resume {name}"
+        if paused
+        else f"check it with: mill git show {name}"
+    )
+    return (
+        f"  {name}: follows {describe_followed_refs(source)} of {sanitize_line(source.url)}, path "
+        f"{sanitize_line(source.path)}; {next_step}"
+    )

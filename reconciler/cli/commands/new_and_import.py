@@ -1,0 +1,325 @@
+"""`mill import` converts other tools' files to a manifest. `mill new` generates a manifest, and a
+Dockerfile if needed, for a project directory. Neither needs a cluster.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from reconciler.cli.commands.manifests import COMPOSE_FILE_NAMES
+from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.output import format_count, sanitize_line, warn
+from reconciler.errors import Conflict, Malformed, NotFound
+from reconciler.util.files import decode_text
+
+if TYPE_CHECKING:
+    from reconciler.importers.manifest_writer import ImportResult
+    from reconciler.importers.new_project_files import ProjectScaffold
+
+
+DEFAULT_IMPORT_FILES = (*COMPOSE_FILE_NAMES, "config/deploy.yml")
+"""The files to look for, in order, if none is given."""
+MAX_INPUT_BYTES = 4 << 20
+MAX_REFERENCED_FILE_BYTES = 200_000
+"""The size limit of a file that a manifest refers to. A manifest may hold 256 KiB."""
+
+
+class LocalProjectDirectory:
+    """Read access to a project's files by relative path.
+
+    Files larger than `max_bytes` are ignored.
+    """
+
+    def __init__(self, root: Path, max_bytes: int = MAX_REFERENCED_FILE_BYTES) -> None:
+        self.root = root
+        self._max_bytes = max_bytes
+
+    def read_text(self, path: str) -> str | None:
+        """Return a file's text, or None if it is missing, too large or binary."""
+        file = self._resolve_relative(path)
+        try:
+            if file is None or not self.has_file(path):
+                return None
+            text = decode_text(file.read_bytes())
+        except (OSError, UnicodeDecodeError):
+            return None
+        return None if "\0" in text else text
+
+    def has_file(self, path: str) -> bool:
+        """Return True if the path is a regular file within the size limit."""
+        file = self._resolve_relative(path)
+        try:
+            return file is not None and file.is_file() and file.stat().st_size <= self._max_bytes
+        except OSError:
+            return False
+
+    def list_directory(self, path: str) -> tuple[str, ...] | None:
+        """Return the sorted entry names of a directory, or None if the path is not a directory."""
+        file = self._resolve_relative(path)
+        if file is None or not file.is_dir():
+            return None
+        return tuple(sorted(entry.name for entry in file.iterdir()))
+
+    def _resolve_relative(self, path: str) -> Path | None:
+        """Join a relative path to the project root, or return None for an absolute or `~` path.
+
+        Such paths refer to the machine that Compose ran on.
+        """
+        if path.startswith(("/", "~")) or "\0" in path:
+            return None
+        return self.root / path
+
+
+@click.command("import", cls=MillCommand)
+@click.argument("files", nargs=-1, metavar="[FILE]...")
+@click.option(
+    "-o",
+    "--output",
+    metavar="FILE",
+    help="Write the manifest to this file instead of standard output",
+)
+@click.option("--force", is_flag=True, help="Overwrite an existing output file")
+@click.option(
+    "--secrets",
+    metavar="FILE",
+    help="Write a script that sets the secrets, including their values, to this file",
+)
+@click.option(
+    "--domain",
+    default="example.com",
+    metavar="DOMAIN",
+    show_default=True,
+    help="Domain for routes without a host, which get NAME.DOMAIN",
+)
+@click.option(
+    "--profile",
+    "profiles",
+    multiple=True,
+    metavar="NAME",
+    help="Also import the services of this Compose profile",
+)
+@click.option(
+    "--prefix",
+    default="",
+    metavar="TEXT",
+    help="Prefix for every name, since names are cluster-wide",
+)
+@pass_settings
+def import_compose_or_kamal_file(
+    settings: CliSettings,
+    files: tuple[str, ...],
+    output: str | None,
+    force: bool,
+    secrets: str | None,
+    domain: str,
+    profiles: tuple[str, ...],
+    prefix: str,
+) -> int:
+    """Convert a Compose file or Kamal config to a manifest.
+
+    Settings without an equivalent become comments. Passwords are not written to the manifest; the
+    secrets to set are listed instead.
+
+    Arguments:
+      FILE: Compose file or Kamal's deploy.yml, or - for standard input. Later Compose files
+        override earlier ones
+
+    Examples:
+      mill import compose.yaml -o app.mill
+      mill import config/deploy.yml --secrets set-secrets.sh
+
+    See also:
+      docs/import.md
+    """
+    from reconciler.importers.kamal import import_compose_or_kamal
+    from reconciler.importers.manifest_writer import ImportOptions
+
+    names = files or _find_default_inputs()
+    texts = [(_display_name(name), _read_input(name)) for name in names]
+    root = _project_root(names[0])
+    output_dir = Path(output).absolute().parent if output and output != "-" else Path.cwd()
+    is_under_output_dir = root.is_relative_to(output_dir)
+    relative_dir = (
+        str(root.relative_to(output_dir)) if is_under_output_dir and root != output_dir else ""
+    )
+    project = re.sub(r"[^a-z0-9_-]", "", root.name.lower()).lstrip("_-")
+    options = ImportOptions(domain, frozenset(profiles), prefix, relative_dir, project)
+    result = import_compose_or_kamal(texts, LocalProjectDirectory(root), options)
+    if not is_under_output_dir and " from " in result.text:
+        warn(f"the manifest refers to files in {root}: move it to that directory", settings)
+    if output is None or output == "-":
+        click.echo(result.text, nl=False)
+    else:
+        _write_output(Path(output), result.text, force=force)
+    if secrets:
+        from reconciler.importers.manifest_writer import render_secrets_script
+
+        _write_output(Path(secrets), render_secrets_script(result.secrets), force=force, mode=0o700)
+    if not settings.quiet:
+        _print_import_summary(result, output, settings)
+    return 0
+
+
+def _find_default_inputs() -> tuple[str, ...]:
+    base_file = next((name for name in DEFAULT_IMPORT_FILES if Path(name).is_file()), None)
+    if base_file is None:
+        raise NotFound(
+            "no Compose file found in the current directory",
+            hint="specify one with: mill import FILE",
+        )
+    override = Path(base_file).with_suffix("").name + ".override" + Path(base_file).suffix
+    return (base_file, override) if Path(override).is_file() else (base_file,)
+
+
+def _project_root(name: str) -> Path:
+    """Return the directory that paths in the file are relative to. For Kamal's config/deploy.yml,
+    that is the parent of config/.
+    """
+    path = Path("." if name == "-" else name).absolute()
+    kamal = path.parent.name == "config" and path.name.startswith("deploy")
+    return path.parent.parent if kamal else path.parent if name != "-" else path
+
+
+def _display_name(name: str) -> str:
+    return "standard input" if name == "-" else Path(name).name
+
+
+def _read_input(name: str) -> str:
+    try:
+        if name == "-":
+            data = sys.stdin.buffer.read(MAX_INPUT_BYTES + 1)
+        else:
+            with open(name, "rb") as file:
+                data = file.read(MAX_INPUT_BYTES + 1)
+        return decode_text(data)
+    except UnicodeDecodeError as error:
+        raise Malformed(f"{name} is not a text file", hint="save it as UTF-8") from error
+    except OSError as error:
+        raise Malformed(
+            f"cannot read {name}: {error.strerror}",
+            hint="specify a Compose file or Kamal's deploy.yml",
+        ) from error
+
+
+def _write_output(path: Path, text: str, *, force: bool, mode: int = 0o666) -> None:
+    try:
+        overwrite_flag = os.O_TRUNC if force else os.O_EXCL
+        handle = os.open(path, os.O_WRONLY | os.O_CREAT | overwrite_flag, mode)
+        with open(handle, "w", encoding="utf-8", newline="\n") as file:
+            if mode != 0o666:
+                os.fchmod(handle, mode)
+            file.write(text)
+    except FileExistsError as error:
+        raise Conflict(
+            f"{path} already exists", hint="choose a different file, or overwrite it with --force"
+        ) from error
+
+
+def _print_import_summary(result: ImportResult, output: str | None, settings: CliSettings) -> None:
+    """Print a summary of the import to standard error, since standard output may carry the
+    manifest.
+    """
+    parts = [format_count(result.service_count, "service")]
+    parts += [format_count(result.task_count, "task")] if result.task_count else []
+    parts += [f"{result.todo_count} TODO"] if result.todo_count else []
+    location = f" in {sanitize_line(output)}" if output and output != os.devnull else ""
+    click.echo(f"  imported: {', '.join(parts)}{location}", err=True)
+    for name in result.skipped:
+        warn(f"{sanitize_line(name)} was not imported: see the comment in the manifest", settings)
+    for secret in result.secrets:
+        click.echo(f"  {sanitize_line(secret.secret_set_command)}", err=True)
+
+
+@click.command("new", cls=MillCommand)
+@click.argument(
+    "folder",
+    metavar="[DIR]",
+    default=".",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+)
+@click.option(
+    "--domain",
+    default="example.com",
+    metavar="DOMAIN",
+    show_default=True,
+    help="Domain of the route, whose host is NAME.DOMAIN",
+)
+@click.option("--force", is_flag=True, help="Overwrite existing files")
+@pass_settings
+@click.pass_context
+def generate_project_manifest(
+    context: click.Context, settings: CliSettings, folder: Path, domain: str, force: bool
+) -> None:
+    """Generate a manifest and a Dockerfile for a project.
+
+    Writes app.mill, and a Dockerfile if there is none. Detects the project from its Dockerfile,
+    Compose file, Procfile, package.json, requirements, pyproject.toml, Gemfile, go.mod or
+    index.html, and prints what it guessed.
+
+    Arguments:
+      DIR: Project directory (default: the current directory)
+
+    Examples:
+      mill new
+      mill new ./shop --domain example.org
+    """
+    from reconciler.importers.new_project_files import MANIFEST_FILENAME, generate_scaffold
+    from reconciler.importers.project_detection import detect_unsupported_language
+
+    compose = next((name for name in COMPOSE_FILE_NAMES if (folder / name).is_file()), None)
+    if compose is not None:
+        context.invoke(
+            import_compose_or_kamal_file,
+            files=(str(folder / compose),),
+            output=str(folder / MANIFEST_FILENAME),
+            force=force,
+            secrets=None,
+            domain=domain,
+            profiles=(),
+            prefix="",
+        )
+        return
+    files = LocalProjectDirectory(folder, MAX_INPUT_BYTES)  # dependency lock files can be large
+    result = generate_scaffold(files, folder.resolve().name, domain)
+    if result is None:
+        reason = "project type not recognized"
+        if unsupported := detect_unsupported_language(files):
+            language, filename = unsupported
+            reason = f"{language} projects are not supported (found {filename})"
+        raise NotFound(
+            f"cannot generate a Dockerfile: {reason}",
+            at=str(folder),
+            hint="write a Dockerfile and try again; one is generated only for Python, JavaScript, "
+            "Ruby, Go and static sites",
+        )
+    existing = [name for name in result.files if (folder / name).exists()]
+    if existing and not force:
+        raise Conflict(
+            f"{' and '.join(existing)} already exist{'s' * (len(existing) == 1)}",
+            at=str(folder),
+            hint="overwrite with --force",
+        )
+    for name, text in result.files.items():
+        (folder / name).write_text(text, encoding="utf-8", newline="\n")
+    if not settings.quiet:
+        _print_scaffold_summary(result, folder)
+
+
+def _print_scaffold_summary(result: ProjectScaffold, directory: Path) -> None:
+    from reconciler.importers.new_project_files import list_secrets_to_set
+
+    click.echo(f"  {sanitize_line(result.name)}: {result.app.description}")
+    click.echo(f"  wrote {', '.join(sorted(result.files))}")
+    for guess in result.app.assumptions:
+        click.echo(f"  guessed: {sanitize_line(guess)}")
+    steps = [
+        *(f"mill secret set {name}" for name in list_secrets_to_set(result.app, result.name)),
+        f"mill deploy {sanitize_line(str(directory))}",
+    ]
+    click.echo("  next: " + "\n        ".join(steps))

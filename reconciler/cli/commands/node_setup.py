@@ -1,0 +1,544 @@
+"""Commands that manage this machine's node: `mill init`, `join`, `agent` and `leave`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import socket
+import sys
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from reconciler import IMPORT_ROOT
+from reconciler.api.address import address_to_base_url
+from reconciler.cli import contexts, output
+from reconciler.cli.commands.doctor import _last_agent_failure, _warn_of_host_problems
+from reconciler.cli.commands.nodes import format_drain_step
+from reconciler.cli.contexts import MACHINE_DATA_DIR
+from reconciler.cli.options import (
+    CliSettings,
+    MillCommand,
+    RenamedOption,
+    pass_settings,
+    trusted_proxies_option,
+)
+from reconciler.cli.output import log_only_warnings, print_json, print_notice
+from reconciler.cli.platform_check import can_run_node, require_linux
+from reconciler.errors import Malformed, MillError
+
+if TYPE_CHECKING:
+    from reconciler.api.sse import ProgressEventData
+    from reconciler.machine.installation import NodeInstallation
+    from reconciler.node.config import NodeConfig
+
+
+AGENT_START_TIMEOUT_S = 60.0
+"""How long to wait for a new agent to respond. Most need about 5 seconds."""
+
+_data_option = click.option(
+    "--data",
+    type=click.Path(path_type=Path),
+    default=MACHINE_DATA_DIR,
+    show_default=True,
+    metavar="DIR",
+    help="Data directory of this node",
+)
+_advertise_option = click.option(
+    "--advertise",
+    default="",
+    metavar="IP",
+    help="Address at which other nodes reach this one (default: that of the default route)",
+)
+_name_option = click.option(
+    "--name", default="", metavar="NAME", help="Node name (default: the host name)"
+)
+
+
+@click.command("init", cls=MillCommand)
+@_data_option
+@_advertise_option
+@_name_option
+@click.option(
+    "--cidr",
+    "--prefix",
+    "prefix",
+    cls=RenamedOption,
+    default="",
+    metavar="A.B.0.0/16",
+    help="Unused private network for the cluster's internal addresses (default: "
+    "10.77.0.0/16, 10.97.0.0/16 and 172.31.77.0/23)",
+)
+@click.option(
+    "--no-encryption",
+    "--clear",
+    "clear",
+    cls=RenamedOption,
+    is_flag=True,
+    help="Do not encrypt container traffic between nodes; for networks that are "
+    "private or already encrypted",
+)
+@pass_settings
+def initialize_cluster(
+    settings: CliSettings, data: Path, advertise: str, name: str, prefix: str, clear: bool
+) -> None:
+    """Create a cluster with this machine as its first node.
+
+    The cluster is up once the node's agent runs.
+
+    Examples:
+      sudo mill init
+      sudo mill init --advertise 10.0.0.1 --cidr 10.88.0.0/16
+    """
+    require_linux("init")
+    from reconciler.machine.installation import (
+        DISABLE_ENCRYPTION_HINT,
+        NodeInstallation,
+        bootstrap_cluster,
+        check_encryption_support,
+        check_no_network_overlap,
+        check_prerequisites,
+        resolve_advertise_address,
+    )
+    from reconciler.net.addresses import ClusterAddressPlan, parse_cluster_prefix
+
+    check_prerequisites()
+    installation = NodeInstallation(data)
+    installation.check_not_initialized()
+    addresses = parse_cluster_prefix(prefix) if prefix else ClusterAddressPlan()
+    asyncio.run(
+        check_no_network_overlap(addresses, installation.resource_name_tag, bootstrapping=True)
+    )
+    if not clear:
+        asyncio.run(check_encryption_support(DISABLE_ENCRYPTION_HINT))
+    _warn_of_host_problems(settings, installation)
+    bootstrap = bootstrap_cluster(
+        installation,
+        _validate_node_name(name),
+        resolve_advertise_address(advertise),
+        lambda result: contexts.save_and_select_context(
+            result.cluster,
+            contexts.ClusterContext(
+                (result.address,), result.token, result.ca_pem.decode(), str(installation.data_dir)
+            ),
+        ),
+        addresses.prefix,
+        "clear" if clear else "encrypted",
+    )
+    if settings.json:
+        print_json(
+            {
+                "cluster": bootstrap.cluster,
+                "node": bootstrap.node,
+                "address": bootstrap.address,
+                "token": bootstrap.token,
+            }
+        )
+        return
+    print_notice(
+        settings,
+        f"  created cluster {bootstrap.cluster} with this machine as {bootstrap.node}",
+        f"  context {bootstrap.cluster} written to {contexts.contexts_file_path()}",
+    )
+    print_notice(
+        settings,
+        *_offer_agent_start(settings, data),
+        "        mill token create --join     to add a machine, once the agent is running",
+    )
+
+
+@click.command("join", cls=MillCommand)
+@click.argument("at", metavar="ADDR")
+@_data_option
+@_advertise_option
+@_name_option
+@pass_settings
+def join_existing_cluster(
+    settings: CliSettings, at: str, data: Path, advertise: str, name: str
+) -> None:
+    """Add this machine to a cluster.
+
+    Needs --token with a join token. `mill token create --join` prints the complete command.
+
+    Arguments:
+      ADDR: Address of a node of the cluster
+
+    Examples:
+      sudo mill join 10.0.0.1:4400 --token "$JOIN_TOKEN"
+    """
+    require_linux("join")
+    from reconciler.machine import join as joining
+    from reconciler.machine.installation import (
+        NodeInstallation,
+        check_prerequisites,
+        resolve_advertise_address,
+    )
+
+    check_prerequisites()
+    if not settings.token:
+        raise Malformed(
+            "cannot join: a join token is required",
+            hint="create one on an existing node with: mill token create --join; "
+            "then: mill join ADDR --token TOKEN",
+        )
+    at = contexts.validate_node_address(at)
+    at = at.partition("://")[2] or at
+    installation = NodeInstallation(data)
+    installation.check_not_initialized()
+    _warn_of_host_problems(settings, installation)
+    joined = asyncio.run(
+        joining.join_cluster(
+            installation,
+            at,
+            settings.token,
+            _validate_node_name(name),
+            resolve_advertise_address(advertise),
+            lambda text: print_notice(settings, f"  {text}"),
+            lambda result: contexts.save_and_select_context(
+                result.cluster,
+                contexts.ClusterContext(
+                    result.addresses,
+                    result.token,
+                    result.ca_pem.decode(),
+                    str(installation.data_dir),
+                ),
+            ),
+        )
+    )
+    if settings.json:
+        print_json(
+            {
+                "cluster": joined.cluster,
+                "node": joined.node,
+                "number": joined.number,
+                "address": joined.addresses[0],
+            }
+        )
+        return
+    print_notice(
+        settings,
+        f"  joined {joined.cluster} as {joined.node}",
+        f"  context {joined.cluster} written to {contexts.contexts_file_path()}",
+    )
+    print_notice(settings, *_offer_agent_start(settings, data))
+
+
+@click.command("agent", cls=MillCommand)
+@_data_option
+@click.option(
+    "--recover",
+    is_flag=True,
+    help="Continue as a single-node cluster after quorum is permanently lost",
+)
+@click.option(
+    "--rejoin",
+    is_flag=True,
+    help="Restore this node's lost or damaged Raft log from the other nodes",
+)
+@click.option("--unit", is_flag=True, help="Print the agent's systemd unit and exit")
+@trusted_proxies_option(envvar="MILL_TRUSTED_PROXIES")
+@pass_settings
+def run_node_agent(
+    settings: CliSettings,
+    data: Path,
+    recover: bool,
+    rejoin: bool,
+    unit: bool,
+    trusted: tuple[str, ...],
+) -> int:
+    """Run this machine's node in the foreground.
+
+    Runs until SIGTERM. Containers keep running while the agent is stopped.
+
+    Examples:
+      sudo mill agent
+      mill agent --unit
+    """
+    require_linux("agent")
+    from reconciler.util.optional_imports import TERMINAL_LIBRARIES, hide_modules
+
+    with hide_modules(*TERMINAL_LIBRARIES):
+        from reconciler.machine.installation import NodeInstallation, check_prerequisites
+
+    if unit:
+        from reconciler.machine.installation import build_agent_command_line, render_systemd_unit
+
+        click.echo(
+            render_systemd_unit(build_agent_command_line(), NodeInstallation(data).data_dir),
+            nl=False,
+        )
+        return 0
+    check_prerequisites()
+    if recover and rejoin:
+        raise Malformed(
+            "--recover and --rejoin are mutually exclusive",
+            hint="use --rejoin if the cluster has quorum, or --recover if quorum is "
+            "permanently lost",
+        )
+    installation = NodeInstallation(data)
+    config = installation.load_config()
+    _leave_private_mounts()
+    if recover:
+        _confirm_recovery(installation, config)
+    from msgspec.structs import replace
+
+    with hide_modules(*TERMINAL_LIBRARIES):
+        from reconciler.machine.agent_main import run_agent
+
+    config = replace(config, trusted_proxies=trusted)
+    return run_agent(installation, config, recover=recover, rejoin=rejoin)
+
+
+@click.command("leave", cls=MillCommand)
+@_data_option
+@click.option(
+    "--timeout",
+    default="10m",
+    show_default=True,
+    metavar="DURATION",
+    help="Time limit for moving this node's containers to other nodes",
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Only clean up this machine, if its cluster is gone or has already removed it",
+)
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation")
+@pass_settings
+def leave_current_cluster(
+    settings: CliSettings, data: Path, timeout: str, force: bool, yes: bool
+) -> int:
+    """Remove this machine from its cluster and clean it up.
+
+    Moves its allocations to other nodes, and then removes everything that mill created on the
+    machine.
+
+    Examples:
+      sudo mill leave
+      sudo mill leave --force
+    """
+    require_linux("leave")
+    from reconciler.machine import join as leaving
+    from reconciler.machine.installation import NodeInstallation, check_prerequisites
+
+    check_prerequisites()
+    installation = NodeInstallation(data)
+    config = installation.load_config()
+    _leave_private_mounts()
+    hinted: list[str] = []
+
+    def on_message(text: str) -> None:
+        print_notice(settings, f"  {text}")
+
+    def on_step(step: ProgressEventData) -> None:
+        print_notice(settings, *format_drain_step(step))
+        if step.phase == "warning" and not hinted:
+            hinted.append(step.phase)
+            print_notice(
+                settings,
+                f"  waiting up to {timeout}; to leave anyway, press Ctrl-C and run: "
+                "mill leave --force",
+            )
+
+    def confirm(warning: str) -> None:
+        if not yes:
+            output.confirm_by_typing_name(warning, "node", config.name)
+
+    log_only_warnings()
+    volume_dirs = asyncio.run(
+        leaving.leave_cluster(installation, config, timeout, force, on_message, on_step, confirm)
+    )
+    # Keep the context if other nodes remain, so they can still be managed from this machine.
+    has_other_nodes = contexts.remove_address_from_context(
+        config.cluster, f"https://{config.local_peer.api_address}"
+    )
+    print_notice(
+        settings,
+        f"  {config.name} has left the cluster, and its files and containers were removed",
+        *(f"  kept volume data: {volume_dir}" for volume_dir in volume_dirs),
+        *(
+            [
+                f"  kept context {config.cluster} in {contexts.contexts_file_path()}, which now "
+                "uses "
+                "the remaining "
+                "nodes"
+            ]
+            if has_other_nodes
+            else []
+        ),
+    )
+    return 0
+
+
+def explain_local_agent_outage(cluster: contexts.ClusterContext) -> MillError | None:
+    """Return an error that explains why this machine's node does not respond, and how to fix it.
+
+    Returns None if the CLI's cluster addresses do not include this node, or this user cannot
+    inspect it.
+    """
+    if not can_run_node():
+        return None
+    from reconciler.machine.installation import (
+        NodeInstallation,
+        find_agent_pid,
+        find_installed_systemd_unit,
+        find_unmounted_disk_error,
+    )
+
+    installation = NodeInstallation(Path(cluster.data or MACHINE_DATA_DIR))
+    try:
+        if (
+            cluster.data
+            and not installation.config_path.exists()
+            and (missing := find_unmounted_disk_error(installation))
+        ):
+            return missing
+        config = installation.load_config() if installation.config_path.exists() else None
+        pid = find_agent_pid(installation)
+    except (MillError, OSError):
+        return None
+    requested_addresses = {
+        address_to_base_url(address).partition("://")[2] for address in cluster.addresses
+    }
+    if config is None or requested_addresses.isdisjoint(
+        {config.local_peer.api_address, f"127.0.0.1:{config.local_peer.api_port}"}
+    ):
+        return None
+    if last := _last_agent_failure(installation, is_restarting=pid is not None):
+        return last
+    if pid is not None:
+        return MillError(
+            f"the agent of {config.name} is running (pid {pid}) but is not responding",
+            at=str(installation.data_dir),
+            hint="it may still be starting; check its terminal, "
+            "or its log with: journalctl -u mill",
+        )
+    start = (
+        ("systemctl start mill; if it exits again, check its log with: journalctl -u mill")
+        if find_installed_systemd_unit() and installation.data_dir == MACHINE_DATA_DIR
+        else _agent_command_line(installation.data_dir)
+    )
+    return MillError(
+        f"the agent is not running on this machine (node {config.name} of {config.cluster})",
+        at=str(installation.data_dir),
+        hint=f"start it with: {start}",
+    )
+
+
+def _confirm_recovery(installation: NodeInstallation, config: NodeConfig) -> None:
+    """Ask the user to confirm `--recover`, which makes this node a single-node cluster after quorum
+    is lost.
+
+    Fails if the agent is running or the cluster still has quorum.
+    """
+    from reconciler.machine.join import check_recovery_is_safe, describe_last_raft_entry
+
+    asyncio.run(check_recovery_is_safe(installation, config))
+    output.confirm_by_typing_name(
+        f"{describe_last_raft_entry(config)}.\nIf several nodes survive, recover the one with the "
+        "highest "
+        "term, "
+        "then the highest index.\n"
+        f"This makes {config.name} the only voter of {config.cluster}. Writes that the lost nodes "
+        "acknowledged\nbut this node never received will be lost. Never restart the other nodes "
+        "with their old data:\non each of them, run mill leave --force, then mill join.",
+        "node",
+        config.name,
+    )
+
+
+def _leave_private_mounts() -> None:
+    """Re-execute in an ancestor's mount namespace if the current one has no cgroups.
+
+    `ip netns exec` creates such a namespace, with a fresh /sys. Mounts made there would also be
+    invisible to the next agent.
+    """
+    caller = _find_ancestor_with_cgroups(os.getpid())
+    if caller in (os.getpid(), 0) or os.environ.get("MILL_MOUNTS"):
+        return
+    os.environ["MILL_MOUNTS"] = "entered"
+    root = IMPORT_ROOT
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (root, os.environ.get("PYTHONPATH"))))
+    os.execvp(  # noqa: S606
+        "nsenter",
+        [  # re-executes this command
+            "nsenter",
+            f"--mount=/proc/{caller}/ns/mnt",
+            f"--wdns={Path.cwd()}",
+            "--",
+            sys.executable,
+            *sys.orig_argv[1:],
+        ],
+    )
+
+
+def _find_ancestor_with_cgroups(pid: int) -> int:
+    """Return the PID of the process or its nearest ancestor that has cgroups mounted, or 0."""
+    while pid > 0:
+        try:
+            mounts = Path(f"/proc/{pid}/mountinfo").read_text()
+            parent = re.search(r"^PPid:\s+(\d+)", Path(f"/proc/{pid}/status").read_text(), re.M)
+        except OSError:
+            return 0
+        if " - cgroup" in mounts:
+            return pid
+        pid = int(parent[1]) if parent else 0
+    return 0
+
+
+def _validate_node_name(name: str) -> str:
+    node_name = name or socket.gethostname().partition(".")[0].lower()
+    if not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", node_name):
+        raise Malformed(
+            f"invalid node name {node_name[:80]!r}",
+            hint="pass --name with up to 63 lowercase letters, digits and hyphens",
+        )
+    return node_name
+
+
+def _agent_command_line(data: Path) -> str:
+    return "mill agent" if data == MACHINE_DATA_DIR else f"mill agent --data {data}"
+
+
+def _offer_agent_start(settings: CliSettings, data: Path) -> tuple[str, ...]:
+    """Offer to start the new node's agent if on a terminal, and return lines that describe the next
+    step.
+    """
+    from reconciler.machine import installation as unit
+
+    if not unit.has_systemd() or data != MACHINE_DATA_DIR:
+        return (f"  next: {_agent_command_line(data)}",)
+    if (
+        settings.is_interactive
+        and sys.stdin.isatty()
+        and click.confirm("  Start the agent now and enable it at boot?", default=True)
+    ):
+        unit.enable_systemd_unit()
+        late = "" if asyncio.run(_wait_for_agent()) else ", but not responding yet"
+        return (f"  started{late}: systemctl status mill",)
+    write = (
+        ""
+        if unit.find_installed_systemd_unit()
+        else f"mill agent --unit >{unit.UNIT_DIRECTORIES[0] / unit.UNIT_NAME} && "
+    )
+    return (
+        f"  next: {_agent_command_line(data)}   (or as a service: "
+        f"{write}{unit.ENABLE_UNIT_COMMAND})",
+    )
+
+
+async def _wait_for_agent() -> bool:
+    """Wait until the local node responds, so that the user's next command works. Returns False on
+    timeout.
+    """
+    from reconciler.api.client.connection import is_node_alive
+
+    deadline = time.monotonic() + AGENT_START_TIMEOUT_S
+    while time.monotonic() < deadline:
+        if await is_node_alive("http://127.0.0.1:4400", AGENT_START_TIMEOUT_S):
+            return True
+        await asyncio.sleep(0.2)
+    return False

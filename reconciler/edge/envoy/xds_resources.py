@@ -1,0 +1,396 @@
+"""Convert a node's routing table to Envoy xDS resources, reusing those that have not changed."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Hashable
+from typing import Any, NamedTuple
+
+from google.protobuf import any_pb2
+
+from reconciler.edge.envoy.listeners import (
+    CERTIFICATE_SLOTS,
+    DEFAULT_CERTIFICATE,
+    HTTP3_LISTENER,
+    TRUSTED_PROXY_SUFFIX,
+    IngressConfig,
+    TemporaryCertificateSlots,
+    build_dynamic_connection_manager_config,
+    build_http3_listener,
+    build_http_listener,
+    build_https_listener,
+    build_tls_secret,
+    build_virtual_ip_listener,
+    virtual_ip_listener_name,
+)
+from reconciler.edge.envoy.routes import (
+    INGRESS_ROUTE_CONFIG,
+    build_route_configuration,
+    build_virtual_host,
+    serialize_virtual_host,
+)
+from reconciler.edge.envoy.tcp_udp_ports import (
+    build_raw_port_endpoints,
+    build_raw_port_envoy_cluster,
+    build_raw_port_external_listener,
+    build_raw_port_vip_listener,
+    raw_port_resource_name,
+    virtual_ip_port_listener_name,
+)
+from reconciler.edge.envoy.upstreams import (
+    API_CLUSTER,
+    build_cluster_load_assignment,
+    build_http_cluster,
+    build_node_api_cluster,
+    build_tcp_cluster,
+)
+from reconciler.edge.envoy.xds import (
+    CDS,
+    ECDS,
+    EDS,
+    LDS,
+    RDS,
+    SDS,
+    SerializedXdsResource,
+    XdsResources,
+)
+from reconciler.edge.routing_table import (
+    AcmeChallengeResponse,
+    ChainAssignments,
+    EdgeRoutingTable,
+    HostRoutes,
+    PublishedTcpUdpPort,
+    UpstreamCluster,
+    UpstreamProtocol,
+    VirtualAddress,
+    assign_certificates_to_filter_chains,
+    certificate_secret_name,
+    find_default_certificate,
+)
+from reconciler.fsm.certificate_hosts import wildcard_name_covering_host
+from reconciler.ledger.certificate_cache import CertificateWithHosts
+from reconciler.pki.certificates import TlsIdentity, certificate_dns_names
+
+_VirtualHostKey = tuple[HostRoutes, int, tuple[AcmeChallengeResponse, ...]]
+"""The arguments of `virtual_host`, used as a cache key."""
+
+_RouteTarget = tuple[UpstreamProtocol, int]
+"""The protocol and `port` of a route. A service has an HTTP cluster for each that it uses."""
+
+
+class _TlsConfig(NamedTuple):
+    """The TLS listeners' default certificate name, filter chain assignments and secrets."""
+
+    default_secret: str
+    chains: ChainAssignments
+    secrets: dict[str, SerializedXdsResource]
+
+
+class XdsResourceBuilder:
+    """Builds the xDS resources for one node's Envoy from its routing table, and caches them between
+    builds.
+
+    Without the cache, a change with 5,000 hosts blocks the event loop for most of a second.
+    """
+
+    def __init__(
+        self, ingress: IngressConfig, certificate: TlsIdentity | None = None, api_socket: str = ""
+    ) -> None:
+        self._api_socket = api_socket
+        self._ingress = ingress
+        self._exclusive = bool(ingress.netns_path)
+        self.certificate = certificate
+        """The HTTPS listener's default certificate. Set it to rotate it with the next build."""
+        self.certificate_slots = TemporaryCertificateSlots()
+        self._route_targets: dict[str, set[_RouteTarget]] = {}
+        self._host_cache: dict[_VirtualHostKey, bytes] = {}
+        self._site_cache: dict[CertificateWithHosts, SerializedXdsResource] = {}
+        """Hosts and sites have separate caches, because not every build visits them."""
+        self._previous_cache: dict[Hashable, Any] = {}
+        self._current_cache: dict[Hashable, Any] = {}
+
+    @property
+    def raw_ports_listen_address(self) -> str:
+        """The IP address on which Envoy listens for published TCP and UDP ports."""
+        return self._ingress.raw_ports_address or self._ingress.address
+
+    def container_ports_used_by_routes(self, service: str) -> set[int]:
+        """Return the container ports that a service's HTTP routes explicitly target.
+
+        Includes the ports of removed routes while the service's endpoints are draining.
+        """
+        return {port for _, port in self._route_targets.get(service, ()) if port}
+
+    def build(self, table: EdgeRoutingTable) -> XdsResources:
+        """Build an immutable set of all Envoy xDS resources for a routing table.
+
+        Report Envoy's response to `certificate_slots` afterwards.
+        """
+        self._current_cache = {}
+        tls = self._tls_config(table)
+        resources: dict[str, dict[str, SerializedXdsResource]] = {
+            SDS: {},
+            CDS: {},
+            EDS: {},
+            LDS: self._listeners(table, tls),
+            RDS: {},
+        }
+        self._add_upstreams(table, resources)
+        if self._api_socket:
+            resources[CDS][API_CLUSTER] = self._pack_cached(
+                CDS, self._api_socket, build_node_api_cluster
+            )
+        if {"http", "https"} & resources[LDS].keys():
+            certified = frozenset(
+                host for site in table.sites if site.certificate for host in site.hosts
+            )
+            resources[RDS][INGRESS_ROUTE_CONFIG] = self._pack_cached(
+                RDS, (table.hosts, certified, table.challenges), self._routes
+            )
+        if tls:
+            resources[SDS], resources[ECDS] = tls.secrets, self._connection_managers()
+        self._previous_cache = self._current_cache
+        return resources
+
+    def _add_upstreams(
+        self, table: EdgeRoutingTable, resources: dict[str, dict[str, SerializedXdsResource]]
+    ) -> None:
+        """Add each service's Envoy clusters and endpoints to `resources`.
+
+        A service has one cluster for its virtual address, and one for each protocol and port that
+        its routes use.
+        """
+        targets: dict[str, set[_RouteTarget]] = {}
+        for host in table.hosts:
+            for path in host.paths:
+                targets.setdefault(path.service, set()).add((path.protocol, path.port))
+                if path.rules and (auth := path.rules.forward_auth_target):
+                    targets.setdefault(auth.service, set()).add(("http", 0))
+                for service, _ in path.split:
+                    targets.setdefault(service, set()).add((path.protocol, path.port))
+        for upstream in table.clusters:
+            before = self._route_targets.get(upstream.service)
+            if (
+                before
+                and before != targets.get(upstream.service)
+                and any(item.draining for item in upstream.endpoints)
+            ):
+                # The routes may be gone, but active requests are still counted in their cluster.
+                targets.setdefault(upstream.service, set()).update(before)
+            key = upstream, tuple(sorted(targets.get(upstream.service, ())))
+            for name, item, endpoints in self._memoize(
+                ("service", key), self._service_clusters, key
+            ):
+                resources[CDS][name], resources[EDS][name] = item, endpoints
+        self._route_targets = targets
+        clusters = {upstream.service: upstream for upstream in table.clusters}
+        for port in table.ports:
+            name = raw_port_resource_name(port)
+            resources[CDS][name] = self._pack_cached(CDS, port, build_raw_port_envoy_cluster)
+            target = port, clusters[port.service]
+            resources[EDS][name] = self._pack_cached(EDS, target, _build_port_endpoints)
+
+    def _service_clusters(
+        self, key: tuple[UpstreamCluster, tuple[_RouteTarget, ...]]
+    ) -> list[tuple[str, SerializedXdsResource, SerializedXdsResource]]:
+        upstream, targets = key
+        clusters = [(build_tcp_cluster(upstream.service), 0)]
+        clusters += [
+            (build_http_cluster(upstream.service, protocol, port), port)
+            for protocol, port in targets
+        ]
+        return [
+            (
+                cluster.name,
+                _pack_cluster(cluster),
+                serialize_xds_resource(
+                    EDS, build_cluster_load_assignment(upstream, cluster.name, port)
+                ),
+            )
+            for cluster, port in clusters
+        ]
+
+    def _tls_config(self, table: EdgeRoutingTable) -> _TlsConfig | None:
+        """Build the TLS secrets, and assign each certificate to an Envoy filter chain or a
+        temporary slot. Returns None if HTTPS is off.
+        """
+        if not self._ingress.https_port or self.certificate is None:
+            return None
+        cluster_pem = self.certificate.cert_pem
+        default_secret, pair = DEFAULT_CERTIFICATE, (cluster_pem, self.certificate.key_pem)
+        names = self._memoize(("names", cluster_pem), certificate_dns_names, cluster_pem)
+        secrets = {default_secret: self._packed_secret(default_secret, pair)}
+        if (site := find_default_certificate(table.sites)) and site.certificate:
+            default_secret, pair, names = (
+                certificate_secret_name(site),
+                _chain_and_key(site),
+                site.certificate.names,
+            )
+        sites, slots = self.certificate_slots.assign_certificates_to_filter_chains(
+            table.sites, names
+        )
+        secrets |= self._memoize(("secrets", sites), self._site_secrets, sites)
+        for slot in CERTIFICATE_SLOTS:
+            occupant = slots.get(slot)
+            packed = self._packed_secret(slot, _chain_and_key(occupant) if occupant else pair)
+            secrets[slot] = packed if slot in slots else packed._replace(any_version_ok=True)
+        return _TlsConfig(
+            default_secret,
+            self._memoize(("chains", sites), assign_certificates_to_filter_chains, sites),
+            secrets,
+        )
+
+    def _site_secrets(
+        self, sites: tuple[CertificateWithHosts, ...]
+    ) -> dict[str, SerializedXdsResource]:
+        """Return the sites' certificates, keyed by secret name."""
+        before = self._site_cache
+        self._site_cache = {
+            site: before.get(site)
+            or serialize_xds_resource(
+                SDS, build_tls_secret(certificate_secret_name(site), *_chain_and_key(site))
+            )
+            for site in sites
+            if site.certificate
+        }
+        return {certificate_secret_name(site): packed for site, packed in self._site_cache.items()}
+
+    def _packed_secret(self, name: str, pair: tuple[bytes, bytes]) -> SerializedXdsResource:
+        return self._pack_cached(SDS, (name, *pair), _build_secret)
+
+    def _listeners(
+        self, table: EdgeRoutingTable, tls: _TlsConfig | None
+    ) -> dict[str, SerializedXdsResource]:
+        """Build the listeners for the ingress, virtual addresses and ports. HTTPS needs a
+        certificate.
+        """
+        listeners = {}
+        if self._ingress.http_port:
+            listeners["http"] = self._pack_cached(LDS, self._ingress, build_http_listener)
+        if tls:
+            chain_key = tls.default_secret, tls.chains
+            listeners["https"] = self._pack_cached(LDS, ("https", *chain_key), self._https_listener)
+            if ("udp", self._ingress.https_port) not in {
+                (p.protocol, p.number) for p in table.ports
+            }:
+                listeners[HTTP3_LISTENER] = self._pack_cached(
+                    LDS, (HTTP3_LISTENER, *chain_key), self._http3_listener
+                )
+        for address in table.addresses:
+            listeners[virtual_ip_listener_name(address)] = self._pack_cached(
+                LDS, address, self._vip_listener
+            )
+        for port in table.ports:
+            if port.open:
+                listeners[raw_port_resource_name(port)] = self._pack_cached(
+                    LDS, port, self._port_listener
+                )
+            if port.vip and virtual_ip_port_listener_name(port) not in listeners:
+                listeners[virtual_ip_port_listener_name(port)] = self._pack_cached(
+                    LDS, ("inside", port), self._port_vip_listener
+                )
+        return listeners
+
+    def _connection_managers(self) -> dict[str, SerializedXdsResource]:
+        """Return the HTTPS listener's connection managers, keyed by ECDS name."""
+        suffixes = ("", TRUSTED_PROXY_SUFFIX) if self._ingress.trusted_proxies else ("",)
+        return {
+            "https" + suffix: self._pack_cached(ECDS, "https" + suffix, self._connection_manager)
+            for suffix in suffixes
+        }
+
+    def _connection_manager(self, name: str) -> Any:
+        return build_dynamic_connection_manager_config(
+            name,
+            access_log_enabled=self._ingress.access_log_enabled,
+            https_port=self._ingress.https_port,
+        )
+
+    def _https_listener(self, key: tuple[str, str, ChainAssignments]) -> bytes:
+        return build_https_listener(self._ingress, *key[1:])
+
+    def _http3_listener(self, key: tuple[str, str, ChainAssignments]) -> bytes:
+        return build_http3_listener(self._ingress, *key[1:])
+
+    def _vip_listener(self, address: VirtualAddress) -> Any:
+        return build_virtual_ip_listener(address, exclusive=self._exclusive)
+
+    def _port_listener(self, port: PublishedTcpUdpPort) -> Any:
+        return build_raw_port_external_listener(port, self._ingress)
+
+    def _port_vip_listener(self, key: tuple[str, PublishedTcpUdpPort]) -> Any:
+        return build_raw_port_vip_listener(key[1], exclusive=self._exclusive)
+
+    def _routes(
+        self, key: tuple[tuple[HostRoutes, ...], frozenset[str], tuple[AcmeChallengeResponse, ...]]
+    ) -> bytes:
+        hosts, certified, challenges = key
+        keys = (
+            (
+                host,
+                self._ingress.https_port
+                if certified & {host.host, wildcard_name_covering_host(host.host)}
+                else 0,
+                tuple(item for item in challenges if item.host == host.host),
+            )
+            for host in hosts
+        )
+        before = self._host_cache
+        self._host_cache = {item: before.get(item) or _build_virtual_host(item) for item in keys}
+        return build_route_configuration(
+            self._host_cache.values(), has_catch_all=any(host.host == "*" for host in hosts)
+        )
+
+    def _pack_cached(
+        self, kind: str, key: Hashable, build: Callable[[Any], Any]
+    ) -> SerializedXdsResource:
+        packed: SerializedXdsResource = self._memoize(
+            (kind, key), lambda k: serialize_xds_resource(kind, build(k)), key
+        )
+        return packed
+
+    def _memoize(self, key: Hashable, build: Callable[[Any], Any], argument: Any) -> Any:
+        value = self._current_cache.get(key)
+        if value is None:
+            value = self._previous_cache.get(key)
+        if value is None:
+            value = build(argument)
+        self._current_cache[key] = value
+        return value
+
+
+def _chain_and_key(site: CertificateWithHosts) -> tuple[bytes, bytes]:
+    assert site.certificate is not None, "else there is nothing to show"
+    return site.certificate.chain_pem, site.certificate.key_pem
+
+
+def _pack_cluster(message: Any) -> SerializedXdsResource:
+    """Serialize an Envoy Cluster as an xDS resource.
+
+    If it uses the dynamic module that corrects HTTP/1 responses, add a fallback version without the
+    module. Modifies `message`.
+    """
+    packed = serialize_xds_resource(CDS, message)
+    if not message.HasField("transport_socket"):
+        return packed
+    message.ClearField("transport_socket")
+    return packed._replace(fallback=serialize_xds_resource(CDS, message))
+
+
+def _build_port_endpoints(key: tuple[PublishedTcpUdpPort, UpstreamCluster]) -> Any:
+    return build_raw_port_endpoints(*key)
+
+
+def _build_secret(key: tuple[str, bytes, bytes]) -> Any:
+    return build_tls_secret(*key)
+
+
+def _build_virtual_host(key: _VirtualHostKey) -> bytes:
+    return serialize_virtual_host(build_virtual_host(*key))
+
+
+def serialize_xds_resource(kind: str, message: Any) -> SerializedXdsResource:
+    """Wrap a message, or its serialized bytes, as a versioned resource of type URL `kind`."""
+    raw = message if isinstance(message, bytes) else message.SerializeToString(deterministic=True)
+    version = hashlib.blake2b(raw, digest_size=8).hexdigest()
+    return SerializedXdsResource(version, any_pb2.Any(type_url=kind, value=raw))

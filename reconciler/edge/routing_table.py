@@ -1,0 +1,689 @@
+"""Compute the routing table of the edge (each node's Envoy proxy) from the cluster state.
+
+The functions are pure, so a state gives the same table on every node. Everything is sorted, so two
+tables are equal exactly if they route traffic the same way. The structs cannot form cycles, so
+garbage collector tracking is turned off.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import zlib
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from functools import lru_cache, partial
+from operator import attrgetter
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from reconciler.edge.dns import control_messages as dns
+from reconciler.edge.envoy.path_matching import normalize_route_path
+from reconciler.fsm.apply_volumes import spec_of_container
+from reconciler.fsm.state import AllocOrRun, State
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Service, TaskRun
+from reconciler.language.spec import ListenProtocol, ProxyProtocol, Route, ServiceSpec, Workload
+from reconciler.ledger.certificate_cache import CertificateWithHosts
+
+WEB_UI_SERVICE = "api:pages"
+"""The pseudo-service for the node's own web UI. Real service names contain no colon."""
+
+UNDECLARED_PORTS_FORMAT = 6
+
+_STARTED_STATUSES = frozenset({"starting", "running", "healthy", "stopping"})
+"""Statuses in which an allocation has a container or is about to have one."""
+
+
+UpstreamProtocol = Literal["http", "h2c"]
+"""The protocol of a service behind a route: HTTP/1.1, or HTTP/2 with prior knowledge."""
+
+
+class UpstreamEndpoint(msgspec.Struct, frozen=True, gc=False, order=True):
+    """The address of one allocation to which the edge proxy forwards a service's traffic.
+
+    `draining`: it finishes active requests but gets no new ones. `alloc`: its ID, for the access
+    log. `unhealthy`: it was healthy before, but its probe now fails.
+    """
+
+    ip: str
+    port: int
+    draining: bool = False
+    alloc: str = ""
+    unhealthy: bool = False
+
+
+def routable_endpoints(endpoints: Iterable[UpstreamEndpoint]) -> tuple[UpstreamEndpoint, ...]:
+    """Return the endpoints of a service that should receive traffic: the healthy ones, or all of
+    them if none can serve.
+
+    A slow response is better than none.
+    """
+    ordered = sorted(endpoints)
+    healthy = [endpoint for endpoint in ordered if not endpoint.unhealthy]
+    if any(not endpoint.draining for endpoint in healthy):
+        return tuple(healthy)
+    return tuple(
+        replace(endpoint, unhealthy=False) if endpoint.unhealthy else endpoint
+        for endpoint in ordered
+    )
+
+
+class UpstreamCluster(msgspec.Struct, frozen=True, gc=False, order=True, cache_hash=True):
+    """A service and the endpoints across which the edge proxy balances its traffic.
+
+    `held`: its old containers have stopped and new ones are starting, so requests wait for a while.
+    """
+
+    service: str
+    endpoints: tuple[UpstreamEndpoint, ...] = ()
+    held: bool = False
+
+
+class VirtualAddress(msgspec.Struct, frozen=True, gc=False, order=True, cache_hash=True):
+    """A service's virtual IP address and port, the same on every node."""
+
+    ip: str
+    port: int
+    service: str
+
+
+class PathRoute(msgspec.Struct, frozen=True, gc=False):
+    """A normalized path prefix (`/`, or without a trailing slash) and the service behind it.
+
+    `extended_retries`: a deploy is replacing the service, so requests are retried for longer.
+    `to_https`: redirect HTTP to HTTPS if the host has its own certificate. `rules`: the manifest's
+    route, if it has further settings (see `envoy/routes.py`). `users`: the logins for `auth`, which
+    the node fills in. `split`: other services, each with its percentage of clients.
+    `port`: the container port, also of those services; 0 means each service's own `port`.
+    `preview_auth`: the secret with the logins of a preview, which replaces the route's `auth`.
+    """
+
+    path: str
+    service: str
+    websocket: bool = False
+    strip_prefix: bool = False
+    protocol: UpstreamProtocol = "http"
+    extended_retries: bool = False
+    to_https: bool = False
+    rules: Route | None = None
+    users: tuple[str, ...] = ()
+    split: tuple[tuple[str, int], ...] = ()
+    port: int = 0
+    preview_auth: str = ""
+
+
+class PublishedTcpUdpPort(msgspec.Struct, frozen=True, gc=False, order=True):
+    """A TCP or UDP port on every node, and the container port behind it.
+
+    `vip`: the service's virtual address, where containers reach the same port. `open`: the node is
+    listening.
+    """
+
+    protocol: ListenProtocol
+    number: int
+    service: str
+    target_port: int
+    proxy_protocol: ProxyProtocol = ""
+    vip: str = ""
+    open: bool = True
+
+
+class HostRoutes(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
+    """A lower-case host (exact, `*.suffix` or `*`) and its routes, longest path first."""
+
+    host: str
+    paths: tuple[PathRoute, ...]
+
+
+class AcmeChallengeResponse(msgspec.Struct, frozen=True):
+    """The response to one ACME HTTP challenge, which every node serves (RFC 8555, 8.3).
+
+    Requests for other tokens are passed to the service.
+    """
+
+    host: str
+    token: str
+    text: str
+
+
+class EdgeRoutingTable(msgspec.Struct, frozen=True, gc=False):
+    """Everything that a node's edge serves, with hosts ordered from most specific to `*`.
+
+    `sites`: hosts with their own certificate, which only the node can decrypt. `challenges`:
+    responses for pending ACME orders.
+    """
+
+    clusters: tuple[UpstreamCluster, ...] = ()
+    addresses: tuple[VirtualAddress, ...] = ()
+    hosts: tuple[HostRoutes, ...] = ()
+    ports: tuple[PublishedTcpUdpPort, ...] = ()
+    sites: tuple[CertificateWithHosts, ...] = ()
+    challenges: tuple[AcmeChallengeResponse, ...] = ()
+
+
+def build_edge_routing_table(state: State) -> EdgeRoutingTable:
+    """Compute the routes, upstream endpoints and ports that each node's edge proxy should serve for
+    `state`.
+
+    A service without healthy replicas keeps its cluster, address and routes (503, not 404). A
+    removed service keeps only its cluster, until its last request has finished.
+    """
+    endpoints: dict[str, list[UpstreamEndpoint]] = {}
+    addresses: list[VirtualAddress] = []
+    routes: list[tuple[str, PathRoute]] = []
+    ports: list[PublishedTcpUdpPort] = []
+    extended_retries, held = (
+        services_with_extended_retries(state),
+        services_whose_requests_wait_for_a_backend(state),
+    )
+    for service in state.services.values():
+        spec = service_spec_used_for_routing(state, service)
+        if spec is None or spec.port is None:
+            continue
+        endpoints[service.name] = []
+        addresses.append(VirtualAddress(service.vip, spec.port, service.name))
+        if service.live:
+            preview_auth = _preview_auth(state, service)
+            for route in spec.routes if preview_auth is not None else ():
+                path = normalize_route_path(route.path)
+                routes.append(
+                    (
+                        route.host.lower(),
+                        PathRoute(
+                            path,
+                            service.name,
+                            route.websocket,
+                            route.strip_prefix,
+                            "http" if route.protocol == "http" else "h2c",
+                            service.name in extended_retries,
+                            route.tls,
+                            route if preview_auth or _has_rules(route) else None,
+                            preview_auth=preview_auth or "",
+                            split=tuple(
+                                (entry.service, entry.percent)
+                                for entry in route.split
+                                if _has_port(state, entry.service)
+                            ),
+                            port=route.port,
+                        ),
+                    )
+                )
+            ports += [
+                PublishedTcpUdpPort(
+                    entry.protocol,
+                    entry.port,
+                    service.name,
+                    entry.to or spec.port,
+                    entry.proxy_protocol,
+                    service.vip,
+                )
+                for entry in spec.listens
+            ]
+    for alloc in state.allocations.values():
+        endpoint = allocation_endpoint(state, alloc)
+        if endpoint is not None:
+            endpoints.setdefault(alloc.service, []).append(endpoint)
+    if state.pages.host:  # reserved for the web UI: a service there could steal sessions
+        routes = [entry for entry in routes if entry[0] != state.pages.host]
+        routes.append(
+            (state.pages.host, PathRoute("/", WEB_UI_SERVICE, websocket=True, to_https=True))
+        )
+    return EdgeRoutingTable(
+        clusters=tuple(
+            UpstreamCluster(name, routable_endpoints(endpoints[name]), name in held)
+            for name in sorted(endpoints)
+        ),
+        addresses=tuple(sorted(addresses)),
+        hosts=_group_by_host(routes),
+        ports=_deduplicate_ports(ports),
+    )
+
+
+_RULE_FIELDS = (
+    "redirect",
+    "auth",
+    "forward_auth",
+    "allow",
+    "rate",
+    "rate_total",
+    "max_body_bytes",
+    "timeout_ms",
+    "sticky",
+    "headers",
+    "request_headers",
+    "maintenance",
+    "error_page",
+    "compress",
+)
+_get_rules = attrgetter(*_RULE_FIELDS)
+_NO_RULES = _get_rules(Route(host=""))
+
+
+def _preview_auth(state: State, service: Service) -> str | None:
+    """Return the name of the secret with the user names and passwords that protect a preview's
+    service, or "" if it needs none.
+
+    It is not part of the spec, so it covers running previews and no commit or rollback removes it.
+    Return None if previews were turned off: their password is gone before their services are, so
+    their routes must not be served.
+    """
+    preview = state.previewed.get(service.owner)
+    if preview is None:
+        return ""
+    settings = state.previews.get(preview.of)
+    return settings.auth if settings else None
+
+
+def _has_rules(route: Route) -> bool:
+    differs: bool = _get_rules(route) != _NO_RULES
+    return differs
+
+
+def _has_port(state: State, name: str) -> bool:
+    """Return True if the service is live and has a port, so that it can receive requests."""
+    spec = state.live_spec(name)
+    return spec is not None and spec.port is not None
+
+
+def acme_challenge_responses(state: State) -> tuple[AcmeChallengeResponse, ...]:
+    """Return the challenge responses of all pending ACME orders, sorted by host."""
+    return tuple(
+        AcmeChallengeResponse(host, challenge.token, challenge.text)
+        for host in sorted(host for host, record in state.certificates.items() if record.order)
+        if (order := state.certificates[host].order)
+        for challenge in order.answers
+    )
+
+
+def with_basic_auth_users(
+    table: EdgeRoutingTable, users: Callable[[str], tuple[str, ...]]
+) -> EdgeRoutingTable:
+    """Return the routing table with each route's basic-auth users filled in from the secret that
+    its `auth` names.
+    """
+
+    def secret(path: PathRoute) -> str:
+        return path.preview_auth or (path.rules.auth if path.rules else "")
+
+    if not any(secret(path) for host in table.hosts for path in host.paths):
+        return table
+    return replace(
+        table,
+        hosts=tuple(
+            replace(
+                host,
+                paths=tuple(
+                    replace(path, users=users(secret(path))) if secret(path) else path
+                    for path in host.paths
+                ),
+            )
+            if any(map(secret, host.paths))
+            else host
+            for host in table.hosts
+        ),
+    )
+
+
+def services_with_extended_retries(state: State) -> frozenset[str]:
+    """Return the services whose requests the edge proxy retries for longer than usual, because a
+    deploy may interrupt them.
+
+    Either a running deploy stops their old containers before starting new ones, or the old ones are
+    on standby (kept ready) for a rollback.
+    """
+    watched = frozenset(
+        change.service
+        for deploy in state.deploys_in_post_deploy_watch()
+        for change in deploy.changes
+        if change.watch_ms
+    )
+    return watched | frozenset(
+        change.service
+        for deploy in state.running_deploys()
+        if not deploy.committed
+        for change in deploy.changes
+        if change.batch and change.strategy == "recreate"
+    )
+
+
+def services_whose_requests_wait_for_a_backend(state: State) -> frozenset[str]:
+    """Return the services whose requests should wait at the edge proxy during a container switch or
+    a rollback.
+
+    These are always among the services with extended retries.
+    """
+    switching = {
+        change.service
+        for deploy in state.deploys_in_post_deploy_watch()
+        for change in deploy.changes
+    }
+    switching |= {service for deploy in state.running_deploys() for service, _ in deploy.vacated}
+    return services_with_extended_retries(state) & switching
+
+
+def exclude_endpoints_in_networks(
+    table: EdgeRoutingTable, networks: frozenset[str]
+) -> EdgeRoutingTable:
+    """Return the table without endpoints in `networks` (such as `10.77.2.0/24`).
+
+    A service with no other endpoints keeps them, since they may recover.
+    """
+    if not networks:
+        return table
+    excluded = [ipaddress.IPv4Network(network) for network in networks]
+
+    def filter_cluster(cluster: UpstreamCluster) -> UpstreamCluster:
+        endpoints = tuple(
+            endpoint
+            for endpoint in cluster.endpoints
+            if not any(ipaddress.IPv4Address(endpoint.ip) in network for network in excluded)
+        )
+        serves = any(not endpoint.draining for endpoint in endpoints)
+        return msgspec.structs.replace(cluster, endpoints=endpoints) if serves else cluster
+
+    return msgspec.structs.replace(table, clusters=tuple(map(filter_cluster, table.clusters)))
+
+
+def service_spec_used_for_routing(state: State, service: Service) -> ServiceSpec | None:
+    """Return a service's live spec, or the pending spec if a running deploy is creating it."""
+    live = service.find_revision(service.live)
+    if live is not None:
+        return state.specs.get(live.spec_hash)
+    deploy = state.running_deploy_for_workload(service.name)
+    change = deploy.find_service_change(service.name) if deploy else None
+    return state.specs.get(change.spec_hash) if change else None
+
+
+def allocation_endpoint(state: State, alloc: Allocation) -> UpstreamEndpoint | None:
+    """Return the endpoint of an allocation, or None if it must not receive traffic."""
+    return None if alloc.port is None else allocation_endpoint_on_port(state, alloc, alloc.port)
+
+
+def allocation_endpoint_on_port(
+    state: State, alloc: Allocation, port: int
+) -> UpstreamEndpoint | None:
+    """Return an allocation's endpoint on any port, or None if it must not receive traffic."""
+    if alloc.status in ENDED_STATUSES:
+        return None
+    make_endpoint = partial(UpstreamEndpoint, alloc.address, port, alloc=alloc.id)
+    if alloc.status == "stopping":
+        return make_endpoint(draining=True) if alloc.routed else None
+    if alloc.status == "healthy" and (
+        alloc.live or alloc.ahead or _is_in_first_deploy(state, alloc)
+    ):
+        return make_endpoint()
+    if alloc.standby and alloc.routed:
+        return make_endpoint(draining=True)  # let active requests finish
+    # Log time stalls if a leader's clock is behind, so equal timestamps prove nothing.
+    if alloc.status == "running" and alloc.live and alloc.healthy_ms > alloc.started_ms > 0:
+        return make_endpoint(unhealthy=True)
+    return None
+
+
+def can_receive_traffic_on_any_port(state: State) -> bool:
+    """Return True if all ports of a service's address are reachable, not only the declared ones.
+
+    This waits for the last node's upgrade, so that a call does not depend on the caller's node.
+    """
+    return state.all_nodes_support_format(UNDECLARED_PORTS_FORMAT)
+
+
+def _is_in_first_deploy(state: State, alloc: Allocation) -> bool:
+    """Return True if the allocation belongs to its service's first deploy, which is still running.
+
+    Its address works immediately, so that dependents in the same deploy can start. Its routes wait
+    for the commit.
+    """
+    service = state.services.get(alloc.service)
+    return (
+        service is not None
+        and not service.live
+        and any(alloc.deploy == deploy.id for deploy in state.running_deploys())
+    )
+
+
+def _group_by_host(routes: list[tuple[str, PathRoute]]) -> tuple[HostRoutes, ...]:
+    """Group routes by host.
+
+    Admission rejects a duplicate host and path. If one gets through, the first service by name
+    wins, because Envoy would otherwise reject all routes.
+    """
+    paths: dict[str, dict[str, PathRoute]] = {}
+    for host, route in sorted(routes, key=lambda row: row[1].service):
+        paths.setdefault(host, {}).setdefault(route.path, route)
+    return tuple(
+        HostRoutes(host, tuple(sorted(paths[host].values(), key=lambda p: (-len(p.path), p.path))))
+        for host in sorted(paths, key=_host_sort_key)
+    )
+
+
+def _deduplicate_ports(ports: list[PublishedTcpUdpPort]) -> tuple[PublishedTcpUdpPort, ...]:
+    """Keep one claim per port. As with routes, the first service by name wins."""
+    by_key: dict[tuple[str, int], PublishedTcpUdpPort] = {}
+    for port in sorted(ports, key=lambda claim: claim.service):
+        by_key.setdefault((port.protocol, port.number), port)
+    return tuple(sorted(by_key.values()))
+
+
+def _host_sort_key(host: str) -> tuple[int, int, str]:
+    """Return a key that sorts as Envoy matches: exact hosts, wildcards by length, then `*`."""
+    if host == "*":
+        return (2, 0, host)
+    if host.startswith("*."):
+        return (1, -len(host), host)
+    return (0, 0, host)
+
+
+# -- DNS names -------------------------------------------------------------------------------------
+
+
+def build_dns_zone(state: State) -> dns.DnsZone:
+    """Compute the cluster's internal `.mill` DNS zone from `state`.
+
+    A new service gets its name once one of its allocations has been healthy. An allocation has its
+    name from start to exit, so that it can resolve itself; so does a task run, as `RUN.mill`.
+    """
+    holders: list[AllocOrRun] = [*state.allocations.values(), *state.runs.values()]
+    allocations = {
+        holder.id: name for holder in holders if (name := allocation_dns_record(holder)) is not None
+    }
+    return build_dns_zone_with_previews(state, service_dns_records(state), allocations)
+
+
+def build_dns_zone_with_previews(
+    state: State,
+    services: dict[str, dns.DnsServiceRecord],
+    allocations: dict[str, dns.DnsAllocationRecord],
+) -> dns.DnsZone:
+    """Build a zone that includes the aliases and client addresses of each preview and environment.
+
+    A container is listed as soon as it has an address, since it may send a query right at start-up.
+    """
+    if not has_dns_aliases(state):
+        return dns.DnsZone(services, allocations)
+    aliases: dict[str, dict[str, str]] = {}
+    for name, service in sorted(state.services.items()):
+        spec = service_spec_used_for_routing(state, service)
+        if spec is not None and (namespace := _dns_namespace(spec)):
+            aliases.setdefault(namespace, {})[spec.name_in_manifest] = name
+    namespace_by_address = {
+        holder.address: namespace
+        for holder in state.active_allocs_and_runs()
+        if (workload := spec_of_container(state, holder))
+        and (namespace := _dns_namespace(workload))
+    }
+    return dns.DnsZone(services, allocations, aliases, namespace_by_address)
+
+
+def has_dns_aliases(state: State) -> bool:
+    """Return True if a preview or an environment exists, whose containers have their own names.
+
+    This checks the specs, because an environment's services may outlive their source.
+    """
+    return bool(state.previewed) or any(
+        spec.environment for specs in (state.specs, state.task_specs) for spec in specs.values()
+    )
+
+
+def _dns_namespace(spec: Workload) -> str:
+    """Return the key of the preview or environment whose aliases a workload resolves, or ""."""
+    if spec.environment:
+        return f"environment.{spec.environment.name}"  # a preview's name has no dot
+    return spec.guise.preview if spec.guise else ""
+
+
+def allocation_dns_record(alloc: AllocOrRun) -> dns.DnsAllocationRecord | None:
+    """Return the DNS record of an allocation or task run, or None if it has none now."""
+    if isinstance(alloc, TaskRun):
+        return None if alloc.has_ended else dns.DnsAllocationRecord(alloc.address)
+    return (
+        dns.DnsAllocationRecord(alloc.address, alloc.service)
+        if alloc.status in _STARTED_STATUSES
+        else None
+    )
+
+
+def service_dns_records(state: State) -> dict[str, dns.DnsServiceRecord]:
+    """Return the DNS records of the services that are live or have had a healthy replica."""
+    ready = {
+        alloc.service
+        for alloc in state.allocations.values()
+        if (alloc.status == "healthy" or alloc.routed) and _is_in_first_deploy(state, alloc)
+    }
+    services = {}
+    workers_have_addresses = can_receive_traffic_on_any_port(state)
+    for service in state.services.values():
+        spec = service_spec_used_for_routing(state, service)
+        if spec is not None and (service.live or service.name in ready):
+            has_address = spec.port is not None or workers_have_addresses
+            services[service.name] = dns.DnsServiceRecord(
+                service.vip if has_address else "", spec.port
+            )
+    return services
+
+
+# -- private networks ------------------------------------------------------------------------------
+
+PrivateNetworks = dict[str, tuple[str, ...]]
+"""The sorted container and service addresses of each private network, across all nodes. Unlisted
+addresses are in the shared network.
+"""
+
+
+def private_network_members(state: State) -> PrivateNetworks:
+    """Return the members of each private network.
+
+    A container is a member while it has an address.
+    """
+    specs: list[Workload] = [*state.specs.values(), *state.task_specs.values()]
+    if not any(spec.network for spec in specs):
+        return {}
+    addresses: dict[str, list[str]] = defaultdict(list)
+    for service in state.services.values():
+        spec = service_spec_used_for_routing(state, service)
+        if spec is not None and spec.network:
+            addresses[spec.network].append(service.vip)
+    for holder in state.active_allocs_and_runs():
+        name = _network_name(state, holder)
+        if name:
+            addresses[name].append(holder.address)
+    return {name: tuple(sorted(addresses[name])) for name in sorted(addresses)}
+
+
+def _network_name(state: State, holder: AllocOrRun) -> str:
+    """Return the name of a container's private network.
+
+    A container that was kept through a deploy uses the service's live spec.
+    """
+    if isinstance(holder, Allocation):
+        service_spec = (
+            state.live_spec(holder.service) if holder.live else state.spec_of_alloc(holder)
+        )
+        return service_spec.network if service_spec else ""
+    task_spec = state.task_specs.get(holder.spec_hash)
+    return task_spec.network if task_spec else ""
+
+
+# Assign certificates to the filter chains of the TLS listeners.
+#
+# A dedicated chain is best, because changing it affects only connections to its own hosts. But each
+# chain costs Envoy half a megabyte, and 0.1 ms per listener change. So with more than 64
+# certificates they share chains, and Envoy picks the certificate that matches the host.
+
+MAX_DEDICATED_CHAINS = 64
+
+ChainAssignments = tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]
+"""For each filter chain, the secret names of its certificates and the hosts that they serve."""
+
+
+def certificate_secret_name(site: CertificateWithHosts) -> str:
+    """Return the name of the Envoy secret for a site's certificate."""
+    return f"site:{site.name}"
+
+
+def assign_certificates_to_filter_chains(sites: Iterable[CertificateWithHosts]) -> ChainAssignments:
+    """Distribute HTTPS hosts and their certificates over the filter chains of Envoy's TLS
+    listeners.
+
+    The result does not depend on earlier assignments. Host `*` uses the default chain.
+    """
+    certified = [site for site in sites if site.certificate and set(site.hosts) != {"*"}]
+    if len(certified) <= MAX_DEDICATED_CHAINS:
+        return tuple(((certificate_secret_name(site),), _named_hosts(site)) for site in certified)
+    groups: dict[str, CertificateGroup] = {}
+    for site in certified:
+        bucket = str(zlib.crc32(site.name.encode()) % MAX_DEDICATED_CHAINS)
+        if bucket not in groups:
+            groups[bucket] = CertificateGroup()
+        if not groups[bucket].add_if_compatible(site):
+            groups[site.name + "/"] = separate = CertificateGroup()
+            separate.add_if_compatible(site)
+    return tuple(
+        (tuple(group.certificates), tuple(group.hosts)) for _, group in sorted(groups.items())
+    )
+
+
+class CertificateGroup:
+    """A group of TLS certificates that can share one Envoy filter chain, because none matches
+    another's host.
+    """
+
+    def __init__(self, names: Iterable[str] = ()) -> None:
+        self.certificates: list[str] = []
+        self.hosts: list[str] = []
+        self._names = set(names)
+        self._host_matches: set[str] = set()
+
+    def add_if_compatible(self, site: CertificateWithHosts) -> bool:
+        """Add the site unless its certificate conflicts with the group's. Return True if added."""
+        hosts, names = _named_hosts(site), _certificate_names(site)
+        matches = _matching_names(hosts)
+        if not (self._names.isdisjoint(matches) and self._host_matches.isdisjoint(names)):
+            return False
+        self.certificates.append(certificate_secret_name(site))
+        self.hosts += hosts
+        self._names.update(names)
+        self._host_matches.update(matches)
+        return True
+
+
+def find_default_certificate(sites: Iterable[CertificateWithHosts]) -> CertificateWithHosts | None:
+    """Return the HTTPS site whose certificate Envoy serves by default, or None to use the cluster's
+    certificate.
+    """
+    return next((site for site in sites if site.certificate and "*" in site.hosts), None)
+
+
+def _named_hosts(site: CertificateWithHosts) -> tuple[str, ...]:
+    return tuple(host for host in site.hosts if host != "*") if "*" in site.hosts else site.hosts
+
+
+def _certificate_names(site: CertificateWithHosts) -> tuple[str, ...]:
+    return site.certificate.names if site.certificate else ()
+
+
+@lru_cache(4096)
+def _matching_names(hosts: tuple[str, ...]) -> list[str]:
+    """Return the certificate names that would match any of these hosts (RFC 6125, 6.4.3)."""
+    return [name for host in hosts for name in (host, "*." + host.partition(".")[2])]

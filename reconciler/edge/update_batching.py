@@ -1,0 +1,49 @@
+"""Decide which state changes the edge may briefly delay, to publish several at once. Pure."""
+
+from __future__ import annotations
+
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy
+
+BATCH_DELAY_S = 0.1
+"""The longest delay, which is about as long as a container takes to start. The commit of a small
+deploy usually follows within it, so that each node updates Envoy once and not for each replica.
+"""
+
+
+def is_change_only_starting_new_services(before: State, after: State) -> bool:
+    """Return True if the only allocations that differ are starting replicas of new services, for
+    which nothing in their deploy waits.
+
+    Such a service has no routes and no known callers before its deploy commits.
+    """
+    if not before.allocations.keys() <= after.allocations.keys():
+        return False
+    deploys = {item.id for item in after.running_deploys() if _has_no_waiters(after, item)}
+    if not deploys:
+        return False
+    for alloc in after.allocations.values():
+        previous = before.allocations.get(alloc.id)
+        if previous is alloc:
+            continue
+        service = after.services.get(alloc.service)
+        if (
+            alloc.deploy not in deploys
+            or service is None
+            or service.live
+            or alloc.status not in ("pending", "pulling", "starting", "running", "healthy")
+            or (previous is not None and previous.status == "healthy")
+        ):
+            return False
+    return True
+
+
+def _has_no_waiters(state: State, deploy: Deploy) -> bool:
+    """Return True if a deploy is still starting, and has neither tasks nor dependencies."""
+    specs = (state.specs.get(change.spec_hash) for change in deploy.changes)
+    return (
+        deploy.outcome == "running"
+        and not deploy.committed
+        and not deploy.tasks
+        and not any(spec and spec.depends_on for spec in specs)
+    )

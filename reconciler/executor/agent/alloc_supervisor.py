@@ -1,0 +1,712 @@
+"""Supervise this node's allocations, each with an actor that applies requests and reports state."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from reconciler.executor.agent.container_runtime_interface import (
+    ContainerExit,
+    ContainerRuntime,
+    ContainerStartError,
+    ExistingContainer,
+)
+from reconciler.executor.agent.health_probes import (
+    HealthTracker,
+    ProbeResult,
+    ProbeTarget,
+    ResourceLimitViolationCounts,
+    next_probe_delay_ms,
+    run_probe,
+)
+from reconciler.executor.agent.singleton_lease import read_lease_expiry, write_lease_expiry
+from reconciler.executor.agent.wait_for_open_port import wait_for_open_port
+from reconciler.executor.rpc.messages import (
+    AgentReport,
+    AllocReport,
+    StartRequest,
+    load_start_requests,
+    save_start_request,
+)
+from reconciler.util.aligned_timers import shorten_to_tick, sleep_until_next_tick
+from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
+
+log = structlog.get_logger()
+
+MAX_CONCURRENT_STARTS = max(4, 2 * (os.cpu_count() or 1))
+"""More concurrent starts would only compete for the same CPUs and all finish late."""
+ACTOR_RETRY_DELAY_S = 0.5
+LEASE_DURATION_S = 10.0
+"""How long the lease lasts after an acknowledged heartbeat was sent (design: Living on)."""
+
+
+class AllocSupervisor:
+    """Supervises all allocations of this node."""
+
+    def __init__(
+        self,
+        runtime: ContainerRuntime,
+        requests_dir: Path,
+        send_report: Callable[[AgentReport], None],
+        now: Callable[[], float],
+        lease_s: float = LEASE_DURATION_S,
+    ) -> None:
+        self._lease = SingletonLease(now, lease_path_for(requests_dir), lease_s)
+        self._runtime = runtime
+        self._requests_dir = requests_dir
+        self._send_report = send_report
+        self._now = now
+        self._actors: dict[str, AllocRunner] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._grace_s_by_alloc: dict[str, float] = {}
+        self._group: asyncio.TaskGroup | None = None
+        self._start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
+        self._is_shutting_down = False
+        self._claimed: set[str] = set()
+        self._pause_counts: Counter[str] = Counter()
+        """Incremented when an allocation is paused and when it is resumed, so odd means paused."""
+
+    async def adopt_existing_containers(self, group: asyncio.TaskGroup) -> None:
+        """Adopt the containers of a previous agent process. Call this once, before any request."""
+        self._group = group
+        self._requests_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        requests = load_start_requests(self._requests_dir)
+        existing = {f.alloc: f for f in await self._runtime.recover_containers()}
+        for path in list(self._requests_dir.iterdir()):
+            # A container may be gone after a reboot or power cut. The leader then misses it in the
+            # inventory and requests it again. A run-once container is reported as exited instead,
+            # because it may already have run.
+            request = requests.get(path.name)
+            if path.name not in existing and request is not None and request.once:
+                existing[path.name] = ExistingContainer(path.name, running=False)
+            elif path.name not in existing:
+                path.unlink(missing_ok=True)
+        for alloc in sorted(existing):
+            self._adopt(alloc, requests.get(alloc), existing[alloc])
+
+    def start(self, request: StartRequest) -> None:
+        """Ensure that an allocation's container runs in the incarnation (numbered start) that the
+        leader requested.
+        """
+        if self._is_shutting_down:
+            return
+        actor = self._actors.get(request.alloc)
+        current = actor.request if actor is not None else None
+        try:
+            if current is None or request.restarts > current.restarts:
+                save_start_request(self._requests_dir, request)
+        except OSError as error:
+            log.warning("order_unwritten", alloc=request.alloc, reason=str(error))
+            self._send_report(
+                AllocReport(
+                    alloc=request.alloc,
+                    phase="error",
+                    restarts=request.restarts,
+                    node_fault=True,
+                    error=f"cannot save the allocation's start request to disk: {error}",
+                )
+            )
+            return
+        if actor is not None:
+            actor.set_desired_state(request)
+        else:
+            self._launch(self._create_actor(request.alloc, request))
+
+    def stop(self, alloc: str, *, kill: bool) -> None:
+        """Stop and remove an allocation. An unknown allocation is reported as absent."""
+        if self._is_shutting_down:
+            return
+        actor = self._actors.get(alloc)
+        if actor is None:
+            self._send_report(AllocReport(alloc=alloc, phase="absent"))
+            return
+        if actor.request is not None:
+            self._grace_s_by_alloc[alloc] = 0.0 if kill else actor.request.stop_timeout_ms / 1000
+        actor.set_desired_state(None)
+
+    def next_heartbeat_number(self) -> int:
+        """Return the sequence number for a heartbeat that is sent now, or 0 if no allocation
+        depends on the node's singleton lease.
+        """
+        leased = any(a.request is not None and a.request.leased for a in self._actors.values())
+        return self._lease.record_heartbeat() if leased else 0
+
+    def acknowledge_heartbeat(self, number: int) -> None:
+        """Extend the node's lease (permission to run singletons), because a leader has received
+        this heartbeat.
+        """
+        self._lease.acknowledge_heartbeat(number)
+
+    def list_alloc_reports(self) -> tuple[AllocReport, ...]:
+        """Return the current report of every allocation, sorted by ID."""
+        return (
+            ()
+            if self._is_shutting_down
+            else tuple(self._actors[a].report for a in sorted(self._actors))
+        )
+
+    def begin_shutdown(self) -> None:
+        """Stop accepting requests and report all allocations as absent, so traffic moves elsewhere.
+
+        Used when the machine shuts down. The process that stops the agent also stops the
+        containers.
+        """
+        for alloc in sorted(self._actors):
+            self._send_report(AllocReport(alloc=alloc, phase="absent"))
+        self._is_shutting_down = True
+
+    def asyncio_tasks(self) -> list[asyncio.Task[None]]:
+        """Return the asyncio tasks that supervise the allocations. Cancelling them does not stop
+        any container.
+        """
+        return list(self._tasks.values())
+
+    @property
+    def managed_containers(self) -> set[str]:
+        """The IDs of all containers that belong to an allocation or are temporarily protected by
+        `claim_container`.
+        """
+        return {*self._actors, *self._claimed}
+
+    def remove_unmanaged_container(self, container: str) -> None:
+        """Remove a container, unless this agent manages it."""
+        if container not in self.managed_containers and not self._is_shutting_down:
+            self._adopt(container, None, ExistingContainer(container, running=True))
+
+    @contextlib.contextmanager
+    def protect_temporary_container(self, container: str) -> Iterator[None]:
+        """Keep a temporary container, which has no allocation, from being removed as a stray for
+        the duration of the block.
+        """
+        self._claimed.add(container)
+        try:
+            yield
+        finally:
+            self._claimed.discard(container)
+
+    @contextlib.contextmanager
+    def mark_paused(self, allocs: Iterable[str]) -> Iterator[None]:
+        """Mark allocations as paused for the duration of the block, so failed probes
+        are ignored.
+        """
+        paused = tuple(allocs)
+        self._pause_counts.update(paused)
+        try:
+            yield
+        finally:
+            self._pause_counts.update(paused)
+
+    def is_paused(self, alloc: str) -> bool:
+        """Return True if the agent has deliberately paused this allocation."""
+        return self._pause_counts[alloc] % 2 == 1
+
+    def _adopt(self, alloc: str, request: StartRequest | None, existing: ExistingContainer) -> None:
+        actor = self._create_actor(alloc, request)
+        actor.has_container = existing.running
+        if request is None:
+            # Without its start request, a container cannot be probed or restarted. Stop it; the
+            # leader requests it again if it is still needed.
+            actor.request = None
+            self._grace_s_by_alloc[alloc] = 10.0
+        elif existing.running:
+            actor.running_incarnation = request.restarts
+            actor.started_at = self._now() - existing.age_s
+            actor.volumes = existing.volumes
+            actor.report = AllocReport(
+                alloc=alloc, phase="running", restarts=request.restarts, volumes=existing.volumes
+            )
+        else:
+            actor.ended_incarnation = request.restarts
+            exit_status = existing.exit
+            actor.report = AllocReport(
+                alloc=alloc,
+                phase="exited",
+                restarts=request.restarts,
+                exit_code=exit_status.code if exit_status else None,
+                oom=exit_status.oom if exit_status else False,
+            )
+        self._launch(actor)
+
+    def _launch(self, actor: AllocRunner) -> None:
+        assert self._group is not None, "recover comes first"
+        self._tasks[actor.alloc] = self._group.create_task(self._run_actor(actor))
+
+    def _create_actor(self, alloc: str, request: StartRequest | None) -> AllocRunner:
+        initial_report = AllocReport(alloc=alloc, phase="starting")
+        actor = AllocRunner(
+            alloc,
+            request,
+            self._runtime,
+            self._forward_report,
+            self._now,
+            initial_report,
+            self._start_slots,
+            self._has_other_container,
+            self._lease,
+            self._pause_counts,
+        )
+        self._actors[alloc] = actor
+        return actor
+
+    def _has_other_container(self, service: str, except_alloc: str) -> bool:
+        return any(
+            actor.has_container
+            and actor.alloc != except_alloc
+            and actor.alloc.rpartition("-")[0] == service
+            and not (actor.request is not None and actor.request.once)
+            for actor in self._actors.values()
+        )
+
+    def _forward_report(self, report: AllocReport) -> None:
+        if not self._is_shutting_down:
+            self._send_report(report)
+
+    async def _run_actor(self, actor: AllocRunner) -> None:
+        alloc = actor.alloc
+        while True:
+            try:
+                await actor.run(lambda: self._grace_s_by_alloc.get(alloc, 10.0))
+                break
+            except Exception:
+                # One actor's failure must not take down the node and all other actors.
+                log.exception("actor_failed", alloc=alloc)
+                await asyncio.sleep(ACTOR_RETRY_DELAY_S)
+        (self._requests_dir / alloc).unlink(missing_ok=True)
+        self._actors.pop(alloc, None)
+        self._tasks.pop(alloc, None)
+        self._grace_s_by_alloc.pop(alloc, None)
+
+
+# -- allocation actors -----------------------------------------------------------------------------
+
+TAIL_LINES = 20
+"""The number of log lines that a failed deploy shows (contracts: the deploy stream)."""
+TAIL_REPORT_INTERVAL_MS = 1_000
+"""The minimum interval between reports of an unhealthy container's output. The cause is often
+logged after the first failed probe.
+"""
+LIMITS_POLL_INTERVAL_S = 5.0
+"""The kernel's counters are polled because containerd's events miss the process limit, and
+everything that happens while the agent is down."""
+EXIT_KILLED = 128 + signal.SIGKILL
+STOP_RETRY_DELAY_S = 2.0
+EXCLUSIVE_POLL_INTERVAL_S = 0.05
+
+
+class AllocRunner(msgspec.Struct):
+    """Drives one allocation towards its latest request, and reports its state.
+
+    `request` is None if the allocation should be removed. `has_container` is also true just before
+    a start. `lease` is the node's lease, which applies if the request is `leased`.
+    """
+
+    alloc: str
+    request: StartRequest | None
+    runtime: ContainerRuntime
+    send_report: Callable[[AllocReport], None]
+    now: Callable[[], float]
+    report: AllocReport
+    start_slots: asyncio.Semaphore
+    has_other_container: Callable[[str, str], bool]
+    lease: SingletonLease
+    pause_counts: Counter[str]
+    has_container: bool = False
+    running_incarnation: int = -1
+    ended_incarnation: int = -1
+    volumes: tuple[str, ...] = ()
+    started_at: float = 0.0
+    timed_out: bool = False
+    reported_tail: tuple[str, ...] = ()
+    """The last log lines that were reported to the leader."""
+    limit_hits: ResourceLimitViolationCounts = ResourceLimitViolationCounts()
+    _changed: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
+
+    def set_desired_state(self, request: StartRequest | None) -> None:
+        """Accept the leader's newer request to start or remove this allocation. A repeated request
+        only resends the current status report.
+        """
+        current = self.request
+        if request is not None and current is not None and request.restarts <= current.restarts:
+            self.send_report(self.report)
+            return
+        self.request = request
+        self._changed.set()
+
+    async def run(self, grace_s: Callable[[], float]) -> None:
+        """Reconcile the allocation until it has been removed."""
+        while True:
+            self._changed.clear()
+            request = self.request
+            if request is None:
+                await self._stop(grace_s())
+                if self.request is None:
+                    return
+                self.running_incarnation = (
+                    self.ended_incarnation
+                ) = -1  # requested again while it was being stopped
+                continue
+            if (
+                self.running_incarnation < request.restarts
+                and self.ended_incarnation < request.restarts
+            ):
+                await self._start(request)
+            elif self.running_incarnation >= request.restarts:
+                await self._monitor(request)
+            else:
+                await self._changed.wait()
+
+    def _publish_report(self, report: AllocReport) -> None:
+        if report.phase == "running":
+            report = msgspec.structs.replace(report, volumes=self.volumes)
+        if report.phase in ("running", "exited"):
+            report = msgspec.structs.replace(
+                report,
+                oom_kills=self.limit_hits.oom_kills,
+                refused_forks=self.limit_hits.refused_forks,
+            )
+        self.report = report
+        self.send_report(report)
+
+    async def _start(self, request: StartRequest) -> None:
+        if request.alone and not await self._wait_until_exclusive(request):
+            return
+        if request.leased and not await self._wait_unless_superseded(self.lease.wait_until_held()):
+            return
+        if not await self._acquire_start_slot():
+            return
+        try:
+            await self._start_now(request)
+        finally:
+            self.start_slots.release()
+
+    async def _wait_until_exclusive(self, request: StartRequest) -> bool:
+        """Wait until no other container of the service is on this node; an abandoned one may still
+        be stopping. Return False if another request arrives first.
+        """
+        while self.has_other_container(request.service, self.alloc):
+            if await completes_within(EXCLUSIVE_POLL_INTERVAL_S, self._changed.wait()):
+                return False
+        self.has_container = True  # set before any await, so that only one of two waiters proceeds
+        return True
+
+    async def _wait_unless_superseded(self, condition: Coroutine[None, None, None]) -> bool:
+        """Wait for `condition`. Return False if another request arrives first."""
+        wait_task = asyncio.create_task(condition)
+        await wait_for_first_completed(wait_task, self._changed.wait())
+        return wait_task.done()
+
+    async def _acquire_start_slot(self) -> bool:
+        """Wait until the node's limit on concurrent container starts allows this one. Return False
+        if another request arrives first.
+        """
+        acquire_task = asyncio.create_task(self.start_slots.acquire())
+        changed = asyncio.create_task(self._changed.wait())
+        acquired = False
+        try:
+            await asyncio.wait({acquire_task, changed}, return_when=asyncio.FIRST_COMPLETED)
+            acquired = acquire_task.done()
+        finally:
+            changed.cancel()
+            if not acquired:  # release the slot as soon as it is acquired
+                acquire_task.add_done_callback(lambda _: self.start_slots.release())
+        return acquired
+
+    async def _start_now(self, request: StartRequest) -> None:
+        self.has_container, self.limit_hits = True, ResourceLimitViolationCounts()
+        self._publish_report(
+            AllocReport(alloc=self.alloc, phase="starting", restarts=request.restarts)
+        )
+        try:
+            self.volumes = await self.runtime.start(request)
+        except ContainerStartError as failure:
+            log.warning("start_failed", alloc=self.alloc, reason=failure.what)
+            self._report_start_failure(request, failure.what, node_fault=failure.node_fault)
+            return
+        except Exception as error:
+            log.exception("start_broke", alloc=self.alloc)
+            self._report_start_failure(request, str(error), node_fault=True)
+            return
+        self.running_incarnation = request.restarts
+        self.started_at = self.now()
+        self._publish_report(
+            AllocReport(alloc=self.alloc, phase="running", restarts=request.restarts)
+        )
+
+    def _report_start_failure(
+        self, request: StartRequest, reason: str, *, node_fault: bool
+    ) -> None:
+        self.ended_incarnation = request.restarts
+        self._publish_report(
+            AllocReport(
+                alloc=self.alloc,
+                phase="error",
+                restarts=request.restarts,
+                error=reason,
+                node_fault=node_fault,
+            )
+        )
+
+    async def _monitor(self, request: StartRequest) -> None:
+        """Probe the container until it exits, its lease expires or another request arrives."""
+        wait_task = asyncio.create_task(self.runtime.wait_for_exit(self.alloc))
+        probe_task = asyncio.create_task(self._probe_loop(request))
+        timeout_task = asyncio.create_task(self._enforce_timeout(request))
+        changed = asyncio.create_task(self._changed.wait())
+        expiry_task = asyncio.create_task(
+            self.lease.wait_until_expired() if request.leased else _wait_forever()
+        )
+        read_hits = self.runtime.get_health_probe_target(request).limit_hits
+        tasks = [wait_task, probe_task, timeout_task, changed, expiry_task]
+        if read_hits is not None:
+            tasks.append(asyncio.create_task(self._watch_limits(read_hits)))
+        try:
+            await asyncio.wait(
+                {wait_task, changed, expiry_task}, return_when=asyncio.FIRST_COMPLETED
+            )
+            if wait_task.done():
+                probe_task.cancel()  # no probe result may count while the last lines are collected
+                self.limit_hits = read_hits() if read_hits else self.limit_hits
+                await self._report_exit(request, wait_task.result())
+            elif expiry_task.done():
+                await self._stop_on_lease_expiry(request)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _watch_limits(self, read_hits: Callable[[], ResourceLimitViolationCounts]) -> None:
+        """Report when the container hits a limit, which its first process may well survive."""
+        while True:
+            await sleep_until_next_tick(LIMITS_POLL_INTERVAL_S)
+            hits = read_hits()
+            if hits != self.limit_hits:
+                self.limit_hits = hits
+                self._publish_report(self.report)
+
+    async def _enforce_timeout(self, request: StartRequest) -> None:
+        """Terminate the container when it exceeds its timeout, even without a leader."""
+        if not request.timeout_ms:
+            return
+        await asyncio.sleep(request.timeout_ms / 1000 - (self.now() - self.started_at))
+        self.timed_out = True
+        log.warning("alloc_timed_out", alloc=self.alloc)
+        while True:
+            try:
+                await self.runtime.terminate(self.alloc, request.stop_timeout_ms / 1000)
+            except Exception:
+                log.exception("stop_failed", alloc=self.alloc)
+            await asyncio.sleep(STOP_RETRY_DELAY_S)
+
+    async def _stop_on_lease_expiry(self, request: StartRequest) -> None:
+        """Stop a singleton whose lease has expired, since a replacement may soon
+        start elsewhere.
+        """
+        log.warning("singleton_gives_way", alloc=self.alloc)
+        tail = await self._read_tail()
+        await self._remove_container(min(LEASE_EXPIRY_GRACE_S, request.stop_timeout_ms / 1000))
+        self.running_incarnation, self.ended_incarnation = -1, request.restarts
+        self._publish_report(
+            AllocReport(
+                alloc=self.alloc,
+                phase="exited",
+                restarts=request.restarts,
+                tail=tail,
+                error="stopped because its node lost contact with the leader",
+            )
+        )
+
+    async def _report_exit(self, request: StartRequest, exit_status: ContainerExit) -> None:
+        self.running_incarnation, self.ended_incarnation, self.has_container = (
+            -1,
+            request.restarts,
+            False,
+        )
+        log.info("alloc_exited", alloc=self.alloc, code=exit_status.code, oom=exit_status.oom)
+        since_start_s = self.now() - self.started_at
+        self._publish_report(
+            AllocReport(
+                alloc=self.alloc,
+                phase="exited",
+                restarts=request.restarts,
+                exit_code=exit_status.code,
+                oom=exit_status.oom,
+                tail=await self._read_tail(),
+                timed_out=self.timed_out,
+                since_start_s=since_start_s,
+                healthy=self.report.healthy,
+            )
+        )
+
+    async def _read_tail(self) -> tuple[str, ...]:
+        """Return the last log lines, or none on an error, because reporting the exit
+        matters more.
+        """
+        try:
+            return await self.runtime.read_last_log_lines(self.alloc, TAIL_LINES)
+        except Exception:
+            log.exception("tail_failed", alloc=self.alloc)
+            return ()
+
+    async def _probe_loop(self, request: StartRequest) -> None:
+        probe, target = request.probe, self.runtime.get_health_probe_target(request)
+        tracker = HealthTracker(probe)
+        detail, reported_ms = "", 0
+        awaits_port = target.can_poll_port and probe.kind in ("http", "tcp")
+        while True:
+            since_ms = round((self.now() - self.started_at) * 1000)
+            eager = tracker.healthy is None or since_ms < probe.eager_ms
+            delay_s = next_probe_delay_ms(probe, since_ms, eager) / 1000
+            if awaits_port and tracker.healthy is None:
+                awaits_port = not await wait_for_open_port(target, since_ms / 1000, delay_s)
+            else:
+                await asyncio.sleep(shorten_to_tick(delay_s))
+            pause_count = self.pause_counts[self.alloc]
+            result = await self._probe_once(request, target, first=tracker.healthy is None)
+            if pause_count % 2 or pause_count != self.pause_counts[self.alloc]:
+                continue  # it was paused during the probe and could not respond
+            since_ms = round((self.now() - self.started_at) * 1000)
+            if tracker.record_probe_result(result, since_ms) or result.detail != detail:
+                detail, reported_ms = result.detail, since_ms
+                await self._report_health(request, tracker, result, since_ms)
+            elif (
+                not tracker.healthy
+                and since_ms - reported_ms >= TAIL_REPORT_INTERVAL_MS
+                and self.reported_tail != await self._read_tail()
+            ):
+                reported_ms = since_ms
+                await self._report_health(request, tracker, result, since_ms)
+
+    async def _probe_once(
+        self, request: StartRequest, target: ProbeTarget, *, first: bool
+    ) -> ProbeResult:
+        """Run one probe. An exception counts as a failed probe, since nothing would restart the
+        loop.
+        """
+        try:
+            return await run_probe(request.probe, target, first=first)
+        except Exception as error:
+            log.exception("probe_failed", alloc=self.alloc)
+            return ProbeResult(False, f"cannot run the health check: {error}")
+
+    async def _report_health(
+        self, request: StartRequest, tracker: HealthTracker, result: ProbeResult, since_ms: int
+    ) -> None:
+        is_healthy = tracker.healthy is True
+        tail = self.reported_tail = () if is_healthy else await self._read_tail()
+        self._publish_report(
+            AllocReport(
+                alloc=self.alloc,
+                phase="running",
+                restarts=request.restarts,
+                healthy=tracker.healthy,
+                detail=result.description,
+                since_start_s=since_ms / 1000,
+                tail=tail,
+                refuses=result.connection_refused,
+            )
+        )
+
+    async def _stop(self, grace_s: float) -> None:
+        exit_status = await self._remove_container(grace_s)
+        killed = (
+            self.running_incarnation >= 0
+            and grace_s > 0
+            and exit_status is not None
+            and exit_status.code == EXIT_KILLED
+        )
+        self._publish_report(AllocReport(alloc=self.alloc, phase="absent", timed_out=killed))
+
+    async def _remove_container(self, grace_s: float) -> ContainerExit | None:
+        while True:
+            try:
+                exit_status = await self.runtime.stop(self.alloc, grace_s)
+                break
+            except Exception:
+                log.exception("stop_failed", alloc=self.alloc)
+                await asyncio.sleep(STOP_RETRY_DELAY_S)
+        self.has_container = False
+        return exit_status
+
+
+async def _wait_forever() -> None:
+    await asyncio.Event().wait()
+
+
+# -- the singleton lease ---------------------------------------------------------------------------
+
+LEASE_EXPIRY_GRACE_S = 3.0
+"""The time from TERM to KILL when the lease expires. The spec's timeout may be too long for that.
+"""
+MAX_TRACKED_HEARTBEATS = 64
+
+
+class SingletonLease:
+    """A node's time-limited permission to run singletons (services that must never run twice at
+    once).
+
+    The expiry is saved at `path` to survive a restart. The leader restarts a node's singletons
+    elsewhere after 15 s without a heartbeat. So the node stops them before then, unless a leader
+    acknowledges a heartbeat. The lease is counted from when the heartbeat was sent, so any delay
+    shortens it.
+    """
+
+    def __init__(
+        self, now: Callable[[], float], path: Path, lease_s: float = LEASE_DURATION_S
+    ) -> None:
+        self._now = now
+        self._path = path
+        self._lease_s = lease_s
+        self._heartbeat_count = 0
+        self._sent_at: dict[int, float] = {}
+        self._extended = asyncio.Event()
+        self.expires_at = min(read_lease_expiry(path), now() + lease_s)
+
+    @property
+    def remaining_s(self) -> float:
+        """The seconds until the lease expires; zero or negative if it has expired."""
+        return self.expires_at - self._now()
+
+    def record_heartbeat(self) -> int:
+        """Record the send time of a new heartbeat, and return its number."""
+        self._heartbeat_count += 1
+        self._sent_at[self._heartbeat_count] = self._now()
+        self._sent_at.pop(self._heartbeat_count - MAX_TRACKED_HEARTBEATS, None)
+        return self._heartbeat_count
+
+    def acknowledge_heartbeat(self, number: int) -> None:
+        """Extend the lease, because a confirmed leader has received this heartbeat."""
+        expires_at = self._sent_at.get(number, float("-inf")) + self._lease_s
+        if expires_at > self.expires_at:
+            self.expires_at = expires_at
+            self._save()
+            self._extended.set()
+            self._extended = asyncio.Event()
+
+    async def wait_until_held(self) -> None:
+        """Wait until more than half of the lease remains, which is enough time for a start."""
+        while self.remaining_s <= self._lease_s / 2:
+            await self._extended.wait()
+
+    async def wait_until_expired(self) -> None:
+        """Wait until the lease has expired."""
+        while self.remaining_s > 0:  # noqa: ASYNC110  # no event signals the expiry
+            await asyncio.sleep(self.remaining_s)
+
+    def _save(self) -> None:
+        try:
+            write_lease_expiry(self._path, self.expires_at)
+        except OSError as error:
+            log.warning("lease_not_kept", path=str(self._path), reason=str(error))
+
+
+def lease_path_for(requests_dir: Path) -> Path:
+    """Return the path of a node's lease file, next to its directory of start requests."""
+    return requests_dir.with_name(f"{requests_dir.name}.lease")

@@ -1,0 +1,786 @@
+"""Run this node's containers for the supervisor, with their images, networks and logs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import posixpath
+import re
+import shutil
+import socket
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence, Set
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import structlog
+from msgspec.structs import replace
+
+from reconciler.errors import MillError, Unprocessable
+from reconciler.executor.agent.container_runtime_interface import (
+    ContainerExit,
+    ContainerStartError,
+    ExistingContainer,
+)
+from reconciler.executor.agent.exec import ExecSessionManager
+from reconciler.executor.agent.health_probes import ProbeTarget, ResourceLimitViolationCounts
+from reconciler.executor.agent.host_directory_mounts import HostDirectoryChecker
+from reconciler.executor.agent.logs import LogStore
+from reconciler.executor.agent.volumes import (
+    VOLUMES_LABEL,
+    VolumeMissingError,
+    VolumeMounts,
+    ephemeral_volume_mount_paths,
+)
+from reconciler.executor.containerd import containers
+from reconciler.executor.containerd.cgroups import (
+    container_memory_budget,
+    count_denied_forks,
+    count_oom_kills,
+    diagnose_memory_controller,
+    limit_total_memory,
+)
+from reconciler.executor.containerd.client import (
+    ContainerdClient,
+    ContainerRuntimeError,
+    RuntimeNotFoundError,
+    format_start_error,
+    translate_runc_error,
+)
+from reconciler.executor.containerd.containers import (
+    OomKillEvent,
+    stream_task_events,
+    wait_for_container,
+)
+from reconciler.executor.containerd.exec import (
+    KILLED_EXIT_CODE,
+    list_tcp_listeners,
+    run_probe_command,
+)
+from reconciler.executor.containerd.oci_runtime_spec import (
+    MAX_HOSTNAME_LENGTH,
+    BindMount,
+    ContainerSpec,
+    MountedFile,
+    TmpfsMount,
+    resolve_container_argv,
+)
+from reconciler.executor.containerd.pull import get_declared_volumes, list_images, remove_image
+from reconciler.executor.rpc.messages import (
+    MAX_TAIL_LINES,
+    ContainerFile,
+    EncryptedSecret,
+    LogRequest,
+    PlainTextValue,
+    PullReport,
+    PullRequest,
+    StartRequest,
+    ValuePart,
+)
+from reconciler.fsm.secret_encryption import decrypt_secret_value
+from reconciler.language.spec import ExtraHostsEntry
+from reconciler.net import node_network
+from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
+from reconciler.oci.registry_session import ImagePullError
+from reconciler.util.processes import process_age_s
+from reconciler.versioned_structs import copy_shared_fields
+
+if TYPE_CHECKING:
+    from reconciler.executor.storage.image_push import ClusterImageRegistry
+
+log = structlog.get_logger()
+
+_EXPLICIT_SPEC_FIELDS = ("image", "env", "user", "workdir", "hostname", "tmpfs", "files", "init")
+"""The container spec fields that need conversion. Other fields are copied from the request by name.
+"""
+LOOPBACK = "127.0.0.1"
+OOM_EVENT_WAIT_S = 0.3
+"""How long to wait for an OOM event, which may arrive just after the exit."""
+PROGRESS_INTERVAL_S = 0.2
+TMPFS_BYTES = 64 << 20
+WORKLOAD_ERROR_MESSAGES = (
+    "executable file not found",
+    "no such file or directory",
+    "permission denied",
+    "not a directory",
+    "unable to find user",
+    "is a directory",
+    "/proc/sys/",
+)
+"""Parts of runc errors that are caused by the image or the manifest, and would recur on any node.
+"""
+
+
+class UnusedResourceTracker:
+    """Finds resources, such as logs and images, that were unused in two consecutive checks and so
+    are safe to delete.
+
+    One check is not enough: this node's state may lag behind the leader's requests, so a new item
+    can look like a leftover.
+    """
+
+    def __init__(self) -> None:
+        self._previous: set[str] = set()
+
+    def filter_unused_for_long_enough(self, unneeded: set[str]) -> list[str]:
+        """Return the items that are unused now and were also unused at the previous check."""
+        confirmed = sorted(unneeded & self._previous)
+        self._previous = unneeded
+        return confirmed
+
+
+class NodeContainerRuntime:
+    """Runs the containers of one node with containerd.
+
+    `directory` holds the files mounted into containers, and `secrets_dir` those that must never
+    reach a disk. `cgroup_prefix` starts their cgroup paths, such as `/mill-ab12cd34`. `lease_path`
+    is the node's lease file for singletons. `wait_for_network_policy` returns once the node's rules
+    admit a container to its private network. `images` pulls from registries and other nodes.
+    """
+
+    def __init__(
+        self,
+        client: ContainerdClient,
+        layout: NodeNetworkLayout,
+        logs: LogStore,
+        directory: Path,
+        volumes: VolumeMounts,
+        cgroup_prefix: str,
+        cluster_key: bytes,
+        exec_sessions: ExecSessionManager,
+        images: ClusterImageRegistry,
+        secrets_dir: Path | None,
+        lease_path: Path,
+        wait_for_network_policy: Callable[[str], Awaitable[None]],
+        folders: HostDirectoryChecker,
+    ) -> None:
+        self._client = client
+        self._folders = folders
+        self._layout = layout
+        self._logs = logs
+        self._files_dir = directory
+        self._secrets_dir = secrets_dir
+        self._lease_path = lease_path
+        self._wait_for_network_policy = wait_for_network_policy
+        self._images = images
+        self.volumes = volumes
+        self._cgroup_prefix = cgroup_prefix
+        self._key = cluster_key
+        self._exec_sessions = exec_sessions
+        self._oom_killed: set[str] = set()
+        self._exited: set[str] = set()
+        self._unused_logs, self._unused_images = UnusedResourceTracker(), UnusedResourceTracker()
+
+    async def watch_oom_events(self) -> None:
+        """Record which containers run out of memory. Run this as a background task."""
+        while True:
+            try:
+                async for event in stream_task_events(self._client):
+                    if isinstance(event, OomKillEvent):
+                        self._oom_killed.add(event.id)
+            except ContainerRuntimeError as error:
+                log.warning("containerd_away", reason=error.what)
+            await asyncio.sleep(OOM_EVENT_WAIT_S)
+
+    # -- for the supervisor ------------------------------------------------------------------
+
+    async def start(self, request: StartRequest) -> tuple[str, ...]:
+        """Prepare the image, network and logs and start the container, stopping any earlier
+        incarnation.
+        """
+        try:
+            if request.restarts:
+                await containers.stop_container(
+                    self._client, request.alloc, request.stop_timeout_ms / 1000
+                )
+            folder_binds = await self._folders.build_bind_mounts(request.host_mounts)
+            image, netns, fifos = await asyncio.gather(
+                self._images.ensure_pulled(
+                    request.image, request.digest, self._decrypt_auth(request.auth), lambda *_: None
+                ),
+                self._ensure_network(request),
+                self._logs.start_capturing_output(request.alloc),
+            )
+            self._oom_killed.discard(request.alloc)
+            self._exited.discard(request.alloc)
+            if request.leased:
+                self._logs.kill_alloc_on_lease_expiry(
+                    request.alloc, self._lease_path, f"{self._cgroup_prefix}/{request.alloc}"
+                )
+            await self._logs.mark_container_restart(request.alloc)
+            volume_label = await self.volumes.reserve_for_container(request.alloc, request.mounts)
+            await self._start_container(
+                request,
+                ContainerSpec(
+                    id=request.alloc,
+                    image=image,
+                    cgroup=f"{self._cgroup_prefix}/{request.alloc}",
+                    stdout=fifos[0],
+                    stderr=fifos[1],
+                    env=self._resolve_env(request),
+                    user=request.user or None,
+                    workdir=request.workdir or None,
+                    hostname=request.hostname or request.alloc,
+                    tmpfs=tuple(TmpfsMount(path, TMPFS_BYTES) for path in request.tmpfs),
+                    binds=(
+                        *write_resolver_files(
+                            self._files_dir / request.alloc,
+                            str(self._layout.gateway),
+                            (request.hostname or request.alloc, request.alloc),
+                            request.address or LOOPBACK,
+                            request.hosts,
+                            read_only=request.read_only,
+                        ),
+                        *self.volumes.build_bind_mounts(request.mounts),
+                        *folder_binds,
+                    ),
+                    scratch=ephemeral_volume_mount_paths(request.mounts),
+                    netns=netns,
+                    labels={"mill.service": request.service, VOLUMES_LABEL: volume_label},
+                    # Not for task runs, which are meant to exit, or backup checks, which have no
+                    # address.
+                    leaves=bool(request.address) and not request.once,
+                    files=resolve_container_files(
+                        request.files,
+                        self._files_dir / request.alloc,
+                        self._secrets_dir and self._secrets_dir / request.alloc,
+                        self._resolve_value_part,
+                    ),
+                    init=select_init_program(
+                        resolve_container_argv(image.config, request.entrypoint, request.command),
+                        required=request.init,
+                    ),
+                    confined=request.seccomp == "default",
+                    **copy_shared_fields(request, ContainerSpec, *_EXPLICIT_SPEC_FIELDS),
+                ),
+            )
+            if request.memory_max_bytes > request.memory_bytes:
+                self._limit_total_memory()
+            return image.config.volumes
+        except ContainerStartError:
+            raise
+        except (ImagePullError, VolumeMissingError, Unprocessable) as error:
+            raise ContainerStartError(format_start_error(error), node_fault=False) from error
+        except (MillError, OSError) as error:
+            if request.memory_bytes and (memory_error := diagnose_memory_controller()):
+                # runc reports a missing kernel file, which looks like a file missing from the
+                # image.
+                raise ContainerStartError(
+                    ": ".join(filter(None, memory_error)), node_fault=True
+                ) from error
+            is_node_fault = not any(text in str(error).lower() for text in WORKLOAD_ERROR_MESSAGES)
+            raise ContainerStartError(
+                format_start_error(error, (mount.path for mount in request.mounts)),
+                node_fault=is_node_fault,
+            ) from error
+
+    def _limit_total_memory(self) -> None:
+        """Keep containers that exceed their reservations from taking all of the machine's memory.
+
+        The cgroup exists only once a container has started, and is lost in a reboot.
+        """
+        host_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+        try:
+            limit_total_memory(self._cgroup_prefix, container_memory_budget(host_bytes))
+        except OSError as error:  # the OOM scores still protect mill's own processes
+            log.warning("total_memory_limit_failed", cgroup=self._cgroup_prefix, reason=str(error))
+
+    async def _start_container(self, request: StartRequest, spec: ContainerSpec) -> None:
+        """Create and start the container.
+
+        With a terminal, output goes only to the client. With pipes, it goes to the client and the
+        log.
+        """
+        if not (request.terminal or request.piped):
+            await containers.create_and_start(self._client, spec)
+            return
+        fifos = self._exec_sessions.create_fifos(request.alloc, terminal=request.terminal)
+        spec, flush = replace(spec, stdin=str(fifos.stdin)), None
+        try:
+            if request.terminal:
+                spec = replace(spec, stdout=str(fifos.stdout), stderr="")
+            else:
+                await self._logs.copy_output_to_fifos(request.alloc, fifos.stdout, fifos.stderr)
+                flush = partial(self._logs.flush_output_to_attached_client, request.alloc)
+            pid = await containers.create_and_start(self._client, spec)
+            await self._exec_sessions.make_container_attachable(request.alloc, fifos, pid, flush)
+        except BaseException:
+            fifos.close()
+            raise
+
+    async def _ensure_network(self, request: StartRequest) -> str:
+        if request.network:
+            await self._wait_for_network_policy(request.alloc)
+        if request.address:
+            return await node_network.ensure_container_network(
+                self._layout, request.alloc, request.address
+            )
+        return await node_network.ensure_isolated_network(self._layout, request.alloc)
+
+    async def wait_for_exit(self, alloc: str) -> ContainerExit:
+        """Wait for the container to exit. A missing container counts as killed."""
+        try:
+            code = (await wait_for_container(self._client, alloc)).code
+        except RuntimeNotFoundError:
+            code = KILLED_EXIT_CODE
+        self._exited.add(alloc)
+        if (
+            code != KILLED_EXIT_CODE
+        ):  # the main process may have exited because a child was OOM-killed
+            return ContainerExit(
+                code, oom=code != 0 and count_oom_kills(f"{self._cgroup_prefix}/{alloc}") > 0
+            )
+        if alloc not in self._oom_killed and not count_oom_kills(f"{self._cgroup_prefix}/{alloc}"):
+            await asyncio.sleep(OOM_EVENT_WAIT_S)
+        return ContainerExit(
+            code,
+            oom=alloc in self._oom_killed or count_oom_kills(f"{self._cgroup_prefix}/{alloc}") > 0,
+        )
+
+    async def terminate(self, alloc: str, grace_s: float) -> None:
+        """Stop the container's processes, but keep its record and exit code."""
+        await containers.stop_container(self._client, alloc, grace_s)
+
+    async def stop(self, alloc: str, grace_s: float) -> ContainerExit | None:
+        """Stop and remove the container, but not its log; return its exit if it had a process."""
+        exit_status = await containers.remove_container(self._client, alloc, grace_s)
+        self.volumes.release_for_container(alloc)
+        await self._logs.stop_capturing_output(alloc)
+        await node_network.remove_container_network(self._layout, alloc)
+        shutil.rmtree(self._files_dir / alloc, ignore_errors=True)
+        if self._secrets_dir is not None:
+            shutil.rmtree(self._secrets_dir / alloc, ignore_errors=True)
+        self._oom_killed.discard(alloc)
+        self._exited.discard(alloc)
+        return None if exit_status is None else ContainerExit(exit_status.code, oom=False)
+
+    async def recover_containers(self) -> list[ExistingContainer]:
+        """Return the existing containers, after removing half-created ones and reattaching logs."""
+        await containers.clean_up_after_crash(self._client)
+        states = await containers.list_containers(self._client)
+        for state in states:
+            make_resolver_files_readable(self._files_dir / state.id)
+            containers.fix_running_container_root_permissions(state)
+            containers.reapply_cpu_limit(state)
+            self.volumes.register_existing_container(state.id, state.labels.get(VOLUMES_LABEL, ""))
+            await self._logs.start_capturing_output(state.id)
+        alive = {state.id for state in states}
+        if self._secrets_dir is not None:
+            remove_stale_secrets(self._secrets_dir, alive)
+        for alloc in await node_network.list_container_networks(self._layout):
+            if alloc not in alive:
+                await node_network.remove_container_network(self._layout, alloc)
+        images = {state.image for state in states if state.status in ("running", "paused")}
+        volumes = {image: await get_declared_volumes(self._client, image) for image in images}
+        return [self._describe_container(state, volumes.get(state.image, ())) for state in states]
+
+    async def list_containers(self) -> dict[str, bool]:
+        """Return every container in this node's namespace, mapped to whether it is paused."""
+        return {
+            state.id: state.status == "paused"
+            for state in await containers.list_containers(self._client)
+        }
+
+    async def resume(self, alloc: str) -> None:
+        await containers.resume_container(self._client, alloc)
+
+    def _describe_container(
+        self, state: containers.ContainerState, volumes: tuple[str, ...]
+    ) -> ExistingContainer:
+        if state.status in ("running", "paused"):
+            return ExistingContainer(
+                state.id, running=True, age_s=process_age_s(state.pid), volumes=volumes
+            )
+        code = state.exit.code if state.exit else None
+        oom = bool(code) and count_oom_kills(f"{self._cgroup_prefix}/{state.id}") > 0
+        return ExistingContainer(
+            state.id, running=False, exit=None if code is None else ContainerExit(code, oom=oom)
+        )
+
+    def get_health_probe_target(self, request: StartRequest) -> ProbeTarget:
+        """Return the address and callbacks for health-checking an allocation.
+
+        Probes run from the node's network namespace, or from the container's if it has no address.
+        """
+        netns_path = (
+            self._layout.node_netns_path
+            if request.address
+            else self._layout.container_netns_path(request.alloc)
+        )
+
+        async def make_socket() -> socket.socket:
+            sock = await asyncio.to_thread(
+                create_socket_in_namespace, netns_path, socket.AF_INET, socket.SOCK_STREAM
+            )
+            sock.setblocking(False)
+            return sock
+
+        async def run(argv: tuple[str, ...], timeout_s: float) -> tuple[int, str]:
+            try:
+                code, output = await run_probe_command(self._client, request.alloc, argv, timeout_s)
+            except ContainerRuntimeError as error:
+                raise OSError(translate_runc_error(error.what)) from error
+            if code is None:
+                raise TimeoutError
+            return code, output
+
+        async def listeners() -> tuple[tuple[str, int], ...] | None:
+            with contextlib.suppress(ContainerRuntimeError, OSError):
+                pid = await containers.find_running_pid(self._client, request.alloc)
+                return list_tcp_listeners(pid) if pid else None
+            return None
+
+        cgroup = f"{self._cgroup_prefix}/{request.alloc}"
+        return ProbeTarget(
+            request.address or LOOPBACK,
+            request.port,
+            make_socket,
+            run,
+            listeners,
+            was_oom_killed=lambda: count_oom_kills(cgroup) > 0,
+            limit_hits=lambda: ResourceLimitViolationCounts(
+                count_oom_kills(cgroup), count_denied_forks(cgroup)
+            ),
+            can_poll_port=True,
+        )
+
+    async def read_last_log_lines(self, alloc: str, lines: int) -> tuple[str, ...]:
+        """Return the last lines of an allocation's stdout and stderr, always including the last
+        lines of stderr.
+        """
+        if alloc in self._exited:
+            await self._logs.wait_until_output_logged(alloc)
+        return tuple(line.line for line in await self._logs.tail_including_stderr(alloc, lines))
+
+    # -- for the agent server ----------------------------------------------------------------------
+
+    async def list_images(self) -> tuple[tuple[str, str], ...]:
+        """Return (image, digest) for every image that is unpacked on this node."""
+        return tuple((i.image, i.digest) for i in await list_images(self._client))
+
+    async def pull_image(
+        self, request: PullRequest, send_report: Callable[[PullReport], None]
+    ) -> None:
+        """Ensure that the image is present, and report the progress and result."""
+        image, digest = request.image, request.digest
+        loop = asyncio.get_running_loop()
+        reported_at = loop.time() - PROGRESS_INTERVAL_S
+
+        def progress(received: int, total: int | None) -> None:
+            nonlocal reported_at
+            if loop.time() - reported_at >= PROGRESS_INTERVAL_S:
+                reported_at = loop.time()
+                send_report(
+                    PullReport(
+                        image=image,
+                        digest=digest,
+                        state="pulling",
+                        received_bytes=received,
+                        total_bytes=total if total is not None else -1,
+                    )
+                )
+
+        def on_wait(reason: str) -> None:
+            log.info("pull_waits", image=image, why=reason)
+            send_report(PullReport(image=image, digest=digest, state="pulling", error=reason))
+
+        try:
+            pulled = await self._images.ensure_pulled(
+                image, digest, self._decrypt_auth(request.auth), progress, on_wait
+            )
+        except ImagePullError as error:
+            reason = error.reason if error.wait_s else f"{error.reason}; {error.hint}"
+            send_report(
+                PullReport(
+                    image=image,
+                    digest=digest,
+                    state="failed",
+                    error=reason,
+                    final=error.final,
+                    wait_s=error.wait_s,
+                )
+            )
+        except (MillError, OSError) as error:
+            send_report(
+                PullReport(
+                    image=image, digest=digest, state="failed", error=format_start_error(error)
+                )
+            )
+        else:
+            send_report(PullReport(image=image, digest=digest, state="done", cached=pulled.cached))
+
+    async def read_logs(self, request: LogRequest) -> AsyncGenerator[bytes, None]:
+        """Yield the requested tail of an allocation's log in blocks, then new lines
+        if following.
+        """
+        alloc, since, until = request.alloc, request.since, request.until or "~"
+        if request.previous:
+            begin, end = await self._previous_run_range(request)
+            since, until = max(since, begin), min(until, end)
+        has_tail = not request.since or request.tail < MAX_TAIL_LINES
+        if has_tail and request.grep:
+            since = await self._logs.find_start_of_last_matching_lines(
+                alloc, request.tail, since, until, request.grep
+            )
+        elif has_tail:
+            since = await self._logs.find_start_of_last_lines(
+                alloc, request.tail, since, until, request.containing
+            )
+        follow = request.follow and not request.previous
+        async with contextlib.aclosing(
+            self._logs.read(
+                alloc, since, until, request.containing, follow=follow, grep=request.grep
+            )
+        ) as blocks:
+            async for block in blocks:
+                yield block
+
+    async def _previous_run_range(self, request: LogRequest) -> tuple[str, str]:
+        """Return the start and end timestamps of the most recent run that has ended."""
+        runs = ["", *await self._logs.read_container_restart_times(request.alloc)]
+        if await containers.find_running_pid(self._client, request.alloc) is None:
+            return runs[-1], "~"
+        return (runs[-2], runs[-1]) if len(runs) > 1 else ("", request.previous.removesuffix("Z"))
+
+    async def prune_logs_and_images(self, keep_logs: set[str], keep_images: set[str]) -> None:
+        """Delete the logs of allocations that have left the state, and images that no revision
+        needs.
+        """
+        for alloc in self._unused_logs.filter_unused_for_long_enough(
+            set(self._logs.list_allocs()) - keep_logs
+        ):
+            await self._logs.remove(alloc)
+        images = await list_images(self._client)
+        unused = self._unused_images.filter_unused_for_long_enough(
+            {i.digest for i in images} - keep_images
+        )
+        for image in images:
+            if image.digest in unused:
+                await remove_image(self._client, image.image, image.digest)
+
+    # -- secrets -----------------------------------------------------------------------------------
+
+    def _decrypt_auth(self, auth: EncryptedSecret | None) -> str | None:
+        return decrypt_secret_value(self._key, auth.name, auth) if auth else None
+
+    def _resolve_env(self, request: StartRequest) -> tuple[str, ...]:
+        return tuple(
+            f"{variable.key}={''.join(self._resolve_value_part(p) for p in variable.value)}"
+            for variable in request.env
+        )
+
+    def _resolve_value_part(self, part: ValuePart) -> str:
+        if isinstance(part, PlainTextValue):
+            return part.text
+        return decrypt_secret_value(self._key, part.name, part)
+
+
+# -- mounted files and the init program ------------------------------------------------------------
+
+MOUNTINFO_PATH = Path("/proc/self/mountinfo")
+RUN_DIR = Path("/run")
+SHM_DIR = Path("/dev/shm")  # noqa: S108  # in memory; mill's directory in it is root-only
+_MEMORY_FILESYSTEMS = ("tmpfs", "ramfs")
+_INIT_PROGRAM = "tini-static"
+_NODEJS_PROGRAMS = frozenset({"node", "nodejs", "npm", "npx", "pnpm", "yarn"})
+
+
+def resolve_container_files(
+    files: tuple[ContainerFile, ...],
+    files_dir: Path,
+    secrets_dir: Path | None,
+    resolve_part: Callable[[ValuePart], str],
+) -> tuple[MountedFile, ...]:
+    """Return the files with decrypted content. Files with secrets are placed only in `secrets_dir`.
+
+    Raises `ContainerRuntimeError` if a file has a secret and there is no such directory.
+    """
+    resolved = []
+    for number, file in enumerate(files):
+        directory = files_dir
+        if any(isinstance(part, EncryptedSecret) for part in file.content):
+            if secrets_dir is None:
+                raise ContainerRuntimeError(
+                    f"cannot mount {file.path}: it contains a secret, and this machine has no "
+                    "tmpfs to store it in",
+                    at="file",
+                    hint="mount a tmpfs at /run or /dev/shm",
+                )
+            directory = secrets_dir
+        data = file.data or "".join(map(resolve_part, file.content)).encode(
+            "utf-8", "surrogatepass"
+        )
+        resolved.append(
+            MountedFile(
+                source=str(directory / f"file-{number}"),
+                target=file.path,
+                data=data,
+                mode=int(file.mode, 8),
+                owner=file.owner,
+            )
+        )
+    return tuple(resolved)
+
+
+def find_tmpfs_directory(tag: str) -> Path | None:
+    """Return an in-memory directory, named after `tag`, for files that must not reach a disk.
+
+    It is below /run or else /dev/shm. Returns None if neither can be used.
+    """
+    mount_types = _read_mount_types()
+    return next(
+        (
+            directory
+            for directory in _runtime_dirs(tag)
+            if _filesystem_type(directory, mount_types) in _MEMORY_FILESYSTEMS
+        ),
+        None,
+    )
+
+
+def remove_runtime_dirs(tag: str) -> None:
+    """Delete the runtime directories named after `tag` in /run and /dev/shm, including their
+    sockets.
+    """
+    for directory in _runtime_dirs(tag):
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+def remove_stale_secrets(secrets_dir: Path, alive: Set[str]) -> None:
+    """Delete the secrets of removed containers, which survive a simulated power cut in
+    `mill dev`.
+    """
+    for directory in secrets_dir.glob("*"):
+        if directory.name not in alive:
+            shutil.rmtree(directory, ignore_errors=True)
+
+
+def _runtime_dirs(tag: str) -> tuple[Path, Path]:
+    return RUN_DIR / f"mill-{tag}", SHM_DIR / f"mill-{tag}"
+
+
+def _read_mount_types() -> dict[str, str]:
+    """Return the file system type of each mount point.
+
+    A later mount hides earlier ones (proc(5)).
+    """
+    rows = [line.split() for line in MOUNTINFO_PATH.read_text(errors="replace").splitlines()]
+    return {row[4]: row[row.index("-") + 1] for row in rows}
+
+
+def _filesystem_type(directory: Path, mount_types: dict[str, str]) -> str:
+    ancestors = [str(path) for path in (directory, *directory.parents)]
+    return next((mount_types[path] for path in ancestors if path in mount_types), "")
+
+
+def select_init_program(args: Sequence[str], *, required: bool) -> str:
+    """Return the path of the init program for a container that runs `args`, or "" for none.
+
+    Node.js gets one by default. It catches SIGTERM and re-raises it to exit, which the kernel
+    ignores for PID 1, so every stop would last until its timeout.
+    """
+    tokens = [word for arg in args[:4] for word in arg.split()[:2]]
+    if not required and _NODEJS_PROGRAMS.isdisjoint(posixpath.basename(word) for word in tokens):
+        return ""
+    init_path = shutil.which(_INIT_PROGRAM)
+    if init_path is None and required:
+        raise ContainerRuntimeError(
+            f"`init = true` requires {_INIT_PROGRAM}, which is not installed on this machine",
+            at="init",
+            hint="install it with: apt-get install tini",
+        )
+    return init_path or ""
+
+
+# -- name resolution: resolv.conf, hosts and hostname ----------------------------------------------
+
+RESOLV_CONF = Path("/etc/resolv.conf")
+RESOLVER_FILE_MODE = 0o644
+"""Set regardless of the umask, because non-root programs also resolve names."""
+
+_RESOLVER_TIMEOUT_OPTIONS = ("timeout:5", "attempts:3")
+"""glibc applies the timeout to each attempt; musl applies it to all and retries within it. The
+node's DNS server responds sooner (`reconciler/edge/dns/zone_resolver.py`).
+"""
+
+_INHERITED_OPTION_RE = re.compile(
+    r"ndots:\d+|edns0|trust-ad|no-aaaa|use-vc|single-request(-reopen)?"
+)
+"""Matches the host's options that affect how names resolve. The others concern its own servers."""
+
+SERVICE_DOMAIN = "mill"
+"""The domain of all services. It is searched first, so `db` resolves to db.mill even if the host's
+DNS servers are down, as between the services of a compose file.
+"""
+
+
+def write_resolver_files(
+    directory: Path,
+    gateway: str,
+    names: tuple[str, ...],
+    address: str,
+    hosts: tuple[ExtraHostsEntry, ...] = (),
+    *,
+    read_only: bool,
+) -> tuple[BindMount, ...]:
+    """Write a container's resolv.conf, hosts and hostname files, and return their bind mounts.
+
+    The files are written in place, because a bind mount follows the inode. As with Docker, they are
+    writable unless the root is read-only, because entrypoints append to /etc/hosts; changes last
+    until the next start. `names` are the container's own names, with its host name first.
+    """
+    for private in (directory.parent, directory):
+        private.mkdir(mode=0o700, exist_ok=True)
+    settings = build_resolv_conf_search_line(RESOLV_CONF) + build_resolv_conf_options_line(
+        RESOLV_CONF
+    )
+    own_names = dict.fromkeys((names[0], names[0].partition(".")[0], *names))
+    texts = {
+        "resolv.conf": f"nameserver {gateway}\n{settings}",
+        "hosts": f"127.0.0.1 localhost\n::1 localhost ip6-localhost\n{address} "
+        f"{' '.join(own_names)}\n" + "".join(f"{host.address} {host.name}\n" for host in hosts),
+        "hostname": f"{names[0][:MAX_HOSTNAME_LENGTH]}\n",
+    }
+    for name, text in texts.items():
+        (directory / name).write_text(text)
+    make_resolver_files_readable(directory)
+    return tuple(BindMount(str(directory / name), f"/etc/{name}", read_only) for name in texts)
+
+
+def make_resolver_files_readable(directory: Path) -> None:
+    """Make the resolver files world-readable. An earlier version left their mode to the umask."""
+    for name in ("resolv.conf", "hosts", "hostname"):
+        with contextlib.suppress(FileNotFoundError):
+            (directory / name).chmod(RESOLVER_FILE_MODE)
+
+
+def build_resolv_conf_search_line(resolv_conf: Path) -> str:
+    """Return a `search` line with the service domain followed by the host's search domains.
+
+    So `http://wiki` means the same in a container. `domain` is the older keyword for a single
+    domain, and the last line of either kind applies (resolv.conf(5)).
+    """
+    rows = _read_resolv_conf(resolv_conf)
+    search_lists = [row[1:] for row in rows if len(row) > 1 and row[0] in ("search", "domain")]
+    names = [name for name in search_lists[-1] if name != "."] if search_lists else []
+    return f"search {' '.join(dict.fromkeys((SERVICE_DOMAIN, *names)))}\n"
+
+
+def build_resolv_conf_options_line(resolv_conf: Path) -> str:
+    """Return an `options` line with mill's timeouts and the host's name resolution options."""
+    options = [
+        option
+        for row in _read_resolv_conf(resolv_conf)
+        if row and row[0] == "options"
+        for option in row[1:]
+        if _INHERITED_OPTION_RE.fullmatch(option)
+    ]
+    return f"options {' '.join((*_RESOLVER_TIMEOUT_OPTIONS, *dict.fromkeys(options)))}\n"
+
+
+def _read_resolv_conf(resolv_conf: Path) -> list[list[str]]:
+    try:
+        return [line.split() for line in resolv_conf.read_text(errors="replace").splitlines()]
+    except OSError:
+        return []

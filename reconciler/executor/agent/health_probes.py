@@ -1,0 +1,381 @@
+"""Run health checks against an allocation.
+
+Probes use a socket in the node's network namespace, which routes to the allocations of all nodes.
+HTTP probes use h11, follow redirects, and pass on any 2xx status.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import html
+import os
+import re
+import socket
+from collections.abc import Awaitable, Callable
+from typing import assert_never
+from urllib.parse import quote, urljoin, urlsplit
+
+import h11
+import msgspec
+from msgspec.structs import replace
+
+from reconciler.errors import printable
+from reconciler.executor.rpc.messages import ProbeConfig
+
+INITIAL_PROBE_TIMES_MS = (50, 100, 200, 400)
+"""The times of the first probes after a start (contracts: Defaults)."""
+EAGER_INTERVAL_MS = 500
+"""The longest interval between probes while a deploy is watching."""
+READ_BYTES = 64 * 1024
+PORT_OPEN_WAIT_MS = 15_000
+"""For this long after a start, a passing command also needs an open port. Database images
+initialize new data with a temporary server that is reachable only inside the container.
+"""
+
+MAX_LISTENERS = 5
+MAX_REDIRECTS = 5
+BODY_TIMEOUT_S = 0.5
+"""How long to wait for the body of a rejection. The status is sufficient without it."""
+MAX_DETAIL_CHARS = 150
+_HOST_REJECTED_RE = re.compile(
+    r"(?:allowed_?hosts|(?:invalid|blocked|disallowed|untrusted)[ -][^.<>\n]{0,40}host"
+    r"|\bhost\b[^<>\n]{0,80}not (?:allowed|trusted))[^<>\n]*",
+    re.IGNORECASE,
+)
+"""The messages with which Django, Rails, Flask, Starlette and Vite reject a Host header."""
+
+_HTTPS_REQUIRED_RE = re.compile(
+    r"http request[^<>\n]{0,40}https (?:port|server)|speaking plain http|"
+    r"requires tls",
+    re.IGNORECASE,
+)
+"""The messages with which nginx, Go, Apache and Tomcat reject plain HTTP on an HTTPS port."""
+_TLS_ALERT_PREFIX = b"\x15\x03"
+"""The start of a TLS alert record, with which other servers reject plain HTTP (RFC 8446, 5.1)."""
+
+_REJECTION_STATUSES = (400, 403, 421)
+_SAFE_PATH_CHARS = "/?%:@!$&'()*+,;=~"
+
+MakeSocket = Callable[[], Awaitable[socket.socket]]
+RunCommand = Callable[[tuple[str, ...], float], Awaitable[tuple[int, str]]]
+ListenAddresses = tuple[tuple[str, int], ...]
+"""The addresses and ports on which a container accepts TCP connections."""
+
+
+async def _unknown_listeners() -> None:
+    return None
+
+
+class ProbeResult(msgspec.Struct, frozen=True):
+    """The outcome of one probe, with a short explanation in `detail`.
+
+    `port_closed`: the command passed, but the port accepts no connections. `output`: the command's
+    output, which may differ each time. `oom_killed`: the kernel has killed one of the container's
+    processes since it started.
+    """
+
+    passed: bool
+    detail: str
+    port_closed: bool = False
+    output: str = ""
+    connection_refused: bool = False
+    oom_killed: bool = False
+
+    @property
+    def description(self) -> str:
+        """The complete explanation, for display to users."""
+        message = f"{self.detail}: {self.output}" if self.output else self.detail
+        return (
+            f"{message}; a process in it was killed: out of memory" if self.oom_killed else message
+        )
+
+
+class ResourceLimitViolationCounts(msgspec.Struct, frozen=True):
+    """How often a container has hit its memory limit and its process limit since it started."""
+
+    oom_kills: int = 0
+    refused_forks: int = 0
+
+
+class ProbeTarget(msgspec.Struct, frozen=True):
+    """The address of an allocation and the callbacks that probes need.
+
+    `run` executes a command in the container and returns its exit code and last line. `listeners`
+    returns its listening sockets, or None if unknown. `limit_hits` reads the kernel's counters; it
+    is None for a simulated container. `can_poll_port`: `make_socket` returns real sockets, with
+    which the supervisor can wait for the port to open.
+    """
+
+    address: str
+    port: int | None
+    make_socket: MakeSocket
+    run: RunCommand
+    listeners: Callable[[], Awaitable[ListenAddresses | None]] = _unknown_listeners
+    was_oom_killed: Callable[[], bool] = lambda: False
+    limit_hits: Callable[[], ResourceLimitViolationCounts] | None = None
+    can_poll_port: bool = False
+
+
+def next_probe_delay_ms(probe: ProbeConfig, since_start_ms: int, eager: bool) -> int:
+    """Return the delay until the next probe, given the time since the container started."""
+    for moment in INITIAL_PROBE_TIMES_MS:
+        if since_start_ms < moment:
+            return moment - since_start_ms
+    return min(probe.interval_ms, EAGER_INTERVAL_MS) if eager else probe.interval_ms
+
+
+async def run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool = False) -> ProbeResult:
+    """Run one health check against a container, within the probe's timeout. `first` means that no
+    probe has passed yet.
+    """
+    result = await _run_probe(probe, target, first=first)
+    return (
+        result if result.passed or not target.was_oom_killed() else replace(result, oom_killed=True)
+    )
+
+
+async def _run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool) -> ProbeResult:
+    timeout_s = probe.timeout_ms / 1000
+    try:
+        async with asyncio.timeout(timeout_s):
+            match probe.kind:
+                case "running":
+                    return ProbeResult(True, "container is running")
+                case "tcp":
+                    return await _probe_tcp(target)
+                case "http":
+                    return await _probe_http(target, probe.path, probe.host)
+                case "command":
+                    code, output = await target.run(probe.command, timeout_s)
+                    if first and not code and target.port is not None:
+                        return await _probe_port_after_command(target)
+                    return ProbeResult(
+                        code == 0,
+                        f"{_describe_command(probe)} exited with code {code}",
+                        output=output if code else "",
+                    )
+                case _:
+                    assert_never(probe.kind)
+    except TimeoutError:
+        if probe.kind == "command":
+            return ProbeResult(False, f"{_describe_command(probe)} timed out after {timeout_s:g} s")
+        operation = (
+            f"GET {probe.path}" if probe.kind == "http" else f"connection to port {target.port}"
+        )
+        return ProbeResult(False, f"{operation} timed out after {timeout_s:g} s")
+    except OSError as error:
+        reason = os.strerror(error.errno).lower() if error.errno else str(error)
+        if probe.kind == "command":
+            return ProbeResult(False, f"cannot run {_describe_command(probe)}: {reason}")
+        if error.errno in (errno.EPIPE, errno.ECONNRESET):
+            return ProbeResult(
+                False, f"port {target.port} closed the connection without a response"
+            )
+        is_refused = error.errno == errno.ECONNREFUSED
+        hint = describe_listening_ports(await target.listeners(), target.port) if is_refused else ""
+        return ProbeResult(
+            False, f"port {target.port}: {reason}{hint}", connection_refused=is_refused
+        )
+    except _TlsExpectedError:
+        return ProbeResult(
+            False,
+            f"port {target.port} expects HTTPS: configure it to serve plain "
+            "HTTP, because the ingress terminates TLS",
+        )
+    except h11.RemoteProtocolError as error:
+        return ProbeResult(False, f"port {target.port} does not speak HTTP: {error}")
+
+
+def _describe_command(probe: ProbeConfig) -> str:
+    return f"the health command {probe.command[0]}"
+
+
+async def _connect(target: ProbeTarget) -> socket.socket:
+    sock = await target.make_socket()
+    try:
+        await asyncio.get_running_loop().sock_connect(sock, (target.address, target.port))
+    except BaseException:
+        sock.close()
+        raise
+    return sock
+
+
+async def _probe_tcp(target: ProbeTarget) -> ProbeResult:
+    (await _connect(target)).close()
+    return ProbeResult(True, f"port {target.port} accepts connections")
+
+
+async def _probe_port_after_command(target: ProbeTarget) -> ProbeResult:
+    try:
+        return await _probe_tcp(target)
+    except OSError as error:
+        reason = os.strerror(error.errno or 0).lower()
+        return ProbeResult(True, f"port {target.port} is not open yet: {reason}", port_closed=True)
+
+
+def describe_listening_ports(listeners: ListenAddresses | None, port: int | None) -> str:
+    """Return a hint that names the ports on which a container listens, to explain a failed probe of
+    `port`.
+
+    Returns "" if they are unknown, or if the container now listens on `port`.
+    """
+    if listeners is None:
+        return ""
+    if not listeners:
+        return "; the container is not listening on any port"
+    addresses = {address for address, number in listeners if number == port}
+    if addresses and all(_is_loopback(address) for address in addresses):
+        return (
+            f"; the container listens only on {min(addresses)}: configure it to listen on 0.0.0.0"
+        )
+    if addresses:
+        return ""
+    ports = sorted({number for address, number in listeners if not _is_loopback(address)})
+    if not ports:
+        loopback_listeners = " and ".join(
+            f"{address}:{number}" for address, number in listeners[:MAX_LISTENERS]
+        )
+        return f"; the container listens only on {loopback_listeners}, not on 0.0.0.0:{port}"
+    message = " and ".join(str(number) for number in ports[:MAX_LISTENERS])
+    return f"; the container listens on {message}, not {port}"
+
+
+def _is_loopback(address: str) -> bool:
+    return address == "::1" or address.startswith("127.")
+
+
+class _TlsExpectedError(Exception):
+    """The probed port expects HTTPS."""
+
+
+class _ProbeResponse(msgspec.Struct, frozen=True):
+    """The status and Location header of a response, and the start of the body for a rejection."""
+
+    status: int
+    location: str = ""
+    body: str = ""
+
+
+async def _probe_http(target: ProbeTarget, path: str, host: str) -> ProbeResult:
+    """Send a GET for `host` and follow its redirects. A redirect to another host passes."""
+    host = host or f"{target.address}:{target.port}"
+    name, address, request_path = urlsplit(f"//{host}").hostname, f"http://{host}{path}", path
+    for _ in range(1 + MAX_REDIRECTS):
+        response = await _get(target, request_path, host, https=address.startswith("https:"))
+        if response is None:
+            return ProbeResult(False, f"GET {request_path} received no response")
+        message = f"GET {request_path} returned {response.status}"
+        if not 300 <= response.status < 400 or not response.location:
+            break
+        try:
+            address = urljoin(address, response.location)
+            parts = urlsplit(address)
+        except ValueError:
+            return ProbeResult(False, f"{message}, a redirect to an invalid URL")
+        if parts.hostname != name:
+            return ProbeResult(True, f"{message}, a redirect to another host")
+        request_path = quote(
+            f"{parts.path or '/'}{'?' * bool(parts.query)}{parts.query}", safe=_SAFE_PATH_CHARS
+        )
+    else:
+        return ProbeResult(
+            False,
+            f"GET {path} has too many redirects, the last to "
+            f"{printable(address)[:MAX_DETAIL_CHARS]}",
+        )
+    rejected = _HOST_REJECTED_RE.search(response.body)
+    if rejected is not None:
+        return ProbeResult(
+            False,
+            f"{message}: the application rejects the host {host}",
+            output=printable(rejected[0].strip())[:MAX_DETAIL_CHARS],
+        )
+    if (
+        response.status in _REJECTION_STATUSES
+    ):  # many servers do not mention the host that they reject
+        message += f" for the host {host}"
+    return ProbeResult(200 <= response.status < 300, message)
+
+
+async def _get(target: ProbeTarget, path: str, host: str, *, https: bool) -> _ProbeResponse | None:
+    with await _connect(target) as sock:
+        loop = asyncio.get_running_loop()
+        connection = h11.Connection(h11.CLIENT)
+        request = h11.Request(
+            method="GET",
+            target=path,
+            headers=[
+                ("Host", host),
+                ("User-Agent", "mill-health"),
+                ("Connection", "close"),
+                *([("X-Forwarded-Proto", "https")] if https else ()),
+            ],
+        )
+        await loop.sock_sendall(sock, connection.send(request) or b"")
+        connection.send(h11.EndOfMessage())  # without a body, this produces no bytes
+        while True:
+            event = connection.next_event()
+            if event is h11.NEED_DATA:
+                received = await loop.sock_recv(sock, READ_BYTES)
+                if received.startswith(_TLS_ALERT_PREFIX):
+                    raise _TlsExpectedError
+                connection.receive_data(received)
+            elif isinstance(event, h11.Response):
+                location = dict(event.headers).get(b"location", b"").decode("latin-1")
+                rejected = event.status_code in _REJECTION_STATUSES
+                body = await _read_body_start(connection, sock) if rejected else ""
+                if _HTTPS_REQUIRED_RE.search(body):
+                    raise _TlsExpectedError
+                return _ProbeResponse(event.status_code, location, body)
+            elif not isinstance(event, h11.InformationalResponse):
+                return None
+
+
+async def _read_body_start(connection: h11.Connection, sock: socket.socket) -> str:
+    """Return as much of the start of a response body as arrives within BODY_TIMEOUT_S."""
+    body = b""
+    with contextlib.suppress(TimeoutError, OSError, h11.RemoteProtocolError):
+        async with asyncio.timeout(BODY_TIMEOUT_S):
+            while len(body) < READ_BYTES:
+                event = connection.next_event()
+                if event is h11.NEED_DATA:
+                    received = await asyncio.get_running_loop().sock_recv(sock, READ_BYTES)
+                    connection.receive_data(received)
+                elif isinstance(event, h11.Data):
+                    body += event.data
+                else:
+                    break
+    return html.unescape(body.decode(errors="replace"))
+
+
+class HealthTracker(msgspec.Struct):
+    """Derives health from consecutive probe results. `healthy` is None until a pass or the
+    deadline.
+    """
+
+    probe: ProbeConfig
+    port_open_wait_ms: int = PORT_OPEN_WAIT_MS
+    healthy: bool | None = None
+    passes: int = 0
+    failures: int = 0
+
+    def record_probe_result(self, result: ProbeResult, since_start_ms: int) -> bool:
+        """Record a probe result, and return True if the health changed."""
+        before = self.healthy
+        if result.port_closed and since_start_ms < min(
+            self.port_open_wait_ms, self.probe.deadline_ms // 2
+        ):
+            return False
+        if result.passed:
+            self.passes, self.failures = self.passes + 1, 0
+            if self.passes >= self.probe.healthy:
+                self.healthy = True
+        else:
+            self.passes, self.failures = 0, self.failures + 1
+            overdue = since_start_ms >= self.probe.deadline_ms
+            is_decided = self.healthy is not None
+            if self.failures >= self.probe.unhealthy and (is_decided or overdue):
+                self.healthy = False
+        return self.healthy is not before

@@ -1,0 +1,105 @@
+"""Check the host directories that a container mounts, before each start. mill never creates or
+changes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+from reconciler.executor.agent import host_directory_inspector
+from reconciler.executor.agent.container_runtime_interface import ContainerStartError
+from reconciler.executor.containerd.oci_runtime_spec import BindMount
+from reconciler.executor.rpc.messages import HostMount
+from reconciler.language.host_paths import (
+    find_overlapping_directory,
+    folder_path_error,
+    is_within_directory,
+)
+
+CHECK_TIMEOUT_S = 10.0
+"""Long enough for a sleeping disk to spin up, or for an automount."""
+
+
+class HostDirectoryChecker:
+    """Validates the host directories that containers mount, and turns them into bind mounts.
+
+    `data_dirs` are mill's own directories, which no mounted directory may overlap.
+    """
+
+    def __init__(self, data_dirs: Iterable[Path], timeout_s: float = CHECK_TIMEOUT_S) -> None:
+        self._data_dirs = [os.path.realpath(directory) for directory in data_dirs]
+        self._program_dirs = [
+            os.path.realpath(sys.prefix),
+            str(Path(__file__).resolve().parents[2]),
+        ]
+        self._timeout_s = timeout_s
+        self._timed_out: dict[str, asyncio.subprocess.Process] = {}
+
+    async def build_bind_mounts(self, mounts: Iterable[HostMount]) -> tuple[BindMount, ...]:
+        """Return the bind mounts for a container's host directories.
+
+        Raises ContainerStartError, as the node's fault, if a directory is missing, unresponsive or
+        forbidden.
+        """
+        return tuple(
+            [
+                BindMount(await self._resolve(mount), mount.path, mount.read_only, foreign=True)
+                for mount in mounts
+            ]
+        )
+
+    async def _resolve(self, mount: HostMount) -> str:
+        if not mount.source:
+            raise _unusable(mount, "it is no longer registered for this workload on this node")
+        resolved = await self._inspect(mount)
+        if "error" in resolved:
+            raise _unusable(mount, resolved["error"])
+        path = resolved["path"]
+        subject = path if path == mount.source else f"{mount.source} leads to {path}, which"
+        if error := folder_path_error(path):
+            raise _unusable(mount, f"{subject} {error}")
+        if own := find_overlapping_directory(path, [*self._data_dirs, *self._program_dirs]):
+            raise _unusable(mount, f"{subject} overlaps mill's own directory {own}")
+        for outer in (resolved["mount"], resolved["parent"]):
+            if outer and not is_within_directory(path, outer):
+                raise _unusable(mount, f"{subject} is outside {outer}")
+        return path
+
+    async def _inspect(self, mount: HostMount) -> dict[str, str]:
+        unresponsive = f"{mount.source} did not respond within {self._timeout_s:g} s"
+        # A process that is blocked in the kernel may survive SIGKILL. Do not pile up more of them.
+        self._timed_out = {
+            source: child for source, child in self._timed_out.items() if child.returncode is None
+        }
+        if mount.source in self._timed_out:
+            raise _unusable(mount, unresponsive)
+        child = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-I", "-S", host_directory_inspector.__file__),
+            *(mount.source, mount.mount, mount.parent),
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+        )
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                stdout, _ = await child.communicate()
+        except TimeoutError:
+            self._timed_out[mount.source] = child
+            raise _unusable(mount, unresponsive) from None
+        finally:
+            if child.returncode is None:
+                with contextlib.suppress(ProcessLookupError):
+                    child.kill()
+        if child.returncode:
+            raise _unusable(mount, f"its check exited with code {child.returncode}")
+        resolved: dict[str, str] = json.loads(stdout)
+        return resolved
+
+
+def _unusable(mount: HostMount, reason: str) -> ContainerStartError:
+    return ContainerStartError(f"cannot use folder {mount.name}: {reason}", node_fault=True)

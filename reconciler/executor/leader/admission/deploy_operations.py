@@ -1,0 +1,595 @@
+"""Deploy operations for the API and for sources: admit, queue, propose, cancel and follow."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing
+
+import msgspec
+import structlog
+from msgspec.structs import replace
+
+from reconciler.errors import Conflict, MillError, NotFound, Unavailable
+from reconciler.executor.leader.admission.deploy_admission import (
+    AdmittedDeploy,
+    DeployAdmission,
+    supports_concurrent_deploys,
+)
+from reconciler.executor.leader.admission.predeploy_builds import (
+    BuildImageFunction,
+    PreDeployBuild,
+    PreDeployBuildRegistry,
+    ProgressCallback,
+)
+from reconciler.executor.leader.agent_connections import AgentPool
+from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
+from reconciler.executor.leader.rehearsal.simulation_runner import run_rehearsal
+from reconciler.executor.requests import (
+    DeployQueued,
+    DeployRequest,
+    PreDeployMessage,
+    encode_idempotency_key_for_storage,
+    find_matching_idempotency_key,
+)
+from reconciler.fsm import commands as c
+from reconciler.fsm.apply_images import images_still_to_build
+from reconciler.fsm.apply_sources import is_preview
+from reconciler.fsm.events import DeployWarningEvent, ImagePullProgressEvent
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, DeployFailure, DeployTrigger
+from reconciler.language.read import ManifestReadResult
+from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
+from reconciler.plan.deploy_plan import InsufficientCapacityError
+from reconciler.plan.plan_json import PlanView
+from reconciler.plan.resource_reservations import (
+    DeployResourceClaims,
+    running_deploy_resource_claims,
+    state_if_running_deploys_succeed,
+)
+from reconciler.util.asyncio_helpers import completes_within
+
+log = structlog.get_logger()
+
+QUEUE_TIMEOUT_S = 600.0
+"""The longest time that a request waits in the deploy queue (design: Start)."""
+PREEMPTION_TIMEOUT_S = 60.0
+"""How long a preempted deploy may take to finish before the waiting client is told about it."""
+MAX_ADMISSION_ATTEMPTS = 3
+"""Admission is retried, because the state may change between planning and proposing."""
+
+
+def ignore_progress(_message: PreDeployMessage) -> None:
+    """Discard a progress message. Used by callers that queue without reporting progress."""
+
+
+class ConflictingDeployRunningError(Conflict):
+    """A running deploy has locked a resource that this deploy needs (409)."""
+
+    problem_type = "deploy-running"
+
+    def __init__(self, deploy: str, shared: str = "", *, building: bool = False) -> None:
+        super().__init__(
+            f"deploy {deploy} is running" + (f" and has locked {shared}" if shared else ""),
+            hint=f"follow it with: mill deploy-show {deploy} -f, or cancel it with: mill cancel "
+            f"{deploy}",
+        )
+        reason = (
+            f"it has locked {shared}"
+            if shared
+            else ("only one deploy runs at a time until all nodes are upgraded")
+        )
+        if building:
+            reason += f"; it is still building, and mill cancel {deploy} stops it"
+        self.waiting = DeployQueued(deploy, reason)
+
+
+class EarlierDeployQueuedError(Conflict):
+    """An earlier queued deploy is waiting for a resource that this deploy needs (409)."""
+
+    problem_type = "ahead"
+
+    def __init__(self, shared: str, deploy: str) -> None:
+        super().__init__(f"another deploy is already waiting for {shared}", hint="try again later")
+        self.waiting = DeployQueued(deploy, f"an earlier queued deploy needs {shared}")
+
+
+def find_deploy_by_idempotency_key(state: State, key: str) -> Deploy | None:
+    """Return the deploy already created with this idempotency key, if any.
+
+    Raises IdempotencyKeyReusedError if the key was used for a different request.
+    """
+    if not key:
+        return None
+    caller = key.partition("\n")[2].partition(" ")[0]
+    deploys_by_key = {
+        deploy.key: deploy
+        for deploy in state.deploys.values()  # keys before format 5 name no caller
+        if "\n" in deploy.key or (deploy.key and caller in ("", deploy.origin.token))
+    }
+    return deploys_by_key.get(find_matching_idempotency_key(deploys_by_key, key))
+
+
+def deploy_id_for_idempotency_key(state: State, key: str) -> str:
+    """Return the id of the deploy already created with this idempotency key, or ""."""
+    deploy = find_deploy_by_idempotency_key(state, key)
+    return deploy.id if deploy else ""
+
+
+def check_no_conflicting_deploy(state: State, claims: DeployResourceClaims) -> None:
+    """Raise an error if a running deploy has locked any resource that a new deploy needs
+    (`claims`).
+
+    While an older node supports only one deploy at a time, every running deploy conflicts.
+    """
+    for running in state.running_deploys():
+        shared = claims.first_conflict(running_deploy_resource_claims(running, state))
+        if shared or not supports_concurrent_deploys(state):
+            raise ConflictingDeployRunningError(
+                running.id, shared, building=bool(images_still_to_build(state, running))
+            )
+
+
+class _DeployQueueEntry(msgspec.Struct, frozen=True):
+    """A queued deploy request: the resources that it needs to lock, and the id of the deploy that
+    blocks it.
+    """
+
+    claims: DeployResourceClaims
+    deploy: str
+
+
+class DeployQueue:
+    """The deploy requests waiting on this leader, in arrival order.
+
+    A request may overtake an earlier one only if their claims do not overlap.
+    """
+
+    def __init__(self) -> None:
+        self._entries: dict[object, _DeployQueueEntry] = {}
+        self._entry_removed = asyncio.Event()
+
+    def enqueue(self, ticket: object, claims: DeployResourceClaims, deploy: str) -> None:
+        """Add the request to the end of the queue.
+
+        If it is already queued, it keeps its position.
+        """
+        self._entries[ticket] = _DeployQueueEntry(claims, deploy)
+
+    def remove(self, ticket: object) -> None:
+        """Remove a request that has started or given up, and wake the others."""
+        if self._entries.pop(ticket, None) is not None:
+            self._entry_removed.set()
+            self._entry_removed = asyncio.Event()
+
+    def check_no_earlier_conflicting_request(
+        self, ticket: object, claims: DeployResourceClaims
+    ) -> None:
+        """Raise EarlierDeployQueuedError if an earlier queued deploy request needs any of the same
+        resources.
+        """
+        for other, entry in self._entries.items():
+            if other is ticket:
+                return
+            if shared := claims.first_conflict(entry.claims):
+                raise EarlierDeployQueuedError(shared, entry.deploy)
+
+    async def wait_for_removal(self) -> None:
+        """Wait until a request leaves the queue."""
+        await self._entry_removed.wait()
+
+
+class DeployOperations(msgspec.Struct, frozen=True):
+    """Admits and starts deploys, on the leader."""
+
+    ledger: Ledger
+    admission: DeployAdmission
+    agents: Callable[[], AgentPool | None]
+    queue: DeployQueue = msgspec.field(default_factory=DeployQueue)
+    build: BuildImageFunction | None = None
+    builds: PreDeployBuildRegistry = msgspec.field(default_factory=PreDeployBuildRegistry)
+    rehearsal_lock: asyncio.Semaphore = msgspec.field(default_factory=lambda: asyncio.Semaphore(1))
+    """Allows only one rehearsal at a time."""
+
+    async def plan(self, request: DeployRequest) -> PlanView:
+        """Return the plan for a request without starting a deploy."""
+        return await self.admission.plan(request)
+
+    def rehearse(self, request: DeployRequest) -> AsyncGenerator[RehearsalReport, None]:
+        """Simulate the requested deploy, yielding a report after each scenario.
+
+        An invalid request raises the same errors as in `start`.
+        """
+        return self.rehearse_change(
+            lambda state: self.admission.admit_for_rehearsal(state, request)
+        )
+
+    async def rehearse_change(
+        self, admit: Callable[[State], Awaitable[AdmittedDeploy]]
+    ) -> AsyncGenerator[RehearsalReport, None]:
+        """Simulate the deploy that `admit` returns, yielding the results after each scenario."""
+        state = await self.ledger.read_linearizable()
+        admitted = await admit(state)
+        check_no_conflicting_deploy(state, admitted.claims)
+        async with self.rehearsal_lock:
+            agents, clock = self.agents(), self.ledger.clock
+            if agents is None or self.ledger.leader is None:
+                raise Unavailable(
+                    "cannot rehearse (simulate) the deploy: this node is no longer the leader",
+                    hint="try again",
+                )
+            async with aclosing(
+                run_rehearsal(state, admitted, agents, self.ledger.leader, clock.wall_ms())
+            ) as results:
+                async for result in results:
+                    yield result
+
+    async def parse_manifest(
+        self, files: Mapping[str, bytes], variables: Mapping[str, str], caller: str
+    ) -> ManifestReadResult:
+        """Parse a manifest, with source positions, without deploying it."""
+        return await self.admission.parser_pool.parse_manifest(files, variables, caller)
+
+    async def warm_manifest_parse_cache(self, request: DeployRequest) -> None:
+        """Parse a deploy request's manifest in advance, and cache the result for `start`. This is
+        safe to cancel.
+        """
+        if not deploy_id_for_idempotency_key(await self.ledger.read_linearizable(), request.key):
+            await self.admission.warm_manifest_parse_cache(request)
+
+    async def start(
+        self,
+        request: DeployRequest,
+        on_progress: ProgressCallback | None = None,
+        *,
+        build_first: bool = False,
+    ) -> str:
+        """Start a deploy and return its id once StartDeploy is in the log.
+
+        With `build_first`, images are built before the deploy exists, so they block no other
+        deploy.
+
+        If another deploy holds its claims, the request is queued and `on_progress` is told why.
+        Without `on_progress`, Conflict is raised at once. Sources use that instead of queueing:
+        they retry whenever a deploy finishes, and may have a newer commit by then. A preview's
+        deploy is preempted by any deploy that is not a preview.
+        """
+        is_preemptible = is_preview(self.ledger.state, request.owner)
+        if self.build is None or on_progress is None or not build_first:
+            return await self._start(
+                request.key,
+                lambda state: self.admission.admit(state, request),
+                on_progress,
+                is_preemptible=is_preemptible,
+            )
+        build = PreDeployBuild(self.builds, self.build, on_progress, self.ledger.clock.wall_ms)
+        return await build.run(
+            self._start(
+                request.key,
+                lambda state: self.admission.admit(state, request, build.digests),
+                build.report_progress,
+                is_preemptible=is_preemptible,
+                build=build,
+            )
+        )
+
+    async def scale(
+        self,
+        name: str,
+        replicas: int,
+        origin: DeployTrigger,
+        key: str,
+        on_progress: ProgressCallback = ignore_progress,
+    ) -> str:
+        """Queue a deploy that changes a service's replica count, and return its id."""
+        return await self._start(
+            key,
+            lambda state: self.admission.admit_scale(state, name, replicas, origin),
+            on_progress,
+        )
+
+    async def restart(
+        self,
+        names: Sequence[str],
+        origin: DeployTrigger,
+        key: str,
+        on_progress: ProgressCallback = ignore_progress,
+    ) -> str:
+        """Queue a deploy that replaces the services' containers, and return its id."""
+        return await self._start(
+            key, lambda state: self.admission.admit_restart(state, names, origin), on_progress
+        )
+
+    async def rollback(
+        self,
+        name: str,
+        to: int | None,
+        origin: DeployTrigger,
+        key: str,
+        on_progress: ProgressCallback = ignore_progress,
+        *,
+        also: Sequence[str] = (),
+        hold: bool = False,
+        reason: str = "",
+    ) -> str:
+        """Queue a deploy of an earlier revision, and return its id."""
+        return await self._start(
+            key,
+            lambda state: self.admission.admit_rollback(
+                state, name, to, origin, also=also, hold=hold, reason=reason
+            ),
+            on_progress,
+        )
+
+    async def rollback_source(
+        self,
+        name: str,
+        commit: str,
+        origin: DeployTrigger,
+        key: str,
+        on_progress: ProgressCallback = ignore_progress,
+        *,
+        reason: str = "",
+    ) -> str:
+        """Queue a deploy that rolls a git source back to an earlier commit, and return its id."""
+        return await self._start(
+            key,
+            lambda state: self.admission.admit_source_rollback(state, name, commit, origin, reason),
+            on_progress,
+        )
+
+    async def remove_services(
+        self,
+        names: Sequence[str],
+        origin: DeployTrigger,
+        key: str,
+        on_progress: ProgressCallback = ignore_progress,
+    ) -> str:
+        """Queue a deploy that removes the services, and return its id."""
+        return await self._start(
+            key, lambda state: self.admission.admit_removal(state, names, origin), on_progress
+        )
+
+    async def cancel(self, deploy_id: str) -> None:
+        """Roll a running deploy back, or stop a build. Raises Conflict if that is too late."""
+        if (build := self.builds.get(deploy_id)) is not None:
+            build.cancel()
+            return
+        deploy = self.ledger.state.deploys.get(deploy_id)
+        if deploy is None:
+            raise NotFound(f"deploy {deploy_id} not found", hint="list them with: mill deploys")
+        if deploy.outcome != "running":
+            raise Conflict(
+                f"cannot cancel deploy {deploy_id}: it has already finished ({deploy.outcome})"
+            )
+        await self.ledger.propose_command(
+            c.RollBackDeploy(deploy_id, DeployFailure(reason="cancelled", cancelled=True))
+        )
+
+    async def stream_image_pull_progress(
+        self, deploy_id: str
+    ) -> AsyncIterator[ImagePullProgressEvent | DeployWarningEvent]:
+        """Yield the progress and errors of a deploy's image pulls, while this node is
+        the leader.
+        """
+        last_reported: dict[tuple[str, str], int | str] = {}
+        while True:
+            agents = self.agents()
+            deploy = self.ledger.state.deploys.get(deploy_id)
+            if agents is None or deploy is None or deploy.is_finished or deploy.pulls_done:
+                return
+            next_report = agents.event_for_next_report
+            deploy_images = {alloc.image for alloc in self.ledger.state.allocs_of_deploy(deploy_id)}
+            for agent in agents.all_connections():
+                for (image, _), report in sorted(agent.pulls.items()):
+                    key = (agent.node, image)
+                    if image not in deploy_images:
+                        continue  # belongs to another deploy
+                    if report.state == "pulling" and report.error:
+                        if last_reported.get(key) != report.error:
+                            last_reported[key] = report.error
+                            yield DeployWarningEvent(f"{image} on {agent.node}: {report.error}")
+                    elif (
+                        report.state == "pulling"
+                        and last_reported.get(key) != report.received_bytes
+                    ):
+                        last_reported[key] = report.received_bytes
+                        yield ImagePullProgressEvent(
+                            image, agent.node, report.received_bytes, report.total_bytes
+                        )
+            await completes_within(1.0, next_report.wait())
+
+    async def _start(
+        self,
+        key: str,
+        admit: Callable[[State], Awaitable[AdmittedDeploy]],
+        on_progress: ProgressCallback | None,
+        *,
+        is_preemptible: bool = False,
+        build: PreDeployBuild | None = None,
+    ) -> str:
+        """Admit and propose a deploy, queueing while it is blocked, and return its id.
+
+        Cancellation is safe: the request leaves the queue and nothing is partly written.
+        """
+        deadline = asyncio.get_running_loop().time() + QUEUE_TIMEOUT_S
+        ticket, last_reported = object(), None
+        blocker: (
+            ConflictingDeployRunningError | EarlierDeployQueuedError | InsufficientCapacityError
+        )
+        try:
+            while True:
+                running_ids = [deploy.id for deploy in self.ledger.state.running_deploys()]
+                try:
+                    return await self._admit_and_propose(
+                        key, admit, ticket if on_progress else None, build
+                    )
+                except (ConflictingDeployRunningError, EarlierDeployQueuedError) as error:
+                    blocker, waiting = error, error.waiting
+                except InsufficientCapacityError as error:
+                    # Running deploys may free enough capacity when they finish.
+                    if not running_ids or not await self._would_fit(admit):
+                        raise
+                    blocker, waiting = error, DeployQueued(running_ids[0], error.what)
+                blocking_ids = (
+                    [waiting.deploy]
+                    if isinstance(blocker, ConflictingDeployRunningError)
+                    else running_ids
+                )
+                if (
+                    not is_preemptible
+                    and not isinstance(blocker, EarlierDeployQueuedError)
+                    and await self._preempt(
+                        blocking_ids,
+                        include_sources=on_progress is not None
+                        and isinstance(blocker, ConflictingDeployRunningError),
+                    )
+                ):
+                    continue
+                if on_progress is None:
+                    raise blocker
+                if waiting != last_reported:
+                    log.info("deploy_waits", deploy=waiting.deploy, reason=waiting.reason)
+                    on_progress(waiting)
+                    last_reported = waiting
+                try:
+                    async with asyncio.timeout_at(deadline):
+                        await (
+                            self.queue.wait_for_removal()
+                            if isinstance(blocker, EarlierDeployQueuedError)
+                            else self._wait_for_any_to_finish(blocking_ids)
+                        )
+                except TimeoutError:
+                    raise blocker from None
+        finally:
+            self.queue.remove(ticket)
+
+    async def _would_fit(self, admit: Callable[[State], Awaitable[AdmittedDeploy]]) -> bool:
+        """Return True if the deploy could fit once all running deploys have finished."""
+        try:
+            await admit(state_if_running_deploys_succeed(self.ledger.state))
+        except InsufficientCapacityError:
+            return False
+        except MillError:
+            pass  # the next admission reports this error if it still applies
+        return True
+
+    async def _preempt(self, deploys: Sequence[str], *, include_sources: bool) -> bool:
+        """Roll back one blocking deploy that will be retried anyway, and return True if it finished
+        in time.
+
+        Candidates are previews and, with `include_sources`, git deploys that are still building or
+        pulling.
+        """
+        state = self.ledger.state
+        deploy = next(
+            (
+                candidate
+                for candidate in state.running_deploys()
+                if candidate.id in deploys
+                and (
+                    is_preview(state, candidate.origin.source)
+                    or (
+                        include_sources
+                        and candidate.origin.kind == "git"
+                        and candidate.outcome == "running"
+                        and not candidate.committed
+                        and not candidate.pulls_done
+                    )
+                )
+            ),
+            None,
+        )
+        if deploy is None:
+            return False
+        if deploy.outcome == "running" and not deploy.committed:
+            with contextlib.suppress(
+                ProposalRejectedError
+            ):  # it has just committed, and finishes soon
+                await self.ledger.propose_command(
+                    c.RollBackDeploy(
+                        deploy.id,
+                        DeployFailure(reason="it was preempted by another deploy", outside=True),
+                    )
+                )
+        return await completes_within(
+            PREEMPTION_TIMEOUT_S, self._wait_for_any_to_finish([deploy.id])
+        )
+
+    async def _wait_for_any_to_finish(self, deploys: Sequence[str]) -> None:
+        """Wait until one of the deploys has finished."""
+        await self.ledger.wait_until(
+            lambda s: any(
+                deploy_id not in s.deploys or s.deploys[deploy_id].is_finished
+                for deploy_id in deploys
+            )
+        )
+
+    async def _admit_and_propose(
+        self,
+        key: str,
+        admit: Callable[[State], Awaitable[AdmittedDeploy]],
+        ticket: object | None,
+        build: PreDeployBuild | None,
+    ) -> str:
+        """Validate and plan a deploy, propose it to the Raft log, and return its id.
+
+        If another deploy blocks it, add `ticket` to the deploy queue and raise.
+        """
+        attempt = 0
+        while True:
+            state = await self.ledger.read_linearizable()
+            existing_id = deploy_id_for_idempotency_key(state, key)
+            if existing_id:
+                return existing_id
+            admitted = await admit(state)
+            # A generated secret exists only once its deploy does, and a build may read it.
+            if build is not None and admitted.unbuilt_specs and not admitted.start.secrets:
+                await build.build_images(admitted)
+                continue  # plan again with the digests, which may be those that already run
+            if build is not None:
+                build.update_planned_changes(admitted)
+            state = self.ledger.state
+            if existing_id := deploy_id_for_idempotency_key(state, key):
+                return existing_id  # a duplicate of this request started it during planning
+            try:
+                check_no_conflicting_deploy(state, admitted.claims)
+                self.queue.check_no_earlier_conflicting_request(ticket, admitted.claims)
+            except (EarlierDeployQueuedError, ConflictingDeployRunningError) as blocker:
+                if ticket is not None:
+                    self.queue.enqueue(ticket, admitted.claims, blocker.waiting.deploy)
+                raise
+            try:
+                with build.prevent_cancellation() if build else contextlib.nullcontext():
+                    return await asyncio.shield(self._propose_deploy(admitted, key))
+            except ProposalRejectedError as error:
+                # The next admission finds the cause: a conflicting deploy, a duplicate request or
+                # an outdated plan. If other deploys started or finished meanwhile, the cluster made
+                # progress, so this does not count as a failed attempt.
+                current = self.ledger.state
+                attempt += (current.deploys.keys(), current.running_deploys()) == (
+                    state.deploys.keys(),
+                    state.running_deploys(),
+                )
+                if attempt == MAX_ADMISSION_ATTEMPTS:
+                    raise Conflict(error.what, hint=error.hint) from error
+
+    async def _propose_deploy(self, admitted: AdmittedDeploy, key: str) -> str:
+        # Propose the specs and the deploy together. The log preserves their order, and rejects a
+        # deploy whose specs it has not accepted.
+        specs = [command for command in admitted.store_commands if isinstance(command, c.StoreSpec)]
+        await asyncio.gather(
+            *(
+                self.ledger.propose_command(command)
+                for command in admitted.store_commands
+                if command not in specs
+            )
+        )
+        start = replace(
+            admitted.start, key=encode_idempotency_key_for_storage(self.ledger.state, key)
+        )
+        *_, index = await asyncio.gather(
+            *map(self.ledger.propose_command, specs), self.ledger.propose_command(start)
+        )
+        return f"d-{index}"

@@ -1,0 +1,198 @@
+"""Reject a git commit that would redeploy a rolled-back version or discard a hotfix (manual
+change).
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from reconciler.errors import Conflict, Unprocessable
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.moves_between_sources import (
+    is_workload_handed_over_to_source,
+    list_moving_workloads,
+)
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, DeployTrigger, PinnedSecretVersion, ServiceChange
+from reconciler.language.container_settings import attribute_granting_host_access
+from reconciler.plan.deploy_plan import DeployPlan
+
+# Changes that a commit may make only with a user's confirmation.
+
+
+SOURCE_HASH_FORMAT = 3
+"""The first format version with `Change.sourced`."""
+WorkloadVersion = tuple[str, str, str, tuple[PinnedSecretVersion, ...]]
+"""The name of a service or task, its spec hash, its image digest, and the versions of the secrets
+that its commit reads from files: correcting one of those is a fix too.
+"""
+
+
+class VersionAlreadyRolledBackError(Unprocessable):
+    """The git commit contains a service version that an earlier deploy already rolled
+    back (422).
+    """
+
+    problem_type = "rolled-back-before"
+
+    def __init__(self, service: str, deploy: Deploy) -> None:
+        why = f": {deploy.failure.reason}" if deploy.failure else ""
+        super().__init__(
+            f"this version of {service} was already rolled back by deploy {deploy.id}{why}",
+            hint=f"commit a fix, or retry with: mill git sync {deploy.origin.source} --retry",
+        )
+        self.deploy = deploy.id
+
+
+class HotfixWouldBeLostError(Conflict):
+    """The commit removes `services` that have manual changes (409)."""
+
+    problem_type = "hotfix-lost"
+
+    def __init__(self, services: tuple[str, ...]) -> None:
+        super().__init__(
+            f"{', '.join(services)} would be removed, and manual changes would be lost"
+        )
+        self.services = services
+
+
+def record_spec_hash_from_git(
+    change: ServiceChange, origin: DeployTrigger, state: State
+) -> ServiceChange:
+    """Return the service change with the hash of the spec that its git source requested.
+
+    The hash is later compared with a hotfix (manual change).
+    """
+    is_from_source = origin.kind == "git" and change.action != "remove" and not change.diverged
+    if not is_from_source or not state.all_nodes_support_format(SOURCE_HASH_FORMAT):
+        return change  # an older node would reject the field, which must not block a commit
+    return replace(change, sourced=change.spec_hash)
+
+
+def check_git_commit_is_deployable(plan: DeployPlan, state: State, request: DeployRequest) -> None:
+    """Raise an error if deploying a git commit needs a user's confirmation.
+
+    It does if the source is held (its deploys are paused), or if the commit discards a hotfix or
+    repeats a failed version.
+    """
+    _check_hold(plan, state, request)
+    _check_host_access_of_moved_workloads(plan, state, request)
+    if not request.discard_hotfix:
+        lost = tuple(
+            change.service
+            for change in plan.changes
+            if change.action == "remove"
+            and state.services[change.service].diverged
+            and change.service not in request.discards
+        )
+        lost += tuple(
+            change.task
+            for change in plan.tasks
+            if change.action == "remove"
+            and state.tasks[change.task].diverged
+            and change.task not in request.discards
+        )
+        if lost:
+            raise HotfixWouldBeLostError(lost)
+    if not request.retry:
+        failed_versions = rolled_back_versions(state, request.origin.source)
+        for version in _deployed_versions(plan):
+            if version in failed_versions:
+                raise VersionAlreadyRolledBackError(version[0], failed_versions[version])
+
+
+def _check_hold(plan: DeployPlan, state: State, request: DeployRequest) -> None:
+    """Reject a git commit if its source is held (paused after a rollback) and the commit would
+    change the rolled-back services or a secret.
+
+    The source records this like any rejected commit, and shows its hold as the reason.
+    """
+    source = state.sources.get(request.origin.source)
+    if source is None or source.hold is None or not request.origin.commit:
+        return
+    rotates_secret = any(change.action == "update" for change in plan.secrets)
+    releases_service = bool(list_moving_workloads(state, source.name) & {*source.hold.services})
+    if (
+        rotates_secret
+        or releases_service
+        or any(
+            diff.service in source.hold.services and (diff.action != "unchanged" or diff.diverged)
+            for diff in plan.diffs
+        )
+    ):
+        raise Unprocessable(
+            f"cannot deploy the commit: source {source.name} is held after a rollback",
+            hint=f"resume it with: mill git resume {source.name}",
+        )
+
+
+def _check_host_access_of_moved_workloads(
+    plan: DeployPlan, state: State, request: DeployRequest
+) -> None:
+    """Reject a commit that moves a workload with host access into an unprivileged source."""
+    specs = [*(diff.spec for diff in plan.diffs), *(diff.spec for diff in plan.task_diffs)]
+    for spec in () if request.privileged else specs:
+        if (
+            spec is not None
+            and is_workload_handed_over_to_source(state, spec.name, request.owner)
+            and (attribute := attribute_granting_host_access(spec))
+        ):
+            raise Unprocessable(
+                f"cannot move {spec.name} to source {request.owner}: `{attribute}` gives it access "
+                "to the host, and that source is not privileged",
+                hint=f"ask an admin to run: mill git set {request.owner} --privileged",
+            )
+
+
+def rolled_back_versions(state: State, source: str) -> dict[WorkloadVersion, Deploy]:
+    """Map each service or task version that was rolled back for a git source to the deploy in which
+    it failed.
+
+    Versions that have succeeded since are omitted. Deploys that were cancelled or failed for
+    external reasons do not count.
+    """
+    failed_versions: dict[WorkloadVersion, Deploy] = {}
+    for deploy in sorted(state.deploys.values(), key=lambda d: (len(d.id), d.id)):
+        failure = deploy.failure
+        started = _deployed_versions(deploy)
+        if deploy.outcome == "deployed" and not deploy.reverted_by:
+            for version in started:
+                failed_versions.pop(version, None)
+        elif (
+            deploy.is_finished
+            and deploy.origin.kind == "git"
+            and deploy.origin.source == source
+            and failure is not None
+            and not failure.outside
+            and not failure.cancelled
+        ):
+            failed_versions |= {
+                version: deploy for version in started if failure.service in ("", version[0])
+            }
+    return failed_versions
+
+
+def images_of_rolled_back_versions(state: State, source: str) -> list[tuple[str, str]]:
+    """Return the name and image of each service or task in the source's rolled-back versions."""
+    images = []
+    for name, spec_hash, *_ in rolled_back_versions(state, source):
+        spec = state.specs.get(spec_hash) or state.task_specs.get(spec_hash)
+        if spec is not None:
+            images.append((name, spec.image))
+    return images
+
+
+def _deployed_versions(deploy: DeployPlan | Deploy) -> list[WorkloadVersion]:
+    """Return the service and task versions that a plan or deploy creates or updates."""
+    return [
+        *(
+            (c.service, c.spec_hash, c.digest, deploy.secret_versions)
+            for c in deploy.changes
+            if c.action in ("create", "update")
+        ),
+        *(
+            (t.task, t.spec_hash, t.digest, deploy.secret_versions)
+            for t in deploy.tasks
+            if t.action in ("create", "update")
+        ),
+    ]

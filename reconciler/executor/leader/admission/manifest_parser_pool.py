@@ -1,0 +1,448 @@
+"""Parse manifests in child processes, so that no manifest can slow down the node.
+
+One manifest cannot delay others for long either: small manifests have a process of their own,
+callers are served in turn, and a cancelled request is dropped. Running this module with the
+argument BYTES starts such a process with that address space limit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import hashlib
+import os
+import resource
+import signal
+import struct
+import sys
+from asyncio.subprocess import PIPE, Process
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Iterable, Mapping
+from typing import BinaryIO
+
+import msgspec
+
+from reconciler import IMPORT_ROOT
+from reconciler.errors import Unavailable
+from reconciler.language.read import ManifestReadResult, read_manifest, warm_parser_cache
+from reconciler.language.source_text_and_errors import (
+    MAX_MANIFEST_BYTES,
+    Problem,
+    find_size_limit_problem,
+)
+from reconciler.language.spec import Manifest
+from reconciler.language.top_level_blocks import SyntaxTreeCache
+
+MAX_CPU_S = 10.0  # CPU time, not wall time, so that a busy machine rejects nothing
+SMALL_MANIFEST_BYTES = 32 * 1024  # a hundred ordinary services
+MAX_SMALL_MANIFEST_CPU_S = 4.0  # typical manifests take 0.1 s
+IDLE_TIMEOUT_S = 30.0  # for the small-manifest process, which most nodes never need
+MAX_MEMORY_BYTES = 1024**3
+_MAX_CACHED_RESULTS = 64  # one per source, plus a few manual deploys
+
+
+class ParserPool:
+    """Parses manifests in long-lived child processes, and caches the results by content hash."""
+
+    def __init__(self, *, cpu_s: float = MAX_CPU_S, memory_bytes: int = MAX_MEMORY_BYTES) -> None:
+        self._cpu_s = cpu_s
+        self._memory_bytes = memory_bytes
+        lanes = (MAX_MANIFEST_BYTES, SMALL_MANIFEST_BYTES)
+        self._parsers = {lane: ParserProcess(memory_bytes) for lane in lanes}
+        self._scheduler = ParserScheduler(self._parsers)
+        self._cache: OrderedDict[bytes, ManifestReadResult] = OrderedDict()
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self._closed = False
+
+    @property
+    def child_pid(self) -> int | None:
+        """The PID of the process that parses manifests of any size, or None if it is
+        not running.
+        """
+        return self._parsers[MAX_MANIFEST_BYTES].pid
+
+    async def start(self) -> None:
+        """Start a parser process and load its grammar now, instead of on the first read."""
+        async with self._scheduler.reserve_parser_process("", MAX_MANIFEST_BYTES):
+            await self._parsers[MAX_MANIFEST_BYTES].start()
+
+    async def parse_manifest(
+        self,
+        files: Mapping[str, bytes],
+        variables: Mapping[str, str] | None = None,
+        caller: str = "",
+    ) -> ManifestReadResult:
+        """Parse manifest files in a child process, and return the manifest with its problems.
+
+        An exceeded limit is returned as the only problem. Callers are served in turn, identified by
+        `caller`. Raises Unavailable if no parser becomes free in time.
+        """
+        excess = find_size_limit_problem(files)
+        if excess is not None:
+            return ManifestReadResult(Manifest(), (excess,))
+        inputs = dict(sorted(files.items())), dict(sorted((variables or {}).items()))
+        digest = hashlib.sha256(msgspec.msgpack.encode(inputs)).digest()
+        cached = self._get_cached(digest)
+        if cached is not None:
+            return cached
+        async with self._scheduler.reserve_parser_process(
+            caller, sum(map(len, files.values()))
+        ) as lane:
+            cached = self._get_cached(
+                digest
+            )  # another caller may have parsed the same files meanwhile
+            return cached or await self._parse(digest, lane, *inputs)
+
+    async def close(self) -> None:
+        """Stop the parser processes. The pool cannot be used afterwards."""
+        self._closed = True
+        self._cancel_idle_timer()
+        for parser in self._parsers.values():
+            await parser.stop()
+
+    def _get_cached(self, digest: bytes) -> ManifestReadResult | None:
+        cached = self._cache.get(digest)
+        if cached is not None:
+            self._cache.move_to_end(digest)
+        return cached
+
+    async def _parse(
+        self, digest: bytes, lane: int, files: dict[str, bytes], variables: dict[str, str]
+    ) -> ManifestReadResult:
+        if self._closed:
+            raise Unavailable(
+                "cannot check the manifest: the manifest parser has shut down "
+                "because this node is stopping",
+                hint="try again",
+            )
+        size = sum(map(len, files.values()))
+        cpu_s = (
+            min(self._cpu_s, MAX_SMALL_MANIFEST_CPU_S)
+            if size <= SMALL_MANIFEST_BYTES
+            else self._cpu_s
+        )
+        try:
+            reading = await self._parsers[lane].parse(files, variables, cpu_s)
+        except ParserCpuLimitError:
+            reading = _limit_exceeded_result(
+                files, f"parsing the manifest exceeds the CPU time limit of {cpu_s:g} s"
+            )
+        except ParserMemoryLimitError:
+            mebibytes = self._memory_bytes // 1024**2
+            return _limit_exceeded_result(
+                files, f"parsing the manifest exceeds the memory limit of {mebibytes} MiB"
+            )
+        finally:
+            self._reset_idle_timer(lane)
+        self._cache[digest] = reading  # cache CPU limit errors too: they would recur
+        while len(self._cache) > _MAX_CACHED_RESULTS:
+            self._cache.popitem(last=False)
+        return reading
+
+    def _reset_idle_timer(self, lane: int) -> None:
+        """Restart the timer that stops the small-manifest process when it is idle."""
+        if lane == SMALL_MANIFEST_BYTES:
+            self._cancel_idle_timer()
+            self._idle_timer = asyncio.get_running_loop().call_later(
+                IDLE_TIMEOUT_S, self._stop_idle_parser
+            )
+
+    def _stop_idle_parser(self) -> None:
+        if self._scheduler.is_parser_process_free(SMALL_MANIFEST_BYTES):
+            self._parsers[SMALL_MANIFEST_BYTES].close_stdin_to_exit()
+
+    def _cancel_idle_timer(self) -> None:
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+
+
+def _limit_exceeded_result(files: Mapping[str, bytes], message: str) -> ManifestReadResult:
+    first = min(files, default="")
+    return ManifestReadResult(
+        Manifest(), (Problem(first, 1, 1, message, "split it into several sources"),)
+    )
+
+
+# Scheduling, for when there are more requests than parser processes.
+#
+# A lane is one process, identified by the largest manifest size that it accepts. One lane accepts
+# only small manifests, so that a large or slow one cannot delay them. The most recently served
+# caller goes last, however many requests it has queued.
+
+
+QUEUE_TIMEOUT_S = 60.0
+MAX_QUEUED_MANIFESTS = 256  # each holds up to 2 MiB while it waits
+_MAX_TRACKED_CALLERS = 1_000  # callers whose last turn is remembered
+
+
+class _ParserWaiter(msgspec.Struct, frozen=True, eq=False):
+    caller: str
+    size: int
+    lane: asyncio.Future[int]
+
+
+class ParserScheduler:
+    """Shares the manifest parser processes (lanes) fairly among callers.
+
+    Free lanes are assigned, largest first, to the least recently served caller.
+    """
+
+    def __init__(self, lanes: Iterable[int], timeout_s: float = QUEUE_TIMEOUT_S) -> None:
+        self._free = set(lanes)
+        self._timeout_s = timeout_s
+        self._waiting: list[_ParserWaiter] = []
+        self._served: OrderedDict[str, None] = OrderedDict()
+
+    @contextlib.asynccontextmanager
+    async def reserve_parser_process(self, caller: str, size: int) -> AsyncIterator[int]:
+        """Reserve a parser process (lane) that accepts a manifest of `size` bytes, for the duration
+        of the block.
+
+        Raises Unavailable if no lane becomes free in time.
+        """
+        lane = await self._acquire(caller, size)
+        try:
+            yield lane
+        finally:
+            self._free.add(lane)
+            self._assign_free_lanes()
+
+    def is_parser_process_free(self, lane: int) -> bool:
+        """Return True if no caller has reserved this parser process (lane)."""
+        return lane in self._free
+
+    async def _acquire(self, caller: str, size: int) -> int:
+        if len(self._waiting) >= MAX_QUEUED_MANIFESTS:
+            raise Unavailable(
+                f"the manifest parser is busy: {MAX_QUEUED_MANIFESTS} manifests are already queued",
+                hint="try again in a minute",
+            )
+        waiter = _ParserWaiter(caller, size, asyncio.get_running_loop().create_future())
+        self._waiting.append(waiter)
+        self._assign_free_lanes()
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                return await waiter.lane
+        except BaseException as error:
+            if waiter in self._waiting:
+                self._waiting.remove(waiter)
+            elif (
+                not waiter.lane.cancelled()
+            ):  # the lane was assigned just as the wait was abandoned
+                self._free.add(waiter.lane.result())
+                self._assign_free_lanes()
+            if isinstance(error, TimeoutError):
+                raise Unavailable(
+                    f"the manifest parser is busy: timed out after {self._timeout_s:g} "
+                    "s in its queue",
+                    hint="try again in a minute",
+                ) from None
+            raise
+
+    def _assign_free_lanes(self) -> None:
+        for lane in sorted(self._free, reverse=True):
+            fitting = [
+                waiter
+                for waiter in self._waiting  # skip those just cancelled
+                if waiter.size <= lane and not waiter.lane.cancelled()
+            ]
+            if fitting:
+                # A caller that was never served goes first. On a tie, `min` picks the earliest
+                # request.
+                order = {caller: number for number, caller in enumerate(self._served, 1)}
+                chosen = min(fitting, key=lambda waiter: order.get(waiter.caller, 0))
+                self._waiting.remove(chosen)
+                self._free.remove(lane)
+                self._mark_served(chosen.caller)
+                chosen.lane.set_result(lane)
+
+    def _mark_served(self, caller: str) -> None:
+        self._served[caller] = None
+        self._served.move_to_end(caller)
+        if len(self._served) > _MAX_TRACKED_CALLERS:
+            self._served.popitem(last=False)
+
+
+# The parser process: one manifest at a time, under CPU and memory limits.
+#
+# Parent and child exchange length-prefixed msgpack frames. Each request carries its CPU limit.
+
+
+RESPONSE_TIMEOUT_S = 60.0  # wall time: gives up on a stopped or starved child
+START_TIMEOUT_S = 60.0  # takes seconds on a busy machine without the grammar cache
+STOP_TIMEOUT_S = 1.0
+_MAX_FRAME_BYTES = 128 * 1024**2
+_LENGTH_PREFIX = struct.Struct(">I")
+
+
+class _ParseRequest(msgspec.Struct, frozen=True):
+    files: dict[str, bytes]
+    variables: dict[str, str]
+    cpu_s: float
+
+
+class ParserCpuLimitError(Exception):
+    """Parsing the manifest exceeded the CPU time limit."""
+
+
+class ParserMemoryLimitError(Exception):
+    """Parsing the manifest exceeded the memory limit."""
+
+
+class ParserProcess:
+    """A parser child process, started on demand. It handles only one request at a time."""
+
+    def __init__(self, memory_bytes: int) -> None:
+        self._memory_bytes = memory_bytes
+        self._child: Process | None = None
+
+    @property
+    def pid(self) -> int | None:
+        """The child's PID, or None if it is not running."""
+        child = self._child
+        return child.pid if child is not None and child.returncode is None else None
+
+    async def parse(
+        self, files: Mapping[str, bytes], variables: Mapping[str, str], cpu_s: float
+    ) -> ManifestReadResult:
+        """Run `read_manifest` in the child. Cancelling the call kills the child.
+
+        Raises ParserCpuLimitError, ParserMemoryLimitError, or Unavailable if the child does not
+        start or respond.
+        """
+        frame = msgspec.msgpack.encode(_ParseRequest(dict(files), dict(variables), cpu_s))
+        # Try twice: the child may have been killed since the last request, for an unrelated reason.
+        # If this manifest is the cause, the child dies both times.
+        for _ in range(2):
+            child = await self._ensure_running()
+            try:
+                async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                    response = await _exchange(child, frame)
+            except TimeoutError:
+                await self.stop()
+                raise Unavailable(
+                    f"the manifest parser did not respond within {RESPONSE_TIMEOUT_S:g} s",
+                    hint="try again",
+                ) from None
+            except (asyncio.IncompleteReadError, OSError):
+                if await self.stop() == -signal.SIGPROF:
+                    raise ParserCpuLimitError from None
+                continue
+            except BaseException:
+                self._kill()  # a partial response would be mistaken for the next one
+                raise
+            return msgspec.msgpack.decode(response, type=ManifestReadResult)
+        raise ParserMemoryLimitError
+
+    async def start(self) -> None:
+        """Start the child and load its grammar now, instead of on the first request."""
+        await self._ensure_running()
+
+    async def stop(self) -> int | None:
+        """Stop the child and return its exit code, or None if there is no child."""
+        child, self._child = self._child, None
+        if child is None:
+            return None
+        if child.stdin is not None:
+            child.stdin.close()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(STOP_TIMEOUT_S):
+                return await child.wait()  # it exits when its stdin closes
+        with contextlib.suppress(ProcessLookupError):
+            child.kill()
+        return await child.wait()
+
+    def close_stdin_to_exit(self) -> None:
+        """Close the child's stdin so that it exits. The next request starts a new child."""
+        child, self._child = self._child, None
+        if child is not None and child.stdin is not None:
+            child.stdin.close()
+
+    def _kill(self) -> None:
+        child, self._child = self._child, None
+        if child is not None:
+            with contextlib.suppress(ProcessLookupError):
+                child.kill()  # asyncio's child watcher reaps it
+
+    async def _ensure_running(self) -> Process:
+        if self._child is not None and self._child.returncode is None:
+            return self._child
+        await self.stop()
+        path = os.pathsep.join(filter(None, [IMPORT_ROOT, os.environ.get("PYTHONPATH", "")]))
+        child = self._child = await asyncio.create_subprocess_exec(
+            sys.executable,
+            "-m",
+            "reconciler.executor.leader.admission.manifest_parser_pool",
+            str(self._memory_bytes),
+            stdin=PIPE,
+            stdout=PIPE,
+            env={**os.environ, "PYTHONPATH": path},
+        )
+        try:
+            async with asyncio.timeout(START_TIMEOUT_S):
+                await _receive(child)
+        except (TimeoutError, asyncio.IncompleteReadError, OSError) as error:
+            await self.stop()
+            raise Unavailable(
+                "cannot start the manifest parser", hint="check the node's log for the cause"
+            ) from error
+        except BaseException:
+            self._kill()
+            raise
+        return child
+
+
+async def _exchange(child: Process, frame: bytes) -> bytes:
+    assert child.stdin is not None
+    child.stdin.write(_LENGTH_PREFIX.pack(len(frame)) + frame)
+    await child.stdin.drain()
+    return await _receive(child)
+
+
+async def _receive(child: Process) -> bytes:
+    assert child.stdout is not None
+    (length,) = _LENGTH_PREFIX.unpack(await child.stdout.readexactly(_LENGTH_PREFIX.size))
+    if length > _MAX_FRAME_BYTES:
+        raise OSError(
+            f"cannot read a message from the manifest parser: frame of {length} bytes exceeds the "
+            "size limit"
+        )
+    return await child.stdout.readexactly(length)
+
+
+def run_parser_child_loop(requests: BinaryIO, responses: BinaryIO) -> None:
+    """Run the child's main loop: signal readiness, then respond to each request until EOF."""
+    warm_parser_cache()
+    gc.freeze()  # the grammar tables are permanent, so collections can skip them
+    _send(responses, b"")
+    documents = SyntaxTreeCache()
+    while head := requests.read(_LENGTH_PREFIX.size):
+        frame = requests.read(_LENGTH_PREFIX.unpack(head)[0])
+        request = msgspec.msgpack.decode(frame, type=_ParseRequest)
+        signal.setitimer(signal.ITIMER_PROF, request.cpu_s)  # SIGPROF terminates the process
+        gc.disable()  # saves a third of a large parse; the memory limit still applies
+        reading = read_manifest(request.files, request.variables, documents)
+        gc.enable()
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        _send(responses, msgspec.msgpack.encode(reading))
+
+
+def _send(responses: BinaryIO, frame: bytes) -> None:
+    responses.write(_LENGTH_PREFIX.pack(len(frame)) + frame)
+    responses.flush()
+
+
+def _main() -> None:
+    memory_bytes = int(sys.argv[1])
+    resource.setrlimit(resource.RLIMIT_AS, (memory_bytes, memory_bytes))
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C
+    try:
+        run_parser_child_loop(sys.stdin.buffer, sys.stdout.buffer)
+    except (MemoryError, BrokenPipeError):
+        os._exit(1)  # skip flushing and exit handlers: memory is exhausted or the parent is gone
+
+
+if __name__ == "__main__":
+    _main()

@@ -1,0 +1,172 @@
+"""Decide which builds a deploy repeats, and warn if it reuses an image whose inputs have changed.
+
+An image's name covers its files, Dockerfile, target and arguments, so a change of those builds it
+again. The other inputs are recorded in `BuildInputs`. They change without any edit, so they replace
+no running image by themselves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from reconciler.executor.leader.admission.image_resolver import (
+    ResolveDigest,
+    UnsealSecret,
+    resolve_current_digests,
+)
+from reconciler.executor.storage.replication import live_replica_nodes
+from reconciler.fsm.codec import check_all_nodes_support_format
+from reconciler.fsm.image_build_inputs import (
+    BUILD_INPUTS_FORMAT,
+    find_built_image_name,
+    secrets_changed_since_build,
+    workload_image_and_digest,
+)
+from reconciler.fsm.images import BuildInputs, strip_cluster_registry_prefix
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger
+from reconciler.language.spec import Workload
+from reconciler.oci.build_context import is_outside_context
+from reconciler.oci.image import ImageRef
+from reconciler.versioned_structs import DataFormatRequirement
+
+MAX_ITEMS_IN_WARNING = 3
+"""The maximum number of services or reasons listed in one warning."""
+
+
+def check_nodes_support_build_options(
+    specs: Sequence[Workload], state: State, origin: DeployTrigger
+) -> None:
+    """Raise UpgradeRequiredError if an older node would build something other than what is
+    requested.
+    """
+    if origin.no_cache:
+        check_nodes_support_no_cache(state)
+    for spec in specs:
+        if spec.build is not None and is_outside_context(spec.build.dockerfile):
+            check_all_nodes_support_format(
+                DataFormatRequirement(BUILD_INPUTS_FORMAT, "a Dockerfile outside the context"),
+                state,
+                spec.name,
+            )
+
+
+def check_nodes_support_no_cache(state: State) -> None:
+    """Raise UpgradeRequiredError if a node would ignore `--no-cache`."""
+    check_all_nodes_support_format(DataFormatRequirement(BUILD_INPUTS_FORMAT, "--no-cache"), state)
+
+
+def choose_images_to_rebuild_or_reuse(
+    specs: Sequence[Workload], state: State, origin: DeployTrigger
+) -> dict[str, str]:
+    """Map services and tasks to the image digest that they must use instead of their newest build;
+    "" forces a rebuild.
+
+    An unchanged build keeps its running image, because a newer one may have been rolled back.
+    """
+    digests = {}
+    for spec in (spec for spec in specs if spec.build is not None):
+        image, digest = workload_image_and_digest(state, spec.name)
+        if origin.no_cache:
+            digests[spec.name] = ""
+        elif (
+            spec.pull != "always"
+            and image == spec.image
+            and digest in state.images
+            and live_replica_nodes(state, state.images[digest].nodes)
+        ):
+            digests[spec.name] = digest
+    return digests
+
+
+async def outdated_image_reuse_warnings(
+    specs: Sequence[Workload],
+    digests: Mapping[str, str],
+    state: State,
+    origin: DeployTrigger,
+    resolve: ResolveDigest,
+    unseal: UnsealSecret,
+) -> tuple[str, ...]:
+    """Return a warning for each built image that is reused although it is, or may be, outdated."""
+    reused = [spec for spec in specs if spec.build is not None and digests[spec.name]]
+    current = await resolve_current_digests(
+        [
+            _base_image_with_login(spec, base.image, state)
+            for spec in reused
+            for base in _recorded_inputs(spec, digests[spec.name], state).bases
+            if "@" not in base.image
+        ],
+        state,
+        resolve,
+        unseal,
+    )
+    names: dict[str, list[str]] = {}
+    for spec in reused:
+        reasons = list(_outdated_reasons(spec, digests[spec.name], state, origin, current))
+        if reasons:
+            names.setdefault(_join_truncated(reasons, "; "), []).append(spec.name)
+    command = f"mill git sync {origin.source}" if origin.source else "mill deploy"
+    return tuple(
+        f"{_join_truncated(services, ', ')} {'was' if len(services) == 1 else 'were'} not rebuilt: "
+        f"{reasons}. To rebuild, run: {command} --no-cache"
+        for reasons, services in names.items()
+    )
+
+
+def _outdated_reasons(
+    spec: Workload,
+    digest: str,
+    state: State,
+    origin: DeployTrigger,
+    current: Mapping[tuple[str, str], str],
+) -> Iterator[str]:
+    assert spec.build is not None
+    name = find_built_image_name(state, spec.image, digest)
+    if name is None:
+        yield "it keeps its running image, which is not the newest build of these files"
+        return
+    for secret in secrets_changed_since_build(state, spec.build, name):
+        yield f"the build secret {secret} has changed"
+    if name.inputs is None:
+        if state.all_nodes_support_format(BUILD_INPUTS_FORMAT):
+            yield "its base images are not recorded, so they may have changed"
+        return
+    for base in (base for base in name.inputs.bases if "@" not in base.image):
+        newest = current[_base_image_with_login(spec, base.image, state)]
+        if not newest:
+            yield f"the base image {base.image} could not be checked for changes"
+        elif newest != base.digest:
+            yield f"the base image {base.image} has changed"
+    if name.inputs.commit and origin.commit not in ("", name.inputs.commit):
+        yield f"its SOURCE_COMMIT is still {name.inputs.commit[:7]}"
+    if name.inputs.downloads:
+        yield "its Dockerfile adds a URL, whose content may have changed"
+
+
+def _recorded_inputs(spec: Workload, digest: str, state: State) -> BuildInputs:
+    name = find_built_image_name(state, spec.image, digest)
+    return name.inputs if name and name.inputs else BuildInputs()
+
+
+def _base_image_with_login(spec: Workload, image: str, state: State) -> tuple[str, str]:
+    """Return a base image and the name of the registry login secret to use for it.
+
+    The name is "" unless the image's registry has received that secret before.
+    """
+    secret = state.secrets.get(spec.registry_auth)
+    if (
+        secret is None
+        or strip_cluster_registry_prefix(image)
+        or ImageRef.parse(image).registry not in secret.registries
+    ):
+        return image, ""
+    return image, secret.name
+
+
+def _join_truncated(items: Sequence[str], separator: str) -> str:
+    more = (
+        f" and {len(items) - MAX_ITEMS_IN_WARNING} more"
+        if len(items) > MAX_ITEMS_IN_WARNING
+        else ""
+    )
+    return separator.join(items[:MAX_ITEMS_IN_WARNING]) + more

@@ -1,0 +1,433 @@
+"""The leader's connections to agents: one gRPC stream per node.
+
+Each connection stores the agent's latest reports by allocation and by image, and wakes waiters. It
+reconnects automatically, and the agent's inventory then replaces the stored reports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from statistics import median_low
+from typing import assert_never
+from weakref import WeakValueDictionary
+
+import grpc
+import msgspec
+import structlog
+
+from reconciler.executor.rpc.grpc_channels import PeerCredentials
+from reconciler.executor.rpc.messages import (
+    AGENT_SERVICE,
+    SESSION_METHOD,
+    AgentReport,
+    AgentRequest,
+    AllocReport,
+    Heartbeat,
+    HeartbeatAck,
+    NodeInventory,
+    PullReport,
+    SessionHello,
+    decode_report,
+    encode,
+)
+from reconciler.fsm.state import State
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
+from reconciler.util.clock import Clock
+
+log = structlog.get_logger()
+
+MAX_QUEUED_REQUESTS = 10_000
+"""The request queue limit per agent: a whole cluster's allocations, more than any node has."""
+
+
+class LeaderTimings(msgspec.Struct, frozen=True):
+    """The leader's timeouts and delays in seconds (contracts: Defaults). Tests use shorter ones.
+
+    `node_down_timeout_s`: a node that is unresponsive for this long is marked down.
+    `restart_backoff_s`: the delays before the first, second, third and all later restarts.
+    `reconnect_delay_s`: the delay between attempts to connect to an agent.
+    `retry_delay_s`: the delay before a failed loop is restarted.
+    `transfer_retry_delay_s`: the delay between attempts to transfer leadership.
+    `clock_check_interval_s`: how often schedules are compared with the nodes' clocks, which may be
+    changed.
+    """
+
+    node_down_timeout_s: float = 15.0
+    restart_backoff_s: tuple[float, ...] = (1.0, 5.0, 30.0, 60.0)
+    reconnect_delay_s: float = 0.2
+    retry_delay_s: float = 0.2
+    transfer_retry_delay_s: float = 1.0
+    clock_check_interval_s: float = 30.0
+
+
+class AgentConnection(msgspec.Struct):
+    """The connection to one agent, and the agent's latest reports.
+
+    `progress_at`: when the agent last finished starting a container; queued starts use it to extend
+    their deadline.
+    `clock_offset_ms`: the agent's wall clock minus this node's monotonic clock.
+    `heartbeat`: the latest heartbeat.
+    `edge_index`: the highest edge index in any heartbeat.
+    """
+
+    node: str
+    address: str
+    clock: Clock
+    wake: Callable[[], None]
+    connected: bool = False
+    has_reported: bool = False
+    last_seen_ms: int = 0
+    seen_at: float = 0.0
+    allocs: dict[str, AllocReport] = msgspec.field(default_factory=dict)
+    removed_allocs: set[str] = msgspec.field(default_factory=set)
+    killed_allocs: set[str] = msgspec.field(default_factory=set)
+    """The removed allocations that had to be stopped with SIGKILL."""
+    pulls: dict[tuple[str, str], PullReport] = msgspec.field(default_factory=dict)
+    images: set[tuple[str, str]] = msgspec.field(default_factory=set)
+    edge_index: int = 0
+    heartbeat: Heartbeat = Heartbeat(at_ms=0)
+    progress_at: float = 0.0
+    clock_offset_ms: float | None = None
+    format: int = 1
+    version: str = ""
+    connection_error: str = ""
+    requests: asyncio.Queue[AgentRequest] = msgspec.field(
+        default_factory=lambda: asyncio.Queue(MAX_QUEUED_REQUESTS)
+    )
+    _sent_starts: dict[str, int] = msgspec.field(default_factory=dict)
+
+    def send(self, request: AgentRequest) -> None:
+        """Queue a request for the agent.
+
+        A request may be lost with the stream. Callers act on reports, not on what was sent, so they
+        resend it if it is still needed.
+        """
+        with contextlib.suppress(asyncio.QueueFull):
+            self.requests.put_nowait(request)
+
+    def send_start_request_once(
+        self, alloc: str, restarts: int, build_request: Callable[[], AgentRequest | None]
+    ) -> None:
+        """Ask the agent to start an allocation, unless that request was already sent on the current
+        gRPC stream.
+
+        It is sent again after a reconnect or a stop. `build_request` returns None if the spec is no
+        longer in the state.
+        """
+        if self._sent_starts.get(alloc, -1) < restarts:
+            request = build_request()
+            if request is not None:
+                self._sent_starts[alloc] = restarts
+                self.removed_allocs.discard(alloc)
+                self.send(request)
+
+    def reset_session(self) -> None:
+        """Discard the queued requests and the record of sent starts, for a new stream."""
+        self.requests = asyncio.Queue(MAX_QUEUED_REQUESTS)
+        self._sent_starts.clear()
+
+    def handle_report(self, report: AgentReport) -> str | None:
+        """Store a report from the agent, and return the allocation id or image that it concerns.
+
+        Returns "" if it concerns none (a heartbeat), and None if it concerns all (an inventory).
+        """
+        self.last_seen_ms, self.seen_at = self.clock.wall_ms(), self.clock.monotonic()
+        before = self._watched_fields()
+        self.has_reported = True
+        subject: str | None = ""
+        match report:
+            case NodeInventory():
+                subject = None
+                self.allocs = {r.alloc: r for r in report.allocs}
+                self.removed_allocs.clear()
+                self.killed_allocs.clear()
+                self.images = set(report.images)
+                self.format, self.version = report.format, report.version
+                self.pulls.clear()
+                self.connected, self.connection_error = True, ""
+            case AllocReport():
+                subject = report.alloc
+                previous = self.allocs.get(report.alloc)
+                if report.phase != "starting" and (
+                    previous is None or previous.phase == "starting"
+                ):
+                    self.progress_at = self.seen_at
+                if report.phase == "absent":
+                    self.allocs.pop(report.alloc, None)
+                    self._sent_starts.pop(report.alloc, None)
+                    self.removed_allocs.add(report.alloc)
+                    if report.timed_out:
+                        self.killed_allocs.add(report.alloc)
+                else:
+                    self.allocs[report.alloc] = report
+                    self.removed_allocs.discard(report.alloc)
+            case PullReport():
+                subject = report.image
+                self.pulls[report.image, report.digest] = report
+                if report.state == "done":
+                    self.images.add((report.image, report.digest))
+            case Heartbeat():
+                self.clock_offset_ms = report.at_ms - self.seen_at * 1000
+                self.edge_index = max(self.edge_index, report.edge_index)
+                self.heartbeat = report
+            case _:
+                assert_never(report)
+        if subject != "" or self._watched_fields() != before:
+            self.wake()  # an unchanged heartbeat wakes no waiters
+        return subject
+
+    def _watched_fields(self) -> tuple[object, ...]:
+        """Return the heartbeat fields whose changes must wake waiters."""
+        heartbeat = self.heartbeat
+        return (
+            self.has_reported,
+            self.edge_index,
+            heartbeat.edge_error,
+            heartbeat.log_error,
+            set(heartbeat.busy),
+            heartbeat.righted,
+            heartbeat.tunnels,
+            heartbeat.cdi_devices,
+            heartbeat.space.left if heartbeat.space else (),
+        )
+
+
+class AgentPool:
+    """The connections to the agents of all nodes, while this node is the leader.
+
+    `is_leader` is checked before each request is sent, because a paused process can resume with
+    stale requests queued. `timings` applies to all loops that use this pool.
+    """
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        local_node: str,
+        credentials: PeerCredentials,
+        clock: Clock,
+        is_leader: Callable[[], bool] = lambda: True,
+        timings: LeaderTimings | None = None,
+    ) -> None:
+        self.timings = timings or LeaderTimings()
+        self._is_leader = is_leader
+        self._ledger = ledger
+        self._local_node = local_node
+        self._credentials = credentials
+        self._clock = clock
+        self._agents: dict[str, AgentConnection] = {}
+        self._next_report = asyncio.Event()
+        self.report_count = 0
+        self._next_report_by_key: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
+
+    def __getitem__(self, node: str) -> AgentConnection:
+        return self._agents[node]
+
+    def get(self, node: str) -> AgentConnection | None:
+        """Return the connection to a node's agent, or None."""
+        return self._agents.get(node)
+
+    def get_if_connected(self, node: str) -> AgentConnection | None:
+        """Return a node's agent only if its stream is open, so that its reports are current."""
+        agent = self._agents.get(node)
+        return agent if agent is not None and agent.connected else None
+
+    def all_connections(self) -> list[AgentConnection]:
+        return [self._agents[name] for name in sorted(self._agents)]
+
+    def agents_serving_traffic(self) -> list[AgentConnection]:
+        """Return the connected agents on nodes that are not down. Route changes wait for the edge
+        proxies of these agents.
+        """
+        nodes = self._ledger.state.nodes
+        return [
+            agent
+            for agent in self.all_connections()
+            if agent.connected and agent.node in nodes and nodes[agent.node].status != "down"
+        ]
+
+    def cluster_time_ms(self) -> int | None:
+        """Return the median wall time of the nodes, so that one wrong clock (even the leader's) is
+        ignored.
+
+        Returns None unless more than half of the available nodes have reported their time. On a tie
+        the earlier time wins, because a delayed job is better than a skipped one.
+        """
+        offsets_ms = [
+            agent.clock_offset_ms
+            for agent in self.all_connections()
+            if agent.connected and agent.clock_offset_ms is not None
+        ]
+        up = sum(node.status != "down" for node in self._ledger.state.nodes.values())
+        if not offsets_ms or 2 * len(offsets_ms) <= up:
+            return None
+        return round(median_low(offsets_ms) + self._clock.monotonic() * 1000)
+
+    def clock_skew_ms(self, agent: AgentConnection) -> int:
+        """Return how far a node's clock is ahead of cluster time (negative if behind), or 0 if
+        unknown.
+        """
+        now_ms = self.cluster_time_ms()
+        if now_ms is None or agent.clock_offset_ms is None:
+            return 0
+        return round(agent.clock_offset_ms + self._clock.monotonic() * 1000 - now_ms)
+
+    def wake_report_waiters(self) -> None:
+        """Wake all tasks that wait for the next report from any agent, and increment
+        `report_count`.
+        """
+        self.report_count += 1
+        self._next_report.set()
+        self._next_report = asyncio.Event()
+
+    def wake_alloc_watchers(self, alloc: str | None) -> None:
+        """Wake the tasks that wait for an agent's report about one allocation.
+
+        If `alloc` is None, as when a stream opens or closes, wake those of all allocations.
+        """
+        for key in list(self._next_report_by_key) if alloc is None else (alloc,):
+            event = self._next_report_by_key.pop(key, None)
+            if event is not None:
+                event.set()
+
+    @property
+    def event_for_next_report(self) -> asyncio.Event:
+        """An asyncio event that is set when any agent sends its next report.
+
+        Get it before checking a condition, then wait on it.
+        """
+        return self._next_report
+
+    def event_for_next_report_about(self, alloc: str) -> asyncio.Event:
+        """Return an event that the next report about this allocation or image sets.
+
+        A full inventory or a disconnect sets it too. If each of n watchers woke on every report, a
+        deploy would cost O(n²).
+        """
+        return self._next_report_by_key.setdefault(alloc, asyncio.Event())
+
+    async def wait_until(self, predicate: Callable[[], bool]) -> None:
+        """Wait, without a timeout, until `predicate` is true. It is checked after each report."""
+        while True:
+            next_report = self._next_report
+            if predicate():
+                return
+            await next_report.wait()
+
+    async def wait_for_change(
+        self, seen: State, next_report: asyncio.Event, within_s: float
+    ) -> None:
+        """Wait until the cluster's state differs from `seen`, an agent sends a report, or
+        `within_s` seconds have passed.
+        """
+        await wait_for_first_completed(
+            self._ledger.wait_for_change(seen), next_report.wait(), timeout_s=within_s
+        )
+
+    async def wait_until_or_timeout(self, timeout_s: float, predicate: Callable[[], bool]) -> bool:
+        """Wait until `predicate` is true, and return False if `timeout_s` passes first."""
+        return await completes_within(timeout_s, self.wait_until(predicate))
+
+    async def run(self, term: int) -> None:
+        """Keep one stream to each node until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            tasks: dict[str, asyncio.Task[None]] = {}
+            async for state in self._ledger.watch_state():
+                for removed in sorted(tasks.keys() - state.nodes.keys()):
+                    tasks.pop(removed).cancel()
+                    self._agents.pop(removed, None)
+                for node in state.nodes.values():
+                    agent = self._agents.get(node.name)
+                    has_task = node.name in tasks
+                    if has_task and agent is not None and agent.address == node.agent:
+                        continue
+                    if has_task:
+                        tasks[node.name].cancel()
+                    # A new leader counts every node as seen at its election.
+                    agent = AgentConnection(
+                        node.name,
+                        node.agent,
+                        self._clock,
+                        self.wake_report_waiters,
+                        last_seen_ms=self._clock.wall_ms(),
+                        seen_at=self._clock.monotonic(),
+                    )
+                    self._agents[node.name] = agent
+                    tasks[node.name] = group.create_task(self._maintain_connection(agent, term))
+
+    async def _maintain_connection(self, agent: AgentConnection, term: int) -> None:
+        channel, serial = None, -1
+        try:
+            while True:
+                if channel is None or serial != self._credentials.serial:
+                    if channel is not None:
+                        await channel.close()
+                    serial = self._credentials.serial
+                    channel = self._credentials.create_channel(agent.address, agent.node)
+                try:
+                    await self._run_session(channel, agent, term)
+                except grpc.aio.AioRpcError as error:
+                    agent.connection_error = (error.details() or "").rpartition(": ")[2][:200]
+                    if agent.connected:
+                        log.warning(
+                            "agent_away",
+                            node=agent.node,
+                            code=error.code().name,
+                            detail=(error.details() or "")[:200],
+                        )
+                except asyncio.CancelledError:
+                    task = asyncio.current_task()
+                    if task is None or task.cancelling():
+                        raise
+                    log.warning(
+                        "session_cut", node=agent.node
+                    )  # the call was cancelled, not this task
+                except Exception:
+                    # One undecodable message must not close the connections to all nodes.
+                    log.exception("session_failed", node=agent.node)
+                finally:
+                    agent.connected = False
+                    agent.reset_session()
+                    self.wake_report_waiters()
+                    self.wake_alloc_watchers(None)
+                await asyncio.sleep(self.timings.reconnect_delay_s)
+        finally:
+            if channel is not None:
+                await channel.close()
+
+    async def _run_session(
+        self, channel: grpc.aio.Channel, agent: AgentConnection, term: int
+    ) -> None:
+        call = channel.stream_stream(
+            f"/{AGENT_SERVICE}/{SESSION_METHOD}",
+            request_serializer=encode,
+            response_deserializer=decode_report,
+        )(wait_for_ready=False)
+        await call.write(SessionHello(term, self._local_node))
+        sender = asyncio.create_task(_send_requests(call, agent.requests, self._is_leader))
+        # A session cannot work without its sender. End it; the next one starts from a fresh
+        # inventory.
+        sender.add_done_callback(lambda _: call.cancel())
+        try:
+            async for report in call:
+                self.wake_alloc_watchers(agent.handle_report(report))
+                if isinstance(report, Heartbeat) and report.number:
+                    agent.send(HeartbeatAck(term, report.number))
+        finally:
+            sender.cancel()
+            call.cancel()
+
+
+async def _send_requests(
+    call: grpc.aio.StreamStreamCall[AgentRequest, AgentReport],
+    requests: asyncio.Queue[AgentRequest],
+    is_leader: Callable[[], bool],
+) -> None:
+    with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        while True:
+            request = await requests.get()
+            if not is_leader():
+                return  # leadership is uncertain, as after a pause, so the request may be stale
+            await call.write(request)

@@ -1,0 +1,149 @@
+"""Run the leader's control loops: agent connections, deploys, retirement, healing and trimming.
+
+They all start when this node gains leadership and are cancelled when it loses it. The next leader
+resumes unfinished work from the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+
+import msgspec
+import structlog
+
+from reconciler.errors import MillError
+from reconciler.executor.leader.agent_connections import AgentPool
+from reconciler.executor.leader.deploy.pipeline import DeployPipeline
+from reconciler.executor.leader.deploy.stage_context import (
+    ConfirmHealth,
+    DeployContext,
+    run_for_each_deploy,
+    skip_leader_health_probe,
+)
+from reconciler.executor.leader.lifecycle.drain import (
+    DrainController,
+    TransferLeadership,
+    fail_as_leadership_transfer_unsupported,
+)
+from reconciler.executor.leader.lifecycle.error_rate_monitor import QueryNode
+from reconciler.executor.leader.lifecycle.restart_failed_allocs import AllocHealingController
+from reconciler.executor.leader.lifecycle.stop_old_allocs import (
+    OldAllocShutdownController,
+    PostDeployWatchController,
+)
+from reconciler.executor.leader.tasks.controller import TaskRunController, TaskScheduleController
+from reconciler.fsm import commands as c
+from reconciler.fsm.state import State
+from reconciler.ledger.replicated_state import Ledger
+
+log = structlog.get_logger()
+
+TRIM_INTERVAL_S = 300.0
+HISTORY_RETENTION_MS = 24 * 3600 * 1000
+"""Finished allocations, deploys and events are kept for one day (contracts: Defaults)."""
+KEEP_REFERENCED_DEPLOYS_FORMAT = 5
+"""The first format version in which trimming keeps the deploys that live workloads refer to."""
+
+LeaderLoop = Callable[[int], Awaitable[None]]
+
+
+class LeaderLoops(msgspec.Struct):
+    """All control loops of a leader.
+
+    `extra_loops` are additional loops, such as the source controller. `transfer` transfers
+    leadership if this node is drained. `build` builds a deploy's images. `query_responses` fetches
+    a node's response counts for `watch_errors`.
+    """
+
+    ledger: Ledger
+    agents: AgentPool
+    new_id: Callable[[str], str]
+    extra_loops: Mapping[str, LeaderLoop] = msgspec.field(default_factory=dict)
+    confirm: ConfirmHealth = skip_leader_health_probe
+    transfer: TransferLeadership = fail_as_leadership_transfer_unsupported
+    build: Callable[[DeployContext, int], Awaitable[None]] | None = None
+    query_responses: QueryNode | None = None
+
+    async def run(self, term: int) -> None:
+        """Run all loops for `term` until cancelled."""
+        log.info("leading", term=term)
+        loops: list[tuple[str, LeaderLoop]] = [
+            ("links", self.agents.run),
+            ("deploys", self._run_deploys),
+            ("retire", lambda _: OldAllocShutdownController(self.ledger, self.agents).run()),
+            ("heal", lambda _: AllocHealingController(self.ledger, self.agents, self.new_id).run()),
+            ("schedules", lambda _: TaskScheduleController(self.ledger, self.agents).run()),
+            ("runs", lambda _: TaskRunController(self.ledger, self.agents).run()),
+            (
+                "drain",
+                lambda _: DrainController(
+                    self.ledger, self.agents, self.new_id, self.transfer
+                ).run(),
+            ),
+            (
+                "watch",
+                lambda _: PostDeployWatchController(
+                    self.ledger, self.agents, self.query_responses
+                ).run(),
+            ),
+            ("trim", self._trim_history),
+            *self.extra_loops.items(),
+        ]
+        try:
+            async with asyncio.TaskGroup() as group:
+                for name, loop in loops:
+                    group.create_task(self._supervise(name, loop, term))
+        finally:
+            log.info("leading_no_more", term=term)
+
+    async def _supervise(self, name: str, loop: LeaderLoop, term: int) -> None:
+        """Run a loop and restart it whenever it fails. Each loop resumes from the current state."""
+        while True:
+            await self._run_and_log_errors(name, loop, term)
+            await asyncio.sleep(self.agents.timings.retry_delay_s)
+
+    async def _run_and_log_errors(self, name: str, loop: LeaderLoop, term: int) -> None:
+        try:
+            await loop(term)
+        except MillError as error:
+            log.warning("loop_stumbled", loop=name, reason=error.what)
+        except Exception:
+            log.exception("loop_failed", loop=name)
+
+    async def _run_deploys(self, term: int) -> None:
+        async def build(ctx: DeployContext) -> None:
+            if self.build is not None:
+                await self.build(ctx, term)
+
+        async def drive(deploy: str) -> None:
+            ctx = DeployContext(self.ledger, self.agents, deploy, self.new_id, self.confirm, build)
+            while not self._is_deploy_finished(deploy):
+                await self._run_and_log_errors("deploys", lambda _: DeployPipeline(ctx).run(), term)
+                if not self._is_deploy_finished(deploy):
+                    await asyncio.sleep(self.agents.timings.retry_delay_s)
+
+        await run_for_each_deploy(self.ledger, State.running_deploys, drive)
+
+    def _is_deploy_finished(self, deploy: str) -> bool:
+        record = self.ledger.state.deploys.get(deploy)
+        return record is None or record.is_finished
+
+    async def _trim_history(self, _term: int) -> None:
+        while True:
+            await asyncio.sleep(TRIM_INTERVAL_S)
+            await self.ledger.propose_command(
+                trim_history_command(self.ledger.state, self.ledger.clock.wall_ms())
+            )
+
+
+def trim_history_command(state: State, now_ms: int) -> c.Trim:
+    """Return the Raft command that prunes old finished allocations, deploys and events from the
+    state.
+
+    Referenced deploys are kept only if all nodes support that; an older node would prune more.
+    """
+    return c.Trim(
+        now_ms - HISTORY_RETENTION_MS,
+        named=state.all_nodes_support_format(KEEP_REFERENCED_DEPLOYS_FORMAT),
+    )

@@ -1,0 +1,64 @@
+"""Record the faults that a container survives, or that happen while it stops, as events.
+
+They need format 6. While an older node is in the cluster they are not recorded; the counters of a
+running container are cumulative, so those are recorded once all nodes are upgraded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+
+from reconciler.executor.rpc.messages import AllocReport
+from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import Allocation
+from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
+
+RECORD_INTERVAL_S = 60.0
+"""The minimum time between two events of one kind for one allocation, which protects the log."""
+
+
+class ResourceLimitEventRecorder:
+    """Records an event when an agent reports that a container has hit its memory limit or its
+    process limit.
+    """
+
+    def __init__(self) -> None:
+        self._recorded_at: dict[tuple[str, str], float] = {}
+
+    async def record(self, ledger: Ledger, alloc: Allocation, report: AllocReport) -> None:
+        """Record an event if an allocation's count of OOM kills or refused forks has grown since
+        its last event.
+        """
+        # If a kill ended the container, the event of its restart names that cause.
+        if report.oom_kills > alloc.oom_kills and not report.oom:
+            await self._record(ledger, alloc, "oom_killed", report.oom_kills)
+        if report.refused_forks > alloc.refused_forks:
+            await self._record(ledger, alloc, "process_limit", report.refused_forks)
+
+    def prune(self, is_live: Callable[[str], bool]) -> None:
+        """Forget the allocations that are no longer live."""
+        self._recorded_at = {key: at for key, at in self._recorded_at.items() if is_live(key[0])}
+
+    async def _record(
+        self, ledger: Ledger, alloc: Allocation, kind: c.IncidentKind, count: int
+    ) -> None:
+        now = ledger.clock.monotonic()
+        last = self._recorded_at.get((alloc.id, kind))
+        if (last is None or now - last >= RECORD_INTERVAL_S) and await record_container_incident(
+            ledger, c.RecordIncident(alloc.id, alloc.restarts, kind, count)
+        ):
+            self._recorded_at[alloc.id, kind] = now
+
+
+async def record_container_incident(ledger: Ledger, command: c.RecordIncident) -> bool:
+    """Record a container incident, such as an OOM kill, in the Raft log, and return True if it was
+    recorded.
+
+    Nothing is recorded while an older node cannot read the command.
+    """
+    if ledger.state.all_nodes_support_format(c.RecordIncident.__since__):
+        with contextlib.suppress(ProposalRejectedError):  # a previous leader has recorded it
+            await ledger.propose_command(command)
+            return True
+    return False

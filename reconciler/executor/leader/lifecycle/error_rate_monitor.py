@@ -1,0 +1,154 @@
+"""Monitor the HTTP error rate of newly deployed services across all nodes (the `watch_errors`
+setting).
+
+The counts are not in the Raft log, so a new leader asks the nodes again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import structlog
+
+from reconciler.errors import MillError
+from reconciler.executor.agent.http_error_counts import ResponseCountsQuery, ResponseCountsReport
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, DeployFailure, ServiceChange
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.error_rate_rollback import (
+    ERROR_WINDOW_S,
+    ResponseCounts,
+    describe_error_rate_rollback,
+    exceeds_error_limit,
+    merge_response_counts,
+)
+
+log = structlog.get_logger()
+
+POLL_INTERVAL_S = 1.0
+QUERY_TIMEOUT_S = 2.0
+"""An unresponsive node delays each decision by this long."""
+
+QueryNode = Callable[[str, ResponseCountsQuery], Awaitable[ResponseCountsReport]]
+"""Ask the named node for its counts. Raises MillError if it does not respond in time."""
+
+
+def error_rate_limits_for_deploy(state: State, deploy: Deploy) -> list[tuple[ServiceChange, int]]:
+    """Return the deploy's service updates whose HTTP error rate is monitored afterwards, each with
+    its limit in percent (`watch_errors`).
+    """
+    specs = (
+        (change, state.specs.get(change.spec_hash))
+        for change in deploy.changes
+        if change.watch_ms and change.action == "update"
+    )
+    return [(change, spec.watch_errors) for change, spec in specs if spec and spec.watch_errors]
+
+
+class DeployErrorRateMonitor:
+    """Polls all nodes for the HTTP request and error counts of a deploy's services, to detect a
+    faulty new version.
+    """
+
+    def __init__(self, ledger: Ledger, query_node: QueryNode, deploy: Deploy) -> None:
+        self._ledger, self._query_node = ledger, query_node
+        self._limits = error_rate_limits_for_deploy(ledger.state, deploy)
+        self._switch_ms = deploy.watch_until_ms - max(change.watch_ms for change in deploy.changes)
+        # By service and node, and kept while a node is unresponsive or has restarted.
+        self._baselines: dict[str, dict[str, ResponseCounts]] = {}
+        self._requests: dict[tuple[str, str], int] = {}
+
+    @property
+    def requests_seen(self) -> int:
+        """The number of requests that the new allocations had served at the last poll."""
+        return sum(self._requests.values())
+
+    async def wait_for_failure(self) -> DeployFailure:
+        """Poll until a service's HTTP error rate exceeds its limit, and return the resulting deploy
+        failure.
+        """
+        while True:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            failures = await asyncio.gather(
+                *(self._check(change, limit) for change, limit in self._limits)
+            )
+            for failure in failures:
+                if failure is not None:
+                    return failure
+
+    async def _check(self, change: ServiceChange, limit_percent: int) -> DeployFailure | None:
+        state = self._ledger.state
+        nodes = {name for name, node in state.nodes.items() if node.status != "down"}
+        reports = await self._collect(change, nodes)
+        new, old = self._merge(change.service, reports)
+        if reports.keys() != nodes and exceeds_error_limit(new, old, limit_percent):
+            # A node failed and is not marked as down yet. The other edges count the requests
+            # that died with it, so count again without its allocations.
+            reports = await self._collect(change, set(reports))
+            new, old = self._merge(change.service, reports)
+        if not exceeds_error_limit(new, old, limit_percent):
+            return None
+        return DeployFailure(
+            reason=describe_error_rate_rollback(change.service, new, old, limit_percent),
+            service=change.service,
+        )
+
+    def _merge(
+        self, service: str, reports: dict[str, ResponseCountsReport]
+    ) -> tuple[ResponseCounts, ResponseCounts]:
+        """Sum all nodes' request and error counts for a service's new version and for its
+        old one.
+        """
+        baselines = self._baselines.setdefault(service, {})
+        for node, report in reports.items():
+            if node not in baselines or report.old.requests > baselines[node].requests:
+                baselines[node] = report.old
+            self._requests[service, node] = max(
+                self._requests.get((service, node), 0), report.new.total_requests
+            )
+        return (
+            merge_response_counts(report.new for report in reports.values()),
+            merge_response_counts(baselines.values()),
+        )
+
+    async def _collect(
+        self, change: ServiceChange, nodes: set[str]
+    ) -> dict[str, ResponseCountsReport]:
+        """Query the nodes for a service's HTTP request and error counts, and return the reports of
+        those that respond.
+        """
+        allocs = [
+            alloc
+            for alloc in self._ledger.state.allocations.values()
+            if alloc.service == change.service and alloc.status != "lost"
+        ]
+        baseline_start_ms = self._switch_ms - ERROR_WINDOW_S * 1000
+        query = ResponseCountsQuery(
+            new_allocs=tuple(
+                alloc.id
+                for alloc in allocs
+                if alloc.revision == change.to_revision and alloc.node in nodes
+            ),
+            old_allocs=tuple(
+                alloc.id
+                for alloc in allocs
+                if alloc.revision == change.from_revision
+                and not 0 < alloc.ended_ms < baseline_start_ms
+            ),
+            switch_age_s=max(0, self._ledger.clock.wall_ms() - self._switch_ms) // 1000,
+        )
+        names = sorted(nodes)
+        reports = await asyncio.gather(*(self._try_query(name, query) for name in names))
+        return {
+            name: report for name, report in zip(names, reports, strict=True) if report is not None
+        }
+
+    async def _try_query(
+        self, node: str, query: ResponseCountsQuery
+    ) -> ResponseCountsReport | None:
+        try:
+            return await self._query_node(node, query)
+        except MillError as error:
+            log.debug("response_counts_unavailable", node=node, reason=error.what)
+            return None

@@ -1,0 +1,421 @@
+"""Keep live services running: restart failed allocations and replace lost ones.
+
+The loop is level-triggered. An allocation that exits or fails its probe leaves the routes at once
+and is restarted with backoff. A slot whose allocation is lost is filled on another node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Mapping
+from itertools import count
+
+import msgspec
+import structlog
+
+from reconciler.errors import MillError
+from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
+from reconciler.executor.leader.alloc_status import (
+    AllocCondition,
+    alloc_condition_from_report,
+    describe_alloc_failure,
+    is_planned_exit,
+    next_alloc_status,
+)
+from reconciler.executor.leader.container_start_request import alloc_start_request
+from reconciler.executor.leader.lifecycle.container_fault_events import ResourceLimitEventRecorder
+from reconciler.executor.leader.lifecycle.loop_throttling import delay_between_loop_iterations_s
+from reconciler.executor.rpc.messages import AllocReport
+from reconciler.fsm import commands as c
+from reconciler.fsm.apply_allocations import (
+    healing_blocked_reason,
+    is_uncommitted_alloc_needed_for_traffic,
+)
+from reconciler.fsm.images import is_image_awaiting_restore
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
+    ENDED_STATUSES,
+    PLANNED_EXIT_REASON,
+    Allocation,
+    AllocStatus,
+    Node,
+)
+from reconciler.language.spec import ServiceSpec
+from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
+from reconciler.plan.capacity import find_node_for_replica_or_none
+from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert
+from reconciler.plan.volumes import is_volume_used_by_rolling_back_deploy
+from reconciler.util.asyncio_helpers import completes_within
+
+log = structlog.get_logger()
+
+BACKOFF_RESET_MS = 10 * 60 * 1000
+"""An allocation that was healthy for this long restarts with the shortest backoff again."""
+POLL_INTERVAL_S = 0.5
+DEBOUNCE_S = 0.02
+"""Reports arrive in bursts and each pass scans all live allocations, so run one pass per burst."""
+IDLE_TO_WORK_RATIO = 3
+"""Sleep this many times as long as a pass took, so that passes over thousands do not delay deploys.
+"""
+RESYNC_INTERVAL_S = 10.0
+"""Run a full pass this often, even without new log entries or reports."""
+STALL_THRESHOLD_S = 5.0
+"""A leader that was paused for this long cannot conclude that a node is unresponsive."""
+
+HANG_TIMEOUT_S = 300.0
+"""A replica that responds slowly or with errors is restarted only after this long.
+
+It may be overloaded or waiting for a dependency, and a restart would interrupt its clients.
+"""
+RUNTIME_FAULT_GRACE_S = 2.0
+"""How long containerd must be down before that is recorded. A normal restart takes less."""
+MAX_FAULT_CHARS = 300
+
+
+def _was_stable(alloc: Allocation, now_ms: int) -> bool:
+    return alloc.healthy_ms > alloc.started_ms and now_ms - alloc.healthy_ms >= BACKOFF_RESET_MS
+
+
+def restart_delay_s(
+    delays_s: tuple[float, ...], alloc: Allocation, now_ms: int, forgiven: int = 0
+) -> float:
+    """Return the backoff in seconds before a failed allocation is restarted.
+
+    `forgiven` is the number of earlier restarts that do not count as failures.
+    """
+    failures = 0 if _was_stable(alloc, now_ms) else alloc.restarts - forgiven
+    return delays_s[min(failures, len(delays_s) - 1)]
+
+
+def _ready_nodes(state: State) -> set[str]:
+    return {node.name for node in state.nodes.values() if node.status == "ready"}
+
+
+def _vacant_slots(
+    ready: set[str], spec: ServiceSpec, occupied: Mapping[int, str]
+) -> list[tuple[int, set[str]]]:
+    """Return the numbers of a service's missing replicas (vacant slots), each with the nodes on
+    which it may be placed. `ready` names the nodes that are ready.
+    """
+    if not spec.per_node:
+        return [(slot, ready) for slot in range(spec.replicas) if slot not in occupied]
+    numbers = (slot for slot in count() if slot not in occupied)
+    return [(next(numbers), {node}) for node in sorted(ready - set(occupied.values()))]
+
+
+class AllocHealingController(msgspec.Struct):
+    """The leader's loop that restarts and replaces failed allocations, and marks nodes down or
+    ready.
+    """
+
+    ledger: Ledger
+    agents: AgentPool
+    new_id: Callable[[str], str]
+    _restart_at: dict[str, float] = msgspec.field(default_factory=dict)
+    _unhealthy_since: dict[str, float] = msgspec.field(default_factory=dict)
+    _restart_baseline: dict[str, int] = msgspec.field(default_factory=dict)
+    """Per allocation, the restarts before its current series of failures. A new leader starts a
+    new series."""
+    _limit_recorder: ResourceLimitEventRecorder = msgspec.field(
+        default_factory=ResourceLimitEventRecorder
+    )
+    _fault_since: dict[str, float] = msgspec.field(default_factory=dict)
+    _nodes_checked_at: float = float("inf")
+    _last_pass: tuple[State, int, float] | None = None
+
+    async def run(self) -> None:
+        while True:
+            next_report, started_at = (
+                self.agents.event_for_next_report,
+                self.ledger.clock.monotonic(),
+            )
+            try:
+                await self._reconcile()
+            except ProposalRejectedError as rejection:
+                log.info("command_refused", reason=rejection.what)
+            except MillError as error:
+                log.warning("heal_waits", reason=error.what)
+            elapsed_s = self.ledger.clock.monotonic() - started_at
+            if await completes_within(POLL_INTERVAL_S, next_report.wait()):
+                await asyncio.sleep(
+                    max(
+                        DEBOUNCE_S,
+                        min(IDLE_TO_WORK_RATIO * elapsed_s, POLL_INTERVAL_S),
+                        delay_between_loop_iterations_s(self.ledger.state),
+                    )
+                )
+
+    async def _reconcile(self) -> None:
+        await self._reconcile_nodes()
+        now = self.ledger.clock.monotonic()
+        if self._last_pass is not None and not self._restart_at:
+            state, report_count, passed_at = self._last_pass
+            if (
+                state is self.ledger.state
+                and report_count == self.agents.report_count
+                and now - passed_at < RESYNC_INTERVAL_S
+            ):
+                return  # nothing has changed since the last pass
+        self._last_pass = self.ledger.state, self.agents.report_count, now
+        for alloc_id in list(self.ledger.state.allocations):
+            # Look it up again: an earlier command in this loop may have changed or stopped it.
+            alloc = self.ledger.state.allocations.get(alloc_id)
+            if (
+                alloc
+                and alloc.live
+                and alloc.status not in ENDED_STATUSES
+                and alloc.status != "stopping"
+            ):
+                try:
+                    await self._reconcile_alloc(alloc)
+                except ProposalRejectedError as rejection:
+                    log.info("command_refused", alloc=alloc_id, reason=rejection.what)
+        await self._fill_vacant_slots()
+        await self._stop_temporary_replacements()
+        self._prune_tracking()
+
+    def _prune_tracking(self) -> None:
+        """Drop the tracking data of allocations that are no longer live."""
+        allocs = self.ledger.state.allocations
+        self._restart_at = {
+            k: v for k, v in self._restart_at.items() if k in allocs and allocs[k].live
+        }
+        self._unhealthy_since = {
+            k: v for k, v in self._unhealthy_since.items() if k in allocs and allocs[k].live
+        }
+        self._restart_baseline = {
+            k: v for k, v in self._restart_baseline.items() if k in allocs and allocs[k].live
+        }
+        self._limit_recorder.prune(lambda alloc: alloc in allocs and allocs[alloc].live)
+
+    # -- nodes -----------------------------------------------------------------------------
+
+    async def _reconcile_nodes(self) -> None:
+        now = self.ledger.clock.monotonic()
+        if now - self._nodes_checked_at > STALL_THRESHOLD_S:
+            # This process was paused, so the nodes' recent heartbeats have not been read yet.
+            for connection in self.agents.all_connections():
+                connection.seen_at = max(connection.seen_at, now)
+        self._nodes_checked_at = now
+        timeout_s = self.agents.timings.node_down_timeout_s
+        for node in list(self.ledger.state.nodes.values()):
+            agent = self.agents.get(node.name)
+            if agent is None:
+                continue
+            unresponsive_s = now - agent.seen_at
+            if node.status != "down" and unresponsive_s > timeout_s:
+                reason = f"no heartbeat for {unresponsive_s:.0f} s"
+                await self.ledger.propose_command(c.SetNodeStatus(node.name, "down", reason))
+                self.agents.wake_report_waiters()  # stop waiting for reports from this node
+            elif node.status == "down" and agent.connected and unresponsive_s < timeout_s:
+                await self.ledger.propose_command(
+                    c.SetNodeStatus(node.name, "ready", "heartbeats resumed")
+                )
+            elif node.status != "down" and agent.connected:
+                await self._record_runtime_fault(node, agent.heartbeat.runtime_error, now)
+
+    async def _record_runtime_fault(self, node: Node, error: str, now: float) -> None:
+        """Record a lasting containerd outage, which blocks placement on the node, or
+        its recovery.
+        """
+        if bool(error) == bool(node.fault):
+            self._fault_since.pop(node.name, None)
+        elif (
+            not error or now - self._fault_since.setdefault(node.name, now) > RUNTIME_FAULT_GRACE_S
+        ):
+            reason = error[:MAX_FAULT_CHARS] or "containerd has recovered"
+            with contextlib.suppress(MillError):  # older nodes do not support this entry
+                await self.ledger.propose_command(
+                    c.SetNodeStatus(node.name, "ready", reason, error[:MAX_FAULT_CHARS])
+                )
+
+    # -- allocations -----------------------------------------------------------------------
+
+    async def _reconcile_alloc(self, alloc: Allocation) -> None:
+        agent = self.agents.get_if_connected(alloc.node)
+        if agent is None:
+            return
+        report = agent.allocs.get(alloc.id)
+        current = alloc_condition_from_report(alloc, report)
+        if current == "unheard":
+            self._send_start(alloc, agent)
+            if alloc.status == "healthy":
+                await self._set_status(alloc, "running", "its container disappeared")
+            return
+        assert report is not None, "it was heard of"
+        await self._limit_recorder.record(self.ledger, alloc, report)
+        if is_planned_exit(alloc, report):
+            self._restart_baseline[alloc.id] = alloc.restarts + 1
+            await self._restart(alloc, agent, PLANNED_EXIT_REASON, report.exit_code)
+        elif alloc.status == "healthy" and current in ("sick", "ended"):
+            await self._set_status(
+                alloc, "running", self._failure_reason(alloc, report)
+            )  # remove it from the routes first
+        elif current == "ended" or (
+            current == "sick"
+            and alloc.status == "running"
+            and self._needs_restart(alloc, report)
+            and (alloc.is_restarting_after_planned_exit or self._can_restart_safely(alloc))
+        ):
+            if self._is_backoff_over(alloc):
+                await self._restart(
+                    alloc, agent, self._failure_reason(alloc, report), report.exit_code
+                )
+        else:
+            await self._advance_status(alloc, current)
+
+    def _failure_reason(self, alloc: Allocation, report: AllocReport) -> str:
+        return describe_alloc_failure(report, self.ledger.state.spec_of_alloc(alloc))
+
+    async def _advance_status(self, alloc: Allocation, current: AllocCondition) -> None:
+        """Advance the allocation's status as far as its condition allows, one log entry
+        per step.
+        """
+        while (next_status := next_alloc_status(alloc.status, current)) is not None:
+            if next_status == "healthy":
+                self._restart_at.pop(alloc.id, None)
+                self._unhealthy_since.pop(alloc.id, None)
+            await self._set_status(alloc, next_status)
+            alloc = self.ledger.state.allocations[alloc.id]
+
+    def _send_start(self, alloc: Allocation, agent: AgentConnection) -> None:
+        agent.send_start_request_once(
+            alloc.id,
+            alloc.restarts,
+            lambda: alloc_start_request(self.ledger.state, alloc, self.ledger.raft_term),
+        )
+
+    async def _set_status(self, alloc: Allocation, status: AllocStatus, reason: str = "") -> None:
+        await self.ledger.propose_command(
+            c.SetAllocStatus(alloc=alloc.id, status=status, was=alloc.status, reason=reason)
+        )
+
+    def _needs_restart(self, alloc: Allocation, report: AllocReport) -> bool:
+        """Return True if an unhealthy allocation refuses connections, has not served since it
+        started, or hangs.
+        """
+        now = self.ledger.clock.monotonic()
+        since = self._unhealthy_since.setdefault(alloc.id, now)
+        served = alloc.healthy_ms >= alloc.started_ms > 0
+        return report.refuses or not served or now - since >= HANG_TIMEOUT_S
+
+    def _can_restart_safely(self, alloc: Allocation) -> bool:
+        """Return True if at least half of the service's replicas are healthy, or it has
+        only one.
+        """
+        replicas = [a for a in self.ledger.state.active_allocs_of_service(alloc.service) if a.live]
+        healthy_count = sum(a.status == "healthy" for a in replicas)
+        return len(replicas) == 1 or 2 * healthy_count >= len(replicas)
+
+    def _is_backoff_over(self, alloc: Allocation) -> bool:
+        """Return whether a failed allocation may start again. The first call starts the wait."""
+        now, now_ms = self.ledger.clock.monotonic(), self.ledger.clock.wall_ms()
+        if alloc.id not in self._restart_baseline or _was_stable(alloc, now_ms):
+            self._restart_baseline[alloc.id] = alloc.restarts
+        wait_s = restart_delay_s(
+            self.agents.timings.restart_backoff_s, alloc, now_ms, self._restart_baseline[alloc.id]
+        )
+        return now >= self._restart_at.setdefault(alloc.id, now + wait_s)
+
+    async def _restart(
+        self, alloc: Allocation, agent: AgentConnection, reason: str, exit_code: int | None
+    ) -> None:
+        self._restart_at.pop(alloc.id, None)
+        self._unhealthy_since.pop(alloc.id, None)
+        await self.ledger.propose_command(
+            c.SetAllocStatus(
+                alloc=alloc.id,
+                status="starting",
+                was=alloc.status,
+                reason=reason,
+                exit_code=exit_code,
+                restarts=alloc.restarts + 1,
+            )
+        )
+        log.info(
+            "alloc_restarted",
+            alloc=alloc.id,
+            service=alloc.service,
+            node=alloc.node,
+            restarts=alloc.restarts + 1,
+            reason=reason,
+        )
+        self._send_start(self.ledger.state.allocations[alloc.id], agent)
+
+    # -- vacant slots ----------------------------------------------------------------------
+
+    async def _fill_vacant_slots(self) -> None:
+        """Schedule replacements for the replicas whose allocations were lost with their node."""
+        state = self.ledger.state
+        occupied_by_service: dict[str, dict[int, str]] = {}
+        for alloc in state.allocations.values():
+            if alloc.live and alloc.status not in ENDED_STATUSES:
+                occupied_by_service.setdefault(alloc.service, {})[alloc.slot] = alloc.node
+        ready = _ready_nodes(state)
+        for name in sorted(state.services):
+            spec, revision = state.live_spec(name), state.live_revision(name)
+            if spec is None or revision is None:
+                continue  # a command earlier in this pass may have removed it
+            if is_image_awaiting_restore(state, revision.digest):
+                continue
+            for slot, allowed in _vacant_slots(ready, spec, occupied_by_service.get(name, {})):
+                if healing_blocked_reason(
+                    state, name, slot
+                ) or is_volume_used_by_rolling_back_deploy(state, spec):
+                    continue
+                requirements = name, spec.cpu_milli, spec.memory_bytes, revision.digest, allowed
+                node = find_node_for_replica_or_none(state, *requirements)
+                if node is None:
+                    node_without_standbys = (
+                        find_node_for_replica_or_none(state, *requirements, count_standbys=False)
+                        if state.watched
+                        else None
+                    )
+                    for deploy in (
+                        state.deploys_in_post_deploy_watch() if node_without_standbys else ()
+                    ):
+                        if any(
+                            standby.node == node_without_standbys
+                            for standby in old_allocs_kept_for_revert(state, deploy)
+                        ):
+                            await self.ledger.propose_command(
+                                c.EndDeployWatch(
+                                    deploy.id, "the capacity of the old containers is needed"
+                                )
+                            )
+                            return
+                    continue
+                await self.ledger.propose_command(
+                    c.ScheduleAlloc(
+                        alloc=self.new_id(name),
+                        service=name,
+                        node=node,
+                        slot=slot,
+                        revision=revision.number,
+                    )
+                )
+                state = self.ledger.state
+                ready = _ready_nodes(state)
+
+    async def _stop_temporary_replacements(self) -> None:
+        """Stop the new-version allocations that kept serving traffic while a failed deploy rolled
+        back.
+
+        They are stopped once the old allocations serve again, or if they fail.
+        """
+        for alloc in [a for a in self.ledger.state.allocations.values() if a.ahead]:
+            agent = self.agents.get_if_connected(alloc.node)
+            report = agent.allocs.get(alloc.id) if agent else None
+            is_unhealthy = report is not None and alloc_condition_from_report(alloc, report) in (
+                "sick",
+                "ended",
+            )
+            if is_uncommitted_alloc_needed_for_traffic(
+                self.ledger.state, alloc, is_unhealthy=is_unhealthy
+            ):
+                continue
+            with contextlib.suppress(ProposalRejectedError):
+                await self.ledger.propose_command(
+                    c.SetAllocStatus(alloc=alloc.id, status="stopping", was=alloc.status)
+                )

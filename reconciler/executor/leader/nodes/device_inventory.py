@@ -1,0 +1,45 @@
+"""The leader's loop that records the CDI device names which agents report, for placement."""
+
+from __future__ import annotations
+
+import msgspec
+
+from reconciler.executor.leader.agent_connections import AgentPool
+from reconciler.executor.leader.nodes.report_polling import wait_until_reported
+from reconciler.fsm.commands import SetNodeDevices
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.util.asyncio_helpers import completes_within
+
+POLL_INTERVAL_S = 5.0
+"""Polling detects changes that no agent reports, such as the upgrade of the last older node."""
+
+
+class NodeDeviceRecorder(msgspec.Struct, frozen=True):
+    """Keeps each node's recorded devices equal to those in its heartbeat."""
+
+    ledger: Ledger
+    agents: AgentPool
+
+    async def run(self, _term: int) -> None:
+        while True:
+            if command := self._next_command():
+                await self.ledger.propose_command(command)
+            else:
+                await completes_within(
+                    POLL_INTERVAL_S,
+                    wait_until_reported(self.agents, lambda: bool(self._next_command())),
+                )
+
+    def _next_command(self) -> SetNodeDevices | None:
+        state = self.ledger.state
+        for agent in self.agents.all_connections():
+            node, heartbeat = state.nodes.get(agent.node), agent.heartbeat
+            if (
+                node is not None
+                and agent.connected
+                and heartbeat.at_ms  # 0 until the first heartbeat
+                and heartbeat.cdi_devices != node.cdi_devices
+                and state.all_nodes_support_format(SetNodeDevices.__since__)
+            ):
+                return SetNodeDevices(node.name, heartbeat.cdi_devices)
+        return None

@@ -1,0 +1,320 @@
+"""Start and stop on-demand runs: of a task, in a service's image, or of any image."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import Collection
+
+import msgspec
+from msgspec.structs import replace
+
+from reconciler.errors import Conflict, MillError, NotFound, Unprocessable
+from reconciler.executor.leader.admission.deploy_admission import (
+    TASKS_FORMAT,
+    DeployAdmission,
+    build_store_spec_commands,
+)
+from reconciler.executor.leader.admission.image_resolver import resolve_images
+from reconciler.executor.leader.tasks.controller import deterministic_run_id
+from reconciler.executor.requests import StartTaskRunRequest
+from reconciler.fsm import commands as c
+from reconciler.fsm.codec import check_all_nodes_support_format
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import PinnedSecretVersion, TaskRun
+from reconciler.language.source_text_and_errors import FORBIDDEN_CHAR_RE
+from reconciler.language.spec import (
+    EnvVar,
+    LiteralTextPart,
+    ServiceSpec,
+    TaskSpec,
+    Workload,
+    spec_hash,
+)
+from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
+from reconciler.plan.capacity import find_node_for_task_run
+from reconciler.plan.deploy_plan import InsufficientCapacityError, find_dangling_references
+from reconciler.plan.diff import latest_secret_versions, with_default_seccomp_profile
+from reconciler.versioned_structs import DataFormatRequirement, min_data_format_version_for
+
+PIPED_RUN_FORMAT = 5
+MAX_PROPOSAL_ATTEMPTS = 5
+"""A proposal is retried, because the state may change between reading and proposing."""
+_ENV_KEY_RE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
+_INHERITED_FIELDS = {field.name for field in msgspec.structs.fields(Workload)} - {
+    "volumes",
+    "hostname",
+}
+"""The fields that a run inherits from a service.
+
+The hostname is excluded, or the service's name would resolve to the run itself.
+"""
+
+
+class _RunTemplate(msgspec.Struct, frozen=True):
+    """The spec, image and secrets from which a run starts. If `secrets` is None, the newest are
+    used.
+    """
+
+    spec: TaskSpec
+    digest: str
+    secrets: tuple[PinnedSecretVersion, ...] | None = None
+
+
+class TaskOperations(msgspec.Struct, frozen=True):
+    """Starts and stops task runs on the leader."""
+
+    ledger: Ledger
+    admission: DeployAdmission
+
+    async def start_on_demand_run(
+        self, body: StartTaskRunRequest, token: str, key: str, request: str = ""
+    ) -> TaskRun:
+        """Start an on-demand task run on a node with capacity, and return its record.
+
+        The same `key` always returns the same run. `request` is the idempotency key stored in the
+        Raft log. Raises NotFound, Unprocessable (422) or InsufficientCapacityError (409).
+        """
+        overrides = await self._parse_overrides(body)
+        for attempt in range(MAX_PROPOSAL_ATTEMPTS):
+            state = await self.ledger.read_linearizable()
+            template = await self._resolve_template(body, overrides, state)
+            run = deterministic_run_id(template.spec.name, key)
+            if run in state.runs:
+                return state.runs[run]
+            try:
+                return await self._start_run(template, run, token, state, body, request)
+            except ProposalRejectedError as rejection:
+                if attempt == MAX_PROPOSAL_ATTEMPTS - 1:
+                    raise Conflict(rejection.what, hint=rejection.hint) from rejection
+        raise MillError(
+            "cannot start the task run: the cluster state changed during every attempt",
+            hint="try again",
+        )
+
+    async def stop(self, run_id: str, caller: str) -> TaskRun:
+        """Stop a run with SIGTERM, then SIGKILL after 10 s. Raises Conflict if it has finished."""
+        for _ in range(MAX_PROPOSAL_ATTEMPTS):
+            run = self.ledger.state.runs.get(run_id)
+            if run is None:
+                raise NotFound(f"run {run_id[:64]} not found", hint="list them with: mill tasks")
+            if run.has_ended:
+                raise Conflict(f"cannot stop the task run: run {run.id} has already finished")
+            if run.status == "stopping":
+                return run
+            try:
+                await self.ledger.propose_command(
+                    c.SetRunStatus(
+                        run=run.id, status="stopping", was=run.status, reason=f"stopped by {caller}"
+                    )
+                )
+            except ProposalRejectedError:
+                continue  # its status has just changed
+        return self.ledger.state.runs[run_id]
+
+    async def wait_for_run(self, run_id: str, within_s: float) -> TaskRun | None:
+        """Wait up to `within_s` for a run to finish, and return its record, or None if it was
+        pruned.
+        """
+        await self.ledger.wait_until_or_timeout(
+            within_s, lambda s: run_id not in s.runs or s.runs[run_id].has_ended
+        )
+        return self.ledger.state.runs.get(run_id)
+
+    async def _start_run(
+        self,
+        template: _RunTemplate,
+        run: str,
+        token: str,
+        state: State,
+        body: StartTaskRunRequest,
+        request: str,
+    ) -> TaskRun:
+        spec = template.spec
+        node = find_node_for_task_run(state, spec, template.digest)
+        if not isinstance(node, str):
+            raise InsufficientCapacityError(
+                (node,),
+                "wait for capacity to free up, request less with --cpu and --memory, or add a node",
+            )
+        pins = latest_secret_versions(spec, state) if template.secrets is None else template.secrets
+        key = spec_hash(spec)
+        if key not in state.task_specs:
+            await asyncio.gather(
+                *map(self.ledger.propose_command, build_store_spec_commands(key, spec))
+            )
+        await self.ledger.propose_command(
+            c.StartRun(
+                run=run,
+                name=spec.name,
+                spec_hash=key,
+                digest=template.digest,
+                node=node,
+                secrets=pins,
+                token=token,
+                terminal=body.terminal,
+                request=request,
+                piped=body.piped and state.all_nodes_support_format(PIPED_RUN_FORMAT),
+            )
+        )
+        started = self.ledger.state.runs.get(run)
+        if started is None:
+            raise Conflict(
+                "cannot start the task again: this request has already started a run",
+                hint="find it with: mill tasks",
+            )
+        return started
+
+    # -- building the run's spec -------------------------------------------------------------------
+
+    async def _resolve_template(
+        self, body: StartTaskRunRequest, overrides: TaskSpec, state: State
+    ) -> _RunTemplate:
+        check_all_nodes_support_format(DataFormatRequirement(TASKS_FORMAT, "a run"), state)
+        if body.image:
+            resolved = await resolve_images(
+                [overrides], state, self.admission.resolve, self.admission.unseal
+            )
+            for failure in resolved.unresolved:
+                raise Unprocessable(
+                    f"cannot resolve image {failure.image}: {failure.reason}",
+                    hint=failure.hint or "check the name, the tag and the registry",
+                )
+            digest = resolved.digests[overrides.name]
+            return _RunTemplate(with_default_seccomp_profile(overrides, digest, state), digest)
+        name = body.task or body.service
+        task, revision = state.tasks.get(name), state.live_revision(name)
+        if task is not None and not body.service:
+            spec = _apply_overrides(state.task_specs[task.spec_hash], body, overrides)
+            _check_runnable(spec, state)
+            return _RunTemplate(spec, task.digest)
+        if revision is None:
+            raise NotFound(
+                f"task or service {name[:64]} not found",
+                hint="list them with `mill tasks` and `mill services`",
+            )
+        if not body.command:
+            raise Unprocessable(
+                f"{name} is a service, so a command to run in its image is required",
+                hint=f"give a command: mill run {name} -- COMMAND",
+            )
+        spec = _apply_overrides(
+            _task_spec_from_service(state.specs[revision.spec_hash], body.volumes), body, overrides
+        )
+        return _RunTemplate(spec, revision.digest, revision.secrets)
+
+    async def _parse_overrides(self, body: StartTaskRunRequest) -> TaskSpec:
+        """Parse the request's settings as a task manifest, so that the same validation applies."""
+        if sum(map(bool, (body.task, body.service, body.image))) != 1:
+            raise Unprocessable(
+                "cannot start a run: exactly one of task, service or image is required",
+                hint="use mill run NAME, or mill spawn --image IMAGE",
+            )
+        name = (
+            _run_name_for_image(body.image, _reserved_names(self.ledger.state))
+            if body.image
+            else "run"
+        )
+        lines = [f"image = {_quote_string(body.image or 'any')}"]
+        if body.command:
+            lines.append(f"command = [{', '.join(map(_quote_string, body.command))}]")
+        lines += [f"cpu = {body.cpu:g}"] if body.cpu is not None else []
+        lines += [f"memory = {_quote_string(str(body.memory))}"] if body.memory != "" else []
+        lines += (
+            [f"timeout = {_quote_string(_format_duration(body.timeout))}"]
+            if body.timeout != ""
+            else []
+        )
+        for key in body.env:
+            if not _ENV_KEY_RE.fullmatch(key):
+                raise Unprocessable(
+                    f"invalid environment variable name: {key[:60]!r}",
+                    hint="use letters, digits and `_`, as in --env NAME=VALUE",
+                )
+        if body.env:
+            pairs = "; ".join(f"{key} = {_quote_string(value)}" for key, value in body.env.items())
+            lines.append(f"env {{ {pairs} }}")
+        text = f'task "{name}" {{\n' + "\n".join(lines) + "\n}\n"
+        reading = await self.admission.parser_pool.parse_manifest({"run": text.encode()}, {}, "run")
+        if reading.problems:
+            first = reading.problems[0]
+            raise Unprocessable(first.message, hint=first.hint)
+        return reading.manifest.tasks[0]
+
+
+def _quote_string(value: str) -> str:
+    """Quote a value as a manifest string literal, escaping any interpolation."""
+    quoted = json.dumps(value, ensure_ascii=False).replace("${", "$${").replace("%{", "%%{")
+    return FORBIDDEN_CHAR_RE.sub(lambda match: f"\\u{ord(match[0]):04x}", quoted)
+
+
+def _format_duration(value: str | int) -> str:
+    return f"{value}s" if isinstance(value, int) else value
+
+
+def _reserved_names(state: State) -> frozenset[str]:
+    """Return the names that a run of an arbitrary image must not take, because tokens limited to
+    those names could access it.
+
+    They are the names of services and tasks, and those in token scopes.
+    """
+    token_services = (name for token in state.tokens.values() for name in token.services)
+    return frozenset((*state.services, *state.tasks, *token_services))
+
+
+def _run_name_for_image(image: str, reserved: Collection[str] = ()) -> str:
+    """Derive a run's name from its image: `example.com/team/Tool:v1` gives `tool`, or `run-tool` if
+    reserved.
+    """
+    last = re.split("[:@]", image.rpartition("/")[2])[0].lower()
+    name = re.sub("[^a-z0-9]+", "-", last).strip("-")[:30].rstrip("-")
+    name = name if name[:1].isalpha() else f"run-{name}".rstrip("-")
+    candidates = (name, f"run-{name}", *(f"run-{number}-{name}" for number in range(2, 1_000)))
+    return next(candidate for candidate in candidates if candidate not in reserved)
+
+
+def _task_spec_from_service(spec: ServiceSpec, with_volumes: bool) -> TaskSpec:
+    """Return a task spec with the service's image, environment and files."""
+    shared = {name: getattr(spec, name) for name in _INHERITED_FIELDS}
+    if with_volumes:
+        shared["volumes"] = tuple(replace(volume, shared=True) for volume in spec.volumes)
+    declared_keys = {variable.key for variable in spec.env}
+    defaults = {"MILL_SERVICE": spec.name} | ({"PORT": str(spec.port)} if spec.port else {})
+    env = [
+        *spec.env,
+        *(
+            EnvVar(key, (LiteralTextPart(value),))
+            for key, value in defaults.items()
+            if key not in declared_keys
+        ),
+    ]
+    shared["env"] = tuple(sorted(env, key=lambda variable: variable.key))
+    return TaskSpec(**shared)
+
+
+def _apply_overrides(spec: TaskSpec, body: StartTaskRunRequest, overrides: TaskSpec) -> TaskSpec:
+    """Return the spec with the request's overrides, and without its schedule or deploy trigger."""
+    env = {variable.key: variable for variable in (*spec.env, *overrides.env)}
+    return replace(
+        spec,
+        schedule="",
+        timezone="UTC",
+        overlap="skip",
+        run="",
+        depends_on=(),
+        env=tuple(env[key] for key in sorted(env)),
+        command=overrides.command if body.command else spec.command,
+        cpu_milli=overrides.cpu_milli if body.cpu is not None else spec.cpu_milli,
+        memory_bytes=overrides.memory_bytes if body.memory != "" else spec.memory_bytes,
+        timeout_ms=overrides.timeout_ms if body.timeout != "" else spec.timeout_ms,
+    )
+
+
+def _check_runnable(spec: TaskSpec, state: State) -> None:
+    check_all_nodes_support_format(min_data_format_version_for(spec), state, spec.name)
+    missing = find_dangling_references([spec], state)
+    if missing:
+        raise Unprocessable(
+            "; ".join(reference.message for reference in missing), hint=missing[0].hint
+        )

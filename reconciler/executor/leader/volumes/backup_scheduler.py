@@ -1,0 +1,585 @@
+"""Start the backups of volumes and of the cluster when they are due, and run all jobs to
+completion.
+
+Jobs are recorded in the log, so a new leader resumes them on the agents under the same ids.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from typing import assert_never
+
+import msgspec
+import structlog
+from msgspec.structs import replace
+
+from reconciler.errors import Conflict, MillError, Unavailable, Unprocessable
+from reconciler.executor.leader.container_start_request import (
+    backup_verification_start_request,
+    encrypted_registry_credentials,
+)
+from reconciler.executor.leader.volumes.image_backups import (
+    DAY_MS,
+    assign_image_uploads,
+    image_job_request,
+    next_image_backup_or_restore,
+)
+from reconciler.executor.rpc.messages import (
+    BackupJobReport,
+    BackupJobRequest,
+    ClusterBackupRequest,
+    EncryptedSecret,
+    ResticRepositoryConfig,
+    VolumeBackupRequest,
+    VolumeRestoreRequest,
+)
+from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, PeerClient
+from reconciler.fsm import commands as c
+from reconciler.fsm.apply_backups import find_volume_copy, volume_data_lineage_id
+from reconciler.fsm.apply_restore import restore_conflict_reason
+from reconciler.fsm.apply_volumes import containers_using_volumes, deploy_using_volumes
+from reconciler.fsm.codec import encode_backup_contents, extract_backup_contents, images_to_back_up
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
+    CLUSTER_BACKUP_KEY,
+    IMAGES_BACKUP_KEY,
+    STORE_KEY_LABEL,
+    STORE_PASSWORD_LABEL,
+    BackupJob,
+    BackupStore,
+    VolumeBackups,
+)
+from reconciler.language.backups import RestoreMethod
+from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
+from reconciler.plan.backups import (
+    NO_STORE_HINT,
+    NO_STORE_MESSAGE,
+    backup_schedule_start_ms,
+    find_backup_policy,
+    scheduled_backup_policies,
+    services_awaiting_image_restore,
+    unhealthy_services_using_volume,
+)
+from reconciler.plan.tasks import latest_due_time_ms
+
+log = structlog.get_logger()
+
+POLL_INTERVAL_S = 10.0
+"""How often schedules are checked. They have a resolution of one minute."""
+JOB_WAIT_TIMEOUT_S = 600.0
+"""How long a job waits for an unhealthy service or an unresponsive node."""
+HEALTHY_TIMEOUT_S = 300.0
+"""How long a service may take to become healthy on restored data before the job reports an error.
+"""
+RETRY_DELAY_S = 1.0
+CLUSTER_BACKUP_INTERVAL_MS = 3600 * 1000
+"""How often the cluster is backed up if its state has changed, and the retry delay after a failure.
+"""
+
+CLUSTER_REPOSITORY_NAME = "cluster"
+
+
+class BackupLoop(msgspec.Struct):
+    """The leader's loop that runs backup, restore and verification jobs.
+
+    The agent of `local_node` stores the cluster's own backup. `job_progress` maps job ids to their
+    current step.
+    """
+
+    ledger: Ledger
+    jobs: BackupJobClient
+    local_node: str
+    new_id: Callable[[], str]
+    job_progress: dict[str, str] = msgspec.field(default_factory=dict)
+    _job_tasks: dict[str, asyncio.Task[None]] = msgspec.field(default_factory=dict)
+    _last_fingerprint: str = ""
+
+    async def run(self, _term: int) -> None:
+        async with asyncio.TaskGroup() as group:
+            while True:
+                state = self.ledger.state
+                for volume, backups in state.backups.items():
+                    if backups.job is not None and backups.job.id not in self._job_tasks:
+                        self._start_job_task(group, volume, backups.job)
+                with contextlib.suppress(MillError):
+                    await self._start_due_jobs()
+                await self._wait_for_change(state)
+
+    async def _wait_for_change(self, seen: State) -> None:
+        """Wait until a job starts or finishes, or it is time to check the schedules."""
+        await self.ledger.wait_until_or_timeout(
+            POLL_INTERVAL_S, lambda current: current.backups is not seen.backups
+        )
+
+    def _start_job_task(self, group: asyncio.TaskGroup, volume: str, job: BackupJob) -> None:
+        task = group.create_task(self._run_job_with_retries(volume, job))
+        self._job_tasks[job.id] = task
+
+        def on_done(_: asyncio.Task[None]) -> None:
+            self._job_tasks.pop(job.id, None)
+            self.job_progress.pop(job.id, None)
+
+        task.add_done_callback(on_done)
+
+    # -- scheduling --------------------------------------------------------------------------------
+
+    async def _start_due_jobs(self) -> None:
+        state, now_ms = self.ledger.state, self.ledger.clock.wall_ms()
+        if state.store is None:
+            return
+        for name, config in scheduled_backup_policies(state).items():
+            record = state.volumes.get(name)
+            backups = state.backups.get(name, VolumeBackups())
+            if record is None or not record.filled or backups.job is not None:
+                continue
+            due_ms = latest_due_time_ms(
+                config.backup.schedule,
+                config.backup.timezone,
+                backup_schedule_start_ms(state, name),
+                now_ms,
+            )
+            if due_ms:
+                await self._propose_job(
+                    c.BeginBackupJob(
+                        job=self.new_id(),
+                        kind="backup",
+                        volume=name,
+                        node=record.node,
+                        due_ms=due_ms,
+                        location=config.backup.to,
+                        secret=config.backup.secret,
+                    )
+                )
+        if self._is_cluster_backup_due(state, now_ms):
+            await self._propose_job(
+                c.BeginBackupJob(
+                    job=self.new_id(),
+                    kind="backup",
+                    volume=CLUSTER_BACKUP_KEY,
+                    node=self.local_node,
+                )
+            )
+        image_job = next_image_backup_or_restore(state, now_ms, self.local_node, self.new_id())
+        if image_job is not None:
+            await self._propose_job(image_job)
+
+    async def _propose_job(self, command: c.BeginBackupJob) -> None:
+        try:
+            await self.ledger.propose_command(command)
+        except ProposalRejectedError as rejection:
+            log.info("job_refused", volume=command.volume, reason=rejection.what)
+
+    def _is_cluster_backup_due(self, state: State, now_ms: int) -> bool:
+        """Return True if the cluster's backup is due.
+
+        An empty cluster is never backed up, so that it cannot supersede the backup of a lost
+        cluster.
+        """
+        backups = state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups())
+        if backups.job is not None or not restore_conflict_reason(state):
+            return False
+        tried_ms = max(
+            backups.failed_ms, backups.newest_snapshot.at_ms if backups.newest_snapshot else 0
+        )
+        if now_ms - tried_ms < CLUSTER_BACKUP_INTERVAL_MS:
+            return False
+        return now_ms - tried_ms > DAY_MS or _fingerprint(state) != self._last_fingerprint
+
+    # -- one job -------------------------------------------------------------------------------
+
+    async def _run_job_with_retries(self, volume: str, job: BackupJob) -> None:
+        """Run a job, retrying transient errors.
+
+        A permanent error finishes the job with its reason.
+        """
+        while (current := self.ledger.state.backups[volume].job) and current.id == job.id:
+            try:
+                await self._run_job(volume, current)
+                return
+            except ProposalRejectedError as rejection:
+                log.info("job_over", volume=volume, job=job.id, reason=rejection.what)
+                return
+            except MillError as error:
+                log.warning("job_waits", volume=volume, job=job.id, reason=error.what)
+            except Exception:
+                log.exception("job_stumbled", volume=volume, job=job.id)
+            await asyncio.sleep(RETRY_DELAY_S)
+
+    async def _run_job(self, volume: str, job: BackupJob) -> None:
+        fingerprint = _fingerprint(self.ledger.state) if volume == CLUSTER_BACKUP_KEY else ""
+        report = BackupJobReport(done=True)
+        if volume == IMAGES_BACKUP_KEY:
+            report = await self._run_image_job(job)
+        elif not job.swapped:
+            report = await self._run_on_agent(volume, job)
+            if job.kind == "restore" and not report.error:
+                report = await self._swap_in_restored_data(volume, job, report)
+        if volume != IMAGES_BACKUP_KEY and job.kind == "restore" and not report.error:
+            report = replace(report, error=await self._wait_until_healthy(volume, job))
+        elif volume == CLUSTER_BACKUP_KEY and not report.error:
+            self._last_fingerprint = fingerprint
+        was_verified = job.kind == "verify" or (job.kind == "restore" and not report.error)
+        await self.ledger.propose_command(
+            c.EndBackupJob(
+                volume=volume,
+                job=job.id,
+                error=report.error,
+                snapshots=None if job.like else report.snapshots,  # they belong to another volume
+                checked=report.snapshot if was_verified else "",
+            )
+        )
+
+    async def _run_image_job(self, job: BackupJob) -> BackupJobReport:
+        """Back up the images, each from a node that has it, or restore one image to a node."""
+        state = self.ledger.state
+        if job.kind == "restore":
+            report = await self._run_on_agent(IMAGES_BACKUP_KEY, job)
+            image = self.ledger.state.images.get(job.snapshot)
+            if not report.error and image is not None:
+                await self.ledger.propose_command(
+                    c.SetImageNodes(image.digest, (job.node,), image.nodes)
+                )
+            return report
+        snapshots, errors = None, []
+        for node in assign_image_uploads(state, job.node):
+            report = await self._run_on_agent(IMAGES_BACKUP_KEY, replace(job, node=node))
+            snapshots = snapshots if report.snapshots is None else report.snapshots
+            errors += [report.error] if report.error else []
+        return BackupJobReport(
+            done=True, snapshots=snapshots, error="; ".join(dict.fromkeys(errors))
+        )
+
+    async def _run_on_agent(self, volume: str, job: BackupJob) -> BackupJobReport:
+        """Run the job on its agent and return the final report, with `error` set on a failure or
+        timeout.
+        """
+        if job.kind == "restore" and find_volume_copy(self.ledger.state, volume, job.folder):
+            return BackupJobReport(done=True)  # the node already has a complete copy
+        clock = self.ledger.clock
+        deadline = clock.monotonic() + JOB_WAIT_TIMEOUT_S
+        while True:
+            try:
+                request = build_backup_job_request(
+                    self.ledger.state, volume, job, self.ledger.raft_term
+                )
+                async for report in self.jobs.stream_job_reports(job.node, request):
+                    deadline = clock.monotonic() + JOB_WAIT_TIMEOUT_S
+                    if report.done:
+                        return report
+                    self.job_progress[job.id] = report.doing
+            except (BackupJobNotReadyError, Unavailable) as error:
+                node = self.ledger.state.nodes.get(job.node)
+                if isinstance(error, ImageRestorePendingError):
+                    deadline = clock.monotonic() + JOB_WAIT_TIMEOUT_S
+                if node is None or clock.monotonic() > deadline:
+                    return BackupJobReport(done=True, error=_format_error(error))
+                self.job_progress[job.id] = f"waiting: {error.what}"
+            except MillError as error:
+                return BackupJobReport(done=True, error=_format_error(error))
+            await asyncio.sleep(RETRY_DELAY_S)
+
+    async def _swap_in_restored_data(
+        self, volume: str, job: BackupJob, report: BackupJobReport
+    ) -> BackupJobReport:
+        """Switch the volume to the restored data, once no deploy is changing its users."""
+        if deploy_using_volumes(self.ledger.state, [volume]):
+            self.job_progress[job.id] = "waiting for the deploy that changes its service"
+        await self.ledger.wait_until_or_timeout(
+            JOB_WAIT_TIMEOUT_S, lambda current: not deploy_using_volumes(current, [volume])
+        )
+        lineage, record = report.line, self.ledger.state.volumes.get(volume)
+        if _is_seeded_by_user(job):
+            # With the other volume's lineage, scheduled backups would take this volume's earlier
+            # backups for those of a lost volume, and stop.
+            lineage = (
+                volume_data_lineage_id(self.ledger.state, volume)
+                if record and record.made_ms
+                else ""
+            )
+        try:
+            await self.ledger.propose_command(c.ActivateRestoredVolume(volume, job.id, lineage))
+        except ProposalRejectedError as rejection:
+            return replace(report, error=_format_error(rejection))
+        return report
+
+    async def _wait_until_healthy(self, volume: str, job: BackupJob) -> str:
+        """Wait until the volume's services are healthy. Return an error message on a timeout, or
+        "".
+        """
+        self.job_progress[job.id] = "starting its services with the restored data"
+        if not await self.ledger.wait_until_or_timeout(
+            HEALTHY_TIMEOUT_S, lambda current: not unhealthy_services_using_volume(current, volume)
+        ):
+            names = ", ".join(unhealthy_services_using_volume(self.ledger.state, volume))
+            return (
+                f"the data was restored, but {names} is not healthy: check mill logs; the "
+                "previous data is still listed in mill volume show"
+            )
+        return ""
+
+
+def _is_seeded_by_user(job: BackupJob) -> bool:
+    """Return True for `mill volume restore --from`, as opposed to the seeding of a new preview."""
+    return bool(job.like) and not job.preview
+
+
+def _fingerprint(state: State) -> str:
+    """Return a hash of the cluster backup's contents, ignoring the log index and time."""
+    backup_contents = replace(extract_backup_contents(state), index=0, time_ms=0)
+    return hashlib.sha256(encode_backup_contents(backup_contents)).hexdigest()
+
+
+def _format_error(error: MillError) -> str:
+    return f"{error.what}; {error.hint}" if error.hint else error.what
+
+
+# The client for backup jobs on agents.
+
+
+class BackupJobFailedError(MillError):
+    """A backup job failed on its agent (502). The message is the agent's own."""
+
+    problem_type = "job-failed"
+    status = 502
+
+
+class BackupJobClient(msgspec.Struct, frozen=True):
+    """Runs backup jobs on any node's agent, for the leader."""
+
+    peers: PeerClient
+
+    async def stream_job_reports(
+        self, node: str, request: BackupJobRequest
+    ) -> AsyncGenerator[BackupJobReport, None]:
+        """Yield all reports of a job from its start. The last one has `done` set.
+
+        Raises Unavailable if the node does not respond or disconnects; the same call then resumes
+        the job.
+        """
+        async with aclosing(self.peers.call_streaming(node, BACKUP_JOB_RPC, request)) as reports:
+            async for report in reports:
+                yield report
+                if report.done:
+                    return
+        raise Unavailable(
+            f"node {node} closed the connection before the backup or restore job finished",
+            hint="check the node with `mill nodes`, then try again",
+        )
+
+    async def run_to_completion(
+        self, node: str, request: BackupJobRequest
+    ) -> tuple[BackupJobReport, bytes]:
+        """Run a job, and return its last report and any downloaded data.
+
+        Raises BackupJobFailedError or Unavailable.
+        """
+        data = bytearray()
+        async for report in self.stream_job_reports(node, request):
+            data += report.data
+        if report.error:
+            raise BackupJobFailedError(report.error)
+        return report, bytes(data)
+
+
+# Building the agent request for a job in the log.
+
+
+class BackupJobNotReadyError(Conflict):
+    """A backup, restore or verification job cannot run yet, for example because its service is
+    unhealthy, but may be able to soon.
+    """
+
+    problem_type = "not-yet"
+
+
+class ImageRestorePendingError(BackupJobNotReadyError):
+    """The job needs an image that is still being restored, and waits for it without a timeout."""
+
+    problem_type = "image-comes"
+
+
+def backup_repository_config(
+    state: State, volume: str, location: str = "", secret: str = ""
+) -> ResticRepositoryConfig:
+    """Return a volume's backup repository, in the cluster's store or at the volume's own
+    `location`.
+    """
+    store = state.store
+    if store is None:
+        raise Unprocessable(NO_STORE_MESSAGE, hint=NO_STORE_HINT)
+    name = {CLUSTER_BACKUP_KEY: CLUSTER_REPOSITORY_NAME, IMAGES_BACKUP_KEY: "images"}.get(
+        volume, f"volumes/{volume}"
+    )
+    if not location:
+        return ResticRepositoryConfig(
+            store=store.location,
+            name=name,
+            password=encrypted_backup_password(store),
+            marked=True,
+            key=EncryptedSecret(STORE_KEY_LABEL, store.key.nonce, store.key.sealed)
+            if store.key
+            else None,
+        )
+    if secret and secret not in state.secrets:
+        raise Unprocessable(
+            f"secret {secret} not found: it is required to access {location}",
+            hint=f"set it with: mill secret set {secret}",
+        )
+    return ResticRepositoryConfig(
+        store=location,
+        name=name,
+        password=encrypted_backup_password(store),
+        key=encrypted_registry_credentials(state, secret),
+    )
+
+
+def encrypted_backup_password(store: BackupStore) -> EncryptedSecret:
+    """Return the password that encrypts all backups, in its encrypted form."""
+    return EncryptedSecret(STORE_PASSWORD_LABEL, store.password.nonce, store.password.sealed)
+
+
+def cluster_backup_lineage_id(state: State) -> str:
+    """Return an id that distinguishes this cluster's backups from those of other clusters with its
+    name.
+    """
+    return (
+        f"{state.cluster}-{state.authority.cert_pem[-80:-50].hex()}"
+        if state.authority
+        else state.cluster
+    )
+
+
+def build_backup_job_request(
+    state: State, volume: str, job: BackupJob, term: int
+) -> BackupJobRequest:
+    """Return the agent request for a job.
+
+    Raises BackupJobNotReadyError if it has to wait, such as for a service, and Unprocessable if it
+    cannot run.
+    """
+    backups = state.backups.get(job.like if _is_seeded_by_user(job) else volume, VolumeBackups())
+    place = backup_repository_config(state, job.like or volume, backups.location, backups.secret)
+    if volume == CLUSTER_BACKUP_KEY:
+        return ClusterBackupRequest(
+            term=term,
+            job=job.id,
+            place=place,
+            line=cluster_backup_lineage_id(state),
+            images=images_to_back_up(state),
+        )
+    if volume == IMAGES_BACKUP_KEY:
+        return image_job_request(
+            state, job, place, backup_repository_config(state, CLUSTER_BACKUP_KEY), term
+        )
+    match job.kind:
+        case "backup":
+            return _build_backup_request(state, volume, job, place, term)
+        case "restore" | "verify":
+            return _build_restore_request(state, volume, job, place, term)
+        case _:
+            assert_never(job.kind)
+
+
+def _build_backup_request(
+    state: State, volume: str, job: BackupJob, place: ResticRepositoryConfig, term: int
+) -> VolumeBackupRequest:
+    record, config = state.volumes.get(volume), find_backup_policy(state, volume)
+    if record is None or not record.node:
+        raise Unprocessable(
+            f"nothing to back up: volume {volume} has no data yet",
+            hint="list volumes with: mill volume list",
+        )
+    if record.move is not None:
+        raise BackupJobNotReadyError(
+            f"cannot start the backup: volume {volume} is moving to {record.move.to}",
+            hint="wait for the move to finish, then try again",
+        )
+    if record.node != job.node:
+        raise Unprocessable(
+            f"volume {volume} moved to {record.node} after the backup was requested",
+            hint=f"try again: mill volume backup {volume}",
+        )
+    command = config.backup.command if config else ()
+    alloc = ""
+    holder_ids: tuple[str, ...] = ()
+    if command:
+        assert config is not None, "it has a command"
+        alloc = next(
+            (
+                holder.id
+                for holder in state.active_allocs_of_service(config.service)
+                if holder.live and holder.status == "healthy" and holder.node == record.node
+            ),
+            "",
+        )
+        if not alloc:
+            raise BackupJobNotReadyError(
+                f"cannot run {command[0]} for the backup: {config.service} is not healthy",
+                hint=f"see why with: mill logs {config.service}",
+            )
+    else:
+        holder_ids = tuple(
+            holder.id
+            for holder in containers_using_volumes(state, [volume])
+            if holder.node == record.node
+        )
+    backups = state.backups.get(volume, VolumeBackups())
+    return VolumeBackupRequest(
+        term=term,
+        job=job.id,
+        place=place,
+        folder=record.folder,
+        line=volume_data_lineage_id(state, volume),
+        keep=config.backup.keep if config else 7,
+        command=command,
+        alloc=alloc,
+        holders=holder_ids,
+        known=bool(backups.snapshots),
+        anew=not job.due_ms,
+    )
+
+
+def _build_restore_request(
+    state: State, volume: str, job: BackupJob, place: ResticRepositoryConfig, term: int
+) -> VolumeRestoreRequest:
+    # A dump is loaded by the volume's own service, so that the database gets that service's
+    # password. A new preview has no service yet, and borrows the one of the original volume.
+    loaded_as = job.like if job.preview else volume
+    config, record = find_backup_policy(state, loaded_as), state.volumes.get(loaded_as)
+    if config is not None and config.service in services_awaiting_image_restore(state):
+        raise ImageRestorePendingError(
+            f"the image of {config.service} must be restored from backup first"
+        )
+    restore_settings = config.restore_method if config else RestoreMethod()
+    return VolumeRestoreRequest(
+        term=term,
+        job=job.id,
+        place=place,
+        into=job.folder,
+        snapshot=job.snapshot,
+        like=record.folder if record else "",
+        command=restore_settings.command,
+        file=restore_settings.file,
+        check=config.backup.check if config and job.kind == "verify" else (),
+        trial=backup_verification_start_request(
+            state, config.service, job.node, term, job.id, config.volume, job.folder
+        )
+        if config
+        else None,
+        verify=job.kind == "verify",
+        lines=_restore_lineages(state, job.like or volume),
+    )
+
+
+def _restore_lineages(state: State, volume: str) -> tuple[str, ...]:
+    """Return the backup lineages (ids of a volume's data history) from which a volume may be
+    restored, most likely first.
+
+    Clusters may share a store and have volumes with the same name.
+    """
+    backups = state.backups.get(volume, VolumeBackups())
+    return volume_data_lineage_id(state, volume), backups.line, f"{state.cluster}-"

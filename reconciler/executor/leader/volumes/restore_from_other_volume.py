@@ -1,0 +1,79 @@
+"""Checks and warnings for seeding: restoring a volume from a backup of another volume."""
+
+from __future__ import annotations
+
+from reconciler.errors import NotFound, Unprocessable
+from reconciler.fsm.apply_backups import find_volume_copy
+from reconciler.fsm.apply_volumes import services_using_volumes
+from reconciler.fsm.codec import check_all_nodes_support_format
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY, VolumeBackups
+from reconciler.language.spec import container_secret_names
+from reconciler.plan.backups import find_backup_policy
+from reconciler.versioned_structs import DataFormatRequirement
+
+SEEDING_FORMAT = 7
+"""An older leader would resume the job with the other volume's service and secrets."""
+
+
+def check_can_restore_from_other_volume(
+    state: State, volume: str, from_volume: str, snapshot: str
+) -> None:
+    """Raise NotFound or Unprocessable unless a backup of `from_volume` can replace `volume`."""
+    check_all_nodes_support_format(
+        DataFormatRequirement(SEEDING_FORMAT, "restoring from another volume"), state
+    )
+    if from_volume in (CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY) or not (
+        from_volume in state.volumes or from_volume in state.backups
+    ):
+        raise NotFound(
+            f"cannot restore {volume}: volume {from_volume[:64]!r} not found",
+            hint="list them with: mill volume list",
+        )
+    environment = _environment_of_volume(state, from_volume)
+    if environment and not _environment_of_volume(state, volume):
+        raise Unprocessable(
+            f"cannot restore {volume} from {from_volume}: that would replace production's data "
+            f"with the data of environment {environment}",
+            hint=f"to seed the environment, run: mill volume restore {from_volume} --from {volume}",
+        )
+    if not state.backups.get(from_volume, VolumeBackups()).snapshots:
+        raise Unprocessable(
+            f"cannot restore {volume}: volume {from_volume} has no backup",
+            hint=f"create one with: mill volume backup {from_volume}",
+        )
+    if find_volume_copy(state, volume, snapshot):
+        raise Unprocessable(
+            f"{snapshot} is an older copy of {volume}, not a backup of {from_volume}",
+            hint=f"omit --from, or choose a backup from: mill volume show {from_volume}",
+        )
+
+
+def restore_from_other_volume_warnings(
+    state: State, volume: str, from_volume: str
+) -> tuple[str, ...]:
+    """Return a warning if the seeded files may contain passwords that differ from the secrets of
+    the volume's services. A dump is loaded into an instance that was set up with those secrets.
+    """
+    policy = find_backup_policy(state, volume)
+    if policy is not None and policy.restore_method.command:
+        return ()
+    differing = _secrets_of_volume(state, volume) - _secrets_of_volume(state, from_volume)
+    if not differing:
+        return ()
+    return (
+        f"the files keep the passwords of {from_volume}. If the data stores the value of secret "
+        f"{' or '.join(sorted(differing))}, as a database stores its passwords, change it there "
+        "afterwards",
+    )
+
+
+def _secrets_of_volume(state: State, volume: str) -> set[str]:
+    specs = filter(None, map(state.live_spec, services_using_volumes(state, [volume])))
+    return {name for spec in specs for name in container_secret_names(spec)}
+
+
+def _environment_of_volume(state: State, volume: str) -> str:
+    """Return the environment of the services that use a volume, or ""."""
+    specs = filter(None, map(state.live_spec, services_using_volumes(state, [volume])))
+    return next((spec.environment.name for spec in specs if spec.environment), "")

@@ -1,0 +1,113 @@
+"""Mutual TLS credentials for gRPC between nodes, and a cache of open channels."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import grpc
+import msgspec
+
+from reconciler.executor.rpc.messages import MAX_MESSAGE_BYTES
+
+if TYPE_CHECKING:
+    from reconciler.executor.rpc.peer_client import LocalRpcDispatcher
+
+
+CHANNEL_IDLE_TIMEOUT_S = 10.0
+"""How long an unused channel stays open. A push or a deploy calls a node several times within
+seconds, and a new handshake would take longer than each call.
+"""
+
+
+class _CachedChannel(msgspec.Struct):
+    channel: grpc.aio.Channel
+    users: int = 0
+    close_timer: asyncio.TimerHandle | None = None
+
+
+@dataclass
+class PeerCredentials:
+    """The PEM credentials with which this node connects to agents, and its cached channels.
+
+    A channel keeps the credentials that it was created with. `serial` counts renewals, so the
+    holder of a channel can detect them. `local` dispatches calls to this node itself, once its
+    agent server is running.
+    """
+
+    ca: bytes
+    certificate: bytes
+    key: bytes = field(repr=False)
+    serial: int = 0
+    local: LocalRpcDispatcher | None = None
+    _channels: dict[tuple[str, str, int], _CachedChannel] = field(default_factory=dict, repr=False)
+
+    def renew(self, ca: bytes, certificate: bytes, key: bytes) -> None:
+        """Replace the credentials for channels created from now on."""
+        self.ca, self.certificate, self.key = ca, certificate, key
+        self.serial += 1
+
+    def create_channel(self, address: str, node: str) -> grpc.aio.Channel:
+        """Create a channel to the agent of `node`, whose certificate must name that node."""
+        return grpc.aio.secure_channel(
+            address,
+            grpc.ssl_channel_credentials(self.ca, self.key, self.certificate),
+            options=[
+                ("grpc.ssl_target_name_override", node),
+                ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
+                ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
+                ("grpc.initial_reconnect_backoff_ms", 100),
+                # The limit for one attempt, including the handshake. A lost SYN is resent after 1
+                # s.
+                ("grpc.min_reconnect_backoff_ms", 3_000),
+                ("grpc.max_reconnect_backoff_ms", 500),
+                (
+                    "grpc.enable_http_proxy",
+                    0,
+                ),  # the machine's proxy is only for traffic that leaves the cluster
+                ("grpc.keepalive_time_ms", 5_000),
+                ("grpc.keepalive_timeout_ms", 5_000),
+            ],
+        )
+
+    @contextlib.asynccontextmanager
+    async def borrow_channel(
+        self, address: str, node: str
+    ) -> AsyncGenerator[grpc.aio.Channel, None]:
+        """Yield a cached channel for a short call, and keep it open for calls that follow soon.
+
+        A channel that fails is not reused.
+        """
+        key = (address, node, self.serial)
+        entry = self._channels.get(key)
+        if entry is None:
+            entry = self._channels[key] = _CachedChannel(self.create_channel(address, node))
+        if entry.close_timer is not None:
+            entry.close_timer.cancel()
+        entry.users += 1
+        try:
+            yield entry.channel
+        except grpc.aio.AioRpcError:
+            if self._channels.get(key) is entry:
+                del self._channels[key]
+            raise
+        finally:
+            entry.users -= 1
+            if not entry.users:
+                is_cached = self._channels.get(key) is entry
+                entry.close_timer = asyncio.get_running_loop().call_later(
+                    CHANNEL_IDLE_TIMEOUT_S if is_cached else 0, self._close, key, entry
+                )
+
+    def _close(self, key: tuple[str, str, int], entry: _CachedChannel) -> None:
+        if self._channels.get(key) is entry:
+            del self._channels[key]
+        close_task = asyncio.ensure_future(entry.channel.close())
+        _close_tasks.add(close_task)
+        close_task.add_done_callback(_close_tasks.discard)
+
+
+_close_tasks: set[asyncio.Future[None]] = set()

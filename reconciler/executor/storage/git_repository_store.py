@@ -1,0 +1,520 @@
+"""The bare git repositories on one node's disk, whose refs mirror the Raft log.
+
+Objects arrive, from a push or another node, before the log entry that references them. Without that
+entry they are unreachable, and git eventually prunes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import signal
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Mapping, Sequence
+from contextlib import aclosing
+from pathlib import Path
+
+import msgspec
+
+from reconciler.errors import MillError, NotFound, Unavailable
+from reconciler.executor.storage.image_rpc_messages import DiskSpaceGuard
+from reconciler.fsm.state_records import HostedRepository, RefUpdate
+
+PACK_CHUNK_BYTES = 256 << 10
+MAX_PACK_BYTES = 2 << 30
+"""The limit on the data from one push or one transfer between nodes."""
+MAX_PACK_FILES, REPACK_INTERVAL_S = 20, 86_400.0
+"""Repack when there are more packs than this, because they slow git down, and once a day to drop
+the objects of rejected pushes.
+"""
+UNREACHABLE_EXPIRY = "3.hours.ago"
+"""Unreachable objects are kept this long, because their push may not have reached the log yet."""
+MIN_REPOSITORY_AGE_S = 3_600.0
+"""Younger repositories are never removed, because one restored from a backup exists before the log
+lists it.
+"""
+PROC_RECEIVE_SCRIPT = """\
+#!/bin/sh
+# Whoever started git receive-pack speaks for this hook, over the pipes that it left open.
+cat "/dev/fd/$MILL_WORDS" >&2 &
+exec 3<&0
+cat <&3 >"/dev/fd/$MILL_ASKED" 2>/dev/null &
+exec cat "/dev/fd/$MILL_ANSWERS"
+"""
+
+
+class RepositoryStore(msgspec.Struct):
+    """The bare git repositories that one node stores below `base_dir`."""
+
+    base_dir: Path
+    disk_guard: DiskSpaceGuard
+    _locks: dict[Path, asyncio.Lock] = msgspec.field(default_factory=dict)
+    _applied_records: dict[Path, HostedRepository] = msgspec.field(default_factory=dict)
+    _pushed_objects: dict[Path, frozenset[str]] = msgspec.field(default_factory=dict)
+    _last_repack: dict[Path, float] = msgspec.field(default_factory=dict)
+
+    def git_dir(self, repository: HostedRepository) -> Path:
+        """Return a repository's directory, which differs from that of any earlier repository with
+        the same name.
+        """
+        return self.base_dir / f"{repository.name}-{repository.made}.git"
+
+    @property
+    def hooks_dir(self) -> Path:
+        """Return the directory to use as git's `core.hooksPath`."""
+        return self.base_dir / "hooks"
+
+    @contextlib.asynccontextmanager
+    async def open_locked(self, repository: HostedRepository) -> AsyncIterator[Path]:
+        """Lock a repository for changes and yield its directory, creating the repository if
+        necessary.
+        """
+        git_dir = self.git_dir(repository)
+        async with self._locks.setdefault(git_dir, asyncio.Lock()):
+            if not (git_dir / "HEAD").exists():
+                await asyncio.to_thread(self._create_directories, git_dir)
+                await run_git(
+                    git_dir,
+                    "init",
+                    "-q",
+                    "--bare",
+                    f"--initial-branch={repository.head}",
+                    f"--object-format={repository.object_format}",
+                )
+                self._applied_records.pop(git_dir, None)
+            yield git_dir
+
+    def is_up_to_date(self, repository: HostedRepository) -> bool:
+        """Return True if the git repository exists on this node and its refs match those recorded
+        in the cluster's state.
+        """
+        git_dir = self.git_dir(repository)
+        applied = self._applied_records.get(git_dir)
+        return applied is not None and applied.refs == repository.refs and git_dir.exists()
+
+    def mark_objects_received(self, repository: HostedRepository, objects: Iterable[str]) -> None:
+        """Note that git has accepted a push of `objects`, so they and their history are stored."""
+        self._pushed_objects[self.git_dir(repository)] = frozenset(objects)
+
+    def has_all_ref_targets(self, repository: HostedRepository) -> bool:
+        """Return True if every object that the repository's refs point to is known to be stored on
+        this node.
+
+        This does not run git: an object counts if it was a ref target before, or was just pushed.
+        """
+        git_dir = self.git_dir(repository)
+        applied = self._applied_records.get(git_dir)
+        return applied is not None and {ref.at for ref in repository.refs} <= {
+            *(ref.at for ref in applied.refs),
+            *self._pushed_objects.get(git_dir, ()),
+        }
+
+    async def list_ref_targets(self, repository: HostedRepository) -> list[str]:
+        """Return the object ids that the local refs point to."""
+        return sorted(set((await self._read_refs(repository)).values()))
+
+    async def sync_refs(self, repository: HostedRepository) -> None:
+        """Set the local git repository's refs to those recorded in the cluster's state.
+
+        All their objects must be stored already.
+        """
+        git_dir = self.git_dir(repository)
+        applied = self._applied_records.pop(git_dir, None)
+        current = (
+            {ref.name: ref.at for ref in applied.refs}
+            if applied
+            else await self._read_refs(repository)
+        )
+        desired = {ref.name: ref.at for ref in repository.refs}
+        deletions = [f"delete {name}\n" for name in current.keys() - desired.keys()]
+        updates = [
+            f"update {name} {oid}\n" for name, oid in desired.items() if current.get(name) != oid
+        ]
+        for commands in (deletions, updates):  # branch `a` must be deleted before `a/b` can exist
+            if commands:
+                await run_git(
+                    git_dir, "update-ref", "--stdin", stdin="".join(sorted(commands)).encode()
+                )
+        self._applied_records[git_dir] = repository
+
+    async def find_missing_objects(
+        self, repository: HostedRepository, objects: Iterable[str]
+    ) -> list[str]:
+        """Return the members of `objects` that are not stored locally."""
+        query = "".join(f"{oid}\n" for oid in objects).encode()
+        if not query:
+            return []
+        output = await run_git(self.git_dir(repository), "cat-file", "--batch-check", stdin=query)
+        return [
+            line.split()[0].decode() for line in output.splitlines() if line.endswith(b" missing")
+        ]
+
+    async def export_pack(
+        self, repository: HostedRepository, wants: Collection[str], haves: Collection[str]
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield a pack of the objects that are reachable from `wants` but not from `haves`. Raises
+        `NotFound` if `wants` are not stored.
+        """
+        git_dir = self.git_dir(repository)
+        if not (git_dir / "HEAD").exists() or await self.find_missing_objects(repository, wants):
+            raise NotFound(
+                f"git repository {repository.name} is missing or incomplete on this node",
+                hint="try again after the node has fetched it from another node",
+            )
+        unknown = set(await self.find_missing_objects(repository, haves))
+        query = [*wants, *(f"^{oid}" for oid in haves if oid not in unknown)]
+        async with spawn_git(
+            git_dir,
+            "pack-objects",
+            "--revs",
+            "--stdout",
+            "--thin",
+            "-q",
+            "--delta-base-offset",
+            stderr=asyncio.subprocess.PIPE,
+        ) as process:
+            assert process.stdin is not None
+            assert process.stdout is not None
+            assert process.stderr is not None
+            process.stdin.write("".join(f"{oid}\n" for oid in query).encode())
+            process.stdin.close()
+            while chunk := await process.stdout.read(PACK_CHUNK_BYTES):
+                yield chunk
+            if await process.wait():
+                raise git_error_from_stderr(await process.stderr.read(), "pack-objects")
+
+    async def import_pack(
+        self,
+        repository: HostedRepository,
+        wants: Collection[str],
+        chunks: AsyncGenerator[bytes, None],
+    ) -> None:
+        """Store a pack, and verify that everything reachable from `wants` is present.
+
+        Raises `GitCommandError`, or `PushRejectedError` if the disk is full.
+        """
+        git_dir = self.git_dir(repository)
+        self.disk_guard.check_space_available()
+        async with (
+            spawn_git(
+                git_dir,
+                "index-pack",
+                "--stdin",
+                "--fix-thin",
+                f"--max-input-size={MAX_PACK_BYTES}",
+                stderr=asyncio.subprocess.PIPE,
+            ) as process,
+            aclosing(chunks),
+        ):
+            assert process.stdin is not None
+            with contextlib.suppress(BrokenPipeError, ConnectionResetError):
+                async for chunk in chunks:
+                    process.stdin.write(chunk)
+                    await process.stdin.drain()
+            process.stdin.close()
+            stdout, stderr = await process.communicate()
+            if process.returncode:
+                raise git_error_from_stderr(stderr, "index-pack")
+        try:
+            await run_git(
+                git_dir,
+                "rev-list",
+                "--objects",
+                "--quiet",
+                "--stdin",
+                "--not",
+                "--all",
+                stdin="".join(f"{oid}\n" for oid in wants).encode(),
+            )
+        except GitCommandError as error:
+            # Delete the pack, or next time its tips would make the history look complete.
+            for part in (git_dir / "objects" / "pack").glob(f"*{stdout.split()[-1].decode()}*"):
+                part.unlink()
+            raise GitCommandError(
+                f"incomplete transfer of repository {repository.name}: {error.what}"
+            ) from error
+
+    async def collect_garbage(self, repositories: Iterable[HostedRepository]) -> None:
+        """Delete the local repositories that are not in `repositories`, and repack the others when
+        due.
+        """
+        by_dir = {self.git_dir(repository): repository for repository in repositories}
+        for git_dir in await asyncio.to_thread(lambda: sorted(self.base_dir.glob("*.git"))):
+            if git_dir not in by_dir:
+                if time.time() - git_dir.stat().st_mtime < MIN_REPOSITORY_AGE_S:
+                    continue
+                await asyncio.to_thread(shutil.rmtree, git_dir, ignore_errors=True)
+                self._applied_records.pop(git_dir, None)
+                self._pushed_objects.pop(git_dir, None)
+            elif (
+                time.time() - self._last_repack.setdefault(git_dir, time.time()) > REPACK_INTERVAL_S
+                or len(list((git_dir / "objects" / "pack").glob("*.pack"))) > MAX_PACK_FILES
+            ):
+                async with self.open_locked(by_dir[git_dir]):
+                    await run_git(
+                        git_dir, "repack", "-Adlq", f"--unpack-unreachable={UNREACHABLE_EXPIRY}"
+                    )
+                    await run_git(git_dir, "prune", f"--expire={UNREACHABLE_EXPIRY}")
+                self._last_repack[git_dir] = time.time()
+
+    async def _read_refs(self, repository: HostedRepository) -> dict[str, str]:
+        stdout = await run_git(
+            self.git_dir(repository), "for-each-ref", "--format=%(refname) %(objectname)"
+        )
+        return dict(line.split(" ") for line in stdout.decode().splitlines())
+
+    def _create_directories(self, git_dir: Path) -> None:
+        self.disk_guard.check_space_available()
+        self.hooks_dir.mkdir(parents=True, exist_ok=True)
+        hook = self.hooks_dir / "proc-receive"
+        if not hook.exists() or hook.read_text() != PROC_RECEIVE_SCRIPT:
+            hook.write_text(PROC_RECEIVE_SCRIPT)
+            hook.chmod(0o755)
+        git_dir.mkdir(exist_ok=True)
+
+
+# Running the system's git in a clean environment. The process ends with its caller.
+
+
+TERMINATE_TIMEOUT_S = 5.0
+"""How long git gets after SIGTERM to remove its temporary files."""
+MAX_ERROR_CHARS = 300
+_GIT_ENV = {
+    "PATH": os.environ.get("PATH", "/usr/bin:/bin"),
+    "LC_ALL": "C.UTF-8",
+    "HOME": "/nonexistent",
+    "GIT_CONFIG_NOSYSTEM": "1",
+    "GIT_CONFIG_GLOBAL": os.devnull,
+    "GIT_TERMINAL_PROMPT": "0",
+    "GIT_DEFAULT_REF_FORMAT": "files",  # the same on every node, regardless of git's default
+}
+_GIT_CONFIG = (
+    "core.bigFileThreshold=16m",  # stream larger files instead of holding them in memory
+    "pack.threads=1",
+    "pack.windowMemory=64m",
+    "gc.auto=0",
+)
+
+
+class GitCommandError(MillError):
+    """git exited with an error. The message contains the last line of its stderr."""
+
+    problem_type = "git-failed"
+
+
+@contextlib.asynccontextmanager
+async def spawn_git(
+    git_dir: Path,
+    *args: str,
+    env: Mapping[str, str] | None = None,
+    settings: Sequence[str] = (),
+    fds: Sequence[int] = (),
+    stderr: int | None = None,
+) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Run git in a repository, with pipes for stdin and stdout, and terminate it when the block
+    exits. stderr is discarded by default.
+    """
+    config_args = [arg for setting in (*_GIT_CONFIG, *settings) for arg in ("-c", setting)]
+    try:
+        process = await asyncio.create_subprocess_exec(
+            "git",
+            f"--git-dir={git_dir}",
+            *config_args,
+            *args,
+            cwd=git_dir,
+            env={**_GIT_ENV, **(env or {})},
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.DEVNULL if stderr is None else stderr,
+            pass_fds=fds,
+            start_new_session=True,
+        )
+    except FileNotFoundError as error:
+        if str(error.filename) == str(git_dir):
+            raise NotFound(
+                f"git repository not found at {git_dir}",
+                hint="check that the node's data disk is mounted",
+            ) from error
+        raise Unavailable("git is not installed on this node", hint="apt install git") from error
+    try:
+        yield process
+    finally:
+        await asyncio.shield(_terminate(process))
+
+
+async def run_git(git_dir: Path, *args: str, stdin: bytes = b"", check: bool = True) -> bytes:
+    """Run git and return its stdout. Raises `GitCommandError` on a non-zero exit code, unless
+    `check` is False.
+    """
+    async with spawn_git(git_dir, *args, stderr=asyncio.subprocess.PIPE) as process:
+        stdout, stderr = await process.communicate(stdin)
+        if process.returncode and check:
+            raise git_error_from_stderr(stderr, args[0])
+        return stdout
+
+
+def git_error_from_stderr(stderr: bytes, subcommand: str) -> GitCommandError:
+    """Return the error for a failed git command, based on the last line of its stderr."""
+    lines = stderr.decode(errors="replace").strip().splitlines()
+    last = lines[-1].removeprefix("fatal: ") if lines else "terminated without an error message"
+    return GitCommandError(f"git {subcommand}: {last[:MAX_ERROR_CHARS]}")
+
+
+async def _terminate(process: asyncio.subprocess.Process) -> None:
+    assert process.stdin is not None
+    process.stdin.close()
+    for signum in (signal.SIGTERM, signal.SIGKILL):
+        if process.returncode is not None:
+            break
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signum)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(TERMINATE_TIMEOUT_S):
+                await process.wait()
+    with contextlib.suppress(OSError, TimeoutError):  # unread input does not matter
+        async with asyncio.timeout(TERMINATE_TIMEOUT_S):
+            await process.stdin.wait_closed()
+
+
+# Receiving a push with `git receive-pack`, and deciding whether its refs may be updated.
+#
+# git delegates that decision to the proc-receive hook (githooks(5)). Our hook relays three pipes to
+# the process that started git: requests, responses, and messages that the pushing user sees
+# immediately.
+
+
+FLUSH_PACKET = b"0000"
+RECEIVE_PACK_CONFIG = (
+    "receive.procReceiveRefs=refs",
+    "receive.advertisePushOptions=true",
+    # Keep every push as a pack, like transfers from other nodes.
+    "receive.unpackLimit=1",
+    "receive.autogc=false",
+    f"receive.maxInputSize={MAX_PACK_BYTES}",
+)
+_NULL_OID_DIGIT = "0"
+MAX_LINE_BYTES = 64 << 10
+
+
+class ProcReceiveHook:
+    """Communicates with git's proc-receive hook during a push, to read its ref updates and accept
+    or reject them.
+    """
+
+    def __init__(
+        self,
+        requests: asyncio.StreamReader,
+        responses: asyncio.WriteTransport,
+        messages: asyncio.WriteTransport,
+    ) -> None:
+        self._requests = requests
+        self._responses = responses
+        self._messages = messages
+
+    async def read_push(self) -> tuple[tuple[RefUpdate, ...], tuple[str, ...]] | None:
+        """Return the push's ref updates and push options, or None if git exited first because the
+        push was empty or incomplete.
+        """
+        capabilities = await self._read_packets()
+        if not capabilities:
+            return None
+        with_options = "push-options" in capabilities[0]
+        self._responses.write(
+            _encode_packet("version=1\0" + ("push-options" if with_options else "")) + FLUSH_PACKET
+        )
+        moves = []
+        for line in await self._read_packets():
+            old, new, ref = line.split(" ", 2)
+            moves.append(
+                RefUpdate(
+                    ref, old.strip(_NULL_OID_DIGIT) and old, new.strip(_NULL_OID_DIGIT) and new
+                )
+            )
+        return tuple(moves), tuple(await self._read_packets() if with_options else ())
+
+    def send_message(self, *lines: str) -> None:
+        """Send lines to the pushing user. git shows them with the prefix `remote:`."""
+        self._messages.write("".join(f"{line}\n" for line in lines).encode())
+
+    def report_status(self, moves: Sequence[RefUpdate], rejections: Mapping[str, str]) -> None:
+        """Report every ref update as successful, except those in `rejections`, which maps a ref to
+        a one-line reason.
+        """
+        for move in moves:
+            reason = rejections.get(move.ref, "")
+            self._responses.write(
+                _encode_packet(f"ng {move.ref} {reason}" if reason else f"ok {move.ref}")
+            )
+        self._responses.write(FLUSH_PACKET)
+
+    def close(self) -> None:
+        """Close the pipes, which ends the hook."""
+        self._messages.close()
+        self._responses.close()
+
+    async def _read_packets(self) -> list[str]:
+        """Read pkt-lines up to the next flush packet (gitprotocol-common(5)), or until
+        git exits.
+        """
+        lines: list[str] = []
+        with contextlib.suppress(asyncio.IncompleteReadError):
+            while size := int(await self._requests.readexactly(4), 16):
+                lines.append(
+                    (await self._requests.readexactly(size - 4))
+                    .decode(errors="surrogateescape")
+                    .removesuffix("\n")
+                )
+        return lines
+
+
+@contextlib.asynccontextmanager
+async def spawn_receive_pack(
+    git_dir: Path, hooks_dir: Path, env: Mapping[str, str]
+) -> AsyncIterator[tuple[asyncio.subprocess.Process, ProcReceiveHook]]:
+    """Run `git receive-pack` for one push, and yield the process and its hook."""
+    loop = asyncio.get_running_loop()
+    async with contextlib.AsyncExitStack() as stack:
+        (
+            (request_read, request_write),
+            (response_read, response_write),
+            (message_read, message_write),
+        ) = os.pipe(), os.pipe(), os.pipe()
+        child_fds = (request_write, response_read, message_read)
+        reader = asyncio.StreamReader(MAX_LINE_BYTES)
+        read_transport, _ = await loop.connect_read_pipe(
+            lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(request_read, "rb", 0)
+        )
+        stack.callback(read_transport.close)
+        writers = []
+        for fd in (response_write, message_write):
+            writer, _ = await loop.connect_write_pipe(asyncio.BaseProtocol, os.fdopen(fd, "wb", 0))
+            stack.callback(writer.close)
+            writers.append(writer)
+        try:
+            process = await stack.enter_async_context(
+                spawn_git(
+                    git_dir,
+                    "receive-pack",
+                    "--stateless-rpc",
+                    str(git_dir),
+                    fds=child_fds,
+                    settings=(f"core.hooksPath={hooks_dir}", *RECEIVE_PACK_CONFIG),
+                    env={
+                        **env,
+                        "MILL_ASKED": str(request_write),
+                        "MILL_ANSWERS": str(response_read),
+                        "MILL_WORDS": str(message_read),
+                    },
+                )
+            )
+        finally:
+            for fd in child_fds:
+                os.close(fd)
+        yield process, ProcReceiveHook(reader, *writers)
+
+
+def _encode_packet(line: str) -> bytes:
+    data = line.encode(errors="surrogateescape") + b"\n"
+    return b"%04x" % (len(data) + 4) + data

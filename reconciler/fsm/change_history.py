@@ -1,0 +1,346 @@
+"""The list of changes to a cluster: deploys, restores, secret changes, drains and node failures.
+
+The web UI, `mill why`, `mill receipt` and alarms all read this list, so that they agree. It is
+derived from deploy records and events, and reaches back as far as those are kept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Literal
+
+import msgspec
+
+from reconciler.fsm.events import ClusterEventData, Event
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, DeployTrigger, persistent_volumes
+from reconciler.util.clock import format_rfc3339
+
+ChangeKind = Literal[
+    "deploy", "rollback", "restart", "scale", "removal", "restore", "secret", "drain", "node"
+]
+ChangeStatus = Literal["running", "done", "failed"]
+
+MAX_SUMMARY_NAMES = 3
+"""The maximum number of names in a summary; the rest are only counted."""
+
+_CHANGES_BY_NOTE_KIND: dict[str, tuple[ChangeKind, ChangeStatus, str]] = {
+    "volume_restored": ("restore", "done", "Restored volume {}"),
+    "restore_failed": ("restore", "failed", "Could not restore volume {}"),
+    "cluster_restored": ("restore", "done", "Restored the cluster from a backup"),
+    "secret_set": ("secret", "done", "Set secret {}"),
+    "secret_deleted": ("secret", "done", "Deleted secret {}"),
+    "node_draining": ("drain", "done", "Drained {}"),
+    "node_undrained": ("drain", "done", "Undrained {}"),
+    "node_down": ("node", "failed", "{} went down"),
+    "node_ready": ("node", "done", "{} is back"),
+    "node_removed": ("node", "done", "Removed node {}"),
+}
+"""The change kind, status and summary template for each kind of note that counts as a change."""
+
+
+class DeployedCommit(msgspec.Struct, frozen=True, kw_only=True):
+    """A commit, and the id and start time of the deploy that brought it."""
+
+    source: str
+    commit: str
+    subject: str
+    author: str
+    deploy: str
+    at: str
+
+
+class ClusterChange(msgspec.Struct, frozen=True, kw_only=True):
+    """One change to the cluster, such as a deploy, a restore or a drain.
+
+    - `by`: the commit's author or the token's name; "" if mill acted by itself or the user is
+      unknown.
+    - `subject`: the deploy id, volume, secret or node.
+    - `services`: the affected services and tasks.
+    - `commits`: the commit that each of them runs after a deploy, if it is known.
+    - `preview`: the preview that the change belongs to.
+    - `detail`: the reason for a failure.
+    - `approved_by`, `gates_bypassed_by`: the users who let a commit through its release gates.
+    """
+
+    index: int
+    at_ms: int
+    kind: ChangeKind
+    status: ChangeStatus
+    summary: str
+    subject: str
+    by: str = ""
+    services: tuple[str, ...] = ()
+    commits: dict[str, DeployedCommit] = {}
+    preview: str = ""
+    detail: str = ""
+    approved_by: str = ""
+    gates_bypassed_by: str = ""
+
+    @property
+    def is_deploy(self) -> bool:
+        """Whether this change is a deploy, in which case `subject` is the deploy's id."""
+        return self.kind in ("deploy", "rollback", "restart", "scale", "removal")
+
+
+def list_cluster_changes(
+    state: State, *, previews: bool = False, builds: Iterable[Deploy] = ()
+) -> list[ClusterChange]:
+    """Return the cluster's recent changes, such as deploys, restores and drains, newest first.
+
+    `builds` are builds that have no deploy record yet.
+    """
+    notes = [
+        (event, event.data)
+        for chunk in state.events
+        for event in chunk
+        if isinstance(event.data, ClusterEventData)
+    ]
+    preview_end_times = {
+        note.subject: event.at_ms for event, note in notes if note.kind == "preview_ended"
+    }
+    users = _index_resource_users(state)
+    changes = [
+        *_deploy_changes(state, preview_end_times, builds),
+        *_running_restores(state, users),
+        *(
+            _change_from_note(state, event, note, users, preview_end_times)
+            for event, note in notes
+            if note.kind in _CHANGES_BY_NOTE_KIND
+            and (note.kind, note.subject) != ("restore_failed", "images")
+        ),
+    ]
+    return sorted(
+        (change for change in changes if previews or not change.preview),
+        key=lambda change: (change.at_ms, change.index),
+        reverse=True,
+    )
+
+
+def find_last_change_before_alarm(
+    state: State, changes: Sequence[ClusterChange], at_ms: int, subject: str
+) -> ClusterChange | None:
+    """Return the newest cluster change up to `at_ms` that may have affected `subject`, such as a
+    service or a node.
+
+    A service may depend on any other of the same source without declaring it, so changes to those
+    count. Changes to nodes concern everything, except the node's own alarm.
+    """
+    record = state.services.get(subject) or state.tasks.get(subject)
+    related = {
+        name
+        for records in (state.services, state.tasks)
+        for name, other in records.items()
+        if record is not None and other.owner == record.owner
+    }
+    for change in changes:
+        if change.at_ms > at_ms:
+            continue
+        if change.kind in ("node", "drain"):
+            if (change.kind, change.subject) != ("node", subject):
+                return change
+        elif change.status != "failed" and (record is None or related & set(change.services)):
+            return change
+    return None
+
+
+def _deploy_changes(
+    state: State, preview_end_times: dict[str, int], builds: Iterable[Deploy]
+) -> Iterator[ClusterChange]:
+    """Yield deploys oldest first, tracking the commit that each service runs."""
+    running: dict[str, DeployedCommit] = {}
+    by_version: dict[tuple[str, str, str], DeployedCommit] = {}
+    records = sorted(state.deploys.values(), key=lambda deploy: int(deploy.id.removeprefix("d-")))
+    for deploy in (*records, *builds):
+        origin = deploy.origin
+        origin_commit = (
+            DeployedCommit(
+                source=origin.source,
+                commit=origin.commit,
+                subject=origin.subject,
+                author=origin.author,
+                deploy=deploy.id,
+                at=format_rfc3339(deploy.started_ms),
+            )
+            if origin.commit
+            else None
+        )
+        commits: dict[str, DeployedCommit] = {}
+        for change in deploy.changes:
+            version = (change.service, change.spec_hash, change.digest)
+            if change.action == "unchanged":
+                continue
+            if origin.kind in ("restart", "scale"):
+                commit = running.get(change.service)
+            elif origin.kind in ("rollback", "watch"):  # a watch's origin is the failed commit
+                commit = by_version.get(
+                    version, origin_commit if origin.kind == "rollback" else None
+                )
+            else:
+                commit = origin_commit if change.action != "remove" else None
+            if commit is not None:
+                commits[change.service] = commit
+            if deploy.outcome == "deployed":
+                running.pop(change.service, None)
+                if commit is not None:
+                    running[change.service] = by_version[version] = commit
+        owners = (origin.source, *(change.owner for change in deploy.changes))
+        preview = next(
+            (
+                name
+                for name in owners
+                if name in state.previewed or deploy.started_ms <= preview_end_times.get(name, -1)
+            ),
+            "",
+        )
+        yield _change_from_deploy(state, deploy, commits, preview)
+
+
+def _change_from_deploy(
+    state: State, deploy: Deploy, commits: dict[str, DeployedCommit], preview: str
+) -> ClusterChange:
+    actions = {change.service: change.action for change in deploy.changes} | {
+        change.task: change.action for change in deploy.tasks
+    }
+    names = tuple(name for name, action in actions.items() if action != "unchanged")
+    removal = bool(names) and all(actions[name] == "remove" for name in names)
+    origin = deploy.origin
+    secrets = tuple(f"secret {change.name}" for change in deploy.secrets if change.changes_value)
+    kind, summary = _describe_deploy(origin, _format_names(names or secrets), removal, preview)
+    number = deploy.id.removeprefix("d-")
+    return ClusterChange(
+        index=int(number) if number.isdecimal() else state.index,
+        at_ms=deploy.started_ms,
+        kind=kind,
+        summary=summary,
+        subject=deploy.id,
+        services=names,
+        commits=commits,
+        status="running"
+        if not deploy.is_finished
+        else "done"
+        if deploy.outcome == "deployed"
+        else "failed",
+        by="" if origin.kind == "watch" else origin.author or origin.token,
+        preview=preview,
+        detail=deploy.failure.reason if deploy.failure else "",
+        approved_by=origin.approved_by,
+        gates_bypassed_by=origin.gates_bypassed_by,
+    )
+
+
+def _describe_deploy(
+    origin: DeployTrigger, names: str, removal: bool, preview: str
+) -> tuple[ChangeKind, str]:
+    if origin.kind == "restart":
+        return "restart", f"Restarted {names}"
+    if origin.kind == "scale":
+        return "scale", f"Scaled {names}"
+    if origin.kind == "rollback":
+        return "rollback", f"Rolled back {names}"
+    if origin.kind == "watch":
+        return "rollback", f"Rolled back {names} automatically"
+    if removal and not origin.commit:
+        teardown = preview and origin.kind == "git"
+        return "removal", f"{preview}: preview removed" if teardown else f"Removed {names}"
+    if origin.kind == "git":
+        return "deploy", origin.subject or f"Deployed {names}"
+    return "deploy", origin.subject or f"Deployed {names} by hand"
+
+
+def _change_from_note(
+    state: State,
+    event: Event,
+    note: ClusterEventData,
+    users: dict[tuple[str, str], list[str]],
+    preview_end_times: dict[str, int],
+) -> ClusterChange:
+    kind, status, summary = _CHANGES_BY_NOTE_KIND[note.kind]
+    at_ms, preview = event.at_ms, ""
+    services: Iterable[str] = users.get((kind, note.subject), ())
+    if note.kind == "cluster_restored":
+        services = sorted(state.services)
+    elif kind == "restore":
+        backups = state.backups.get(note.subject)
+        if backups and backups.last and backups.last.ended_ms == at_ms:
+            at_ms = backups.last.since_ms  # its services may fail before the job ends
+        preview = _preview_of_volume(state, note.subject, at_ms, preview_end_times)
+    return ClusterChange(
+        index=event.index,
+        at_ms=at_ms,
+        kind=kind,
+        status=status,
+        subject=note.subject,
+        by=note.by,
+        summary=summary.format(note.subject),
+        services=tuple(services),
+        preview=preview,
+        detail=note.message,
+    )
+
+
+def _running_restores(
+    state: State, users: dict[tuple[str, str], list[str]]
+) -> Iterator[ClusterChange]:
+    for volume, backups in state.backups.items():
+        job = backups.job
+        if job is not None and job.kind == "restore" and (volume in state.volumes or job.preview):
+            yield ClusterChange(
+                index=state.index,
+                at_ms=job.since_ms,
+                kind="restore",
+                status="running",
+                summary=f"Restoring volume {volume}",
+                subject=volume,
+                by=job.by,
+                services=tuple(users.get(("restore", volume), ())),
+                preview=job.preview,
+            )
+
+
+def _preview_of_volume(
+    state: State, volume: str, at_ms: int, preview_end_times: dict[str, int]
+) -> str:
+    """Return the preview that a volume belongs to, or "".
+
+    A removed preview leaves no volume record, but its name and its volumes' end in the same slug.
+    """
+    record = state.volumes.get(volume)
+    if record is not None:
+        return record.preview
+    previews = (
+        *state.previewed,
+        *(name for name, end_ms in preview_end_times.items() if at_ms <= end_ms),
+    )
+    return next(
+        (
+            name
+            for name in previews
+            for source in state.sources
+            if name.startswith(f"{source}-") and volume.endswith(name[len(source) :])
+        ),
+        "",
+    )
+
+
+def _index_resource_users(state: State) -> dict[tuple[str, str], list[str]]:
+    """Map ("secret", name) and ("restore", volume) to the services and tasks that use it now."""
+    users: dict[tuple[str, str], list[str]] = {}
+    for name in sorted(state.services):
+        revision = state.live_revision(name)
+        for pin in revision.secrets if revision else ():
+            users.setdefault(("secret", pin.name), []).append(name)
+        for volume in persistent_volumes(state.live_spec(name)):
+            users.setdefault(("restore", volume.name), []).append(name)
+    for name, task in sorted(state.tasks.items()):
+        for pin in task.secrets:
+            users.setdefault(("secret", pin.name), []).append(name)
+    return users
+
+
+def _format_names(names: Sequence[str]) -> str:
+    if len(names) > MAX_SUMMARY_NAMES:
+        return f"{', '.join(names[:MAX_SUMMARY_NAMES])} and {len(names) - MAX_SUMMARY_NAMES} more"
+    return (
+        f"{', '.join(names[:-1])} and {names[-1]}" if names[1:] else "".join(names) or "no service"
+    )

@@ -1,0 +1,63 @@
+"""Queries on the recorded inputs of built images. Pure."""
+
+from __future__ import annotations
+
+from reconciler.fsm.images import ImageName, find_image, strip_cluster_registry_prefix
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import PinnedSecretVersion
+from reconciler.language.spec import ImageBuildSpec, Workload
+
+BUILD_INPUTS_FORMAT = 6
+"""The first format with `RecordBuildInputs`, `--no-cache` and Dockerfiles outside the context."""
+
+
+def find_built_image_name(state: State, image: str, digest: str = "") -> ImageName | None:
+    """Return the tag of a built image, or None if it is gone or no longer names `digest`."""
+    repository, _, tag = strip_cluster_registry_prefix(image).partition(":")
+    record = find_image(state.images, repository, tag) if tag else None
+    if record is None or digest not in ("", record.digest):
+        return None
+    return next(name for name in record.names if (name.repository, name.tag) == (repository, tag))
+
+
+def workload_image_and_digest(state: State, name: str) -> tuple[str, str]:
+    """Return the image and digest of a live service or a task; both are "" if there is none."""
+    revision, task = state.live_revision(name), state.tasks.get(name)
+    if revision is not None:
+        return state.spec_of_revision(revision).image, revision.digest
+    return (state.task_specs[task.spec_hash].image, task.digest) if task else ("", "")
+
+
+def current_build_secret_versions(
+    state: State, build: ImageBuildSpec
+) -> tuple[PinnedSecretVersion, ...]:
+    """Return the versions of its secrets that a build would read now."""
+    return tuple(
+        PinnedSecretVersion(name, state.secrets[name].versions[-1].version)
+        for name in build.secrets
+        if name in state.secrets
+    )
+
+
+def secrets_changed_since_build(state: State, build: ImageBuildSpec, name: ImageName) -> list[str]:
+    """Return the secrets of `build` that were set since the image `name` was built."""
+    used = {pin.name: pin.version for pin in name.inputs.secrets} if name.inputs else {}
+    # The time also covers images without a record, and secrets that were deleted and set again.
+    return [
+        pin.name
+        for pin in current_build_secret_versions(state, build)
+        if used.get(pin.name, pin.version) != pin.version
+        or state.secrets[pin.name].versions[-1].at_ms > name.at_ms
+    ]
+
+
+def secrets_newer_than_build_cache(state: State, spec: Workload) -> list[str]:
+    """Return the build secrets that changed since the last build for this service or task.
+
+    BuildKit does not repeat a cached step for a changed secret.
+    """
+    assert spec.build is not None
+    last = find_built_image_name(state, spec.image) or find_built_image_name(
+        state, workload_image_and_digest(state, spec.name)[0]
+    )
+    return secrets_changed_since_build(state, spec.build, last) if last else []

@@ -1,0 +1,1233 @@
+"""The records that make up the cluster state. Times are milliseconds since the Unix epoch, taken
+from the log.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Literal
+
+from reconciler.fsm.service_change_lookup import find_service_change
+from reconciler.language.spec import AlarmSpec, Volume, Workload
+from reconciler.versioned_structs import (
+    VersionedStruct,
+    added_in_format,
+    register_added_literal_values,
+)
+
+if TYPE_CHECKING:
+    from reconciler.fsm.state import State
+
+
+NodeStatus = Literal["ready", "draining", "down"]
+AllocStatus = Literal[
+    "pending", "pulling", "starting", "running", "healthy", "stopping", "stopped", "failed", "lost"
+]
+DeployOutcome = Literal[
+    "running", "rolling_back", "deployed", "rolled_back", "rollback_failed", "cancelled"
+]
+ChangeAction = Literal["create", "update", "remove", "unchanged"]
+OriginKind = Literal["git", "manual", "rollback", "scale", "restart", "watch"]
+register_added_literal_values(OriginKind, 3, "watch")
+
+ENDED_STATUSES: frozenset[str] = frozenset({"stopped", "failed", "lost"})
+"""The final statuses of an allocation or run, in which it holds no resources."""
+
+FINAL_OUTCOMES: frozenset[str] = frozenset(
+    {"deployed", "rolled_back", "rollback_failed", "cancelled"}
+)
+"""Deploy outcomes that are final."""
+
+
+class ImmutableRecord(VersionedStruct, frozen=True, gc=False):
+    """The base class of the immutable values in states, events and commands.
+
+    Records cannot form reference cycles, so the garbage collector does not track them. With
+    tracking, decoding a state of 100,000 records takes four times as long.
+    """
+
+
+class Node(ImmutableRecord, frozen=True, kw_only=True):
+    """A machine that runs an agent. It owns the /24 with its `number`. Addresses are host:port.
+
+    - `log`: its Raft address, or "" if it never takes part in Raft.
+    - `draining`: a drain was requested; this persists while the node is down. `status` is the
+      actual state.
+    - `key_sha256`: the hash of the public key it joined with ("" for a bootstrap node), so that no
+      other machine can take its name.
+    - `format`, `version`: the data format and mill version that it reported; the first release
+      reports neither.
+    - `fault`: why it cannot start containers.
+    - `keys`: the public keys with which peers encrypt traffic to it, by generation.
+    - `cdi_devices`: the CDI names of the devices that it last reported, such as GPUs.
+    - `labels`: the names that an admin gave it, for a workload's `nodes`; sorted.
+    """
+
+    name: str
+    number: int
+    api: str
+    agent: str
+    cpu_milli: int
+    memory_bytes: int
+    voter: bool = True
+    status: NodeStatus = "ready"
+    since_ms: int = 0
+    next_host: int = 2
+    log: str = ""
+    draining: bool = False
+    key_sha256: str = ""
+    format: int = added_in_format(1, 1)
+    version: str = added_in_format(1, "")
+    fault: str = added_in_format(2, "")
+    keys: tuple[tuple[int, str], ...] = added_in_format(3, ())
+    labels: tuple[str, ...] = added_in_format(6, ())
+    cdi_devices: tuple[str, ...] = added_in_format(6, ())
+
+    @property
+    def is_schedulable(self) -> bool:
+        """Whether new containers may be placed on the node. A node with a `fault` cannot start any,
+        although its existing containers keep running.
+        """
+        return self.status == "ready" and not self.fault
+
+
+class HostFolder(ImmutableRecord, frozen=True, kw_only=True, since=6):
+    """A directory that an admin registered, at `path` on each of `nodes`.
+
+    `workloads` names the services and tasks that may mount it. `mount`, if set, contains `path`
+    and must be a mount point whenever a container starts.
+    """
+
+    name: str
+    path: str
+    nodes: tuple[str, ...]
+    workloads: tuple[str, ...]
+    mount: str = ""
+
+
+class IdempotentRequestRecord(ImmutableRecord, frozen=True):
+    """The record of a client request that was already applied, kept so that a retry has no effect.
+
+    It holds the request's log index, its time and, if it set a secret, the new version.
+    """
+
+    index: int
+    at_ms: int
+    version: int = 0
+
+
+class SecretVersion(ImmutableRecord, frozen=True):
+    """One version of a secret, encrypted with AES-256-GCM under the cluster key, with the secret's
+    name as associated data.
+    """
+
+    version: int
+    nonce: bytes
+    sealed: bytes
+    at_ms: int
+
+
+class Secret(ImmutableRecord, frozen=True):
+    """A secret and its versions, in the order in which they became current; a new revision pins the
+    last.
+
+    - `registries`: the hosts to which an admin has allowed it to be sent as `registry_auth`.
+    - `source`: the git source that may write it; "" if it is set manually.
+    - `file`: its SOPS file or, if it is `generated`, the manifest with its block; "" if the source
+      does not declare it at present.
+    """
+
+    name: str
+    versions: tuple[SecretVersion, ...]
+    registries: tuple[str, ...] = added_in_format(5, ())
+    source: str = added_in_format(7, "")
+    file: str = added_in_format(7, "")
+    generated: bool = added_in_format(7, False)
+
+
+class PinnedSecretVersion(ImmutableRecord, frozen=True, order=True):
+    """The version of a secret that a revision runs with."""
+
+    name: str
+    version: int
+
+
+class SecretChange(ImmutableRecord, frozen=True, kw_only=True, since=7):
+    """A deploy's change to a declared secret: `version` becomes current in place of
+    `previous_version` (0 for a new secret). They are equal if only the declaration changes.
+
+    `value` is the new version until the secret holds it. The other fields are those of `Secret`.
+    """
+
+    name: str
+    version: int
+    previous_version: int = 0
+    value: EncryptedText | None = None
+    source: str = ""
+    file: str = ""
+    generated: bool = False
+
+    @property
+    def changes_value(self) -> bool:
+        return self.version != self.previous_version
+
+    @property
+    def action(self) -> ChangeAction:
+        """What happens to the value."""
+        if not self.changes_value:
+            return "unchanged"
+        return "update" if self.previous_version else "create"
+
+    @property
+    def is_new_generated_value(self) -> bool:
+        return self.generated and not self.previous_version
+
+
+class Revision(ImmutableRecord, frozen=True, kw_only=True):
+    """A deployed version of a service. `generation` changes when a restart requests new containers
+    for the same spec.
+    """
+
+    number: int
+    spec_hash: str
+    digest: str
+    secrets: tuple[PinnedSecretVersion, ...] = ()
+    generation: int = 0
+    deploy: str = ""
+    at_ms: int = 0
+
+
+class Service(ImmutableRecord, frozen=True, kw_only=True):
+    """A service and its retained revisions, oldest first.
+
+    `live`: the committed revision, or 0 if there is none yet. `sourced`: the hash of the spec that
+    its source last requested, even if a user has since deployed a hotfix.
+    """
+
+    name: str
+    vip: str
+    live: int = 0
+    revisions: tuple[Revision, ...] = ()
+    last_revision: int = 0
+    owner: str = "manual"
+    diverged: bool = False
+    sourced: str = added_in_format(3, "")
+
+    def find_revision(self, number: int) -> Revision | None:
+        """Return the retained revision with this number, or None."""
+        for revision in reversed(
+            self.revisions
+        ):  # hot path: called for every service on every change
+            if revision.number == number:
+                return revision
+        return None
+
+
+PLANNED_EXIT_REASON = "exited normally with code 0"
+"""The reason of a restart that is no failure. It is stored and compared: do not reword it."""
+
+
+class Allocation(ImmutableRecord, frozen=True, kw_only=True):
+    """One replica of a service, placed on a node.
+
+    - `live`: part of the committed set, so routes may point at it.
+    - `restarts`: the number of starts after the first. `reason`: why it failed or last restarted.
+    - `ahead`: routed before its deploy commits, because the allocation it replaces has stopped.
+    - `standby`: replaced, but still running without traffic during the watch period.
+    - `oom_kills`, `refused_forks`: the limit hits of the current start that events have recorded.
+    """
+
+    id: str
+    service: str
+    revision: int
+    slot: int
+    node: str
+    address: str
+    deploy: str
+    image: str
+    digest: str
+    port: int | None
+    cpu_milli: int
+    memory_bytes: int
+    status: AllocStatus = "pending"
+    live: bool = False
+    routed: bool = False
+    attempt: int = 0
+    replaces: str = ""
+    scheduled_ms: int = 0
+    started_ms: int = 0
+    healthy_ms: int = 0
+    ended_ms: int = 0
+    restarts: int = 0
+    exit_code: int | None = None
+    reason: str = ""
+    ahead: bool = added_in_format(3, False)
+    standby: bool = added_in_format(3, False)
+    oom_kills: int = added_in_format(6, 0)
+    refused_forks: int = added_in_format(6, 0)
+
+    @property
+    def is_restarting_after_planned_exit(self) -> bool:
+        """Whether the allocation is restarting after a planned exit, and is not healthy yet."""
+        return self.reason == PLANNED_EXIT_REASON and self.status in ("starting", "running")
+
+
+class ReplicaSlot(ImmutableRecord, frozen=True):
+    """The planned placement of one service replica in a deploy. `keep` is the id of an existing
+    allocation that stays as that replica.
+    """
+
+    node: str
+    keep: str = ""
+
+
+class FieldChange(ImmutableRecord, frozen=True):
+    """A spec field that a deploy changes, with its old and new values formatted for display.
+    Secrets appear by name only.
+    """
+
+    field: str
+    old: str
+    new: str
+
+
+class ServiceChange(ImmutableRecord, frozen=True, kw_only=True):
+    """A deploy's change to one service. A revision number of 0 means none.
+
+    - `way_back`: a revision to retain as the rollback target although newer ones would displace it,
+      because those all ran the same version.
+    - `batch`: how many old allocations each StopOldReplicas stops before the commit; 0 for none, as
+    in a surge. - `watch_ms`: how long the old allocations stay on standby, without traffic, after
+    the commit.
+    """
+
+    service: str
+    action: ChangeAction
+    spec_hash: str = ""
+    digest: str = ""
+    from_revision: int = 0
+    to_revision: int = 0
+    generation: int = 0
+    secrets: tuple[PinnedSecretVersion, ...] = ()
+    strategy: str = ""
+    slots: tuple[ReplicaSlot, ...] = ()
+    owner: str = "manual"
+    diverged: bool = False
+    way_back: int = added_in_format(2, 0)
+    sourced: str = added_in_format(3, "")
+    batch: int = added_in_format(3, 0)
+    watch_ms: int = added_in_format(3, 0)
+
+
+TaskRunPhase = Literal["", "before", "after"]
+"""Whether a deploy that changes a task runs it before or after the commit; "" if it does not run
+it.
+"""
+
+
+class TaskChange(ImmutableRecord, frozen=True, kw_only=True):
+    """A deploy's change to one task. `node`: the node with capacity for the task's run, if the
+    deploy runs it.
+    """
+
+    task: str
+    action: ChangeAction
+    spec_hash: str = ""
+    digest: str = ""
+    from_revision: int = 0
+    to_revision: int = 0
+    secrets: tuple[PinnedSecretVersion, ...] = ()
+    run: TaskRunPhase = ""
+    node: str = ""
+    owner: str = "manual"
+    diverged: bool = False
+
+
+class Task(ImmutableRecord, frozen=True, kw_only=True):
+    """A deployed task and the progress of its schedule.
+
+    - `sourced`: the hash of the spec that its source last requested.
+    - `last_due_ms`: the latest due time that was started or missed.
+    - `next_due_ms`: 0 if it has not been computed yet, or there is none.
+    - `missed`: how many due times were not started. `missed_ms` and `missed_reason` describe the
+      last.
+    """
+
+    name: str
+    revision: int
+    spec_hash: str
+    digest: str
+    secrets: tuple[PinnedSecretVersion, ...] = ()
+    owner: str = "manual"
+    diverged: bool = False
+    sourced: str = ""
+    deploy: str = ""
+    at_ms: int = 0
+    last_due_ms: int = 0
+    next_due_ms: int = 0
+    missed: int = 0
+    missed_ms: int = 0
+    missed_reason: str = ""
+
+
+RunCause = Literal["manual", "schedule", "deploy"]
+
+
+class TaskRun(ImmutableRecord, frozen=True, kw_only=True):
+    """A container that runs to completion: a task's run, or a one-off command in a service's image.
+
+    A run starts only once, even if the leader changes.
+
+    - `name`: its task or service. `spec_hash`: a task spec, retained until the run ends.
+    - `status`: pending, running, and then stopped (it succeeded or was stopped), failed or lost.
+    - `logs`: the last output lines, kept only for the newest failed run.
+    - `node_fault`: its node could not start it, so another node may.
+    - `terminal`: a user is attached, and the run ends when they disconnect.
+    - `piped`: a client is attached to its input and output.
+    """
+
+    id: str
+    name: str
+    spec_hash: str
+    image: str
+    digest: str
+    node: str
+    address: str
+    cpu_milli: int
+    memory_bytes: int
+    secrets: tuple[PinnedSecretVersion, ...] = ()
+    cause: RunCause = "manual"
+    deploy: str = ""
+    due_ms: int = 0
+    token: str = ""
+    command: str = ""
+    status: AllocStatus = "pending"
+    scheduled_ms: int = 0
+    started_ms: int = 0
+    ended_ms: int = 0
+    exit_code: int | None = None
+    reason: str = ""
+    logs: tuple[str, ...] = ()
+    node_fault: bool = False
+    terminal: bool = added_in_format(3, False)
+    piped: bool = added_in_format(5, False)
+
+    @property
+    def service(self) -> str:
+        """The name of the run's task or service, for symmetry with `Allocation.service`."""
+        return self.name
+
+    @property
+    def port(self) -> int | None:
+        """Always None: a run accepts no connections."""
+        return None
+
+    @property
+    def restarts(self) -> int:
+        """Always 0: a run is never restarted."""
+        return 0
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the run has reached a final status."""
+        return self.status in ENDED_STATUSES
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the run completed with exit code 0."""
+        return self.status == "stopped" and self.exit_code == 0
+
+
+class DeployTrigger(ImmutableRecord, frozen=True, kw_only=True):
+    """The origin of a deploy: a user's token or a source's commit."""
+
+    kind: OriginKind = "manual"
+    source: str = ""
+    commit: str = ""
+    author: str = ""
+    subject: str = ""
+    token: str = ""
+    no_cache: bool = added_in_format(6, False)
+    """Build every image of the deploy again, without cached steps."""
+    approved_by: str = added_in_format(7, "")
+    """The user who approved the commit, if its source requires approval."""
+    gates_bypassed_by: str = added_in_format(7, "")
+    """The admin who deployed the commit regardless of its source's release gates."""
+
+
+class DeployFailure(ImmutableRecord, frozen=True, kw_only=True):
+    """The cause of a failed deploy. `logs` are the allocation's last 20 lines.
+
+    `outside`: a node or registry was at fault, not the deployed version, so the deploy may be
+    retried.
+    """
+
+    reason: str
+    service: str = ""
+    alloc: str = ""
+    node: str = ""
+    logs: tuple[str, ...] = ()
+    cancelled: bool = False
+    outside: bool = False
+
+
+class ManualAction(ImmutableRecord, frozen=True, since=5):
+    """A manual action (`what`) on a service or other object, performed `times` times that day. `by`
+    is "" if the user is unknown.
+    """
+
+    at: str
+    name: str
+    what: str
+    by: str = ""
+    times: int = 1
+
+
+class AlarmReceiver(ImmutableRecord, frozen=True, since=5):
+    """A receiver of alarm notifications. `owner` is the source that defines it, or `manual`."""
+
+    spec: AlarmSpec
+    owner: str = "manual"
+
+
+class AlarmChange(ImmutableRecord, frozen=True, kw_only=True, since=5):
+    """A deploy's change to one alarm receiver. If `spec` is None, the receiver is removed."""
+
+    alarm: str
+    action: ChangeAction
+    spec: AlarmSpec | None = None
+    owner: str = "manual"
+
+
+class SentNotification(ImmutableRecord, frozen=True, kw_only=True, since=5):
+    """A notification that was sent for an alarm.
+
+    `to`: the receiver and channel, such as `team slack`. `alarm`: the id of the cause. `times`: how
+    often the alarm has fired. `over_ms`: when its resolution was sent.
+    """
+
+    to: str
+    alarm: str
+    severity: str
+    what: str
+    since_ms: int = 0
+    at_ms: int = 0
+    times: int = 1
+    over_ms: int = 0
+
+    @property
+    def key(self) -> str:
+        """The key that identifies this notification among the sent notifications in the cluster
+        state (`State.told`).
+        """
+        return f"{self.to} {self.alarm}"
+
+
+class SourceDeployHold(ImmutableRecord, frozen=True, kw_only=True, since=6):
+    """A pause of a git source's deploys, which keeps it from undoing a rollback of `services`.
+
+    `commit` is the target of the rollback, or "" if single services were rolled back. `replaced` is
+    the commit that was applied until then.
+    """
+
+    source: str
+    by: str = ""
+    reason: str = ""
+    at_ms: int = 0
+    commit: str = ""
+    replaced: str = ""
+    services: tuple[str, ...] = ()
+
+
+class Deploy(ImmutableRecord, frozen=True, kw_only=True):
+    """One attempt to move the cluster from one set of revisions to another.
+
+    - `vacated`: the (service, slot) pairs whose old allocations were stopped before the commit.
+    - `watch_until_ms`: the end of the watch period after the commit.
+    - `before`, `before_tasks`: the previous service and task records, kept during the watch period.
+    - `reverted_by`: the deploy that reverted this one. `reverts` is the link in the other
+      direction.
+    - `watched_requests`: how many requests `watch_errors` had seen when the watch ended.
+    """
+
+    id: str
+    changes: tuple[ServiceChange, ...]
+    origin: DeployTrigger
+    started_ms: int
+    deadline_ms: int
+    outcome: DeployOutcome = "running"
+    key: str = ""
+    warnings: tuple[str, ...] = ()
+    warned: int = 0
+    committed: bool = False
+    routed: bool = False
+    pulls_begun: bool = False
+    pulls_done: bool = False
+    pulled: tuple[tuple[str, str], ...] = ()
+    healthy: tuple[str, ...] = ()
+    ended_ms: int = 0
+    failure: DeployFailure | None = None
+    tasks: tuple[TaskChange, ...] = added_in_format(3, ())
+    vacated: tuple[tuple[str, int], ...] = added_in_format(3, ())
+    watch_until_ms: int = added_in_format(3, 0)
+    before: tuple[Service, ...] = added_in_format(3, ())
+    before_tasks: tuple[Task, ...] = added_in_format(3, ())
+    reverted_by: str = added_in_format(3, "")
+    reverts: str = added_in_format(3, "")
+    alarms: tuple[AlarmChange, ...] = added_in_format(5, ())
+    hold: SourceDeployHold | None = added_in_format(6, None)
+    removed: tuple[Service, ...] = added_in_format(6, ())
+    """The services that this commit removes, so that a rollback can restore them."""
+    watched_requests: int | None = added_in_format(6, None)
+    secrets: tuple[SecretChange, ...] = added_in_format(7, ())
+    secret_versions: tuple[PinnedSecretVersion, ...] = added_in_format(7, ())
+    """The version of each secret that the commit reads from a file, for a rollback to it."""
+
+    @property
+    def is_finished(self) -> bool:
+        """True if the deploy has ended, that is, its final success or failure event has been
+        recorded.
+        """
+        return self.outcome in FINAL_OUTCOMES
+
+    def find_service_change(self, service: str) -> ServiceChange | None:
+        """Return this deploy's change to `service`, or None."""
+        return find_service_change(self.changes, service)
+
+    def find_task_change(self, task: str) -> TaskChange | None:
+        """Return this deploy's change to `task`, or None."""
+        return next((c for c in self.tasks if c.task == task), None)
+
+
+TokenPermission = Literal["exec", "secrets"]
+"""The permission to run commands in containers (`exec`) or to read secret values (`secrets`)."""
+
+
+class Token(ImmutableRecord, frozen=True, kw_only=True):
+    """An API token, or a join token for nodes (role `join`). Only its SHA-256 hash is stored.
+
+    - `services`: the services that a `deploy` token may change; () for all.
+    - `uses`, `joined`: how many nodes a join token admits, and the SHA-256 hashes of the public
+      keys that used it.
+    - `expires_ms`: 0 if it never expires.
+    - `name`: its owner, as given by its creator.
+    - `used_ms`: its last use, accurate to about an hour; 0 if it was never used.
+    - `without`: permissions of its role that this token lacks.
+    - `issuer`: the OpenID provider through which its owner signed in; "" if it was created
+      manually.
+    """
+
+    id: str
+    sha256: str
+    role: Literal["admin", "deploy", "read", "join"] = "admin"
+    at_ms: int = 0
+    services: tuple[str, ...] = ()
+    uses: int = 0
+    joined: tuple[str, ...] = ()
+    expires_ms: int = 0
+    name: str = added_in_format(2, "")
+    used_ms: int = added_in_format(3, 0)
+    without: tuple[TokenPermission, ...] = added_in_format(5, ())
+    issuer: str = added_in_format(5, "")
+    sets_secrets: bool = added_in_format(7, False)
+    """The token may set secrets although it is not an admin's."""
+
+
+UiRole = Literal["admin", "deploy", "read"]
+UI_ROLES: tuple[UiRole, ...] = ("admin", "deploy", "read")
+"""The roles that a web UI user can have, most privileged first."""
+
+
+class SignInProvider(ImmutableRecord, frozen=True, kw_only=True, since=5):
+    """An OpenID provider whose users may sign in to the web UI.
+
+    `secret`: the name of the secret that authenticates mill as `client`, or "". `roles`: pairs of a
+    role and the value of `claim` that grants it (`*` for any). `scopes`: the scopes to request in
+    addition to `openid`, `profile` and `email`.
+    """
+
+    issuer: str
+    client: str
+    secret: str = ""
+    claim: str = "groups"
+    roles: tuple[tuple[UiRole, str], ...] = ()
+    scopes: tuple[str, ...] = ()
+
+
+class UiSettings(ImmutableRecord, frozen=True, kw_only=True, since=5):
+    """Settings for access to the web UI other than by node address and token. `host`: the host that
+    the ingress routes to the UI, or "" for none.
+    """
+
+    host: str = ""
+    sign_in: SignInProvider | None = None
+
+
+class EncryptedClusterCa(ImmutableRecord, frozen=True):
+    """The cluster's CA certificate, and its private key encrypted with the cluster key."""
+
+    cert_pem: bytes
+    nonce: bytes
+    sealed: bytes
+
+
+# Sources: tracked git repositories, and the previews of their branches.
+
+
+ForgeKind = Literal["", "github", "gitlab", "gitea"]
+SourceStatus = Literal[
+    "synced", "deploying", "failing", "unreachable", "waiting", "held", "suspended", "gated"
+]
+register_added_literal_values(SourceStatus, 7, "gated")
+GateKind = Literal["checks", "after", "window", "approval"]
+
+
+class ReleaseGates(ImmutableRecord, frozen=True, kw_only=True, since=7):
+    """The conditions that a commit must meet before a source deploys it.
+
+    - `checks`: the names of the checks that must have passed at the forge.
+    - `after`: the source that must have run the commit successfully.
+    - `window`: a cron expression for the minutes in which a deploy may start, in `timezone` ("" for
+      UTC).
+    - `approval`: a user must approve the commit.
+    """
+
+    checks: tuple[str, ...] = ()
+    after: str = ""
+    window: str = ""
+    timezone: str = ""
+    approval: bool = False
+
+
+class CommitApproval(ImmutableRecord, frozen=True, since=7):
+    """A user's permission to deploy one commit."""
+
+    commit: str
+    by: str
+    at_ms: int
+
+
+class GateState(ImmutableRecord, frozen=True, since=7):
+    """The state of one release gate for a commit, and a phrase that explains it."""
+
+    gate: GateKind
+    is_open: bool
+    detail: str
+
+
+class GateVerdict(ImmutableRecord, frozen=True, kw_only=True, since=7):
+    """The leader's evaluation of all gates for the commit that a source would deploy next.
+
+    - `branch_head`: differs from `commit` if `after` has selected an earlier commit.
+    - `valid_until_ms`: if all gates are open, the time by which the deploy must start.
+    - `forge_error_since_ms`: since when the checks cannot be read; 0 if they can.
+    """
+
+    commit: str
+    subject: str = ""
+    author: str = ""
+    branch_head: str = ""
+    states: tuple[GateState, ...] = ()
+    valid_until_ms: int = 0
+    forge_error_since_ms: int = 0
+
+    @property
+    def is_open(self) -> bool:
+        """Whether every gate is open."""
+        return all(state.is_open for state in self.states)
+
+
+class GateApprovalsAndVerdict(ImmutableRecord, frozen=True, kw_only=True):
+    """The progress of commits through a source's gates.
+
+    `approvals` are oldest first. `bypass` is an admin's unused permission to ignore the gates.
+    The class has no `since`, because every source has an empty one, which is never encoded.
+    """
+
+    approvals: tuple[CommitApproval, ...] = ()
+    bypass: CommitApproval | None = None
+    verdict: GateVerdict | None = None
+
+
+class GitTag(ImmutableRecord, frozen=True, since=7):
+    """A git tag, and the commit that it pointed to when a source first chose it."""
+
+    name: str
+    commit: str
+
+
+class WorkloadMoveBetweenSources(ImmutableRecord, frozen=True, order=True, since=7):
+    """A service or task that its source no longer declares, and keeps for the source `receiver`."""
+
+    workload: str
+    receiver: str
+
+
+class Source(ImmutableRecord, frozen=True, kw_only=True):
+    """A git repository whose manifests the cluster deploys, and its sync status.
+
+    - `rewritten`, `rewritten_ms`: the branch's head before the last force-push, and when that push
+      was detected.
+    - `known_hosts`: SSH host keys in addition to the built-in ones.
+    - `forge_…`: the forge that receives commit statuses, and the secret that holds its token.
+    - `require_signed`: the allowed signing keys; one of them must have signed the head.
+    - `privileged`: its containers may access their host.
+    - `followed`: the (service or task, image) updates that mill has committed to the branch. Each
+      is committed only once, so a reverted update stays reverted.
+    """
+
+    name: str
+    url: str
+    branch: str = "main"
+    path: str = "/"
+    poll_ms: int = 10_000
+    secret_ref: str = ""
+    services: tuple[str, ...] = ()
+    hosts: tuple[str, ...] = ()
+    variables: tuple[tuple[str, str], ...] = ()
+    status: SourceStatus = "waiting"
+    reason: str = ""
+    since_ms: int = 0
+    head: str = ""
+    applied: str = ""
+    quarantined: tuple[str, ...] = ()
+    rewritten: str = added_in_format(3, "")
+    rewritten_ms: int = added_in_format(3, 0)
+    known_hosts: str = added_in_format(3, "")
+    no_rewrites: bool = added_in_format(3, False)
+    require_signed: str = added_in_format(3, "")
+    forge_kind: ForgeKind = added_in_format(3, "")
+    forge_url: str = added_in_format(3, "")
+    forge_secret: str = added_in_format(3, "")
+    privileged: bool = added_in_format(3, False)
+    followed: tuple[tuple[str, str], ...] = added_in_format(5, ())
+    hold: SourceDeployHold | None = added_in_format(6, None)
+    resumed: tuple[str, ...] = added_in_format(6, ())
+    """The services of a released hold, until a commit has replaced their rollback."""
+    environment: str = added_in_format(7, "")
+    """The suffix of the names that the source deploys, such as `staging`; "" keeps the names."""
+    environment_host: str = added_in_format(7, "")
+    """The host name that replaces the manifest's hosts in an environment."""
+    shared_secrets: tuple[str, ...] = added_in_format(7, ())
+    """Patterns of the production secrets that an environment uses instead of its own."""
+    tags: str = added_in_format(7, "")
+    """A pattern such as `v*.*.*`. If set, the highest matching tag replaces `branch`."""
+    seen_tags: tuple[GitTag, ...] = added_in_format(7, ())
+    """The tags that the source has chosen; the last is the current one."""
+    gates: ReleaseGates | None = added_in_format(7, None)
+    gate_progress: GateApprovalsAndVerdict = added_in_format(7, GateApprovalsAndVerdict())
+
+    redeploy_index: int = added_in_format(7, 0)
+    """The log index of a change that requires deploying the head again; 0 once that is done."""
+    history_changed: bool = added_in_format(7, False)
+    """The URL, branch or tags changed after `applied`, so the head need not descend from it."""
+    has_deploy_key: bool = added_in_format(7, False)
+    """Its generated deploy key stays internal, even while its settings do not use the key."""
+    moves: tuple[WorkloadMoveBetweenSources, ...] = added_in_format(7, ())
+
+
+class PreviewApprovalDecision(ImmutableRecord, frozen=True, since=4):
+    """A user's decision on a pull request or branch at `commit`: approve its preview, or close it
+    if `allows` is False.
+    """
+
+    ref: str
+    commit: str
+    allows: bool
+    at_ms: int = 0
+
+
+class PreviewSettings(ImmutableRecord, frozen=True, kw_only=True, since=4):
+    """A source's settings for previews of the branches that match `branches`.
+
+    Each preview gets its own services below `host`, and lasts for `lifetime_ms` after its last
+    commit.
+
+    - `most`: the maximum number of previews at a time.
+    - `secrets`: patterns of the secrets that previews may use.
+    - `room_percent`: the share of the cluster's CPU and memory for all previews together.
+    - `filled`: preview volumes start from the latest backup.
+    - `tls_secret`: a certificate for all names below `host`.
+    - `words`: users' decisions to approve or close previews.
+    - `auth`: the secret with the users who may open the routes of previews.
+    """
+
+    host: str
+    branches: tuple[str, ...] = ("*",)
+    most: int = 5
+    lifetime_ms: int = 7 * 86_400_000
+    secrets: tuple[str, ...] = ()
+    room_percent: int = 25
+    filled: bool = True
+    tls_secret: str = ""
+    words: tuple[PreviewApprovalDecision, ...] = ()
+    auth: str = added_in_format(6, "")
+
+
+class Preview(ImmutableRecord, frozen=True, kw_only=True, since=4):
+    """The identity of a preview: its parent source (`of`), its git ref, and the suffix of its names
+    (`slug`).
+    """
+
+    of: str
+    ref: str
+    slug: str
+
+
+# Git repositories that the cluster hosts.
+#
+# Their objects are stored on the disks of `nodes`. The log decides where each branch and tag
+# points, so that only one of two concurrent pushes wins, whichever nodes receive them.
+
+
+HOSTED_URL_SCHEME = "mill://"
+"""The prefix of a hosted repository's name in a source URL."""
+BRANCH_REF_PREFIX = "refs/heads/"
+DEFAULT_BRANCH_ALIAS = "HEAD"
+"""The value of a source's `branch` that selects the repository's default branch."""
+MAX_REPOSITORIES = 200
+MAX_REFS = 1_000
+"""The maximum number of refs per repository; each ref adds to every snapshot."""
+UNUSED_REPOSITORY_RETENTION_MS = 7 * 86_400_000
+"""How long a repository is kept after its last source is removed, or moves to another URL."""
+
+
+ObjectFormat = Literal["sha1", "sha256"]
+"""The hash algorithm of a git repository."""
+
+
+class GitRef(ImmutableRecord, frozen=True):
+    """The full name of a branch or tag, and the id of the object that it points to (`at`)."""
+
+    name: str
+    at: str
+
+
+class RefUpdate(ImmutableRecord, frozen=True):
+    """An update of a ref from one object id to another; "" means that the ref does not exist."""
+
+    ref: str
+    old: str
+    new: str
+
+
+class HostedRepository(ImmutableRecord, frozen=True, kw_only=True):
+    """A git repository that the cluster hosts.
+
+    - `made`: the index of the log entry that created it, which is unique.
+    - `head`: its default branch.
+    - `nodes`: the nodes that store all objects reachable from `refs`; may be empty if there are no
+      refs.
+    - `unfollowed_ms`: since when no source has tracked it; 0 while a source does.
+    """
+
+    name: str
+    made: int
+    head: str
+    refs: tuple[GitRef, ...] = ()
+    nodes: tuple[str, ...] = ()
+    unfollowed_ms: int = 0
+    object_format: ObjectFormat = added_in_format(6, "sha1")
+
+    def resolve_ref(self, ref: str) -> str:
+        """Return the object id that a ref points to, or "" if the ref does not exist."""
+        return next((entry.at for entry in self.refs if entry.name == ref), "")
+
+
+def hosted_repository_name(url: str) -> str:
+    """Return `app` for `mill://app`, or "" for the URL of an external repository."""
+    return url.removeprefix(HOSTED_URL_SCHEME) if url.startswith(HOSTED_URL_SCHEME) else ""
+
+
+def resolve_branch_ref(repository: HostedRepository, branch: str) -> str:
+    """Return the full ref name of a source's branch, resolving `HEAD` to the default branch."""
+    return BRANCH_REF_PREFIX + (repository.head if branch == DEFAULT_BRANCH_ALIAS else branch)
+
+
+def sources_tracking_ref(state: State, repository: HostedRepository, ref: str) -> list[Source]:
+    """Return the sources that track the branch `ref` of a hosted repository, sorted by name."""
+    return [
+        source
+        for _, source in sorted(state.sources.items())
+        if hosted_repository_name(source.url) == repository.name
+        and not source.tags
+        and resolve_branch_ref(repository, source.branch) == ref
+    ]
+
+
+def is_repository_tracked(sources: Iterable[Source], name: str) -> bool:
+    """Return True if any of `sources` tracks the hosted repository `name`."""
+    return any(hosted_repository_name(source.url) == name for source in sources)
+
+
+# Volumes: where the data of each is stored, and which older copies remain.
+#
+# A volume is a directory on one node. The directory's name, such as `data.3f9a1c02`, is never
+# reused, not even by another cluster, so leftover data on a machine cannot be mistaken for the
+# volume.
+
+
+VolumeCopyReason = Literal["moved", "replaced", "lost", "partial", "deleted"]
+
+
+class InactiveVolumeCopy(ImmutableRecord, frozen=True, kw_only=True):
+    """A directory that is no longer the volume's current data, or never became it.
+
+    `why` is one of:
+
+    - `moved`: the volume moved; removed after it has been healthy elsewhere for an hour.
+    - `replaced`: superseded by a restore or by a first start on another node; kept until a user
+      deletes it.
+    - `lost`: its node was given up; kept until a user deletes it.
+    - `partial`: left by an incomplete move; the node's agent removes it.
+    - `deleted`: the node's agent removes it.
+    """
+
+    node: str
+    folder: str
+    why: VolumeCopyReason
+    since_ms: int = 0
+
+
+class VolumeMove(ImmutableRecord, frozen=True, kw_only=True):
+    """A volume's pending move to node `to`, together with all volumes in `names`. The volume stays
+    on its old node until the log records the end of the move.
+    """
+
+    to: str
+    folder: str
+    names: tuple[str, ...] = ()
+    since_ms: int = 0
+
+
+class VolumeRecord(ImmutableRecord, frozen=True, kw_only=True):
+    """A persistent volume. `node` and `folder` (its directory) are "" if it has no data: it was
+    deleted or marked as lost, has not been placed since, and only `copies` remain.
+
+    - `filled`: a container has run with it, so it must never start empty again.
+    - `size_bytes`: the size requested by the last service placed on it; see `plan/volumes.py`.
+    - `fault`: why its last move failed.
+    - `preview`: the preview that it was created for, and is deleted with.
+    """
+
+    name: str
+    node: str = ""
+    folder: str = ""
+    size_bytes: int = 0
+    filled: bool = False
+    made_ms: int = 0
+    move: VolumeMove | None = None
+    copies: tuple[InactiveVolumeCopy, ...] = ()
+    fault: str = ""
+    preview: str = added_in_format(4, "")
+
+
+def persistent_volumes(spec: Workload | None) -> tuple[Volume, ...]:
+    """Return the volumes of a workload that outlive its containers."""
+    return tuple(volume for volume in spec.volumes if not volume.ephemeral) if spec else ()
+
+
+def volume_dir_name(cluster: str, name: str, index: int, time_ms: int) -> str:
+    """Return the unique directory name that log entry `index` assigns to a volume. The time
+    distinguishes clusters that have the same name.
+    """
+    entry = f"{cluster}/{index}/{time_ms}/{name}"
+    return f"{name}.{hashlib.sha256(entry.encode()).hexdigest()[:8]}"
+
+
+def format_volume_names(volumes: Iterable[VolumeRecord]) -> str:
+    """Return the sorted, comma-separated names of volumes, for use in a message."""
+    return ", ".join(sorted(volume.name for volume in volumes))
+
+
+# Backups: their location, the snapshots of each volume, and running jobs.
+#
+# The store is a restic repository and can be read without these records: a cluster that has lost
+# its log lists the store's contents instead.
+
+
+BackupJobKind = Literal["backup", "restore", "verify"]
+
+CLUSTER_BACKUP_KEY = ""
+"""The pseudo volume name for backups of the cluster state; no real volume has this name."""
+IMAGES_BACKUP_KEY = "@images"
+"""The pseudo volume name for backups of images that exist only in the cluster's registry. Their
+snapshots are identified by digest.
+"""
+
+STORE_PASSWORD_LABEL, STORE_KEY_LABEL = "store password", "store key"
+"""The names used as associated data when the backup store's password and key are encrypted."""
+
+
+class EncryptedText(ImmutableRecord, frozen=True):
+    """A string encrypted with the cluster key."""
+
+    nonce: bytes
+    sealed: bytes
+
+
+class BackupStore(ImmutableRecord, frozen=True, kw_only=True):
+    """The default backup location: a directory, or an `s3:` or `sftp:` address in restic's syntax.
+
+    `password` encrypts the store's contents, and is also kept outside the cluster: after a total
+    loss, only it and the location remain. `key` is the credential for the location, if one is
+    needed.
+    """
+
+    location: str
+    password: EncryptedText
+    key: EncryptedText | None = None
+    at_ms: int = 0
+
+
+class BackupSnapshot(ImmutableRecord, frozen=True, kw_only=True):
+    """One backup in the store. `dump`: it holds a command's output instead of the volume's files.
+
+    `verified_ms`: the time of the last test restore, or 0 if there was none. `fault`: why that test
+    failed.
+    """
+
+    id: str
+    at_ms: int
+    bytes: int = 0
+    dump: bool = False
+    verified_ms: int = 0
+    fault: str = ""
+
+
+class BackupJob(ImmutableRecord, frozen=True, kw_only=True):
+    """A backup, restore or verification. A volume has one job at a time, and a new leader resumes
+    it.
+
+    - `due_ms`: the scheduled time that triggered it; 0 if a user did.
+    - `snapshot`: the snapshot to restore or verify; "" for the newest.
+    - `folder`: the directory that a restore creates, or the older copy that it reinstates.
+    - `swapped`: that directory has become the volume.
+    - `error`: why a finished job failed.
+    - `like`: the volume whose backup seeds this volume of `preview`.
+    """
+
+    id: str
+    kind: BackupJobKind
+    node: str = ""
+    since_ms: int = 0
+    due_ms: int = 0
+    snapshot: str = ""
+    folder: str = ""
+    swapped: bool = False
+    ended_ms: int = 0
+    error: str = ""
+    like: str = added_in_format(4, "")
+    preview: str = added_in_format(4, "")
+    by: str = added_in_format(6, "")
+    """The user who requested a restore."""
+
+
+class VolumeBackups(ImmutableRecord, frozen=True, kw_only=True):
+    """The backups of one volume. They are keyed by the volume's name and outlive the volume.
+
+    - `location`, `secret`: the destination of the last backup; "" for the cluster's store.
+    - `due_ms`: the last scheduled time for which a backup started.
+    - `failure`, `failed_ms`: why and when the last backup failed.
+    - `line`: the lineage of the data that was restored into the volume created at `made_ms`; see
+      `volume_data_lineage_id`.
+    """
+
+    location: str = ""
+    secret: str = ""
+    line: str = ""
+    made_ms: int = 0
+    due_ms: int = 0
+    job: BackupJob | None = None
+    last: BackupJob | None = None
+    snapshots: tuple[BackupSnapshot, ...] = ()
+    failed_ms: int = 0
+    failure: str = ""
+
+    @property
+    def newest_snapshot(self) -> BackupSnapshot | None:
+        """The newest snapshot, which a restore uses by default."""
+        return self.snapshots[-1] if self.snapshots else None
+
+
+# Certificates that the cluster orders by ACME (RFC 8555): the account, and each host's certificate
+# and pending order.
+#
+# These records hold everything that a new leader needs to resume. Private keys are encrypted with
+# the cluster key.
+
+
+ACCOUNT_KEY_LABEL = "account key"
+"""The name used as associated data for the ACME account key. It contains a space, so no host has
+the same name.
+"""
+
+ACME_SERVER_ENTRY = ""
+"""The pseudo host name under which a failure of the ACME server itself is recorded."""
+
+
+class AcmeAccount(ImmutableRecord, frozen=True, kw_only=True):
+    """The ACME server and account with which the cluster orders certificates.
+
+    - `directory`: the server's directory URL.
+    - `root`: the PEM root certificate of the server's HTTPS; "" for the system roots.
+    - `profile`: "" selects the longest-lived profile on offer.
+    - `addresses`: networks that route to this cluster in addition to the node addresses, such as a
+      load balancer's.
+    - `dns_task`: the task that writes DNS records for wildcards; "" for none.
+    """
+
+    directory: str
+    url: str
+    key: EncryptedText
+    contact: tuple[str, ...] = ()
+    root: str = ""
+    profile: str = ""
+    addresses: tuple[str, ...] = ()
+    dns_task: str = ""
+    at_ms: int = 0
+
+
+class HttpChallengeResponse(ImmutableRecord, frozen=True):
+    """The response that every node serves on port 80 for an HTTP-01 challenge token (RFC 8555,
+    8.3).
+    """
+
+    token: str
+    text: str
+
+
+class AcmeOrder(ImmutableRecord, frozen=True, kw_only=True):
+    """A pending ACME order and the private key for its certificate. The ACME server validates
+    `answers` over HTTP, or `txt` in DNS.
+    """
+
+    url: str
+    account: str
+    key: EncryptedText
+    answers: tuple[HttpChallengeResponse, ...] = ()
+    txt: tuple[str, ...] = ()
+
+
+class CertificateRecord(ImmutableRecord, frozen=True, kw_only=True):
+    """A host's ACME certificate and the status of its renewal.
+
+    - `pair`: the PEM chain and key, issued by the ACME server at `directory`.
+    - `wanted`: a user requested a renewal.
+    - `failures`: consecutive failed attempts that count toward the server's rate limit.
+    - `error`, `retry_ms`: why the last attempt failed, and when to retry.
+
+    Times come from the leader's wall clock.
+    """
+
+    pair: EncryptedText | None = None
+    directory: str = ""
+    begins_ms: int = 0
+    ends_ms: int = 0
+    order: AcmeOrder | None = None
+    wanted: bool = False
+    failures: int = 0
+    error: str = ""
+    failed_ms: int = 0
+    retry_ms: int = 0

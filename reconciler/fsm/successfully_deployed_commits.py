@@ -1,0 +1,132 @@
+"""Find the commits that a source has run successfully, for the release gate `--after`. Pure."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from reconciler.fsm.source_deploy_holds import origin_of_last_service_change
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, Source
+
+
+class SuccessfullyDeployedCommits(NamedTuple):
+    """The commits that a source deployed and ran for their whole watch period, newest first.
+
+    `problem` says why the source can verify no commit at present, or is "".
+    """
+
+    commits: tuple[str, ...] = ()
+    problem: str = ""
+
+
+def find_successfully_deployed_commits(
+    state: State, name: str, now_ms: int
+) -> SuccessfullyDeployedCommits:
+    """Return the commits of source `name` that another source may deploy after it.
+
+    `apply` calls this function, so its result for a given state must never change.
+    """
+    source = state.sources.get(name)
+    if source is None:
+        return SuccessfullyDeployedCommits(problem=f"source {name} no longer exists")
+    if source.hold is not None:
+        return SuccessfullyDeployedCommits(problem=f"{name} is held after a rollback")
+    if rolled_back := _find_rolled_back_service(state, name):
+        return SuccessfullyDeployedCommits(problem=f"{rolled_back} of {name} was rolled back")
+    if not source.applied:
+        return SuccessfullyDeployedCommits()
+    if not has_workloads(state, name):
+        return SuccessfullyDeployedCommits(problem=f"{name} runs no service or task")
+    return SuccessfullyDeployedCommits(_replay_deploys(state, source, now_ms))
+
+
+def has_workloads(state: State, source: str) -> bool:
+    """Return True if a source owns a service or a task."""
+    return any(service.owner == source for service in state.services.values()) or any(
+        task.owner == source for task in state.tasks.values()
+    )
+
+
+def _find_rolled_back_service(state: State, source: str) -> str:
+    for name, service in sorted(state.services.items()):
+        if service.owner == source and service.diverged:
+            origin = origin_of_last_service_change(state, service)
+            if origin is not None and origin.kind == "rollback":
+                return name
+    return ""
+
+
+def _replay_deploys(state: State, source: Source, now_ms: int) -> tuple[str, ...]:
+    """Go through a source's deploys in order, and return the verified commits, newest first.
+
+    A commit that changed nothing runs the containers of the commit before it, and so shares that
+    commit's watch period and its fate.
+    """
+    verified: list[str] = []
+    running: list[str] = []
+    watch_end_ms, is_reverted, was_undone = 0, False, False
+    deploys = _list_successful_deploys(state, source.name)
+    for deploy in deploys:
+        was_undone = deploy.origin.kind != "git"
+        if deploy.origin.kind == "rollback":
+            verified, running, watch_end_ms = [], [], 0
+        elif deploy.origin.kind == "watch":
+            running, watch_end_ms, is_reverted = [], 0, False
+        else:
+            if _changes_workloads(deploy):
+                if deploy.started_ms >= watch_end_ms and not is_reverted:
+                    verified += running
+                running = []
+                watch_end_ms = max(watch_end_ms, _watch_end_ms(state, deploy))
+                is_reverted = is_reverted or bool(deploy.reverted_by)
+            running.append(deploy.origin.commit)
+    if not was_undone and all(deploy.origin.commit != source.applied for deploy in deploys):
+        running.append(source.applied)  # its deploy was trimmed, or predates a restore
+    is_watched = any(
+        deploy.origin.source == source.name for deploy in state.deploys_in_post_deploy_watch()
+    )
+    # The leader may end a watch early, to free capacity. The period must pass all the same.
+    if now_ms >= watch_end_ms and not is_watched and not is_reverted:
+        verified += running
+    return tuple(
+        dict.fromkeys(commit for commit in reversed(verified) if commit not in source.quarantined)
+    )
+
+
+def _list_successful_deploys(state: State, source: str) -> list[Deploy]:
+    """Return the deploys of a source's commits and the rollbacks of its services, oldest first."""
+
+    def is_relevant(deploy: Deploy) -> bool:
+        if deploy.origin.kind == "rollback":
+            return deploy.committed and any(change.owner == source for change in deploy.changes)
+        return (
+            deploy.origin.kind in ("git", "watch")
+            and deploy.origin.source == source
+            and bool(deploy.origin.commit)
+            and (deploy.outcome == "deployed" or deploy.origin.kind == "watch")
+        )
+
+    return sorted(
+        filter(is_relevant, state.deploys.values()), key=lambda deploy: (len(deploy.id), deploy.id)
+    )
+
+
+def _changes_workloads(deploy: Deploy) -> bool:
+    return any(change.action != "unchanged" for change in deploy.changes) or any(
+        change.action != "unchanged" for change in deploy.tasks
+    )
+
+
+def _watch_end_ms(state: State, deploy: Deploy) -> int:
+    """Return when a deploy's watch period ends or would have ended, or 0 if it has none."""
+    watch_ms = max((change.watch_ms for change in deploy.changes), default=0)
+    if not watch_ms:
+        return 0
+    switch_times_ms = (
+        revision.at_ms
+        for change in deploy.changes
+        if change.service in state.services
+        for revision in state.services[change.service].revisions
+        if revision.deploy == deploy.id
+    )
+    return next(switch_times_ms, deploy.ended_ms) + watch_ms

@@ -1,0 +1,319 @@
+"""Report the outcome of each commit to its forge as a commit status, where the author will see it.
+
+Only changes are sent, because GitHub accepts at most 1,000 statuses per commit. Reporting never
+blocks a source: an unresponsive forge is retried later with the status that is current then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable
+from typing import NamedTuple
+from urllib.parse import quote, urlsplit
+
+import msgspec
+import structlog
+
+from reconciler.errors import Unprocessable
+from reconciler.fsm.apply_sources import preview_url
+from reconciler.fsm.deploy_receipts import latest_receipt_chain_hash
+from reconciler.fsm.display_messages import format_stored_reason_for_display
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import ForgeKind, Source, SourceStatus
+from reconciler.git.repository_url import GitLocation, parse_location
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.net.external_http import HttpRequestError, parse_retry_after_s, post_json
+
+log = structlog.get_logger()
+
+MAX_DESCRIPTION_CHARS = 140
+"""GitHub's limit for a status description, the lowest of all forges."""
+MAX_FORGE_ERROR_CHARS = 200
+OWN_STATUS_PREFIX = "mill/"
+"""The start of the name of every commit status that mill reports."""
+RETRY_DELAY_S, MAX_RETRY_DELAY_S = 5.0, 600.0
+_FORGE_KIND_BY_HOST = {"github.com": "github", "gitlab.com": "gitlab", "codeberg.org": "gitea"}
+_HOST_ALIASES = {
+    "ssh.github.com": "github.com",
+    "www.github.com": "github.com",
+    "altssh.gitlab.com": "gitlab.com",
+}
+"""Other host names of the hosted forges, such as those for ssh on port 443."""
+_FORGE_KIND_BY_NAME: dict[str, ForgeKind] = {
+    "github": "github",
+    "gitlab": "gitlab",
+    "gitea": "gitea",
+    "forgejo": "gitea",
+}
+_COMMIT_STATES: dict[
+    SourceStatus, tuple[str, str]
+] = {  # (state at GitHub and Gitea, state at GitLab)
+    "synced": ("success", "success"),
+    "failing": ("failure", "failed"),
+    "deploying": ("pending", "running"),
+    "waiting": ("pending", "pending"),
+    "held": ("pending", "pending"),
+    "gated": ("pending", "pending"),
+}
+
+_TOKEN_ERROR_STATUSES = frozenset({401, 403, 404})
+"""Errors that another token, or more permissions, may fix. Forges return 404 for a repository that
+a token may not see.
+"""
+_TRANSIENT_STATUSES = frozenset({408, 409, 423, 425, 429})
+"""Worth a retry even without Retry-After. GitLab sends 409 while another update is in progress."""
+_GITLAB_SAME_STATE_MESSAGE = "Cannot transition status"
+"""Text in GitLab's response if the commit already has this status."""
+
+
+class CommitStatus(NamedTuple):
+    """A status to show on a commit. `context_suffix` distinguishes it from the deploy's own status,
+    and `url` links to the details.
+    """
+
+    commit: str
+    status: SourceStatus
+    reason: str
+    context_suffix: str = ""
+    url: str = ""
+
+
+class _ForgeErrorBody(msgspec.Struct):
+    """The error body that all forges use. GitLab's `message` may be structured."""
+
+    message: object
+
+
+class CommitStatusRequest(NamedTuple):
+    """An HTTP POST request that sets a commit status."""
+
+    url: str
+    headers: dict[str, str]
+    body: dict[str, str]
+
+
+def detect_forge(url: str, kind: str, api: str) -> tuple[ForgeKind, str]:
+    """Return a source's forge type and API base URL, deriving any that is not given from `url`.
+
+    Raises Unprocessable if the type cannot be detected.
+    """
+    location = parse_location(url)
+    host = _HOST_ALIASES.get(location.host.lower(), location.host.lower())
+    is_github_cloud = host == "github.com" or host.endswith(".ghe.com")
+    forge_kind = _FORGE_KIND_BY_NAME.get(
+        kind.lower() or ("github" if is_github_cloud else _FORGE_KIND_BY_HOST.get(host, "")), ""
+    )
+    if not forge_kind:
+        raise Unprocessable(
+            f"cannot detect the forge type of {host or url}",
+            hint="pass --forge github, gitlab or gitea (also for Forgejo)",
+        )
+    api_path = f"/api/{ {'github': 'v3', 'gitlab': 'v4'}.get(forge_kind, 'v1') }"
+    if api:
+        is_api = forge_kind == "github" or re.search(r"/(api|v\d)(/|$)", urlsplit(api).path)
+        return forge_kind, api.rstrip("/") + ("" if is_api else api_path)
+    if is_github_cloud:
+        return forge_kind, f"https://api.{host}"
+    if location.kind != "http":
+        return forge_kind, f"https://{host}{api_path}"
+    # Gitea has no nested groups, so whatever precedes OWNER/NAME is the path it is installed at.
+    root = location.path.rstrip("/").rsplit("/", 2)[0] if forge_kind == "gitea" else ""
+    return forge_kind, location.origin + root + api_path
+
+
+def current_commit_status(source: Source, url: str = "") -> CommitStatus | None:
+    """Return the commit status that the source's forge should show now, or None."""
+    if not source.forge_kind or not source.head or source.status not in _COMMIT_STATES:
+        return None
+    return CommitStatus(
+        source.head, source.status, format_stored_reason_for_display(source.reason), url=url
+    )
+
+
+def build_status_request(
+    source: Source, commit_status: CommitStatus, token: str, receipt: str = ""
+) -> CommitStatusRequest:
+    """Build the status request in the forge's format. `receipt` is the hash of the latest receipt,
+    which is thereby also recorded outside the cluster.
+    """
+    github_state, gitlab_state = _COMMIT_STATES[commit_status.status]
+    text = " ".join(commit_status.reason.split()) or {"synced": "deployed"}.get(
+        commit_status.status, commit_status.status
+    )
+    if receipt and commit_status.status == "synced" and not commit_status.reason:
+        text += f"; receipt {receipt}"
+    if (
+        commit_status.status == "deploying" and commit_status.reason
+    ):  # the reason is a deploy id, meaningless on its own
+        text = f"mill deploy-show {text}"
+    text = text if len(text) <= MAX_DESCRIPTION_CHARS else text[: MAX_DESCRIPTION_CHARS - 1] + "…"
+    context = f"{OWN_STATUS_PREFIX}{source.name}{commit_status.context_suffix}"
+    link = {"target_url": commit_status.url} if commit_status.url else {}
+    return CommitStatusRequest(
+        f"{forge_repository_url(source)}/statuses/{commit_status.commit}",
+        forge_auth_headers(source, token),
+        {"state": gitlab_state, "name": context, "description": text} | link
+        if source.forge_kind == "gitlab"
+        else {"state": github_state, "context": context, "description": text} | link,
+    )
+
+
+def forge_repository_url(source: Source) -> str:
+    """Return the URL of a source's repository in its forge's API."""
+    name = _repository_name(parse_location(source.url), source.forge_url)
+    if source.forge_kind == "gitlab":
+        return f"{source.forge_url}/projects/{quote(name, safe='')}"
+    return f"{source.forge_url}/repos/{name}"
+
+
+def forge_auth_headers(source: Source, token: str) -> dict[str, str]:
+    """Return the request headers that authenticate to a source's forge."""
+    if source.forge_kind == "gitlab":
+        return {"PRIVATE-TOKEN": token}
+    return {"Authorization": f"token {token}", "Accept": "application/json"}
+
+
+def _repository_name(location: GitLocation, api_url: str) -> str:
+    """Return OWNER/NAME from a clone URL, without the path at which the forge is installed."""
+    path = urlsplit(location.path).path
+    if location.kind == "http":
+        path = path.removeprefix(urlsplit(api_url).path.rpartition("/api/")[0] + "/")
+    return path.strip("/").removesuffix(".git")
+
+
+async def send_status_once(source: Source, commit_status: CommitStatus, token: str) -> str:
+    """Send a commit status now, without retrying. Return the reason for a failure, or ""."""
+    url, headers, body = build_status_request(source, commit_status, token.strip())
+    try:
+        response = await post_json(url, headers, body)
+    except HttpRequestError as error:
+        return _format_no_response(source, error)
+    return format_forge_error(source, response.status_code, response.content)
+
+
+def format_forge_error(source: Source, status: int, body: bytes) -> str:
+    """Return an error message that quotes the forge's response, or "" for a successful response."""
+    if status < 300:
+        return ""
+    try:
+        message = str(msgspec.json.decode(body, type=_ForgeErrorBody).message)
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        message = body[: 4 * MAX_DESCRIPTION_CHARS].decode(errors="replace")
+    message = " ".join(message.split())[:MAX_FORGE_ERROR_CHARS]
+    return f"{source.forge_url} responded with HTTP {status}" + (f": {message}" if message else "")
+
+
+class CommitStatusReporter:
+    """Sends commit statuses to git forges, such as GitHub, while this node is the leader.
+
+    `problems` receives each source's delivery error.
+    """
+
+    def __init__(
+        self, ledger: Ledger, read_secret: Callable[[str], str | None], problems: dict[str, str]
+    ) -> None:
+        self._ledger = ledger
+        self._read_secret = read_secret
+        self._problems = problems
+
+    async def run(self) -> None:
+        """Run one reporting task for each source that has a forge, until cancelled."""
+        tasks: dict[str, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as group:
+            async for state in self._ledger.watch_state():
+                desired = {name for name, source in state.sources.items() if source.forge_kind}
+                for name in tasks.keys() - desired:
+                    tasks.pop(name).cancel()
+                    self._problems.pop(name, None)
+                for name in sorted(desired - tasks.keys()):
+                    tasks[name] = group.create_task(
+                        self._report_changes(name), name=f"forge-{name}"
+                    )
+
+    async def _report_changes(self, name: str) -> None:
+        """Send each status change of a source once. A new leader resends the current status, which
+        is harmless.
+        """
+        last_sent: CommitStatus | None = None
+        retry_delay_s = RETRY_DELAY_S
+
+        def changed(state: State) -> bool:
+            source = state.sources.get(name)
+            return source is not None and current_commit_status(
+                source, preview_url(state, name)
+            ) not in (None, last_sent)
+
+        while True:
+            state = await self._ledger.wait_until(changed)
+            source = state.sources[name]
+            commit_status = current_commit_status(source, preview_url(state, name))
+            assert commit_status is not None
+            wait_s = await self._send_status(source, commit_status)
+            if wait_s is None:
+                last_sent, retry_delay_s = commit_status, RETRY_DELAY_S
+                continue
+            await asyncio.sleep(wait_s)
+            await self._wait_before_retry(state, name, retry_delay_s)
+            retry_delay_s = min(2 * retry_delay_s, MAX_RETRY_DELAY_S)
+
+    async def _wait_before_retry(self, state: State, name: str, timeout_s: float) -> None:
+        """Wait for `timeout_s`, or until the source has another token, forge URL or commit."""
+        settings = _delivery_settings(state, name)
+        await self._ledger.wait_until_or_timeout(
+            timeout_s, lambda now: _delivery_settings(now, name) != settings
+        )
+
+    async def _send_status(self, source: Source, commit_status: CommitStatus) -> float | None:
+        """Send a commit status to a source's forge. Return None if it was delivered or permanently
+        rejected, otherwise the forge's retry delay in seconds.
+        """
+        token = self._read_secret(source.forge_secret)
+        if token is None:
+            self._problems[source.name] = f"secret {source.forge_secret} not found"
+            return 0.0
+        url, headers, body = build_status_request(
+            source,
+            commit_status,
+            token.strip(),
+            latest_receipt_chain_hash(self._ledger.state.receipts),
+        )
+        try:
+            response = await post_json(url, headers, body)
+        except HttpRequestError as error:
+            self._problems[source.name] = _format_no_response(source, error)
+            return 0.0
+        rejection = format_forge_error(source, response.status_code, response.content)
+        wait_s = parse_retry_after_s(response.status_code, response.headers)
+        if (
+            response.status_code >= 500
+            or wait_s
+            or response.status_code in _TOKEN_ERROR_STATUSES | _TRANSIENT_STATUSES
+        ):
+            if self._problems.get(source.name) != rejection:
+                log.warning("status_refused", source=source.name, reason=rejection)
+            self._problems[source.name] = rejection
+            return wait_s
+        if (
+            rejection and _GITLAB_SAME_STATE_MESSAGE not in rejection
+        ):  # final, but `mill git show` reports it
+            log.warning("status_refused", source=source.name, reason=rejection)
+            self._problems[source.name] = rejection
+        else:
+            self._problems.pop(source.name, None)
+        return None
+
+
+def _delivery_settings(state: State, name: str) -> object:
+    """Return the commit, forge URL and token of a source, to detect when a retry is worthwhile."""
+    source = state.sources.get(name)
+    return source and (
+        source.head,
+        source.forge_url,
+        source.forge_secret,
+        state.secrets.get(source.forge_secret),
+    )
+
+
+def _format_no_response(source: Source, error: Exception) -> str:
+    return f"{source.forge_url} is not responding: {str(error) or type(error).__name__}"

@@ -1,0 +1,256 @@
+"""List and stream a local build context, excluding files that `.gitignore` and `.dockerignore`
+match.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import stat
+from collections.abc import Callable, Collection, Iterator
+from itertools import islice
+from pathlib import Path
+
+from dulwich.errors import NotGitRepository
+from dulwich.ignore import IgnoreFilterManager
+from dulwich.repo import Repo
+
+from reconciler.errors import Unprocessable
+from reconciler.language.source_text_and_errors import transcode_to_utf8
+from reconciler.language.value_formatting import format_approximate_size
+from reconciler.oci.build_context import (
+    DOCKERIGNORE,
+    MAX_CONTEXT_BYTES,
+    MAX_CONTEXT_FILES,
+    MAX_LFS_POINTER_BYTES,
+    SYMLINK_MODE,
+    BuildContextEntry,
+    CombinedDockerignore,
+    ContextFileContent,
+    belongs_in_build_context,
+    compute_context_hash,
+    dockerfile_ignore_path,
+    is_outside_context,
+    pack_build_context,
+    parse_lfs_pointer,
+    read_context_entry,
+    read_file_chunks,
+)
+
+MAX_IGNORE_BYTES = 256 << 10
+_MAX_LISTED_ENTRIES = 3
+"""The number of largest entries that the error for an oversized context lists."""
+
+
+class BuildContextListing:
+    """The files of the build context in `directory`, with its Dockerfiles. No content is read."""
+
+    def __init__(self, directory: Path, dockerfiles: Collection[str]) -> None:
+        self._root = os.path.realpath(directory)
+        self._dockerfiles = frozenset(dockerfiles)
+        self._ignored = CombinedDockerignore(self._dockerfiles, self._read_ignore_file)
+        self._gitignore, self._repo_prefix, self._tracked = _load_git_ignore_state(self._root)
+
+    def file_change_fingerprints(self) -> list[str]:
+        """Return a fingerprint line for each file in the build context, which changes whenever the
+        file does.
+        """
+        paths = sorted(path for path, _ in islice(self._iter_files(), MAX_CONTEXT_FILES + 1))
+        stats = [os.lstat(os.path.join(self._root, path)) for path in paths]
+        return [
+            f"{path}\0{info.st_mode}\0{info.st_size}\0{info.st_mtime_ns}\0"
+            for path, info in zip(paths, stats, strict=True)
+        ]
+
+    def _read_ignore_file(self, name: str) -> str:
+        try:
+            with open(os.path.join(self._root, name), "rb") as file:
+                return transcode_to_utf8(file.read(MAX_IGNORE_BYTES)).decode(errors="replace")
+        except OSError:
+            return ""
+
+    def _iter_files(self) -> Iterator[tuple[str, int]]:
+        """Yield the path and size of each file in the build context."""
+        for path in self._ignored.outside_files:
+            yield path, os.lstat(os.path.join(self._root, path)).st_size
+        pending = [""]
+        while pending:
+            directory = pending.pop()
+            with os.scandir(os.path.join(self._root, directory)) as scanner:
+                for entry in scanner:
+                    if entry.name == ".git":  # in a submodule, `.git` is a file
+                        continue
+                    path = f"{directory}/{entry.name}" if directory else entry.name
+                    entry_stat = entry.stat(follow_symlinks=False)
+                    if entry.is_dir(follow_symlinks=False):
+                        if not self._can_skip_directory(path):
+                            pending.append(path)
+                    elif (
+                        (stat.S_ISREG(entry_stat.st_mode) or stat.S_ISLNK(entry_stat.st_mode))
+                        and belongs_in_build_context(path, self._ignored)
+                        and (path in self._dockerfiles or not self._is_excluded_by_git(path))
+                    ):
+                        yield path, entry_stat.st_size
+
+    def _can_skip_directory(self, directory: str) -> bool:
+        """Return True if no file in the directory can be part of the build context."""
+        if any(listed_path.startswith(f"{directory}/") for listed_path in self._dockerfiles):
+            return False
+        return self._ignored.can_skip_directory(directory) or (
+            self._gitignore.may_prune_directory(f"{self._repo_prefix}{directory}/")
+            and directory not in self._tracked
+            and not any(
+                f"{listed_path}/".startswith(f"{directory}/")
+                or directory.startswith(f"{listed_path}/")
+                for listed_path in self._ignored.explicitly_included
+            )
+        )
+
+    def _is_excluded_by_git(self, path: str) -> bool:
+        """Return True if git ignores the file and no `.dockerignore` exception, such as `!dist`,
+        includes it.
+        """
+        return (
+            path not in self._tracked
+            and self._is_git_ignored(path)
+            and not any(
+                f"{path}/".startswith(f"{listed_path}/") and self._is_git_ignored(listed_path)
+                for listed_path in self._ignored.explicitly_included
+            )
+        )
+
+    def _is_git_ignored(self, path: str) -> bool:
+        slash = "/" if os.path.isdir(os.path.join(self._root, path)) else ""
+        return bool(self._gitignore.is_ignored(f"{self._repo_prefix}{path}{slash}"))
+
+
+class LocalBuildContext(BuildContextListing):
+    """A build context with the hashes of its files. `on_file_read` is called with the size of each
+    file that was read. Raises Unprocessable if the context is too large.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        dockerfiles: Collection[str],
+        on_file_read: Callable[[int], None] = lambda _: None,
+    ) -> None:
+        super().__init__(directory, dockerfiles)
+        self._display_path = str(directory)
+        self._on_file_read = on_file_read
+        self.entries = self._hash_files()
+        self.content_hash = compute_context_hash(self.entries)
+
+    def stream_chunks(self) -> Iterator[bytes]:
+        """Return the whole build context as one stream of chunks."""
+        return pack_build_context(self.entries, self._open_entry)
+
+    def _open_entry(self, entry: BuildContextEntry) -> ContextFileContent:
+        path = os.path.join(self._root, entry.path)
+        if entry.mode == SYMLINK_MODE:
+            return ContextFileContent(0, iter([os.fsencode(os.readlink(path))]))
+        size = os.path.getsize(path)
+        if size <= MAX_LFS_POINTER_BYTES and parse_lfs_pointer(b"".join(read_file_chunks(path))):
+            raise Unprocessable(
+                f"{entry.path} is a Git LFS pointer whose content has not been downloaded",
+                hint="run git lfs pull, or add the file to .dockerignore",
+            )
+        return ContextFileContent(size, read_file_chunks(path))
+
+    def _hash_files(self) -> list[BuildContextEntry]:
+        files = sorted(self._iter_files())
+        total = sum(size for _, size in files)
+        if total > MAX_CONTEXT_BYTES or len(files) > MAX_CONTEXT_FILES:
+            raise self._too_large_error(files, total)
+        entries = []
+        for path, size in files:
+            entries.append(read_context_entry(os.path.join(self._root, path), path))
+            self._on_file_read(size)
+        return entries
+
+    def _too_large_error(self, files: list[tuple[str, int]], total: int) -> Unprocessable:
+        sizes: dict[str, int] = {}
+        for path, size in files:
+            top = path.partition("/")[0]
+            sizes[top] = sizes.get(top, 0) + size
+        largest = sorted(sizes, key=lambda name: -sizes[name])[:_MAX_LISTED_ENTRIES]
+        summary = ", ".join(f"{name} ({format_approximate_size(sizes[name])})" for name in largest)
+        return Unprocessable(
+            f"the build context {self._display_path} has {format_approximate_size(total)} in "
+            f"{len(files):,} files; the "
+            f"limit is {format_approximate_size(MAX_CONTEXT_BYTES)} in {MAX_CONTEXT_FILES:,} "
+            f"files. Largest entries: {summary}",
+            hint=f"add the files that the image does not need to {DOCKERIGNORE}",
+        )
+
+
+def check_context_inside_root(root: Path, context: Path, dockerfiles: Collection[str]) -> None:
+    """Raise Unprocessable if a build would read outside `root`, by its paths or through a link."""
+    top, directory = Path(os.path.realpath(root)), Path(os.path.realpath(context))
+    if not directory.is_relative_to(top):
+        raise Unprocessable(
+            f"the build context `{context}` is outside the repository", hint=f"move it into {top}"
+        )
+    for dockerfile in filter(is_outside_context, dockerfiles):
+        for name in (dockerfile, dockerfile_ignore_path(dockerfile)):
+            if not Path(os.path.realpath(directory / name)).is_relative_to(top):
+                raise Unprocessable(
+                    f"`{name}` is outside the repository", hint=f"move it into {top}"
+                )
+            if (directory / name).is_symlink():
+                raise Unprocessable(
+                    f"`{name}` is a symlink outside the build context",
+                    hint="use the path of the file that it points to",
+                )
+
+
+def repository_root(directory: Path) -> Path | None:
+    """Return the top of the git work tree that has `directory`, or None if there is none."""
+    repository = _open_repository(os.path.realpath(directory))
+    if repository is None:
+        return None
+    with repository[0] as repo:
+        return Path(os.path.realpath(repo.path))
+
+
+def _open_repository(directory: str) -> tuple[Repo, IgnoreFilterManager, str] | None:
+    """Return the repository of a directory, its ignore rules, and the directory's prefix in it."""
+    try:
+        repo = Repo.discover(directory)
+    except NotGitRepository:
+        return None
+    top = os.path.realpath(repo.path)
+    if not repo.bare and f"{directory}/".startswith(f"{top}/"):
+        prefix = "" if directory == top else f"{os.path.relpath(directory, top)}/"
+        ignored = IgnoreFilterManager.from_repo(repo)
+        # A repository of dot files in the home directory ignores the projects below it.
+        if not prefix or not ignored.is_ignored(prefix):
+            return repo, ignored, prefix
+    repo.close()
+    return None
+
+
+def _load_git_ignore_state(directory: str) -> tuple[IgnoreFilterManager, str, set[str]]:
+    """Return git's ignore rules, the directory's prefix in its repository, and its tracked paths.
+
+    Git ignores no tracked file, so a commit has such files whatever `.gitignore` says.
+    """
+    repository = _open_repository(directory)
+    if repository is None:
+        return IgnoreFilterManager(directory, [], ignorecase=False), "", set()
+    repo, ignored, prefix = repository
+    with repo:
+        try:
+            paths = [os.fsdecode(path) for path in repo.open_index()]
+        except Exception as error:  # noqa: BLE001  dulwich's index errors have no common type
+            logging.getLogger(__name__).debug(
+                "cannot read the git index of %s: %s", directory, error
+            )
+            paths = []
+    tracked: set[str] = set()
+    for name in paths:
+        path = name.removeprefix(prefix) if name.startswith(prefix) else ""
+        while path and path not in tracked:
+            tracked.add(path)
+            path = path.rpartition("/")[0]
+    return ignored, prefix, tracked

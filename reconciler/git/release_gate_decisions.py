@@ -1,0 +1,192 @@
+"""Decide whether the release gates of a source let a commit through. Pure: the time, the check
+results and the commit history are arguments.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from reconciler.fsm.apply_release_gates import find_approval
+from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import GateState, GateVerdict, ReleaseGates, Source
+from reconciler.fsm.successfully_deployed_commits import find_successfully_deployed_commits
+from reconciler.git.deploy_windows import (
+    format_local_time,
+    is_window_open,
+    next_opening_ms,
+    remaining_open_ms,
+)
+from reconciler.git.forge_checks import CheckOutcome, CheckResults, ChecksUnavailable
+from reconciler.git.reader_messages import CommitManifests
+
+VERDICT_LIFETIME_MS = 300_000
+"""How long admission may take after the gates were found open. They are then checked again."""
+MAX_PROMOTION_CANDIDATES = 3
+"""Each candidate may cost two fetches of the commit history."""
+
+_CHECK_PHRASES: dict[CheckOutcome, str] = {
+    "failed": "failed",
+    "skipped": "was skipped",
+    "pending": "is pending",
+    "missing": "has not been reported yet",
+}
+
+
+class CommitPromotionCandidate(NamedTuple):
+    """The commit that the gate `after` has selected in the history of `branch_head`.
+
+    If `commit` is "", `obstacle` may say why the other source's newest commit was not selected.
+    """
+
+    branch_head: str = ""
+    commit: str = ""
+    obstacle: str = ""
+
+
+def list_promotion_candidates(
+    state: State, source: Source, head: str, now_ms: int, *, retry: bool
+) -> list[str]:
+    """Return the commits that the gate `after` may select, newest first.
+
+    These are the commits that the other source has verified since the last one that `source`
+    deployed or, unless `retry` is set, rolled back.
+    """
+    assert source.gates is not None
+    newer: list[str] = []
+    for commit in find_successfully_deployed_commits(state, source.gates.after, now_ms).commits:
+        if commit == source.applied or (commit in source.quarantined and not retry):
+            break
+        newer.append(commit)
+    if head in newer:
+        return [head]
+    return [] if source.tags else newer[:MAX_PROMOTION_CANDIDATES]
+
+
+def evaluate_gates(
+    state: State,
+    source: Source,
+    commit: CommitManifests,
+    now_ms: int,
+    promotion: CommitPromotionCandidate,
+    checks: CheckResults | ChecksUnavailable | None,
+) -> GateVerdict:
+    """Return the state of each of a source's gates for a commit. `checks` is None if they have not
+    been read.
+    """
+    gates = source.gates
+    assert gates is not None
+    states = [
+        *([_evaluate_checks(checks)] if gates.checks else []),
+        *([_evaluate_after(state, gates, commit.sha, now_ms, promotion)] if gates.after else []),
+        *([_evaluate_window(gates, now_ms)] if gates.window else []),
+        *([_evaluate_approval(source, commit.sha)] if gates.approval else []),
+    ]
+    previous = source.gate_progress.verdict
+    earlier_error_ms = (
+        previous.forge_error_since_ms if previous and previous.commit != source.applied else 0
+    )
+    verdict = GateVerdict(
+        commit=commit.sha,
+        subject=commit.subject,
+        author=commit.author,
+        branch_head=promotion.branch_head or commit.sha,
+        states=tuple(states),
+        forge_error_since_ms=earlier_error_ms or now_ms
+        if isinstance(checks, ChecksUnavailable)
+        else 0,
+    )
+    if not verdict.is_open:
+        return verdict
+    lifetime_ms = (
+        remaining_open_ms(gates.window, gates.timezone or "UTC", now_ms, VERDICT_LIFETIME_MS)
+        if gates.window
+        else VERDICT_LIFETIME_MS
+    )
+    # The log's time is ahead of this node's clock if an earlier leader's clock was.
+    return replace(verdict, valid_until_ms=max(now_ms, state.time_ms) + lifetime_ms)
+
+
+def is_verdict_recorded(source: Source, verdict: GateVerdict) -> bool:
+    """Return True if the log has the same verdict, with enough of its lifetime left."""
+    recorded = source.gate_progress.verdict
+    return (
+        recorded is not None
+        and replace(recorded, valid_until_ms=verdict.valid_until_ms) == verdict
+        and 0 <= verdict.valid_until_ms - recorded.valid_until_ms < VERDICT_LIFETIME_MS // 2
+    )
+
+
+def describe_closed_gates(verdict: GateVerdict) -> str:
+    """Return the reason of the status `gated`."""
+    details = "; ".join(state.detail for state in verdict.states if not state.is_open)
+    return f"{verdict.commit[:SHORT_COMMIT_CHARS]} is waiting: {details}"
+
+
+def describe_wait_of_pushed_commit(source: Source, commit: str) -> str:
+    """Return why a commit that was just pushed waits at a gate, or "" if it is not known to."""
+    if source.head == commit:
+        return source.reason if source.status == "gated" else ""
+    # With `after`, the source's status may remain that of an earlier commit.
+    verdict = source.gate_progress.verdict
+    is_busy = source.status == "failing" or (verdict is not None and verdict.branch_head == commit)
+    if source.gates is None or not source.gates.after or not is_busy:
+        return ""
+    if verdict is not None and verdict.commit == commit:
+        return ""  # its status follows
+    return f"{commit[:SHORT_COMMIT_CHARS]} is waiting: {source.gates.after} has not deployed it yet"
+
+
+def _evaluate_checks(checks: CheckResults | ChecksUnavailable | None) -> GateState:
+    if checks is None:
+        return GateState("checks", False, "the checks have not been read yet")
+    if isinstance(checks, ChecksUnavailable):
+        return GateState("checks", False, f"cannot read the checks: {checks.reason}")
+    problems = [
+        f"check {name} {phrase}"
+        for outcome, phrase in _CHECK_PHRASES.items()
+        for name in checks.outcomes
+        if checks.outcomes[name] == outcome
+    ]
+    passed = f"{', '.join(checks.outcomes)} passed"
+    return GateState("checks", not problems, ", ".join(problems) or passed)
+
+
+def _evaluate_after(
+    state: State, gates: ReleaseGates, commit: str, now_ms: int, promotion: CommitPromotionCandidate
+) -> GateState:
+    name = gates.after
+    verified, other = (
+        find_successfully_deployed_commits(state, name, now_ms),
+        state.sources.get(name),
+    )
+    if commit == promotion.commit and commit in verified.commits:
+        return GateState("after", True, f"it ran on {name}")
+    if other is None or verified.problem:
+        detail = verified.problem
+    elif commit in other.quarantined:
+        detail = f"it was rolled back on {name}"
+    elif commit == other.applied and commit not in verified.commits:
+        detail = f"it has not completed its watch period on {name}"
+    else:
+        detail = f"{name} has not deployed it yet"
+        detail += f" ({promotion.obstacle})" if promotion.obstacle else ""
+    return GateState("after", False, detail)
+
+
+def _evaluate_window(gates: ReleaseGates, now_ms: int) -> GateState:
+    timezone = gates.timezone or "UTC"
+    if is_window_open(gates.window, timezone, now_ms):
+        return GateState("window", True, "the deploy window is open")
+    opening_ms = next_opening_ms(gates.window, timezone, now_ms)
+    until = f" until {format_local_time(timezone, opening_ms)}" if opening_ms else ""
+    return GateState("window", False, f"the deploy window is closed{until}")
+
+
+def _evaluate_approval(source: Source, commit: str) -> GateState:
+    if approval := find_approval(source, commit):
+        return GateState("approval", True, f"approved by {approval.by}")
+    command = f"mill git approve {source.name} --commit {commit[:SHORT_COMMIT_CHARS]}"
+    return GateState("approval", False, f"it needs approval ({command})")

@@ -1,0 +1,610 @@
+"""Query repositories through reader processes, with a timeout and one typed result per query.
+
+A poll costs one message to a long-lived child. Only a moved head needs a child of its own, which
+then serves further queries for that repository for a few seconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import Protocol, assert_never
+
+import msgspec
+import structlog
+
+from reconciler.errors import MillError, Unavailable, Unprocessable
+from reconciler.git.reader_fork_server import GitForkServer, GitReaderProcess
+from reconciler.git.reader_messages import (
+    LENGTH_PREFIX,
+    MAX_CONCURRENT_POLLS,
+    MIB,
+    NO_VARIABLES,
+    BranchHead,
+    BranchOrPathMissing,
+    BranchUnchanged,
+    CommitManifests,
+    CommitRejected,
+    CommitTimestamps,
+    GitQuery,
+    GitQueryResult,
+    GitReaderRequest,
+    GitReaderResponse,
+    GitReadLimits,
+    PollResult,
+    RefListing,
+    RepositoryUnreachable,
+    encode_frame,
+)
+from reconciler.git.repository_url import HEAD, GitCredentials, GitLocation
+from reconciler.oci.build_context import MAX_CONTEXT_BYTES
+from reconciler.versioned_structs import DECODE_ERRORS
+
+log = structlog.get_logger()
+
+DEFAULT_READ_TIMEOUT_S = 60.0
+BUILD_CONTEXT_TIMEOUT_S = 300.0
+BUILD_CONTEXT_LIMITS = GitReadLimits(
+    file_bytes=MAX_CONTEXT_BYTES,
+    fetched_bytes=MAX_CONTEXT_BYTES,
+    memory_bytes=2_048 * MIB,
+    cpu_s=300,
+)
+"""The whole commit is in memory while one of its build contexts is sent."""
+MAX_CONCURRENT_FETCHES = 2
+"""Each fetch may use the whole memory limit."""
+
+
+IDLE_READER_TIMEOUT_S, MAX_IDLE_READERS = 3.0, 4
+"""A commit is often read again soon, by the source that tracks its branch and then for its build
+context. Reusing the reader saves the 20 ms that a new one needs to warm up.
+"""
+
+
+class GitReaderExitedError(Exception):
+    """The reader process exited before it replied."""
+
+
+class HostedRepositoryProvider(Protocol):
+    """The interface for reading and updating the git repositories that the cluster itself hosts."""
+
+    async def get_up_to_date_local_path(self, name: str) -> Path:
+        """Return the path of an up-to-date local copy of a repository. Raises MillError if it is
+        unavailable.
+        """
+        ...
+
+    async def update_branch(self, name: str, branch: str, old: str, new: str) -> None:
+        """Move a branch from commit `old` to `new`, whose objects are on this node. Raises
+        MillError on failure.
+        """
+        ...
+
+
+class RepositoryPoller:
+    """Polls, reads and writes git repositories through child processes.
+
+    Use it as an async context manager; exiting kills the children. A `fork_server` that is passed
+    in can be shared by several pollers, and the caller closes it.
+    """
+
+    def __init__(
+        self,
+        limits: GitReadLimits | None = None,
+        hosted: HostedRepositoryProvider | None = None,
+        fork_server: GitForkServer | None = None,
+    ) -> None:
+        self._limits = limits or GitReadLimits()
+        self._hosted = hosted
+        self._fork_server, self._shares_fork_server = (
+            fork_server or GitForkServer(),
+            fork_server is not None,
+        )
+        self._head_reader = _HeadReader(self._limits, self._fork_server)
+        self._fetch_slots = asyncio.Semaphore(MAX_CONCURRENT_FETCHES)
+        self._poll_slots = asyncio.Semaphore(MAX_CONCURRENT_POLLS)
+        self._idle_readers: dict[GitLocation, GitReaderProcess] = {}
+
+    async def __aenter__(self) -> RepositoryPoller:
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        await self._head_reader.close()
+        for location in list(self._idle_readers):
+            self._kill_idle_reader(location)
+        if not self._shares_fork_server:
+            await self._fork_server.close()
+
+    async def poll(
+        self,
+        location: GitLocation,
+        branch: str,
+        path: str,
+        last: str,
+        *,
+        credentials: GitCredentials | None = None,
+        deadline_s: float = DEFAULT_READ_TIMEOUT_S,
+        since: str = "",
+        linear: bool = False,
+        signers: str = "",
+        variables: Mapping[str, str] = NO_VARIABLES,
+    ) -> PollResult:
+        """Read the head of `branch`, or return `BranchUnchanged` if it is the commit `last`.
+
+        A commit that does not descend from `since` is marked as a rewrite, or rejected if `linear`
+        is set. A commit that none of `signers` has signed is rejected.
+
+        Repository failures are returned, never raised. `deadline_s` limits the whole call, except
+        the wait for other polls.
+        """
+        try:
+            location = await self._resolve_location(location)
+        except MillError as error:
+            return RepositoryUnreachable(error.what)
+        target = GitQuery(
+            location=location,
+            branch=branch,
+            path=path,
+            credentials=credentials,
+            since=since,
+            linear=linear,
+            signers=signers,
+            variables=dict(variables),
+        )
+        loop = asyncio.get_running_loop()
+        async with self._poll_slots:
+            started = loop.time()
+            head_query = msgspec.structs.replace(target, variables={})
+            head = await self._run_head_query(head_query, min(self._limits.head_s, deadline_s))
+        remaining_s = deadline_s - (loop.time() - started)
+        match head:
+            case BranchHead(sha):
+                if sha == last:
+                    return BranchUnchanged(sha)
+            case BranchOrPathMissing() | RepositoryUnreachable():
+                return head
+            case _:
+                raise AssertionError(
+                    "internal error: polling the git repository returned an "
+                    f"unexpected result: {type(head).__name__}"
+                )
+        async with self._fetch_slots:
+            result = await self._run_commit_query(target, max(remaining_s, 1.0))
+        match result:
+            case CommitRejected(reason, ""):
+                return CommitRejected(
+                    reason, head.sha
+                )  # name the commit, so that each poll does not reread it
+            case (
+                CommitManifests()
+                | BranchOrPathMissing()
+                | RepositoryUnreachable()
+                | CommitRejected()
+            ):
+                return result
+            case BranchHead() | RefListing() | CommitTimestamps():
+                raise AssertionError(
+                    "internal error: the git fetch returned something other than a commit"
+                )
+            case _:
+                assert_never(result)
+
+    async def read_commit(
+        self,
+        location: GitLocation,
+        branch: str,
+        path: str,
+        commit: str = "",
+        *,
+        credentials: GitCredentials | None = None,
+        deadline_s: float = DEFAULT_READ_TIMEOUT_S,
+        since: str = "",
+        linear: bool = False,
+        signers: str = "",
+        variables: Mapping[str, str] = NO_VARIABLES,
+    ) -> PollResult:
+        """Read a commit or the head of any branch, even if it was seen before. Applies the same
+        checks as `poll`.
+        """
+        try:
+            location = await self._resolve_location(location)
+        except MillError as error:
+            return RepositoryUnreachable(error.what)
+        target = GitQuery(
+            location=location,
+            branch=branch,
+            path=path,
+            credentials=credentials,
+            commit=commit,
+            since=since,
+            linear=linear,
+            signers=signers,
+            variables=dict(variables),
+        )
+        async with self._fetch_slots:
+            result = await self._run_commit_query(target, deadline_s)
+        assert not isinstance(result, BranchHead | RefListing | CommitTimestamps), (
+            "internal error: the git fetch returned something other than a commit"
+        )
+        return result
+
+    async def is_ancestor(
+        self,
+        location: GitLocation,
+        branch: str,
+        ancestor: str,
+        descendant: str,
+        *,
+        credentials: GitCredentials | None = None,
+    ) -> bool | RepositoryUnreachable:
+        """Return whether the commit `descendant` is known to descend from `ancestor`."""
+        try:
+            location = await self._resolve_location(location)
+        except MillError as error:
+            return RepositoryUnreachable(error.what)
+        target = GitQuery(
+            location=location,
+            branch=branch,
+            credentials=credentials,
+            commit=descendant,
+            since=ancestor,
+            ancestry=True,
+        )
+        async with self._fetch_slots:
+            result = await self._run_commit_query(target, DEFAULT_READ_TIMEOUT_S)
+        return (
+            result if isinstance(result, RepositoryUnreachable) else isinstance(result, BranchHead)
+        )
+
+    async def write_commit(
+        self,
+        location: GitLocation,
+        branch: str,
+        head: str,
+        edits: Mapping[str, bytes],
+        message: str,
+        *,
+        credentials: GitCredentials | None = None,
+        deadline_s: float = DEFAULT_READ_TIMEOUT_S,
+    ) -> BranchHead | BranchOrPathMissing | CommitRejected | RepositoryUnreachable:
+        """Commit new file contents on top of `head`, if the branch still points there."""
+        hosted = self._hosted if location.kind == "own" else None
+        try:
+            # The branches of a hosted repository are cluster state, so do not move them on this
+            # disk.
+            target = GitQuery(
+                location=await self._resolve_location(location),
+                branch="" if hosted else branch,
+                credentials=credentials,
+                commit=head,
+                edits=dict(edits),
+                message=message,
+            )
+            async with self._fetch_slots:
+                result = await self._run_commit_query(target, deadline_s)
+            assert not isinstance(result, CommitManifests | RefListing | CommitTimestamps), (
+                "nothing was to be read"
+            )
+            if hosted is not None and isinstance(result, BranchHead):
+                await hosted.update_branch(location.path, branch, head, result.sha)
+        except MillError as error:
+            return CommitRejected(error.what)
+        return result
+
+    async def list_refs(
+        self,
+        location: GitLocation,
+        prefixes: Sequence[str],
+        *,
+        credentials: GitCredentials | None = None,
+    ) -> RefListing | RepositoryUnreachable:
+        """Return the commit of each ref whose full name starts with one of `prefixes`."""
+        return await self._query_refs(
+            GitQuery(location=location, branch=HEAD, credentials=credentials, below=tuple(prefixes))
+        )
+
+    async def find_highest_tag(
+        self, location: GitLocation, pattern: str, *, credentials: GitCredentials | None = None
+    ) -> RefListing | RepositoryUnreachable:
+        """Return the highest tag that matches `pattern` with its commit, or an empty listing."""
+        return await self._query_refs(
+            GitQuery(location=location, branch=HEAD, credentials=credentials, tags=pattern)
+        )
+
+    async def _query_refs(self, target: GitQuery) -> RefListing | RepositoryUnreachable:
+        try:
+            location = await self._resolve_location(target.location)
+        except MillError as error:
+            return RepositoryUnreachable(error.what)
+        target = msgspec.structs.replace(target, location=location)
+        async with self._poll_slots:
+            result = await self._run_head_query(target, self._limits.head_s)
+        assert isinstance(result, RefListing | RepositoryUnreachable), "refs were asked for"
+        return result
+
+    async def read_commit_times(
+        self,
+        location: GitLocation,
+        commits: Sequence[str],
+        *,
+        credentials: GitCredentials | None = None,
+        deadline_s: float = DEFAULT_READ_TIMEOUT_S,
+    ) -> CommitTimestamps | RepositoryUnreachable:
+        """Return the timestamps of commits, omitting any that cannot be fetched."""
+        try:
+            location = await self._resolve_location(location)
+        except MillError as error:
+            return RepositoryUnreachable(error.what)
+        target = GitQuery(
+            location=location, branch=HEAD, credentials=credentials, times_of=tuple(commits)
+        )
+        async with self._fetch_slots:
+            result = await self._run_commit_query(target, deadline_s)
+        assert isinstance(result, CommitTimestamps | RepositoryUnreachable), "times were asked for"
+        return result
+
+    async def stream_build_context(self, target: GitQuery) -> AsyncGenerator[bytes, None]:
+        """Stream the files of the build context `target.folder`. Raises Unprocessable or
+        Unavailable if the stream is incomplete.
+        """
+        location = await self._resolve_location(target.location)
+        target = msgspec.structs.replace(target, location=location)
+        async with self._fetch_slots:
+            child = self._idle_readers.pop(location, None) or await self._spawn_commit_reader(
+                BUILD_CONTEXT_LIMITS, BUILD_CONTEXT_TIMEOUT_S
+            )
+            try:
+                async with asyncio.timeout(BUILD_CONTEXT_TIMEOUT_S):
+                    await _send_job(child, target, BUILD_CONTEXT_LIMITS, BUILD_CONTEXT_TIMEOUT_S)
+                    while size := LENGTH_PREFIX.unpack(
+                        await child.stdout.readexactly(LENGTH_PREFIX.size)
+                    )[0]:
+                        yield await child.stdout.readexactly(size)
+                    result = (await _read_reply(child, self._limits)).answer
+            except TimeoutError as error:
+                raise Unavailable(_timeout_result(target).reason) from error
+            except (GitReaderExitedError, OSError, asyncio.IncompleteReadError) as error:
+                raise Unavailable(
+                    f"reading the build context from {target.location.display_name} "
+                    "exceeded the memory or CPU time limit"
+                ) from error
+            finally:
+                self._fork_server.kill_reader(child)
+        if isinstance(result, RepositoryUnreachable):
+            raise Unavailable(result.reason)
+        if not isinstance(result, BranchHead):
+            raise Unprocessable(
+                result.reason if isinstance(result, BranchOrPathMissing | CommitRejected) else ""
+            )
+
+    async def _resolve_location(self, location: GitLocation) -> GitLocation:
+        """Resolve a cluster-hosted repository to its local copy. Other locations are returned
+        unchanged.
+        """
+        if location.kind != "own":
+            return location
+        assert self._hosted is not None, "a node has them"
+        return GitLocation(
+            "local", "", str(await self._hosted.get_up_to_date_local_path(location.path))
+        )
+
+    async def _run_head_query(self, target: GitQuery, deadline_s: float) -> GitQueryResult:
+        """Read a branch's head through the long-lived git reader process, or through a new one if
+        another poll made it exit.
+        """
+        loop = asyncio.get_running_loop()
+        started = loop.time()
+        try:
+            return await self._head_reader.query(target, deadline_s)
+        except GitReaderExitedError:
+            remaining_s = max(deadline_s - (loop.time() - started), 1.0)
+            child = await self._fork_server.spawn_reader(
+                "heads",
+                self._limits.memory_bytes,
+                cpu_s=self._limits.cpu_s,
+                alarm_s=_child_timeout_s(remaining_s),
+            )
+            result = await self._query_reader(child, target, remaining_s)
+            return (
+                _report_reader_death(target) if isinstance(result, GitReaderExitedError) else result
+            )
+
+    async def _run_commit_query(self, target: GitQuery, deadline_s: float) -> GitQueryResult:
+        """Run a commit query in an idle git reader process that has just read the same repository,
+        or else in a new one.
+        """
+        child = self._idle_readers.pop(target.location, None)
+        if child is not None:
+            result = await self._query_reader(child, target, deadline_s)
+            if not isinstance(result, GitReaderExitedError):
+                return result
+        child = await self._spawn_commit_reader(self._limits, deadline_s)
+        result = await self._query_reader(child, target, deadline_s)
+        return _report_reader_death(target) if isinstance(result, GitReaderExitedError) else result
+
+    async def _spawn_commit_reader(
+        self, limits: GitReadLimits, deadline_s: float
+    ) -> GitReaderProcess:
+        return await self._fork_server.spawn_reader(
+            "commit", limits.memory_bytes, cpu_s=limits.cpu_s, alarm_s=_child_timeout_s(deadline_s)
+        )
+
+    async def _query_reader(
+        self, child: GitReaderProcess, target: GitQuery, deadline_s: float
+    ) -> GitQueryResult | GitReaderExitedError:
+        """Run one query in a reader.
+
+        After reading a commit of a local repository, the reader is kept for reuse. Otherwise it is
+        killed when this call returns or is cancelled.
+        """
+        result: GitQueryResult | GitReaderExitedError | None = None
+        try:
+            async with asyncio.timeout(deadline_s):
+                await _send_job(child, target, self._limits, deadline_s)
+                result = (await _read_reply(child, self._limits)).answer
+        except TimeoutError:
+            result = _timeout_result(target)
+        except GitReaderExitedError as error:
+            result = error
+        finally:
+            if isinstance(result, CommitManifests) and target.location.kind == "local":
+                self._keep_idle_reader(target.location, child)
+            else:
+                self._fork_server.kill_reader(child)
+        return result
+
+    def _keep_idle_reader(self, location: GitLocation, child: GitReaderProcess) -> None:
+        """Keep a reader for reuse. Only a few are kept, and briefly, so they cost an idle node
+        nothing.
+        """
+        for other in (location, *list(self._idle_readers)[: 1 - MAX_IDLE_READERS]):
+            self._kill_idle_reader(other)
+        self._idle_readers[location] = child
+        asyncio.get_running_loop().call_later(
+            IDLE_READER_TIMEOUT_S, self._kill_idle_reader, location, child
+        )
+
+    def _kill_idle_reader(
+        self, location: GitLocation, child: GitReaderProcess | None = None
+    ) -> None:
+        """Kill the idle reader of a repository; if `child` is given, only if it is that reader."""
+        idle_reader = self._idle_readers.get(location)
+        if idle_reader is not None and child in (None, idle_reader):
+            self._fork_server.kill_reader(self._idle_readers.pop(location))
+
+
+class _HeadReader:
+    """The long-lived child that serves polls. It is started on first use, and killed if any poll
+    hangs.
+    """
+
+    def __init__(self, limits: GitReadLimits, fork_server: GitForkServer) -> None:
+        self._limits = limits
+        self._fork_server = fork_server
+        self._child: GitReaderProcess | None = None
+        self._listener: asyncio.Task[None] | None = None
+        self._pending: dict[int, asyncio.Future[GitQueryResult]] = {}
+        self._last_job_number = 0
+        self._start_lock = asyncio.Lock()
+
+    async def query(self, target: GitQuery, deadline_s: float) -> GitQueryResult:
+        """Return a branch's head, or `RepositoryUnreachable` on timeout. Raises
+        GitReaderExitedError if the child exits.
+        """
+        async with self._start_lock:
+            child = await self._ensure_running()
+        self._last_job_number += 1
+        number = self._last_job_number
+        future: asyncio.Future[GitQueryResult] = asyncio.get_running_loop().create_future()
+        self._pending[number] = future
+        try:
+            async with asyncio.timeout(deadline_s):
+                child.stdin.write(encode_frame(GitReaderRequest(number, target, self._limits)))
+                await child.stdin.drain()
+                return await future
+        except TimeoutError:
+            self._fork_server.kill_reader(child)
+            return _timeout_result(target)
+        except (BrokenPipeError, ConnectionResetError) as error:
+            raise GitReaderExitedError from error
+        finally:
+            self._pending.pop(number, None)
+
+    async def close(self) -> None:
+        """Kill the child, if there is one."""
+        if self._child is not None:
+            self._fork_server.kill_reader(self._child)
+        await self._stop_listening()
+
+    async def _ensure_running(self) -> GitReaderProcess:
+        if (
+            self._child is not None
+            and not self._child.killed
+            and self._listener
+            and not self._listener.done()
+        ):
+            return self._child
+        await self.close()
+        self._child = await self._fork_server.spawn_reader(
+            "heads", self._limits.memory_bytes, cpu_s=0, alarm_s=0
+        )
+        self._listener = asyncio.create_task(self._dispatch_replies(self._child), name="git-heads")
+        return self._child
+
+    async def _dispatch_replies(self, child: GitReaderProcess) -> None:
+        """Deliver replies until the child exits, then fail the pending queries."""
+        try:
+            while True:
+                reply = await _read_reply(child, self._limits)
+                future = self._pending.get(reply.number)
+                if future is not None and not future.done():
+                    future.set_result(reply.answer)
+        except GitReaderExitedError:
+            self._fail_pending()
+
+    async def _stop_listening(self) -> None:
+        """Stop the listener and fail the pending queries. Must run before another child is used."""
+        if self._listener is not None:
+            self._listener.cancel()
+            await asyncio.gather(self._listener, return_exceptions=True)
+        self._fail_pending()
+
+    def _fail_pending(self) -> None:
+        for future in self._pending.values():
+            if not future.done():
+                future.set_exception(GitReaderExitedError())
+
+
+async def _send_job(
+    child: GitReaderProcess, target: GitQuery, limits: GitReadLimits, deadline_s: float
+) -> None:
+    """Send a job to a reader that runs one at a time. A dead reader is detected when its reply is
+    read.
+    """
+    with contextlib.suppress(BrokenPipeError, ConnectionResetError):
+        child.stdin.write(
+            encode_frame(GitReaderRequest(0, target, limits, _child_timeout_s(deadline_s)))
+        )
+        await child.stdin.drain()
+
+
+def _child_timeout_s(deadline_s: float) -> int:
+    """Return the time after which a reader exits by itself, shortly after the parent's timeout."""
+    return int(deadline_s) + 5
+
+
+def _report_reader_death(target: GitQuery) -> RepositoryUnreachable:
+    log.warning("git_reader_died", at=target.location.display_name)
+    return RepositoryUnreachable(
+        f"reading {target.location.display_name} exceeded the memory or CPU time limit"
+    )
+
+
+async def _read_reply(child: GitReaderProcess, limits: GitReadLimits) -> GitReaderResponse:
+    """Read the next reply. Raises GitReaderExitedError at the end of the stream or for an invalid
+    reply.
+    """
+    max_bytes = 2 * limits.total_bytes + limits.files * 8 * 1024
+    try:
+        (size,) = LENGTH_PREFIX.unpack(await child.stdout.readexactly(LENGTH_PREFIX.size))
+        if size > max_bytes:
+            raise GitReaderExitedError(
+                f"cannot read from the git worker process: a response of {size} bytes exceeds the "
+                "size limit"
+            )
+        return msgspec.msgpack.decode(await child.stdout.readexactly(size), type=GitReaderResponse)
+    except (asyncio.IncompleteReadError, ConnectionResetError, *DECODE_ERRORS) as error:
+        raise GitReaderExitedError from error
+
+
+def _timeout_result(target: GitQuery) -> RepositoryUnreachable:
+    # Omit the duration: the remaining timeout differs each time, and the reason must be stable.
+    return RepositoryUnreachable(f"reading {target.location.display_name} timed out")

@@ -1,0 +1,814 @@
+"""Decide what to do about a source, given its state and the result of a poll. The decisions are
+pure.
+
+Nothing is written if nothing changed: a command is None if the state already matches it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import NamedTuple, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from reconciler.errors import Conflict, Malformed, MillError, NotFound, Unprocessable
+from reconciler.fsm.apply_sources import (
+    BRANCH_PREFIX,
+    SHORT_COMMIT_CHARS,
+    git_ref_display_name,
+    is_commit_ref,
+    is_pull_request_ref,
+    workloads_owned_by_source,
+)
+from reconciler.fsm.commands import BeginPreview, RecordSourcePoll
+from reconciler.fsm.images import find_workloads_without_image
+from reconciler.fsm.moves_between_sources import list_moving_workloads
+from reconciler.fsm.secret_encryption import deploy_key_secret_name
+from reconciler.fsm.source_deploy_holds import source_status_including_deploy_hold
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
+    Deploy,
+    GateApprovalsAndVerdict,
+    Preview,
+    PreviewSettings,
+    Source,
+    SourceStatus,
+    hosted_repository_name,
+)
+from reconciler.git.reader_messages import (
+    BranchOrPathMissing,
+    BranchUnchanged,
+    CommitManifests,
+    CommitRejected,
+    PollResult,
+    RepositoryUnreachable,
+)
+from reconciler.git.repository_url import parse_location
+from reconciler.language.source_text_and_errors import InvalidManifestError
+from reconciler.language.suffixed_names import suffixed_name
+from reconciler.ledger.replicated_state import Ledger
+
+MAX_REASON_CHARS = 2_000
+MAX_BACKOFF_S = 300.0
+MAX_RETRY_AFTER_S = 3600.0
+POLL_JITTER_RATIO = 0.1
+
+
+class CommitDeployed(msgspec.Struct, frozen=True):
+    """The sync result for a git commit that is now deployed. `deploy` is the deploy's id, or "" if
+    nothing had to change.
+    """
+
+    deploy: str = ""
+
+
+class CommitInvalid(msgspec.Struct, frozen=True):
+    """The manifest was rejected before any change. `problems` has one `file:line:col: reason` per
+    line.
+    """
+
+    problems: str
+
+
+class CommitRolledBack(msgspec.Struct, frozen=True):
+    """The deploy ran but did not succeed: it was rolled back, or a user cancelled it."""
+
+    deploy: str
+    reason: str
+
+
+class CommitCannotDeployYet(msgspec.Struct, frozen=True):
+    """The cluster cannot accept the commit now: another deploy is running, capacity is short, or a
+    name is in use.
+    """
+
+    reason: str
+
+
+class RetryableFailure(msgspec.Struct, frozen=True):
+    """The deploy failed for an external reason, such as an unreachable registry or a lost node."""
+
+    reason: str
+
+
+class WouldRemoveAllServices(msgspec.Struct, frozen=True):
+    """The commit would remove every service of the source, and no user has confirmed that."""
+
+    reason: str
+
+
+class CommitPreviouslyRolledBack(msgspec.Struct, frozen=True):
+    """The commit contains a version that was rolled back before, so nothing was changed."""
+
+    reason: str
+
+
+class WouldDiscardHotfix(msgspec.Struct, frozen=True):
+    """The commit would discard a manual change, and no user has confirmed that."""
+
+    reason: str
+
+
+SyncResult = (
+    CommitDeployed
+    | CommitInvalid
+    | CommitRolledBack
+    | CommitCannotDeployYet
+    | RetryableFailure
+    | WouldRemoveAllServices
+    | CommitPreviouslyRolledBack
+    | WouldDiscardHotfix
+)
+
+
+class SyncOptions(msgspec.Struct, frozen=True):
+    """A user's options for the next sync of a source.
+
+    `forced` retries a commit that was rolled back. `allow_empty` allows removing all services.
+    `discard_hotfix` discards all manual changes, and `discards` those of the listed services.
+    `no_cache` builds every image again, without cached steps.
+    """
+
+    forced: bool = False
+    allow_empty: bool = False
+    discard_hotfix: bool = False
+    discards: tuple[str, ...] = ()
+    no_cache: bool = False
+
+    def __or__(self, other: SyncOptions) -> SyncOptions:
+        """Combine two sets of options."""
+        return SyncOptions(
+            self.forced or other.forced,
+            self.allow_empty or other.allow_empty,
+            self.discard_hotfix or other.discard_hotfix,
+            tuple(sorted({*self.discards, *other.discards})),
+            self.no_cache or other.no_cache,
+        )
+
+    @property
+    def requires_redeploy(self) -> bool:
+        """True if the branch must be deployed again even though it has not moved."""
+        return self.discard_hotfix or bool(self.discards) or self.no_cache
+
+
+class NoDeployDecision(msgspec.Struct, frozen=True):
+    """The decision to deploy nothing after polling a git source. The commit `head` is dealt with,
+    and need not be read again.
+    """
+
+    command: RecordSourcePoll | None
+    head: str = ""
+
+
+class DeployCommitDecision(msgspec.Struct, frozen=True):
+    """The decision to apply a commit as one deploy."""
+
+    commit: CommitManifests
+
+
+def last_deployed_or_failed_commit(source: Source) -> str:
+    """Return a source's head commit if it is already deployed or quarantined (not retried after a
+    failure), otherwise "".
+    """
+    if source.head and (_is_applied(source, source.head) or source.head in source.quarantined):
+        return source.head
+    return ""
+
+
+def _is_applied(source: Source, sha: str) -> bool:
+    """Return True if a commit is already deployed, and need not be deployed again to undo a
+    rollback or to apply new settings.
+    """
+    return sha == source.applied and not source.resumed and not _is_applied_commit_outdated(source)
+
+
+def _is_applied_commit_outdated(source: Source) -> bool:
+    """Return True if the applied commit runs with older settings than the source has now.
+
+    Either its deploy with the new ones is pending, or that deploy was rolled back.
+    """
+    return bool(source.redeploy_index) or source.applied in source.quarantined
+
+
+def needs_redeploy_to_rebuild_lost_image(state: State, source: Source) -> bool:
+    """Return True if the applied commit must be deployed again to rebuild a lost image."""
+    return any(
+        workload.source == source.name for workload in find_workloads_without_image(state).values()
+    )
+
+
+# The default options are frozen, so sharing them is safe.
+def decide_sync_action(
+    state: State,
+    source: Source,
+    poll_result: PollResult,
+    options: SyncOptions = SyncOptions(),  # noqa: B008
+) -> NoDeployDecision | DeployCommitDecision:
+    """Decide whether to deploy a commit or only update the source's status after a poll."""
+    poll_result = reject_unapproved_commit(state, source, poll_result)
+    match poll_result:
+        case RepositoryUnreachable(reason):
+            return NoDeployDecision(make_source_status_command(source, "unreachable", reason))
+        case BranchOrPathMissing(reason, "") if source.tags:
+            return NoDeployDecision(make_source_status_command(source, "waiting", reason))
+        case BranchOrPathMissing(_, "") if hosted_repository_name(source.url) and not source.head:
+            return NoDeployDecision(
+                make_source_status_command(
+                    source,
+                    "waiting",
+                    f"nothing was pushed to {source.branch} yet; in "
+                    "your app's directory, run: mill git remote "
+                    f"{source.name}",
+                )
+            )
+        case BranchOrPathMissing(reason, head) | CommitRejected(reason, head):
+            return NoDeployDecision(
+                make_source_status_command(source, "failing", reason, head=head), head
+            )
+        case BranchUnchanged(sha):
+            return NoDeployDecision(_observe_unchanged(state, source, sha), sha)
+        case CommitManifests(sha):
+            if (
+                _is_applied(source, sha)
+                and not options.requires_redeploy
+                and not needs_redeploy_to_rebuild_lost_image(state, source)
+                and source.hold is None
+            ):
+                return NoDeployDecision(make_source_status_command(source, "synced", head=sha), sha)
+            if sha in source.quarantined and not options.forced:
+                return NoDeployDecision(_observe_quarantined(state, source, sha), sha)
+            if not poll_result.files:
+                return _decide_without_manifests(state, source, poll_result, options)
+            return DeployCommitDecision(poll_result)
+        case _:
+            assert_never(poll_result)
+
+
+def _observe_unchanged(state: State, source: Source, sha: str) -> RecordSourcePoll | None:
+    if _is_applied(source, sha) and not needs_redeploy_to_rebuild_lost_image(state, source):
+        return make_source_status_command(
+            source, "synced", source.reason if source.status == "synced" else "", head=sha
+        )
+    if sha in source.quarantined:
+        return _observe_quarantined(state, source, sha)
+    return None
+
+
+def _observe_quarantined(state: State, source: Source, sha: str) -> RecordSourcePoll | None:
+    if source.status == "failing" and source.head == sha:
+        return None
+    deploy = next((d for d in _list_source_deploys(state, source) if d.origin.commit == sha), None)
+    reason = deploy.failure.reason if deploy and deploy.failure else "it was rolled back before"
+    return make_source_status_command(
+        source,
+        "failing",
+        _format_rollback_reason(sha, deploy.id if deploy else "", reason),
+        head=sha,
+    )
+
+
+def _decide_without_manifests(
+    state: State, source: Source, commit: CommitManifests, options: SyncOptions
+) -> NoDeployDecision | DeployCommitDecision:
+    sha = commit.sha
+    reason = f"no .mill file found in {source.path}"
+    if options.allow_empty and any(workloads_owned_by_source(state, source.name)):
+        return DeployCommitDecision(commit)
+    if not services_owned_by_source(state, source.name):
+        # The applied commit is exempt from gates, which would matter once the path is corrected.
+        applied = "" if source.gates else sha
+        return NoDeployDecision(
+            make_source_status_command(source, "synced", reason, head=sha, applied=applied), sha
+        )
+    return NoDeployDecision(_observe_held(source, sha, reason), sha)
+
+
+def _observe_held(source: Source, sha: str, reason: str) -> RecordSourcePoll | None:
+    return make_source_status_command(
+        source,
+        "held",
+        f"{sha[:SHORT_COMMIT_CHARS]} would remove every service of this source: {reason}; to "
+        "confirm, run: mill "
+        f"git sync {source.name} --allow-empty",
+        head=sha,
+    )
+
+
+def make_sync_result_command(
+    source: Source, sha: str, result: SyncResult
+) -> RecordSourcePoll | None:
+    """Return the command that records the result of applying commit `sha`, or None if nothing
+    changed.
+    """
+    match result:
+        case CommitDeployed():
+            return make_source_status_command(source, "synced", head=sha, applied=sha)
+        case CommitInvalid(problems):
+            return make_source_status_command(source, "failing", problems, head=sha)
+        case CommitRolledBack(deploy, reason):
+            return make_source_status_command(
+                source,
+                "failing",
+                _format_rollback_reason(sha, deploy, reason),
+                head=sha,
+                quarantine=sha,
+            )
+        case CommitCannotDeployYet(reason) | RetryableFailure(reason):
+            return make_source_status_command(source, "waiting", reason, head=sha)
+        case WouldRemoveAllServices(reason):
+            return _observe_held(source, sha, reason)
+        case CommitPreviouslyRolledBack(reason):
+            return make_source_status_command(
+                source,
+                "failing",
+                f"{sha[:SHORT_COMMIT_CHARS]} is not deployed: {reason}",
+                head=sha,
+                quarantine=sha,
+            )
+        case WouldDiscardHotfix(reason):
+            return make_source_status_command(
+                source,
+                "held",
+                f"{sha[:SHORT_COMMIT_CHARS]} is not deployed: {reason}; to confirm, "
+                f"run: mill git sync {source.name} "
+                "--discard-hotfix",
+                head=sha,
+            )
+        case _:
+            assert_never(result)
+
+
+def _format_rollback_reason(sha: str, deploy: str, reason: str) -> str:
+    by = f" by {deploy}" if deploy else ""
+    return f"{sha[:SHORT_COMMIT_CHARS]} was rolled back{by}: {reason}"
+
+
+def find_unrecorded_deploy_of_previous_leader(
+    state: State, source: Source
+) -> Deploy | RecordSourcePoll | None:
+    """Return what a previous Raft leader left unfinished for a git source.
+
+    That is a running deploy to wait for, or the command that records a finished deploy's result.
+    """
+    deploy = next(iter(_list_source_deploys(state, source)), None)
+    if deploy is None:
+        return None
+    if not deploy.is_finished:
+        return deploy
+    sha = deploy.origin.commit
+    is_unrecorded = source.status == "deploying" and source.head == sha
+    if source.redeploy_index:
+        # The deploy may have used the old settings, so its result says nothing about the new ones.
+        # It may also have ended after the change or a suspension replaced the status `deploying`.
+        is_live = deploy.outcome == "deployed" and not deploy.reverted_by
+        is_newer = sha and source.applied not in ("", sha)
+        is_rolled_back = source.hold or source.resumed or sha in source.quarantined
+        if is_unrecorded or (is_live and is_newer and not is_rolled_back):
+            return make_source_status_command(source, "waiting", applied=sha if is_live else "")
+    if not is_unrecorded:
+        return None  # the result is already recorded, and the source may have moved on since
+    if deploy.outcome == "deployed":
+        return make_sync_result_command(source, sha, CommitDeployed(deploy.id))
+    reason = deploy.failure.reason if deploy.failure else deploy.outcome
+    return make_sync_result_command(source, sha, CommitRolledBack(deploy.id, reason))
+
+
+def find_running_deploy(state: State, source: str) -> Deploy | None:
+    """Return the source's running deploy, or None."""
+    return next(
+        (
+            deploy
+            for deploy in state.running_deploys()
+            if deploy.origin.kind == "git" and deploy.origin.source == source
+        ),
+        None,
+    )
+
+
+def _list_source_deploys(state: State, source: Source) -> list[Deploy]:
+    """Return the source's deploys, newest first. Ids grow with the log (`d-` and the index)."""
+    deploys = [
+        d
+        for d in state.deploys.values()
+        if d.origin.kind == "git" and d.origin.source == source.name
+    ]
+    return sorted(deploys, key=lambda d: (d.started_ms, len(d.id), d.id), reverse=True)
+
+
+def services_owned_by_source(state: State, source: str) -> list[str]:
+    """Return the sorted names of the live services that the source owns, except those that are
+    moving to another source.
+    """
+    owned = {
+        name for name, service in state.services.items() if service.owner == source and service.live
+    }
+    return sorted(owned - list_moving_workloads(state, source))
+
+
+def make_source_status_command(
+    source: Source,
+    status: SourceStatus,
+    reason: str = "",
+    *,
+    head: str = "",
+    applied: str = "",
+    quarantine: str = "",
+) -> RecordSourcePoll | None:
+    """Return the command that records this source status, or None if the state already has it."""
+    status, reason = source_status_including_deploy_hold(source, status, reason)
+    applied = "" if source.hold else applied
+    redeployed = source.redeploy_index if applied and status == "synced" else 0
+    if len(reason) > MAX_REASON_CHARS:
+        reason = reason[: MAX_REASON_CHARS - 1] + "…"
+    # Recording a commit as applied again would end its quarantine.
+    omits_applied = not applied and _is_applied_commit_outdated(source)
+    head, applied = head or source.head, applied or source.applied
+    observed = (status, reason, head, applied)
+    no_new_quarantine = not quarantine or quarantine in source.quarantined
+    if (
+        no_new_quarantine
+        and not redeployed
+        and observed
+        == (
+            source.status,
+            source.reason,
+            source.head,
+            source.applied,
+        )
+    ):
+        return None
+    return RecordSourcePoll(
+        name=source.name,
+        status=status,
+        reason=reason,
+        head=head,
+        applied="" if omits_applied else applied,
+        quarantine="" if no_new_quarantine else quarantine,
+        redeployed=redeployed,
+    )
+
+
+def next_poll_delay_s(
+    poll_ms: int, misses: int, random_fraction: float, retry_after_s: float = 0.0
+) -> float:
+    """Return the delay until the next poll: the poll interval, doubled per failure up to 5 minutes.
+
+    `random_fraction` in [0, 1) adds up to 10 % of jitter either way, so that sources do not poll in
+    step. A server's `retry_after_s` is honoured up to an hour.
+    """
+    poll_s = poll_ms / 1000
+    wait_s = max(poll_s, min(MAX_BACKOFF_S, poll_s * 2.0 ** min(misses, 30)))
+    spread_s = wait_s * (1 - POLL_JITTER_RATIO + 2 * POLL_JITTER_RATIO * random_fraction)
+    return max(
+        spread_s, min(retry_after_s, MAX_RETRY_AFTER_S) * (1 + POLL_JITTER_RATIO * random_fraction)
+    )
+
+
+# Applying a commit: start one deploy, then read its outcome from the log.
+
+
+StartCommitDeploy = Callable[[Source, CommitManifests, SyncOptions], Awaitable[str]]
+"""A callback that admits a commit as one deploy, pruning the source's other services, and returns
+the deploy's id.
+
+Its exception determines the result: `CommitNeedsConfirmationError` carries one,
+`InvalidManifestError` and other 4xx errors reject the commit, `Conflict` makes it wait, and
+anything else is retried.
+"""
+
+
+class CommitNeedsConfirmationError(MillError):
+    """The commit needs a user's confirmation. `result` is the result to record."""
+
+    problem_type = "declined"
+
+    def __init__(self, result: CommitPreviouslyRolledBack | WouldDiscardHotfix) -> None:
+        super().__init__(result.reason)
+        self.result = result
+
+
+CountServices = Callable[[Mapping[str, bytes], Mapping[str, str]], Awaitable[int | None]]
+"""A callback that counts the services in manifests, given their variables. It returns None if they
+are invalid.
+"""
+
+
+class CommitDeployer:
+    """Deploys a commit for the source controller. If the call is cancelled, a started deploy keeps
+    running.
+    """
+
+    def __init__(
+        self, ledger: Ledger, start_deploy: StartCommitDeploy, count_services: CountServices
+    ) -> None:
+        self._ledger = ledger
+        self._start_deploy = start_deploy
+        self._count_services = count_services
+
+    async def __call__(
+        self, source: Source, commit: CommitManifests, ask: SyncOptions
+    ) -> SyncResult:
+        """Start the deploy and wait for it to finish. The deploy's own timeouts limit the wait."""
+        try:
+            if (
+                not ask.allow_empty
+                and services_owned_by_source(self._ledger.state, source.name)
+                and await self._count_services(commit.files, dict(source.variables)) == 0
+            ):
+                return WouldRemoveAllServices("its manifests define no service")
+            deploy = await self._start_deploy(source, commit, ask)
+        except MillError as error:
+            return sync_result_from_error(error)
+        state = await self._ledger.wait_until(
+            lambda s: deploy not in s.deploys or s.deploys[deploy].is_finished
+        )
+        return sync_result_from_deploy(state.deploys.get(deploy), deploy)
+
+
+def sync_result_from_deploy(deploy: Deploy | None, name: str) -> SyncResult:
+    """Convert a finished deploy's outcome into the result for its commit."""
+    if deploy is None:
+        return RetryableFailure(f"deploy {name} is no longer in the history")
+    reason = deploy.failure.reason if deploy.failure else ""
+    if deploy.reverted_by:
+        return CommitRolledBack(deploy.reverted_by, reason)
+    if deploy.outcome == "deployed":
+        return CommitDeployed(name)
+    if deploy.failure and deploy.failure.outside:
+        return RetryableFailure(reason)
+    return CommitRolledBack(name, reason or deploy.outcome.replace("_", " "))
+
+
+def sync_result_from_error(error: MillError) -> SyncResult:
+    """Convert an admission error into a sync result: a conflict may clear, an invalid manifest will
+    not.
+    """
+    if isinstance(error, CommitNeedsConfirmationError):
+        return error.result
+    if isinstance(error, InvalidManifestError):
+        lines = [
+            f"{p.location}: {p.message}" + (f"; {p.hint}" if p.hint else "") for p in error.problems
+        ]
+        more = [f"and {error.omitted} more"] if error.omitted else []
+        return CommitInvalid("\n".join(lines + more))
+    if isinstance(error, Conflict) or error.status == Conflict.status:
+        return CommitCannotDeployYet(format_error_with_hint(error))
+    if isinstance(error, Unprocessable | Malformed | NotFound):
+        return CommitInvalid(format_error_with_hint(error))
+    return RetryableFailure(format_error_with_hint(error))
+
+
+def format_error_with_hint(error: MillError) -> str:
+    """Format an error and its hint on one line, for a source's `reason`."""
+    return f"{error}; {error.hint}" if error.hint else str(error)
+
+
+# Choosing and naming the branches and pull requests that get a preview.
+#
+# A branch keeps its preview until it is deleted or has had no commit for too long, and a free slot
+# goes to the newest commit. Busy branches therefore do not evict each other's previews.
+
+PREVIEW_POLL_INTERVAL_MS = 60_000
+"""The poll interval of a preview's own source. It can be long, because the poll of all branches
+reports new commits.
+"""
+MAX_SLUG_CHARS = 20
+_HASH_SUFFIX_CHARS = 4
+
+
+class RefWithHeadCommit(NamedTuple):
+    """A ref, the commit that it points to, and that commit's timestamp."""
+
+    ref: str
+    commit: str
+    committed_ms: int
+
+
+class PreviewChanges(NamedTuple):
+    """The preview environments to create and remove, and the git refs that must wait because the
+    preview limit is reached.
+    """
+
+    to_create: tuple[tuple[Source, Preview], ...]
+    to_remove: tuple[str, ...]
+    waiting: tuple[str, ...]
+
+
+def preview_ref_prefixes(previews: PreviewSettings) -> list[str]:
+    """Return the prefixes of all refs that may get a preview."""
+    prefixes = {
+        BRANCH_PREFIX + re.split(r"[*?\[]", pattern, maxsplit=1)[0] for pattern in previews.branches
+    }
+    prefixes |= {decision.ref for decision in previews.words if decision.allows}
+    return sorted(prefixes)
+
+
+def filter_preview_refs(
+    source: Source, previews: PreviewSettings, refs: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the refs that may get a preview, with their commits, except the source's
+    own branch.
+    """
+    allowed = {decision.ref for decision in previews.words if decision.allows}
+    return {
+        ref: commit
+        for ref, commit in sorted(refs.items())
+        if (source.tags or ref != BRANCH_PREFIX + source.branch)
+        and (
+            ref in allowed
+            or (
+                ref.startswith(BRANCH_PREFIX)
+                and any(
+                    fnmatchcase(ref.removeprefix(BRANCH_PREFIX), pattern)
+                    for pattern in previews.branches
+                )
+            )
+        )
+    }
+
+
+def plan_previews(
+    source: Source,
+    previews: PreviewSettings,
+    tips: Iterable[RefWithHeadCommit],
+    state: State,
+    now_ms: int,
+) -> PreviewChanges:
+    """Compare the refs with the existing previews, and return the previews to create and remove."""
+    recent = [
+        tip
+        for tip in _apply_user_decisions(tips, previews)
+        if now_ms - tip.committed_ms <= previews.lifetime_ms
+    ]
+    running = {
+        preview.ref: name for name, preview in state.previewed.items() if preview.of == source.name
+    }
+    ranked = sorted(recent, key=lambda tip: (tip.ref not in running, -tip.committed_ms, tip.ref))
+    chosen, waiting = ranked[: previews.most], ranked[previews.most :]
+    chosen_refs = {tip.ref for tip in chosen}
+    to_create: list[tuple[Source, Preview]] = []
+    used_slugs = {preview.slug for preview in state.previewed.values() if preview.of == source.name}
+    # A branch named `staging` must not get the names of that environment.
+    used_slugs |= {other.environment for other in state.sources.values()}
+    for tip in chosen:
+        if tip.ref not in running:
+            slug = make_preview_slug(
+                tip.ref,
+                used_slugs,
+                {*state.sources, *(preview.name for preview, _ in to_create)},
+                source.name,
+            )
+            used_slugs.add(slug)
+            to_create.append(
+                (
+                    _make_preview_source(source, tip.ref, suffixed_name(source.name, slug)),
+                    Preview(of=source.name, ref=tip.ref, slug=slug),
+                )
+            )
+    return PreviewChanges(
+        tuple(to_create),
+        tuple(
+            sorted(
+                n for ref, n in running.items() if ref not in chosen_refs and not is_commit_ref(ref)
+            )
+        ),
+        tuple(git_ref_display_name(tip.ref) for tip in waiting),
+    )
+
+
+def _apply_user_decisions(
+    tips: Iterable[RefWithHeadCommit], previews: PreviewSettings
+) -> Iterator[RefWithHeadCommit]:
+    """Yield the branch and pull request tips whose preview no user has closed.
+
+    An approved ref's age counts from its approval.
+    """
+    decisions = {decision.ref: decision for decision in previews.words}
+    for tip in tips:
+        decision = decisions.get(tip.ref)
+        if decision is None or (decision.commit != tip.commit and not decision.allows):
+            yield tip
+        elif decision.allows:
+            yield tip._replace(
+                committed_ms=decision.at_ms
+                if is_pull_request_ref(tip.ref)
+                else max(tip.committed_ms, decision.at_ms)
+            )
+
+
+def make_preview_slug(
+    ref: str, used_slugs: Collection[str], sources: Collection[str], source: str
+) -> str:
+    """Return a preview's slug: `feature-login` for `feature/Login`, `pr-12` for a pull request.
+
+    A hash suffix is added if the slug is in use or had to be truncated.
+    """
+    raw_name = (
+        f"pr-{ref.split('/')[2]}" if is_pull_request_ref(ref) else ref.removeprefix(BRANCH_PREFIX)
+    )
+    slug = re.sub(r"[^a-z0-9]+", "-", raw_name.lower()).strip("-")
+    if (
+        slug
+        and len(slug) <= MAX_SLUG_CHARS
+        and slug not in used_slugs
+        and suffixed_name(source, slug) not in sources
+    ):
+        return slug
+    suffix = hashlib.sha256(ref.encode()).hexdigest()[:_HASH_SUFFIX_CHARS]
+    return f"{slug[: MAX_SLUG_CHARS - _HASH_SUFFIX_CHARS - 1].rstrip('-')}-{suffix}".lstrip("-")
+
+
+def preview_secret_ref(source: Source) -> str:
+    """Return the name of the secret with which a source's previews read its repository."""
+    uses_deploy_key = parse_location(source.url).kind == "ssh" and not source.secret_ref
+    return deploy_key_secret_name(source.name) if uses_deploy_key else source.secret_ref
+
+
+def _make_preview_source(source: Source, ref: str, name: str) -> Source:
+    """Return a preview's source: the same repository with another branch.
+
+    A preview is never privileged, because a user who may push a branch may not be allowed to push
+    the source's own.
+    """
+    return replace(
+        source,
+        name=name,
+        secret_ref=preview_secret_ref(source),
+        branch=ref if is_pull_request_ref(ref) else ref.removeprefix(BRANCH_PREFIX),
+        poll_ms=PREVIEW_POLL_INTERVAL_MS,
+        services=(),
+        hosts=(),
+        no_rewrites=False,
+        privileged=False,
+        status="waiting",
+        reason="",
+        since_ms=0,
+        head="",
+        applied="",
+        quarantined=(),
+        rewritten="",
+        rewritten_ms=0,
+        hold=None,
+        resumed=(),
+        redeploy_index=0,
+        history_changed=False,
+        has_deploy_key=False,
+        moves=(),
+        tags="",
+        seen_tags=(),
+        gates=None,
+        gate_progress=GateApprovalsAndVerdict(),
+    )
+
+
+def make_commit_preview_command(source: Source, commit: str) -> BeginPreview:
+    """Return the command that creates a preview pinned to one commit, which polling does not
+    update.
+    """
+    slug = commit[:SHORT_COMMIT_CHARS]
+    preview_source = _make_preview_source(source, commit, suffixed_name(source.name, slug))
+    return BeginPreview(
+        replace(preview_source, branch=source.branch, status="suspended"),
+        Preview(of=source.name, ref=commit, slug=slug),
+    )
+
+
+def reject_unapproved_commit(state: State, source: Source, poll_result: PollResult) -> PollResult:
+    """Reject a pull request's commit unless a user has approved exactly that commit, since anyone
+    can be its author. Other poll results are returned unchanged.
+    """
+    preview = state.previewed.get(source.name)
+    if (
+        preview is None
+        or not is_pull_request_ref(preview.ref)
+        or not isinstance(poll_result, CommitManifests)
+    ):
+        return poll_result
+    previews = state.previews.get(preview.of)
+    if previews and any(
+        decision.allows and (decision.ref, decision.commit) == (preview.ref, poll_result.sha)
+        for decision in previews.words
+    ):
+        return poll_result
+    return CommitRejected(
+        f"{git_ref_display_name(preview.ref)} has a new commit, "
+        f"{poll_result.sha[:SHORT_COMMIT_CHARS]}, "
+        "which needs approval; "
+        f"review it, then run: mill git allow {preview.of} {preview.ref.split('/')[2]}",
+        poll_result.sha,
+    )
+
+
+def list_outdated_previews(state: State, source: str, refs: Mapping[str, str]) -> Sequence[str]:
+    """Return the names of the previews whose refs have moved since they were last polled."""
+    return [
+        name
+        for name, preview in sorted(state.previewed.items())
+        if preview.of == source
+        and name in state.sources
+        and refs.get(preview.ref, "") not in ("", state.sources[name].head)
+    ]

@@ -1,0 +1,571 @@
+"""Convert parsed services to manifest blocks, and assemble the blocks into a file."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Mapping
+
+from reconciler.importers import (
+    compose_container_settings,
+    mounts,
+    placement_constraints,
+    ports,
+    unconverted_keys,
+)
+from reconciler.importers.compose_container_settings import move_secrets_to_env
+from reconciler.importers.gpus import convert_gpus
+from reconciler.importers.known_images import DATASTORE_PORTS, image_base_name
+from reconciler.importers.manifest_writer import (
+    SECRET_PLACEHOLDER_RE,
+    TODO_PREFIX,
+    ImportedService,
+    ImportResult,
+    ManifestOutputBlock,
+    OutputValue,
+    ProjectImportContext,
+    generated_secret_block,
+    render_manifest,
+    replace_placeholders_with_readable_text,
+    secret_setup_comments,
+)
+from reconciler.importers.mounts import is_global_mode_service
+from reconciler.importers.ports import find_upstream_services
+from reconciler.importers.yaml_loader import ProjectFiles, YamlScalar, YamlSequence, as_mapping
+from reconciler.language.formatter import format_manifest
+from reconciler.language.read import read_manifest
+from reconciler.language.source_text_and_errors import Problem
+from reconciler.language.top_level_blocks import find_referenced_files
+
+
+def convert_services(services: list[ImportedService]) -> None:
+    """Convert parsed Compose services by filling in each one's manifest block.
+
+    Each step runs for all services before any step that depends on it.
+    """
+    convert_one_off_services_to_tasks(services)
+    for service in services:
+        compose_container_settings.convert_image(service)
+        compose_container_settings.convert_environment(service)
+    for service in services:
+        ports.infer_container_ports(service, services)
+    mounts.assign_volume_names(services)
+    for service in services:
+        compose_container_settings.convert_command(service)
+        compose_container_settings.convert_runtime_options(service)
+        mounts.convert_mounts(service)
+        add_database_backup(service)
+    mounts.mark_shared_volumes(services)
+    placement_constraints.add_folder_registration_todos(services)
+    dependencies = infer_dependencies(services)
+    for service in services:
+        ports.convert_ingress(service)
+        convert_lifecycle_settings(service, dependencies[service.block.label])
+        add_comments_for_unsupported_keys(service)
+
+
+def assemble_manifest(
+    project: ProjectImportContext,
+    services: list[ImportedService],
+    notes: list[str],
+    skipped: Mapping[str, str],
+) -> ImportResult:
+    """Assemble the manifest: setup instructions first, then variables, then all blocks."""
+    blocks = [item.block for item in services]
+    manifest_text = "\n".join(
+        line
+        for line in render_manifest(blocks, []).split("\n")
+        if not line.lstrip().startswith("#")
+    )
+    used = {
+        *re.findall(r"secret\(([^)]*)\)", manifest_text),
+        *re.findall(r'\b(?:registry_)?auth += "(.*)"', manifest_text),
+    }
+    needed = [item for item in project.secrets.by_name.values() if item.name in used]
+    secrets = tuple(item for item in needed if not item.generated_chars)
+    blocks[:0] = [
+        generated_secret_block(item.name, item.generated_chars)
+        for item in needed
+        if item.generated_chars
+    ]
+    unset = sorted(set(re.findall(r"(?<!\$)\$\{var\.(\w+)\}", manifest_text)))
+    if unset:
+        block = ManifestOutputBlock(
+            "variables",
+            attributes={name: _default_for_variable(name, manifest_text) for name in unset},
+        )
+        block.add_todo(
+            "these variables have no value. Set them here"
+            + (
+                "."
+                if project.beside.read_text(".env") is not None
+                else ", or import again with a .env file next to the original file."
+            )
+        )
+        blocks.insert(0, block)
+    header = [f"Generated from {project.file} by mill import. Review the lines marked TODO."]
+    header += secret_setup_comments(secrets)
+    header += notes
+    if any(inner.blocks for item in blocks for inner in item.blocks):
+        header.append("Backups require a location. Set it once with: mill volume store LOCATION")
+    header += [f"{name} was skipped: {reason}." for name, reason in skipped.items()]
+    tasks = sum(item.is_task for item in services)
+    text = comment_out_invalid_manifest_parts(
+        render_manifest(blocks, header), project.beside, project.wishes.folder
+    )
+    return ImportResult(text, secrets, len(services) - tasks, tasks, tuple(skipped))
+
+
+_VARIABLE_DEFAULTS_BY_CONTEXT = (
+    (r'image += "[^"]*:', "latest"),
+    (r'image += "[^"]*', "example"),
+    (r'route "', "app.example.com"),
+    (r'route "[^"]*', "example"),
+    (r'user += "[^"]*', "1000"),
+    (r'(path|workdir) += "', "/data"),
+)
+"""Patterns for the text before a variable, each with a default value that keeps the manifest valid.
+"""
+
+
+def _default_for_variable(name: str, manifest_text: str) -> str:
+    """Choose a value for an unset variable: "" as in Compose, unless that would make the manifest
+    invalid.
+    """
+    reference = re.escape(f"${{var.{name}}}")
+    return next(
+        (
+            value
+            for prefix, value in _VARIABLE_DEFAULTS_BY_CONTEXT
+            if re.search(prefix + reference, manifest_text)
+        ),
+        "",
+    )
+
+
+# Tasks, dependencies and health checks.
+
+_ONE_OFF_JOB_RE = re.compile(
+    r"(?i)(^|[^a-z])(migrat\w*|migrator|seed(er)?|init(ialize)?|setup|bootstrap|"
+    r"provision\w*|collectstatic|create-?buckets?|createbuckets?|one-?shot|"
+    r"db[:_-]prepare|upgrade)([^a-z]|$)"
+)
+_LONG_RUNNING_COMMAND_RE = re.compile(r"(?i)&&|;|\bserve|runserver|gunicorn|uvicorn|start|nginx")
+_SERVICE_ONLY_ATTRIBUTES = ("port", "replicas", "watch", "stop_timeout")
+
+
+def convert_one_off_services_to_tasks(services: list[ImportedService]) -> None:
+    """Mark a service as a task if another waits for its completion, or if it looks like a one-off
+    job.
+    """
+    awaited: set[str] = set()
+    needed: set[str] = set()
+    for service in services:
+        for name, condition in _declared_dependencies(service).items():
+            (awaited if condition == "service_completed_successfully" else needed).add(name)
+    for service in services:
+        restart = service.get_setting_text("restart") or service.get_setting_text(
+            "deploy", "restart_policy", "condition"
+        )
+        serves = any(service.get_yaml_node(key) for key in ("ports", "expose", "healthcheck"))
+        command = " ".join(
+            [*service.get_setting_strings("command"), *service.get_setting_strings("entrypoint")]
+        )
+        is_one_off = _ONE_OFF_JOB_RE.search(service.name) or (
+            _ONE_OFF_JOB_RE.search(command) and not _LONG_RUNNING_COMMAND_RE.search(command)
+        )
+        is_standalone = not serves and service.name not in needed
+        is_on_demand = (
+            is_standalone
+            and service.get_setting_strings("profiles")
+            and restart in ("no", "false", "none")
+        )
+        if (
+            service.name in awaited
+            or is_on_demand
+            or (
+                is_one_off
+                and is_standalone
+                and restart in ("", "no", "false", "none", "on-failure")
+            )
+        ):
+            service.project.tasks.add(service.name)
+            service.block.kind = "task"
+        if is_on_demand and not is_one_off and service.name not in awaited:
+            service.project.on_demand.add(service.name)
+
+
+def _declared_dependencies(service: ImportedService) -> dict[str, str]:
+    shared = service.get_setting_text("network_mode").partition("service:")[2]
+    entries = [
+        *as_mapping(service.get_yaml_node("depends_on")).entries,
+        *service.get_setting_strings("links"),
+        shared,
+    ]
+    return {
+        name: service.get_setting_text("depends_on", name, "condition")
+        for name in (entry.split(":")[0] for entry in entries)
+        if name
+    }
+
+
+def infer_dependencies(services: list[ImportedService]) -> dict[str, set[str]]:
+    """Return each service's dependencies: the declared ones, and the services that it connects to.
+
+    Compose restarts a program that exits because its database is not up yet, but in mill that fails
+    the deploy.
+    """
+    labels = {
+        dependent.name: dependent.block.label for dependent in services if not dependent.is_task
+    }
+    graph = {
+        dependent.block.label: {
+            labels[name] for name in _declared_dependencies(dependent) if name in labels
+        }
+        - {dependent.block.label}
+        for dependent in services
+    }
+    datastores = {
+        dependent.block.label for dependent in services if dependent.known.port in DATASTORE_PORTS
+    }
+    references = [
+        (dependent.block.label, name)
+        for dependent in services
+        for name, _ in find_upstream_services(dependent)
+        if name in labels.values() and name != dependent.block.label
+    ]
+    for dependent, name in sorted(
+        dict.fromkeys(references), key=lambda pair: pair[1] not in datastores
+    ):
+        if dependent not in _transitive_dependencies(name, graph):
+            graph[dependent].add(name)
+    return graph
+
+
+def _transitive_dependencies(label: str, graph: dict[str, set[str]]) -> set[str]:
+    """Return a service together with all its direct and indirect dependencies."""
+    seen: set[str] = set()
+    pending = [label]
+    while pending:
+        current = pending.pop()
+        if current not in seen:
+            seen.add(current)
+            pending += graph.get(current, ())
+    return seen
+
+
+def convert_lifecycle_settings(service: ImportedService, dependencies: set[str]) -> None:
+    """Convert `depends_on`, the health check, the replica count and the stop timeout."""
+    block = service.block
+    if dependencies:
+        block.attributes["depends_on"] = sorted(dependencies)
+    if service.is_task:
+        for name in _SERVICE_ONLY_ATTRIBUTES:
+            block.attributes.pop(name, None)
+        if service.name in service.project.on_demand:
+            block.attributes.pop("depends_on", None)
+            block.add_todo(
+                f"this task runs on demand, with `mill run {block.label}`. If cron started "
+                'it, add its schedule:\n  schedule = "0 3 * * *"'
+            )
+        else:
+            block.attributes["run"] = "before"
+        return
+    if is_global_mode_service(service):
+        if any(child.kind == "volume" and "size" in child.attributes for child in block.blocks):
+            block.add_todo(
+                "this service ran on every machine (deploy.mode: global), each with its own "
+                "data. Here it runs on one node, because a persistent volume is stored on a "
+                "single node."
+            )
+        else:
+            block.attributes["per_node"] = True
+    elif service.replicas != 1:
+        block.attributes["replicas"] = service.replicas
+    if stop := convert_duration(service.get_setting_text("stop_grace_period")):
+        block.attributes["stop_timeout"] = stop
+    _convert_healthcheck(service)
+
+
+_MAX_HEALTH_RETRIES = 100
+
+
+def _convert_healthcheck(service: ImportedService) -> None:
+    """Convert `healthcheck`. Compose's default timings are longer than mill's, so they are set
+    explicitly.
+    """
+    check = ("healthcheck",)
+    test = service.get_yaml_node(*check, "test")
+    argv = [text for text in service.get_setting_strings(*check, "test") if text]
+    if (
+        test is None
+        or not argv
+        or service.is_setting_enabled(*check, "disable")
+        or argv[0] == "NONE"
+    ):
+        return
+    if not isinstance(test, YamlSequence) or argv[0] == "CMD-SHELL":
+        script = argv[-1] if isinstance(test, YamlSequence) else argv[0]
+        argv = ["/bin/sh", "-c", script]
+    elif argv[0] == "CMD":
+        argv = argv[1:]
+    attributes: dict[str, OutputValue] = {
+        "command": move_secrets_to_env(service, argv, "healthcheck")
+    }
+    if interval := convert_duration(service.get_setting_text(*check, "interval")):
+        attributes["interval"] = interval
+    attributes["timeout"] = convert_duration(service.get_setting_text(*check, "timeout")) or "30s"
+    retries = service.get_setting_text(*check, "retries")
+    if retries.isdecimal() and int(retries) != 3:
+        attributes["unhealthy"] = min(max(int(retries), 1), _MAX_HEALTH_RETRIES)
+    start_period_s, interval_s = (
+        round(_parse_duration_s(service.get_setting_text(*check, key)))
+        for key in ("start_period", "interval")
+    )
+    deadline_s = start_period_s + (interval_s or 30) * (int(retries) if retries.isdecimal() else 3)
+    if deadline_s > 60:
+        attributes["deadline"] = f"{min(deadline_s, 3600)}s"
+    block = ManifestOutputBlock("health", attributes=attributes)
+    if retries.isdecimal() and int(retries) > _MAX_HEALTH_RETRIES:
+        block.add_comment(f"The Compose file allowed {retries} consecutive failures.", "unhealthy")
+    service.block.blocks.append(block)
+
+
+_DURATION_PART_RE = re.compile(r"(\d+(?:\.\d+)?)(ms|us|h|m|s)?")
+_SECONDS_PER_UNIT = {"h": 3600, "m": 60, "s": 1, "": 1, "ms": 0.001, "us": 0.000001}
+
+
+def _parse_duration_s(text: str) -> float:
+    return sum(
+        float(number) * _SECONDS_PER_UNIT[unit] for number, unit in _DURATION_PART_RE.findall(text)
+    )
+
+
+def convert_duration(text: str) -> str:
+    """Convert a Compose duration such as `1m30s` to manifest syntax, or return "" if it is empty or
+    zero.
+    """
+    seconds = _parse_duration_s(text)
+    if not seconds:
+        return ""
+    if seconds < 1 or seconds != int(seconds):
+        return f"{max(round(seconds * 1000), 1)}ms"
+    return f"{int(seconds) // 60}m" if seconds % 60 == 0 else f"{int(seconds)}s"
+
+
+# Anything that is still invalid is commented out, with the reason.
+
+
+VALIDATION_FILENAME = "import.mill"
+_MAX_VALIDATION_PASSES = 10
+"""Validation is repeated, because one error may hide another."""
+
+
+def comment_out_invalid_manifest_parts(
+    text: str, project_files: ProjectFiles, directory: str
+) -> str:
+    """Comment out each invalid part of a generated manifest. `directory` prefixes the paths of
+    referenced files.
+    """
+    for _ in range(_MAX_VALIDATION_PASSES):
+        problems = _validate_manifest(text, project_files, directory)
+        if not problems:
+            break
+        lines = text.split("\n")
+        last = len(lines)
+        for problem in sorted(problems, key=lambda item: -item.line):
+            first = problem.line - 1
+            if first < last:  # otherwise it was commented out with its enclosing block
+                _comment_out(lines, first, problem)
+                last = first
+        text = format_manifest("\n".join(lines))
+    return text
+
+
+def _validate_manifest(
+    text: str, project_files: ProjectFiles, directory: str
+) -> tuple[Problem, ...]:
+    files = {VALIDATION_FILENAME: text.encode()}
+    for reference in find_referenced_files(files, {}):
+        path = posixpath.relpath(reference.path, directory or ".")
+        if project_files.has_file(path):
+            files[reference.path] = (project_files.read_text(path) or "").encode()
+    return read_manifest(files).problems
+
+
+def _comment_out(lines: list[str], first: int, problem: Problem) -> None:
+    """Comment out an attribute or a whole block. The text is formatted, so indentation locates the
+    block's end.
+    """
+    line = lines[first]
+    indent = line[: len(line) - len(line.lstrip())]
+    end = first
+    if line.endswith("{"):
+        end = next(index for index in range(first, len(lines)) if lines[index] == f"{indent}}}")
+    elif line.endswith("<<END"):
+        end = next(index for index in range(first, len(lines)) if lines[index].strip() == "END")
+    todo = f"{TODO_PREFIX}{problem.message}" + (f": {problem.hint}" if problem.hint else "")
+    lines[first : end + 1] = [
+        f"{indent}# {todo}",
+        *(f"{indent}# {original}".rstrip() for original in lines[first : end + 1]),
+    ]
+
+
+# Nightly backups for well-known databases.
+
+
+NIGHTLY_BACKUP_SCHEDULE, BACKUP_RETENTION_COUNT = "0 3 * * *", 14
+_POSTGRES_IMAGE_RE = re.compile(r"post(gres(ql)?|gis)|pgvector|timescaledb.*|pgvecto-rs")
+_MYSQL_IMAGE_RE = re.compile(r"mysql(-server)?|mariadb|percona")
+_DATABASE_DATA_DIRS = (
+    "/var/lib/postgresql",
+    "/var/lib/mysql",
+    "/bitnami",
+    "/data/db",
+    "/home/postgres",
+)
+
+
+def add_database_backup(service: ImportedService) -> None:
+    """Add a nightly `backup` block to the volume that holds a known database's data."""
+    data_volumes = [
+        block
+        for block in service.block.blocks
+        if block.kind == "volume"
+        and "size" in block.attributes
+        and str(block.attributes["path"]).startswith(_DATABASE_DATA_DIRS)
+    ]
+    env = next((block.attributes for block in service.block.blocks if block.kind == "env"), {})
+    commands = _dump_and_restore_commands(image_base_name(service.base), env)
+    if not data_volumes or commands is None:
+        return
+    dump, restore = commands
+    attributes: dict[str, OutputValue] = {
+        "schedule": NIGHTLY_BACKUP_SCHEDULE,
+        "keep": BACKUP_RETENTION_COUNT,
+        "command": dump,
+    }
+    if restore:
+        attributes["restore_command"] = restore
+    data_volumes[0].blocks.append(ManifestOutputBlock("backup", attributes=attributes))
+
+
+def _dump_and_restore_commands(
+    image: str, env: dict[str, OutputValue]
+) -> tuple[list[str], list[str]] | None:
+    """Return a database's (dump, restore) commands, or None. The restore command is empty if mill
+    can infer it.
+    """
+    if _POSTGRES_IMAGE_RE.fullmatch(image):
+        user = str(env.get("POSTGRES_USER") or "postgres")
+        return None if SECRET_PLACEHOLDER_RE.search(user) else (["pg_dumpall", "-U", user], [])
+    if _MYSQL_IMAGE_RE.fullmatch(image):
+        password_variable = next(
+            (name for name in ("MARIADB_ROOT_PASSWORD", "MYSQL_ROOT_PASSWORD") if name in env), ""
+        )
+        tool, client = ("mariadb-dump", "mariadb") if image == "mariadb" else ("mysqldump", "mysql")
+        credentials = f'-uroot -p"${password_variable}"'
+        return (
+            (
+                _shell_command(f"{tool} {credentials} --all-databases --single-transaction"),
+                _shell_command(f"{client} {credentials}"),
+            )
+            if password_variable
+            else None
+        )
+    if image == "mongo":
+        credentials = (
+            ' -u "$MONGO_INITDB_ROOT_USERNAME" -p "$MONGO_INITDB_ROOT_PASSWORD"'
+            if "MONGO_INITDB_ROOT_PASSWORD" in env
+            else ""
+        )
+        return _shell_command(f"mongodump --archive{credentials}"), _shell_command(
+            f"mongorestore --drop --archive{credentials}"
+        )
+    return None
+
+
+def _shell_command(line: str) -> list[str]:
+    return ["/bin/sh", "-c", f"exec {line}"]
+
+
+# Keys without an equivalent: advice on what to do instead, or "" if none is needed.
+
+
+_UNSUPPORTED_KEY_ADVICE = {
+    "network_mode": "",
+    "volumes_from": "declare the other service's volumes here too, each with `shared = true`.",
+    "dns": "the cluster resolves service names, and forwards other queries to the node's DNS "
+    "servers.",
+    "dns_search": "containers use the node's DNS search domains.",
+    "dns_opt": "containers use the node's resolver options.",
+    "pid": "each container has its own PID namespace.",
+    "ipc": "each container has its own shared memory; set its size with `shm_size`.",
+    "stop_signal": "set STOPSIGNAL in the image.",
+    "group_add": "groups come from the image's /etc/group.",
+    "userns_mode": "containers use the node's user namespace.",
+    "cgroup": "each container has its own cgroup.",
+    "runtime": "containers run with runc; to use a GPU, list its CDI name in `devices`.",
+    "device_cgroup_rules": "list the devices in `devices`.",
+    "credential_spec": "Windows containers cannot run on the nodes.",
+    "storage_opt": "set the size of each `volume` instead.",
+    "post_start": 'run the command in the image\'s entrypoint, or in a `task` with run = "after".',
+    "pre_stop": "do this in the program's SIGTERM handler.",
+    "provider": "run the provider as a separate service.",
+    "models": "run the model as a separate service.",
+    "use_api_socket": "the cluster does not provide the Docker API.",
+}
+_KEYS_NEEDING_TODO = frozenset(
+    {
+        "volumes_from",
+        "runtime",
+        "device_cgroup_rules",
+        "credential_spec",
+        "post_start",
+        "provider",
+        "models",
+        "use_api_socket",
+    }
+)
+"""Unsupported keys without which a service may not work."""
+
+
+def add_comments_for_unsupported_keys(service: ImportedService) -> None:
+    """Add a comment to a service's manifest block for each Compose key that was not converted, with
+    advice if there is any.
+    """
+    explained = (
+        ["build.additional_contexts", "build.dockerfile_inline", "build.ssh", "build.secrets"]
+        if "image" not in service.block.attributes
+        else []
+    )
+    for key, node in service.table.entries.items():
+        if key not in _UNSUPPORTED_KEY_ADVICE or (isinstance(node, YamlScalar) and not node.text):
+            continue
+        value = (
+            replace_placeholders_with_readable_text(node.text or "")
+            if isinstance(node, YamlScalar)
+            else ""
+        )
+        if key != "network_mode":
+            add_comment = (
+                service.block.add_todo if key in _KEYS_NEEDING_TODO else service.block.add_comment
+            )
+            add_comment(
+                f"{key}{f': {value}' if value else ''} is not supported: "
+                f"{_UNSUPPORTED_KEY_ADVICE[key]}"
+            )
+        elif value.startswith(("service:", "container:")):
+            service.block.add_todo(
+                "this service shared another container's network (network_mode: "
+                f"{value}), which is not supported. Connect to the other service by "
+                "its name."
+            )
+        elif (
+            value != "host" or service.is_task
+        ):  # `ports.convert_ingress` comments on host networking
+            continue
+        explained.append(key)
+    placement_constraints.convert_placement_constraints(service)
+    explained += convert_gpus(service)
+    unconverted_keys.add_unconverted_service_key_comments(service, explained)

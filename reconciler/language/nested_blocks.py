@@ -1,0 +1,572 @@
+"""Read the `env`, `health`, `volume` and `backup` blocks of a workload, and the top-level `alarm`
+block.
+"""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+
+from reconciler.language import value_formatting
+from reconciler.language.backups import (
+    LOCATION_FORMATS_HELP,
+    infer_restore_method,
+    parse_backup_location,
+)
+from reconciler.language.cron import read_schedule, read_timezone
+from reconciler.language.name_and_size_limits import NAME_RE, RESERVED_ENV_VARS
+from reconciler.language.routes import read_health_path
+from reconciler.language.schema import (
+    AttributeSchema,
+    BlockContents,
+    BlockSchema,
+    NestedBlockSchema,
+    iter_attributes,
+    read_attribute_value,
+    read_block,
+    read_block_label,
+    read_nested_block,
+)
+from reconciler.language.source_text_and_errors import DiagnosticError, quote_for_message
+from reconciler.language.spec import (
+    AlarmSpec,
+    EnvVar,
+    HealthCheckSpec,
+    HealthKind,
+    Volume,
+    VolumeBackupSpec,
+)
+from reconciler.language.symbol_table import ExclusiveResourceUse, ManifestReadCursor
+from reconciler.language.syntax_tree import Attribute, Block, BlockLabel, SyntaxValue
+from reconciler.language.value_parsers import (
+    InvalidValueError,
+    make_integer_parser,
+    make_size_parser,
+    read_argv,
+    read_bool,
+    read_duration_ms,
+    read_mount_path,
+    read_scalar_as_string_template,
+    read_secret_name,
+    read_string,
+    read_string_list,
+)
+
+_ENV_KEY_RE = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,255}")
+_QUOTED_ENV_KEY_RE = re.compile(r'"([^=$%"\\\x00-\x1f\x7f]{1,256})"')
+NAME_HINT = "use at most 40 lower-case letters, digits and single `-`, starting with a letter"
+
+
+def validate_block_name(name: str, label: BlockLabel, description: str) -> None:
+    """Raise DiagnosticError unless `name` is a valid DNS label; every name is also used as an
+    address.
+    """
+    if not NAME_RE.fullmatch(name):
+        raise DiagnosticError(
+            label.start,
+            f"{quote_for_message(name)} is not a valid name for {description}",
+            NAME_HINT,
+        )
+
+
+def read_env_block(cursor: ManifestReadCursor, block: Block) -> tuple[EnvVar, ...]:
+    seen: dict[str, int] = {}
+    variables = []
+    for item in iter_attributes(cursor, block, 'write NAME = "value"'):
+        with cursor.catch_and_record_errors():
+            key = _read_env_key(cursor, item, seen)
+            child_cursor = cursor.enter_block(f"env.{key}")
+            cursor.record_field_position(f"env.{key}", item.start)
+            variables.append(
+                EnvVar(
+                    key,
+                    read_attribute_value(
+                        child_cursor, item, read_scalar_as_string_template, '"value"'
+                    ),
+                )
+            )
+    return tuple(sorted(variables, key=lambda variable: variable.key))
+
+
+def render_env_block(variables: tuple[EnvVar, ...]) -> dict[str, str]:
+    return {
+        f"env.{variable.key}": value_formatting.format_template(variable.value)
+        for variable in variables
+    }
+
+
+def _read_env_key(cursor: ManifestReadCursor, item: Attribute, seen: dict[str, int]) -> str:
+    """Read an environment variable's name. A quoted name may use the wider character set of POSIX
+    8.1.
+    """
+    quoted_match = _QUOTED_ENV_KEY_RE.fullmatch(item.name)
+    key = quoted_match[1] if quoted_match else item.name
+    if not quoted_match and not _ENV_KEY_RE.fullmatch(key):
+        raise DiagnosticError(
+            item.start,
+            f"invalid environment variable name {quote_for_message(key)}",
+            "use letters, digits, `_` and `-`, or quote the name to use any character "
+            'except = $ % " and \\',
+        )
+    if key in RESERVED_ENV_VARS:
+        raise DiagnosticError(
+            item.start, f"environment variable `{key}` is reserved by mill", "use a different name"
+        )
+    if key in seen:
+        line = cursor.source.line_and_column(seen[key])[0]
+        raise DiagnosticError(
+            item.start, f"`{key}` is already set at line {line}", "remove one of them"
+        )
+    seen[key] = item.start
+    return key
+
+
+_read_threshold = make_integer_parser(1, 100)
+
+
+def _read_tcp_flag(cursor: ManifestReadCursor, value: SyntaxValue) -> bool:
+    if not read_bool(cursor, value):
+        raise InvalidValueError(value.start, "must be true if it is set", "remove it")
+    return True
+
+
+HEALTH_SCHEMA = BlockSchema(
+    "`health`",
+    {
+        "path": AttributeSchema("path", read_health_path, '"/health"'),
+        "tcp": AttributeSchema("tcp", _read_tcp_flag, "true"),
+        "command": AttributeSchema(
+            "command", read_argv, '["/bin/check"]', value_formatting.format_list
+        ),
+        "interval": AttributeSchema(
+            "interval_ms", read_duration_ms, '"5s"', value_formatting.format_duration
+        ),
+        "timeout": AttributeSchema(
+            "timeout_ms", read_duration_ms, '"1s"', value_formatting.format_duration
+        ),
+        "deadline": AttributeSchema(
+            "deadline_ms", read_duration_ms, '"30s"', value_formatting.format_duration
+        ),
+        "healthy": AttributeSchema("healthy", _read_threshold, "2"),
+        "unhealthy": AttributeSchema("unhealthy", _read_threshold, "5"),
+    },
+)
+_HEALTH_KIND_BY_ATTRIBUTE: dict[str, HealthKind] = {
+    "path": "http",
+    "tcp": "tcp",
+    "command": "command",
+}
+
+
+def read_health_block(cursor: ManifestReadCursor, block: Block) -> BlockContents:
+    """Read a service's `health` block, which configures its health check.
+
+    If the block names no probe kind, the caller chooses one based on the port.
+    """
+    contents = read_nested_block(cursor, block, "health", HEALTH_SCHEMA)
+    kinds = [
+        kind
+        for name, kind in _HEALTH_KIND_BY_ATTRIBUTE.items()
+        if contents.has_attribute_or_block(name)
+    ]
+    if len(kinds) > 1:
+        raise DiagnosticError(
+            block.start,
+            "`health` accepts only one of `path`, `tcp` and `command`",
+            "keep only one of them",
+        )
+    if contents.values.get("command") == ():
+        cursor.report_error(
+            DiagnosticError(
+                contents.offsets["command"],
+                "`command` in `health` must not be empty",
+                'for example: command = ["/bin/check"]',
+            )
+        )
+    contents.values.pop("tcp", None)
+    if kinds:
+        contents.values["kind"] = kinds[0]
+    return contents
+
+
+def render_health_block(health: HealthCheckSpec) -> dict[str, str]:
+    """Format a health check's probe kind and attributes as text, for display in a deploy plan."""
+    probe = next(
+        (name for name, kind in _HEALTH_KIND_BY_ATTRIBUTE.items() if kind == health.kind),
+        health.kind,
+    )
+    if health.kind in {"http", "command"}:
+        probe += f" {HEALTH_SCHEMA.attributes[probe].formatter(getattr(health, probe))}"
+    return {
+        "health": probe,
+        **{
+            f"health.{name}": field.formatter(getattr(health, field.spec_field))
+            for name, field in HEALTH_SCHEMA.attributes.items()
+            if name not in _HEALTH_KIND_BY_ATTRIBUTE
+        },
+    }
+
+
+# The `backup` block of a volume: schedule, retention, dump command and restore method.
+
+
+MAX_RETAINED_BACKUPS = 365
+_RESTORE_FILE_RE = re.compile(r"[^/\x00-\x1f\x7f][^\x00-\x1f\x7f]{0,254}")
+
+
+def _read_backup_location(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
+    location, error = parse_backup_location(read_string(cursor, value))
+    if error:
+        raise InvalidValueError(
+            value.start, f"must be a backup location: {error}", f"use {LOCATION_FORMATS_HELP}"
+        )
+    return location
+
+
+def _read_restore_file(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
+    path = read_string(cursor, value)
+    if not _RESTORE_FILE_RE.fullmatch(path) or ".." in path.split("/") or path.endswith("/"):
+        raise InvalidValueError(
+            value.start,
+            f"must be a file inside the volume, not {quote_for_message(path)}",
+            "use a path relative to the root of the volume, without a leading slash",
+        )
+    return path
+
+
+BACKUP_SCHEMA = BlockSchema(
+    "`backup`",
+    {
+        "schedule": AttributeSchema("schedule", read_schedule, '"0 3 * * *"'),
+        "timezone": AttributeSchema("timezone", read_timezone, '"Europe/Berlin"'),
+        "keep": AttributeSchema("keep", make_integer_parser(1, MAX_RETAINED_BACKUPS), "14"),
+        "command": AttributeSchema(
+            "command", read_argv, '["pg_dump", "-Fc", "app"]', value_formatting.format_nonempty_list
+        ),
+        "restore_command": AttributeSchema(
+            "restore_command",
+            read_argv,
+            '["psql", "-d", "app"]',
+            value_formatting.format_nonempty_list,
+        ),
+        "restore_file": AttributeSchema("restore_file", _read_restore_file, '"dump.rdb"'),
+        "check": AttributeSchema(
+            "check",
+            read_argv,
+            '["psql", "-c", "select 1 from users"]',
+            value_formatting.format_nonempty_list,
+        ),
+        "to": AttributeSchema("to", _read_backup_location, '"s3:https://s3.example.com/backups"'),
+        "secret": AttributeSchema("secret", read_secret_name, '"backup-key"'),
+    },
+)
+
+
+def read_backup_block(cursor: ManifestReadCursor, block: Block) -> VolumeBackupSpec | None:
+    """Read a volume's `backup` block, or return None if it has errors."""
+    errors_before = len(cursor.symbols.diagnostics)
+    contents = read_block(cursor, block, BACKUP_SCHEMA)
+    starts, command = contents.offsets, contents.values.get("command", ())
+    restore_attributes = [
+        name
+        for name in ("restore_command", "restore_file")
+        if contents.has_attribute_or_block(name)
+    ]
+    for name in restore_attributes:
+        if not contents.has_attribute_or_block("command"):
+            cursor.report_error(
+                DiagnosticError(
+                    starts[name],
+                    f"`{name}` requires `command`",
+                    "remove it: a backup of the volume's files is restored without it",
+                )
+            )
+    if len(restore_attributes) > 1:
+        cursor.report_error(
+            DiagnosticError(
+                starts[restore_attributes[1]],
+                "`restore_command` and `restore_file` are mutually exclusive",
+                "remove one of them",
+            )
+        )
+    if contents.has_attribute_or_block("timezone") and not contents.has_attribute_or_block(
+        "schedule"
+    ):
+        cursor.report_error(
+            DiagnosticError(
+                starts["timezone"],
+                "`timezone` requires `schedule`",
+                'add schedule = "0 3 * * *", or remove `timezone`',
+            )
+        )
+    if contents.has_attribute_or_block("secret") and not contents.has_attribute_or_block("to"):
+        cursor.report_error(
+            DiagnosticError(
+                starts["secret"],
+                "`secret` requires `to`",
+                "add `to`, or remove `secret` to use the cluster's backup location: mill "
+                "volume store",
+            )
+        )
+    assert isinstance(command, tuple)
+    if contents.has_attribute_or_block("command") and not command:
+        cursor.report_error(
+            DiagnosticError(
+                starts["command"],
+                "`command` in `backup` must not be empty",
+                'for example: command = ["pg_dump", "-Fc", "app"]',
+            )
+        )
+    elif command and not restore_attributes and infer_restore_method(command) is None:
+        cursor.report_error(
+            DiagnosticError(
+                starts["command"],
+                "cannot determine how to restore the output of this backup command",
+                "add restore_command = [...], which reads the dump in a container with an "
+                'empty volume, or restore_file = "NAME", which writes the dump to that '
+                "file in the volume",
+            )
+        )
+    if len(cursor.symbols.diagnostics) > errors_before:
+        return None
+    return msgspec.convert(contents.values, VolumeBackupSpec)
+
+
+def render_backup_block(backup: VolumeBackupSpec | None) -> dict[str, str]:
+    """Format a volume's backup settings as text, for display in a deploy plan."""
+    return (
+        {}
+        if backup is None
+        else {"backup": " ".join(["backup", *BACKUP_SCHEMA.render_non_default_attributes(backup)])}
+    )
+
+
+VOLUME_SCHEMA = BlockSchema(
+    "`volume`",
+    {
+        "path": AttributeSchema("path", read_mount_path, '"/var/lib/db"', required=True),
+        "ephemeral": AttributeSchema("ephemeral", read_bool, "true", value_formatting.format_bool),
+        "size": AttributeSchema(
+            "size_bytes",
+            make_size_parser(1_000_000, 1_000 * 1_000**4, "1M to 1000T"),
+            '"5Gi"',
+            value_formatting.format_size,
+        ),
+        "shared": AttributeSchema("shared", read_bool, "true", value_formatting.format_bool),
+        "read_only": AttributeSchema("read_only", read_bool, "true", value_formatting.format_bool),
+    },
+    {"backup": NestedBlockSchema("backup", read_backup_block, render_backup_block)},
+)
+
+
+def read_volume_block(cursor: ManifestReadCursor, block: Block) -> Volume | None:
+    """Read a `volume` block, or return None if it has no valid `path`."""
+    label = block.labels[0]
+    name = read_block_label(cursor, label)
+    validate_block_name(name, label, "a volume")
+    contents = read_nested_block(cursor, block, f"volume.{name}", VOLUME_SCHEMA)
+    ephemeral = contents.values.get("ephemeral", False)
+    for other in ("size", "shared", "read_only", "backup"):
+        if (
+            ephemeral
+            and contents.has_attribute_or_block(other)
+            and contents.values.get(other) is not False
+        ):
+            cursor.report_error(
+                DiagnosticError(
+                    contents.offsets[other],
+                    f"an ephemeral volume cannot have `{other}`",
+                    "remove one of them"
+                    if other == "size"
+                    else "remove it: an ephemeral volume starts empty and belongs to a single "
+                    "container",
+                )
+            )
+    if not contents.has_attribute_or_block("ephemeral") and not contents.has_attribute_or_block(
+        "size"
+    ):
+        cursor.report_error(
+            DiagnosticError(
+                block.start,
+                "`volume` requires `size` or `ephemeral = true`",
+                'add size = "5Gi" to keep the data, or ephemeral = true',
+            )
+        )
+    elif (
+        not ephemeral
+        and not contents.has_attribute_or_block("size")
+        and "ephemeral" in contents.values
+    ):
+        cursor.report_error(
+            DiagnosticError(
+                contents.offsets["ephemeral"],
+                "a persistent volume requires `size`",
+                'add size = "5Gi"',
+            )
+        )
+    if "path" not in contents.values:
+        return None
+    volume = msgspec.convert({"name": name, **contents.values}, Volume)
+    if not volume.ephemeral and volume.size_bytes:
+        cursor.symbols.volumes.append(
+            ExclusiveResourceUse(
+                cursor.owner,
+                (name, str(volume.size_bytes), "shared" * volume.shared),
+                cursor.to_file_offset(block.start),
+            )
+        )
+    return volume
+
+
+def render_volumes(volumes: tuple[Volume, ...]) -> dict[str, str]:
+    return {
+        f"volume.{volume.name}": ", ".join(
+            [
+                volume.path,
+                *VOLUME_SCHEMA.render_non_default_attributes(volume, {"path"}),
+                *render_backup_block(volume.backup).values(),
+            ]
+        )
+        for volume in volumes
+    }
+
+
+# The `alarm` block: where notifications are sent.
+#
+# Every URL is stored in a secret, because anyone who knows the URL can post to the channel.
+
+
+ALARM_KINDS: dict[str, str] = {
+    "node": "a node is down, or its drain does not finish",
+    "runtime": "containerd is down on a node: running containers continue, but new ones cannot "
+    "start",
+    "log": "a node cannot write its Raft log, usually because of a disk problem",
+    "machine": "a node's machine has another problem",
+    "disk": "a node's disk is nearly full",
+    "memory": "a node is nearly out of memory",
+    "majority": "the cluster loses quorum if one more node fails",
+    "edge": "a node's edge proxy cannot apply the routes",
+    "service": "a service has too few healthy replicas, or none",
+    "restarts": "a service keeps restarting",
+    "oom": "a service, or one of its processes, was killed for exceeding its memory limit",
+    "processes": "a service reached its limit of processes and threads",
+    "room": "no node has enough capacity for a replica",
+    "deploy": "a deploy was rolled back and no later one has fixed it, or a deploy is stuck",
+    "source": "a source is failing, unreachable or held, or has been waiting for too long; "
+    "or its checks have been unreadable for an hour",
+    "task": "the last run of a task failed, or a run cannot start",
+    "schedule": "a task missed its scheduled start",
+    "backup": "a backup failed or is overdue, or no backup location is set",
+    "volume": "a volume is nearly full, or could not be moved",
+    "data": "an image stores data outside any volume, so a new container starts without that data",
+    "certificate": "a certificate is about to expire, or cannot be obtained",
+    "login": "the secret for a route's `auth` cannot be read",
+    "message": "a notification of an `alarm` block cannot be delivered",
+    "hotfix": "a service was changed manually and differs from its source",
+    "secret": "a service is running with an outdated version of a secret",
+    "versions": "the nodes run different versions of mill",
+    "encryption": "container traffic between nodes is not encrypted",
+}
+"""All alarm kinds and their descriptions. This is a public contract, listed in docs/api.md."""
+SEVERITIES = ("now", "failed", "soon")
+NOTIFICATION_CHANNELS = ("slack", "discord", "ntfy", "webhook", "smtp")
+MAX_RECIPIENTS = 20
+_EMAIL_RE = re.compile(r"[A-Za-z0-9.!#$%&'*+/=?^_`{|}~-]{1,64}@[A-Za-z0-9.-]{1,253}")
+_SENDER_RE = re.compile(rf"{_EMAIL_RE.pattern}|\w[\w .-]{{0,63}} <{_EMAIL_RE.pattern}>")
+
+
+def _read_sender(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
+    sender = read_string(cursor, value)
+    if not _SENDER_RE.fullmatch(sender):
+        raise InvalidValueError(
+            value.start,
+            f"must be an email address, not {quote_for_message(sender)}",
+            'for example: "alerts@example.com" or "Alerts <alerts@example.com>"',
+        )
+    return sender
+
+
+def _read_recipients(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[str, ...]:
+    addresses = read_string_list(cursor, value)
+    for address, item in addresses:
+        if not _EMAIL_RE.fullmatch(address):
+            raise InvalidValueError(
+                item.start, f"contains an invalid email address: {quote_for_message(address)}"
+            )
+    if len(addresses) > MAX_RECIPIENTS:
+        raise InvalidValueError(
+            value.start,
+            f"exceeds the limit of {MAX_RECIPIENTS} addresses",
+            "use a mailing list to reach more recipients",
+        )
+    return tuple(dict.fromkeys(address for address, _ in addresses))
+
+
+def _read_alarm_filter(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[str, ...]:
+    valid_filters = (*SEVERITIES, *ALARM_KINDS)
+    for name, item in read_string_list(cursor, value):
+        if name not in valid_filters:
+            raise InvalidValueError(
+                item.start,
+                f"contains an unknown alarm kind: {quote_for_message(name)}",
+                cursor.symbols.suggest_similar_name(name, valid_filters)
+                or "see docs/api.md for the list of alarm kinds",
+            )
+    return tuple(sorted({name for name, _ in read_string_list(cursor, value)}))
+
+
+ALARM_SCHEMA = BlockSchema(
+    "an alarm",
+    {
+        "slack": AttributeSchema("slack", read_secret_name, '"team.slack"'),
+        "discord": AttributeSchema("discord", read_secret_name, '"team.discord"'),
+        "ntfy": AttributeSchema("ntfy", read_secret_name, '"team.ntfy"'),
+        "webhook": AttributeSchema("webhook", read_secret_name, '"team.hook"'),
+        "key": AttributeSchema("key", read_secret_name, '"team.hook-key"'),
+        "smtp": AttributeSchema("smtp", read_secret_name, '"mail.server"'),
+        "mail": AttributeSchema(
+            "mail", _read_recipients, '["ops@example.com"]', value_formatting.format_nonempty_list
+        ),
+        "from": AttributeSchema("sender", _read_sender, '"alerts@example.com"'),
+        "only": AttributeSchema(
+            "only", _read_alarm_filter, '["now", "backup"]', value_formatting.format_nonempty_list
+        ),
+        "heartbeat": AttributeSchema("heartbeat", read_secret_name, '"team.heartbeat"'),
+    },
+)
+
+
+def read_alarm_block(cursor: ManifestReadCursor, block: Block) -> AlarmSpec | None:
+    """Read an `alarm` block, or return None if it has errors."""
+    errors_before = len(cursor.symbols.diagnostics)
+    contents = read_block(cursor, block, ALARM_SCHEMA)
+    if len(cursor.symbols.diagnostics) == errors_before and not any(
+        contents.has_attribute_or_block(name) for name in (*NOTIFICATION_CHANNELS, "heartbeat")
+    ):
+        cursor.report_error(
+            DiagnosticError(
+                block.start,
+                "an alarm requires at least one notification channel",
+                'for example: slack = "team.slack", the name of a secret that contains '
+                "the webhook URL",
+            )
+        )
+    for name, other in (
+        ("smtp", "mail"),
+        ("mail", "smtp"),
+        ("from", "smtp"),
+        ("webhook", "key"),
+        ("key", "webhook"),
+    ):
+        if contents.has_attribute_or_block(name) and not contents.has_attribute_or_block(other):
+            cursor.report_error(
+                DiagnosticError(
+                    contents.offsets[name],
+                    f"`{name}` requires `{other}`",
+                    f"for example: {other} = {ALARM_SCHEMA.attributes[other].example}",
+                )
+            )
+    if len(cursor.symbols.diagnostics) > errors_before:
+        return None
+    return msgspec.convert({"name": cursor.owner, **contents.values}, AlarmSpec)

@@ -1,0 +1,284 @@
+"""Decrypt host certificates and basic-auth logins from the current state.
+
+Certificates come from users' secrets or from ACME. They are used by the node's edge and for expiry
+warnings, and are only kept in memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import product
+
+import msgspec
+
+from reconciler.errors import MillError
+from reconciler.fsm.certificate_hosts import (
+    certificate_secret_names,
+    hosts_by_certificate_name,
+    hosts_needing_acme_certificate,
+    live_service_specs,
+)
+from reconciler.fsm.secret_encryption import decrypt_latest_secret_version, decrypt_secret_value
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import EncryptedText, Secret, SecretVersion
+from reconciler.pki.basic_auth import BasicAuthLogins, parse_basic_auth_logins
+from reconciler.pki.pem import EXPIRY_WARNING_MS, HostCertificate, parse_host_certificate
+
+DAY_MS = 24 * 3600 * 1000
+ACME_NAME_PREFIX = "ordered:"
+"""Prefixed to the host to name an ACME site. Cannot collide with a secret's name, which has no
+colon.
+"""
+_MAX_VERSION_PAIRS = 100
+"""Limit on the certificate and key version pairs to try: far more than a renewal leaves behind."""
+
+
+class CertificateWithHosts(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
+    """A group of host names and the TLS certificate that the edge proxy serves for them.
+
+    `name` is the routes' `tls_secret`. If `certificate` is None, the cluster's internal certificate
+    is served. `rejection_reason` says why the newest version is not served. `is_acme` marks a
+    certificate that the cluster ordered for a single host; `name` is then not a secret.
+    """
+
+    name: str
+    hosts: tuple[str, ...]
+    certificate: HostCertificate | None
+    rejection_reason: str = ""
+    is_acme: bool = False
+
+
+class HostCertificateCache:
+    """A cache of the TLS certificates for routes' host names, decrypted with the cluster key once
+    per version.
+    """
+
+    def __init__(self, cluster_key: bytes) -> None:
+        self._key = cluster_key
+        self._last_state: State | None = None
+        self._sites: tuple[CertificateWithHosts, ...] = ()
+        self._cache: dict[object, CertificateWithHosts] = {}
+
+    def list_certificates_with_hosts(self, state: State) -> tuple[CertificateWithHosts, ...]:
+        """Return each TLS certificate in the cluster state, together with the hosts that it is
+        served for.
+
+        Certificates from secrets come first, then those from ACME.
+        """
+        last_state = self._last_state
+        if (
+            last_state is None
+            or last_state.services is not state.services
+            or last_state.specs is not state.specs
+            or last_state.secrets is not state.secrets
+            or last_state.pages is not state.pages
+            or last_state.certificates is not state.certificates
+        ):
+            old_cache, self._cache = self._cache, {}
+            self._sites = tuple(
+                self._secret_site(state, name, hosts, old_cache)
+                for name, hosts in hosts_by_certificate_name(live_service_specs(state)).items()
+            ) + tuple(self._acme_sites(state, old_cache))
+            self._last_state = state
+        return self._sites
+
+    def _secret_site(
+        self,
+        state: State,
+        name: str,
+        hosts: tuple[str, ...],
+        old_cache: dict[object, CertificateWithHosts],
+    ) -> CertificateWithHosts:
+        secrets = tuple(
+            state.secrets[secret_name]
+            for secret_name in certificate_secret_names(state.secrets, name)
+        )
+        key = (
+            name,
+            hosts,
+            tuple((s.name, s.versions[-1].version, s.versions[-1].nonce) for s in secrets),
+        )
+        site = old_cache.get(key) or self._choose_version(name, hosts, secrets)
+        self._cache[key] = site
+        return site
+
+    def _acme_sites(
+        self, state: State, old_cache: dict[object, CertificateWithHosts]
+    ) -> Iterator[CertificateWithHosts]:
+        if not state.certificates:
+            return
+        for host in hosts_needing_acme_certificate(state):
+            record = state.certificates.get(host)
+            if record is None or record.pair is None:
+                continue
+            key = (host, record.pair.nonce)
+            site = old_cache.get(key)
+            if site is None:
+                chain, key_pem = self._decrypt_pair(host, record.pair)
+                site = CertificateWithHosts(
+                    f"{ACME_NAME_PREFIX}{host}",
+                    (host,),
+                    HostCertificate(chain, key_pem, (host,), record.begins_ms, record.ends_ms),
+                    is_acme=True,
+                )
+            self._cache[key] = site
+            yield site
+
+    def _decrypt_pair(self, host: str, pair: EncryptedText) -> tuple[bytes, bytes]:
+        """Return the chain and key without parsing them. They were validated when issued, and
+        parsing 1,000 is slow.
+        """
+        text = decrypt_secret_value(self._key, host, pair).encode()
+        key_start = text.index(b"-----BEGIN PRIVATE KEY")
+        return text[:key_start], text[key_start:]
+
+    def _choose_version(
+        self, name: str, hosts: tuple[str, ...], secrets: tuple[Secret, ...]
+    ) -> CertificateWithHosts:
+        """Return the site with the newest secret versions that form a valid certificate and key
+        pair.
+
+        The two secrets are set one after the other, and a pasted value may be wrong, so the
+        previous pair is served meanwhile. The state keeps old versions, so all nodes choose the
+        same pair, even after a restart.
+        """
+        if not secrets:
+            return CertificateWithHosts(name, hosts, None, f"secret {name}.crt not found")
+        rejection = ""
+        versions = [tuple(reversed(secret.versions)) for secret in secrets]
+        for attempt, chosen in enumerate(product(*versions)):
+            if attempt == _MAX_VERSION_PAIRS:
+                break
+            try:
+                certificate = self._decrypt_and_parse(secrets, chosen)
+            except MillError as error:
+                rejection = rejection or error.what
+                continue
+            problem = _find_initial_problem(
+                certificate, hosts, max(version.at_ms for version in chosen)
+            )
+            if not problem:
+                return CertificateWithHosts(name, hosts, certificate, rejection)
+            rejection = rejection or f"{_describe_secrets(secrets)}: {problem}"
+        return CertificateWithHosts(name, hosts, None, rejection)
+
+    def _decrypt_and_parse(
+        self, secrets: tuple[Secret, ...], versions: tuple[SecretVersion, ...]
+    ) -> HostCertificate:
+        texts = [
+            decrypt_secret_value(self._key, secret.name, version)
+            for secret, version in zip(secrets, versions, strict=True)
+        ]
+        return parse_host_certificate("\n".join(texts), _describe_secrets(secrets))
+
+
+def host_certificate_warnings(site: CertificateWithHosts, now_ms: int) -> Iterator[str]:
+    """Yield warnings about the TLS certificate of a group of hosts, such as that it is missing or
+    expires soon.
+    """
+    hosts = ", ".join(site.hosts[:3]) + (" …" if len(site.hosts) > 3 else "")
+    certificate = site.certificate
+    if certificate is None:
+        yield (
+            f"{hosts}: serving the cluster's internal certificate, which clients do not trust: "
+            f"{site.rejection_reason}"
+        )
+        return
+    if site.rejection_reason:
+        yield f"{hosts}: still serving the last valid certificate and key: {site.rejection_reason}"
+    yield from certificate_warnings(certificate, site.name, site.hosts, now_ms)
+
+
+def certificate_warnings(
+    certificate: HostCertificate, name: str, hosts: tuple[str, ...], now_ms: int
+) -> Iterator[str]:
+    """Yield warnings about certificate problems that affect clients now or soon."""
+    uncovered = [host for host in hosts if not certificate.is_valid_for_host(host)]
+    if uncovered:
+        yield (
+            f"certificate {name} does not cover {', '.join(uncovered)}: it is valid for "
+            f"{', '.join(certificate.names) or 'no host'}"
+        )
+    if certificate.missing_issuer:
+        yield (
+            f"certificate {name} is missing its intermediate certificate "
+            f"({certificate.missing_issuer}), so "
+            "many clients reject it: set the full chain (usually fullchain.pem)"
+        )
+    remaining_ms = certificate.not_after_ms - now_ms
+    if now_ms < certificate.not_before_ms:
+        yield f"certificate {name} is not valid yet: check this machine's clock, or wait"
+    elif remaining_ms <= 0:
+        yield (
+            f"certificate {name} for {', '.join(hosts)} has expired: renew it and update its "
+            "secrets"
+        )
+    elif remaining_ms < EXPIRY_WARNING_MS:
+        yield (
+            f"certificate {name} for {', '.join(hosts)} expires in {remaining_ms // DAY_MS} days: "
+            "renew it"
+        )
+
+
+def _find_initial_problem(certificate: HostCertificate, hosts: tuple[str, ...], set_ms: int) -> str:
+    """Return why the certificate was already unusable when it was set, or "" if it was usable.
+
+    Uses the time it was set rather than the current time, so that the choice of version is stable.
+    """
+    if certificate.not_after_ms <= set_ms:
+        return "the certificate had already expired when it was set"
+    if not any(certificate.is_valid_for_host(host) for host in hosts):
+        return (
+            f"the certificate is for other hosts ({', '.join(certificate.names) or 'none listed'})"
+        )
+    return ""
+
+
+def _describe_secrets(secrets: tuple[Secret, ...]) -> str:
+    return "secret " + " and ".join(secret.name for secret in secrets)
+
+
+# Logins for routes with `auth` are decrypted from the current state, so an updated secret takes
+# effect without a deploy. They are only kept in memory.
+
+
+class BasicAuthCredentialsCache:
+    """Decrypts basic-auth logins with the cluster key, once per secret version."""
+
+    def __init__(self, cluster_key: bytes) -> None:
+        self._key = cluster_key
+        self._cache: dict[str, tuple[Secret, BasicAuthLogins]] = {}
+
+    def get(self, state: State, name: str) -> BasicAuthLogins:
+        """Return the basic-auth logins stored in the newest version of the named secret.
+
+        A missing or unreadable secret allows no users.
+        """
+        secret = state.secrets.get(name)
+        if secret is None:
+            return BasicAuthLogins((), ("the secret does not exist",))
+        cached = self._cache.get(name)
+        if cached is None or cached[0] is not secret:
+            cached = self._cache[name] = (secret, self._read(secret))
+        return cached[1]
+
+    def htpasswd_lines(self, state: State, name: str) -> tuple[str, ...]:
+        """Return the users in a basic-auth secret as htpasswd lines: `USER:{SHA}HASH`."""
+        return self.get(state, name).users
+
+    def warnings(self, state: State) -> Iterator[str]:
+        """Yield a warning for each problem in the login secrets of live routes."""
+        for name in sorted(
+            {name for spec in live_service_specs(state) for name in spec.basic_auth_secret_names}
+        ):
+            for problem in self.get(state, name).problems:
+                yield f"secret {name}, used by a route's `auth`: {problem}"
+        for source, settings in sorted(state.previews.items()):
+            for problem in self.get(state, settings.auth).problems if settings.auth else ():
+                yield f"secret {settings.auth}, used by the previews of {source}: {problem}"
+
+    def _read(self, secret: Secret) -> BasicAuthLogins:
+        try:
+            return parse_basic_auth_logins(decrypt_latest_secret_version(self._key, secret))
+        except MillError as error:
+            return BasicAuthLogins((), (error.what,))

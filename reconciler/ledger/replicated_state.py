@@ -1,0 +1,286 @@
+"""The ledger: read the replicated state, wait for changes and propose commands.
+
+It connects the Raft replica (bytes and indexes) to the state machine (commands and states), so that
+leader loops, the API and the edge deal with neither.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING
+
+import structlog
+from msgspec.structs import replace
+
+from reconciler.errors import MillError
+from reconciler.fsm.apply import CommandRejectedError, DuplicateRequest, apply
+from reconciler.fsm.apply_helpers import ResourceMissingError
+from reconciler.fsm.codec import (
+    LogEntry,
+    check_all_nodes_support_format,
+    decode_log_entry,
+    decode_state_snapshot,
+    encode_log_entry,
+    required_format_of_command,
+)
+from reconciler.fsm.codec import encode_state_snapshot as encode_state_bytes
+from reconciler.fsm.commands import AnyCommand
+from reconciler.fsm.state import State
+from reconciler.util.asyncio_helpers import completes_within
+from reconciler.util.clock import Clock
+from reconciler.versioned_structs import UndecodableDataError
+
+if TYPE_CHECKING:
+    from reconciler.raft.async_replica import RaftReplica
+    from reconciler.raft.snapshot import SnapshotAndEntriesToReplay
+
+
+log = structlog.get_logger()
+
+
+class ProposalRejectedError(MillError):
+    """The state machine rejected the command because its precondition no longer holds; nothing
+    changed.
+    """
+
+    problem_type = "command-refused"
+    status = 409
+
+    def __init__(self, refusal: CommandRejectedError) -> None:
+        super().__init__(refusal.reason, hint=refusal.hint)
+        self.refusal = refusal
+        if isinstance(refusal, ResourceMissingError):  # it vanished after the handler's own check
+            self.status = 404
+
+
+_recorded_commands: ContextVar[list[AnyCommand] | None] = ContextVar("noted", default=None)
+
+
+@contextmanager
+def record_proposed_commands() -> Iterator[list[AnyCommand]]:
+    """Collect the Raft commands that the current asyncio task and its children commit inside the
+    `with` block.
+
+    Commands whose outcome is unknown are included, because they may have been committed.
+    """
+    commands: list[AnyCommand] = []
+    token = _recorded_commands.set(commands)
+    try:
+        yield commands
+    finally:
+        _recorded_commands.reset(token)
+
+
+class StateMachine:
+    """The Raft state machine, which holds the current cluster state. Only called in the Raft
+    thread.
+
+    `state` never moves backwards. While a reopened log replays its entries the previous state stays
+    visible, so that traffic is not routed to allocations that stopped long ago.
+    """
+
+    def __init__(self) -> None:
+        self.state = State()
+        self._replay_state: State | None = None  # set while a replay has not caught up with `state`
+
+    def apply(self, index: int, command: bytes) -> object:
+        """Apply one committed Raft log entry to the cluster state, and return the command's result.
+
+        Raises `UndecodableDataError`, which stops the node, if a newer version wrote the entry:
+        skipping it would make the state diverge from the other nodes.
+        """
+        try:
+            state, result = apply(self._newest, index, decode_log_entry(command))
+        except UndecodableDataError as error:
+            raise UndecodableDataError(
+                error.what, at=f"Raft log entry {index}", hint=error.hint
+            ) from error
+        self._set_state(state)
+        return result
+
+    def serialize_snapshot(self) -> bytes:
+        """Serialize the newest state for a snapshot."""
+        return encode_state_bytes(self._newest)
+
+    def load_snapshot(self, snapshot: bytes) -> None:
+        """Load the state from a snapshot."""
+        self._set_state(decode_state_snapshot(snapshot))
+
+    def reset(self) -> None:
+        """Prepare to replay the Raft log from an empty cluster state.
+
+        Readers keep seeing the previous `state` until the replay catches up with it.
+        """
+        self._replay_state = State()
+
+    @property
+    def _newest(self) -> State:
+        return self.state if self._replay_state is None else self._replay_state
+
+    def _set_state(self, state: State) -> None:
+        if state.index >= self.state.index:
+            self.state, self._replay_state = state, None
+        else:
+            self._replay_state = state
+
+
+class Ledger:
+    """A node's interface to the Raft-replicated cluster state: read it, wait for changes, propose
+    commands.
+
+    `state` is immutable, so it is safe to keep a reference.
+    """
+
+    def __init__(self, replica: RaftReplica, machine: StateMachine, clock: Clock) -> None:
+        self._replica = replica
+        self._machine = machine
+        self._clock = clock
+        self._state_changed = asyncio.Event()
+
+    @property
+    def state(self) -> State:
+        """The latest state applied on this node. On a follower it may be slightly stale."""
+        return self._machine.state
+
+    @property
+    def is_leader(self) -> bool:
+        """True if this node is the leader."""
+        return self._replica.is_leader
+
+    @property
+    def raft_term(self) -> int:
+        return self._replica.term
+
+    @property
+    def leader(self) -> str | None:
+        return self._replica.leader
+
+    @property
+    def clock(self) -> Clock:
+        """The clock used to timestamp commands."""
+        return self._clock
+
+    async def propose_command(self, command: AnyCommand, timeout_s: float = 10.0) -> int:
+        """Commit a command through Raft, and return the index of its log entry. Only the leader may
+        call this.
+
+        For a repeated request, returns the index of the entry that first carried it out. Raises
+        ProposalRejectedError, `OutdatedNodeError` (a node is too old for the command) or
+        NotLeaderError if nothing changed, and otherwise OutcomeUnknownError.
+        """
+        requirement = required_format_of_command(command, self.state)
+        if requirement.format > 1:
+            check_all_nodes_support_format(requirement, self.state)
+            command = replace(command, needs=requirement.format)
+        entry = encode_log_entry(LogEntry(self._clock.wall_ms(), command))
+        recorded = _recorded_commands.get()
+        try:
+            index, result = await self._replica.propose(entry, timeout_s)
+        except BaseException as error:
+            if recorded is not None and not (isinstance(error, MillError) and error.unwritten):
+                recorded.append(command)
+            raise
+        if isinstance(result, CommandRejectedError):
+            raise ProposalRejectedError(result)
+        if recorded is not None:
+            recorded.append(command)
+        return result.index if isinstance(result, DuplicateRequest) else index
+
+    async def read_linearizable(self) -> State:
+        """Return a linearizable read of the state, which includes every write acknowledged before
+        the call.
+        """
+        await self._replica.read_index()
+        return self.state
+
+    def notify_state_changed(self, _index: int) -> None:
+        """Wake the tasks that are waiting for the cluster state to change.
+
+        Called in the event loop after Raft entries or a snapshot were applied.
+        """
+        self._state_changed.set()
+        self._state_changed = asyncio.Event()
+
+    async def wait_for_change(self, seen: State) -> State:
+        """Wait until the state differs from `seen`, and return the latest state."""
+        while True:
+            state_changed = self._state_changed
+            if self.state is not seen:
+                return self.state
+            await state_changed.wait()
+
+    async def wait_until(self, predicate: Callable[[State], bool]) -> State:
+        """Wait for a state that satisfies `predicate`, and return it. The caller must apply a
+        timeout.
+        """
+        state = self.state
+        while not predicate(state):
+            state = await self.wait_for_change(state)
+        return state
+
+    async def wait_until_or_timeout(
+        self, timeout_s: float, predicate: Callable[[State], bool]
+    ) -> bool:
+        """Wait up to `timeout_s` seconds for the cluster state to satisfy `predicate`, and return
+        whether it did.
+        """
+        return await completes_within(timeout_s, self.wait_until(predicate))
+
+    async def watch_state(self) -> AsyncIterator[State]:
+        """Yield the current state, and again after each change. Slow consumers skip intermediate
+        states.
+        """
+        state = self.state
+        while True:
+            yield state
+            state = await self.wait_for_change(state)
+
+
+# Past states are rebuilt by replaying the log.
+
+
+MAX_CACHED_STATES = 4
+"""Past states are cached for repeated queries, such as a page view or a diff of two indexes."""
+
+
+class StateHistory:
+    """Rebuilds the cluster state at past Raft log indexes by replaying the log.
+
+    Only one state is rebuilt at a time, to bound memory and CPU use.
+    """
+
+    def __init__(self, replica: RaftReplica) -> None:
+        self._replica = replica
+        self._lock = asyncio.Lock()
+        self._states: OrderedDict[int, State] = OrderedDict()
+
+    async def state_at(self, index: int) -> State:
+        """Return the state after entry `index`. Raises IndexNotRetainedError (404) or Unprocessable
+        (422).
+        """
+        async with self._lock:
+            state = self._states.get(index)
+            if state is None:
+                replay_input = await self._replica.read_replay_input_for_index(index)
+                state = await asyncio.to_thread(replay_state, replay_input)
+            self._states[index] = state
+            self._states.move_to_end(index)
+            while len(self._states) > MAX_CACHED_STATES:
+                self._states.popitem(last=False)
+            return state
+
+
+def replay_state(replay_input: SnapshotAndEntriesToReplay) -> State:
+    """Rebuild a past cluster state by applying Raft log commands to the snapshot that precedes
+    them.
+    """
+    machine = StateMachine()
+    if replay_input.base is not None:
+        machine.load_snapshot(replay_input.base)
+    for index, command in replay_input.commands:
+        machine.apply(index, command)
+    return machine.state

@@ -1,0 +1,338 @@
+"""`mill agent`: run the machine's containerd and its node, until the agent is stopped or the node
+is removed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import subprocess
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import structlog
+
+from reconciler.errors import Conflict, MillError, NotFound
+from reconciler.executor.containerd import containers
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.machine.installation import NodeInstallation, acquire_agent_lock_file
+from reconciler.machine.teardown import (
+    create_containerd_client,
+    remove_containers,
+    stop_companion_processes,
+    tear_down_node,
+)
+from reconciler.net import node_network
+from reconciler.net.netns import run_ip_commands
+from reconciler.node import failed_start_tracking
+from reconciler.node.config import NodeConfig
+from reconciler.node.membership_tracking import (
+    create_cluster_client,
+    is_node_marked_removed,
+    move_raft_log_aside_for_rejoin,
+)
+from reconciler.node.process_lifecycle import (
+    log_node_failure,
+    notify_systemd,
+    run_node_until_stopped,
+    set_up_node_process,
+)
+from reconciler.plan.deploy_plan import build_dependency_graph, group_by_dependency_level
+from reconciler.raft import disk_and_quorum_recovery as log_recover
+from reconciler.raft.settings_and_members import RaftMember
+from reconciler.util.files import write_private_file
+
+if TYPE_CHECKING:
+    from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
+
+log = structlog.get_logger()
+
+SYSTEMCTL_TIMEOUT_S = 5.0
+"""systemd responds within milliseconds, even during a shutdown."""
+MIGRATION_TIMEOUT_S = 60.0
+"""How long a machine that shuts down waits for its allocations to move to other nodes."""
+MIGRATION_STEP_TIMEOUT_S = 10.0
+"""How long to wait for the next drain step: enough to start a container whose image is present."""
+STUCK_MIGRATION_TIMEOUT_S = 2.0
+"""The wait for the next drain step after a warning that an allocation fits on no other node."""
+ROUTE_REMOVAL_TIMEOUT_S = 3.0
+"""How long to wait for the leader to remove the remaining allocations from the routes."""
+CONNECTION_DRAIN_TIMEOUT_S = 5.0
+"""How long to wait for requests in flight (contracts: Defaults)."""
+CONNECTION_POLL_INTERVAL_S = 0.1
+SHUTDOWN_MARGIN_S = 20.0
+"""The time that a shutdown needs in addition to its waits."""
+UNDRAIN_RETRY_DELAY_S = 1.0
+_TCP_ESTABLISHED = "01"
+
+
+def run_agent(
+    installation: NodeInstallation,
+    config: NodeConfig,
+    *,
+    recover: bool = False,
+    rejoin: bool = False,
+) -> int:
+    """Run the node's agent. Return 0 after a requested stop or a removal, or log the reason and
+    return 1.
+    """
+    set_up_node_process()
+    with acquire_agent_lock_file(installation):
+        failed_start_tracking.record_start_attempt(installation.run_dir)
+        try:
+            if is_node_marked_removed(installation.data_dir):
+                raise Conflict(
+                    f"{config.name} was removed from {config.cluster}",
+                    at=str(installation.data_dir),
+                    hint="clean up this machine with: mill leave; it can then join again",
+                )
+            if recover:
+                _recover_as_single_voter(config)
+            if rejoin:
+                moved = move_raft_log_aside_for_rejoin(config)
+                log.warning("log_moved_aside", node=config.name, to=", ".join(moved))
+            Path(config.run).mkdir(mode=0o700, parents=True, exist_ok=True)
+            asyncio.run(_prepare_network(config))
+        except (MillError, OSError) as error:
+            log_node_failure(config, error)
+            return 1
+        shutdown = MachineShutdownHandler(config)
+        code = run_node_until_stopped(config, shutdown)
+        if code == 0:
+            failed_start_tracking.clear_start_attempts(installation.run_dir)
+        if is_node_marked_removed(installation.data_dir):
+            # The cluster no longer relies on these containers, and has replaced them on other
+            # nodes.
+            asyncio.run(_stop_companions_and_containers(config))
+        elif shutdown.started:
+            try:
+                asyncio.run(shutdown.stop_remaining_containers())
+            except (MillError, OSError) as error:
+                log_node_failure(config, error)
+        return code
+
+
+async def _stop_companions_and_containers(config: NodeConfig) -> None:
+    await stop_companion_processes(config)
+    await remove_containers(config)
+
+
+async def _prepare_network(config: NodeConfig) -> None:
+    # A network namespace that simulates a machine starts with loopback down, and then cannot reach
+    # any of its own addresses.
+    await run_ip_commands(None, "link set lo up")
+    await node_network.bind_mount_host_namespace(Path(config.host_netns))
+
+
+def _recover_as_single_voter(config: NodeConfig) -> None:
+    """Make this node the only voter, keeping the contents of its own Raft log."""
+    member = RaftMember(config.name, config.local_peer.host, config.local_peer.log_port)
+    last = log_recover.force_single_member_cluster(Path(config.data) / "log", member)
+    # The agent may have seen a leader of a later term, which is lost with the other nodes.
+    (Path(config.data) / "agent.term").unlink(missing_ok=True)
+    log.warning("recovered", node=config.name, index=last.index, term=last.term)
+
+
+def is_machine_shutting_down() -> bool:
+    """Return True if systemd is shutting this machine down."""
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+        result = subprocess.run(
+            ["systemctl", "is-system-running"],
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=SYSTEMCTL_TIMEOUT_S,
+        )
+        return result.stdout.strip() == "stopping"
+    return False
+
+
+class MachineShutdownHandler:
+    """Handles a machine's shutdown: moves allocations to nodes with capacity, and stops the rest in
+    dependency order.
+
+    `started` is set once systemd reports a shutdown; without systemd this class does nothing. An
+    agent that is only stopped or restarted, as in an upgrade, leaves all containers running.
+    """
+
+    def __init__(self, config: NodeConfig) -> None:
+        self.started = False
+        self._config = config
+        self._waves: list[dict[str, float]] = []
+
+    @property
+    def _drain_marker(self) -> Path:
+        """A file that exists from a drain that a shutdown caused until the machine is back."""
+        return Path(self._config.data) / "drained"
+
+    async def undo_shutdown_drain(self) -> None:
+        """Undrain this node if it was drained only because of a shutdown."""
+        while self._drain_marker.exists():
+            try:
+                async with create_cluster_client(self._config) as api:
+                    await api.undrain(self._config.name)
+                log.info("takes_allocations_again", node=self._config.name)
+            except (Conflict, NotFound):
+                pass  # the node was already undrained, or removed
+            except (MillError, OSError):
+                await asyncio.sleep(UNDRAIN_RETRY_DELAY_S)
+                continue
+            self._drain_marker.unlink(missing_ok=True)
+
+    async def prepare_for_exit(self, ledger: Ledger, agent: AllocSupervisor) -> None:
+        """Drain the node if the machine is shutting down, otherwise return at once. Called before
+        the agent exits, while the node still serves.
+        """
+        self.started = await asyncio.to_thread(is_machine_shutting_down)
+        if not self.started:
+            return
+        log.info("machine_goes_down", node=self._config.name)
+        extend_systemd_timeout(
+            MIGRATION_TIMEOUT_S
+            + ROUTE_REMOVAL_TIMEOUT_S
+            + CONNECTION_DRAIN_TIMEOUT_S
+            + SHUTDOWN_MARGIN_S
+        )
+        if _can_migrate(ledger.state, self._config.name):
+            await self._migrate_allocations()
+        self._waves = plan_alloc_stop_order(ledger.state, self._config.name)
+        local_allocs = [ledger.state.allocations[alloc] for wave in self._waves for alloc in wave]
+        agent.begin_shutdown()
+        await ledger.wait_until_or_timeout(
+            ROUTE_REMOVAL_TIMEOUT_S, lambda state: not _receives_traffic(state, local_allocs)
+        )
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CONNECTION_DRAIN_TIMEOUT_S):
+                # closing a connection raises no event
+                while await self._has_open_connections(local_allocs):  # noqa: ASYNC110
+                    await asyncio.sleep(CONNECTION_POLL_INTERVAL_S)
+
+    async def stop_remaining_containers(self) -> None:
+        """Stop the remaining containers after the agent has exited, dependents before their
+        dependencies.
+        """
+        await tear_down_node(self._config, self._waves, extend_systemd_timeout)
+
+    async def _migrate_allocations(self) -> None:
+        """Drain this node like `mill drain`, but do not wait for allocations that cannot move."""
+        name = self._config.name
+        write_private_file(self._drain_marker, b"")
+        try:
+            async with (
+                asyncio.timeout(MIGRATION_TIMEOUT_S),
+                create_cluster_client(self._config) as api,
+                contextlib.aclosing(api.drain(name, f"{MIGRATION_TIMEOUT_S:.0f}s")) as steps,
+            ):
+                moving: set[str] = set()
+                stuck = False
+                while True:
+                    async with asyncio.timeout(
+                        STUCK_MIGRATION_TIMEOUT_S
+                        if stuck and not moving
+                        else MIGRATION_STEP_TIMEOUT_S
+                    ):
+                        step = await anext(steps)
+                    log.info(
+                        "drain",
+                        phase=step.phase,
+                        service=step.service,
+                        to=step.node,
+                        reason=step.reason,
+                    )
+                    if step.phase in ("done", "failed"):
+                        return
+                    if step.phase == "moving":
+                        moving.add(step.alloc)
+                    elif step.phase == "moved":
+                        moving.discard(step.alloc)
+                    stuck = stuck or step.phase == "warning"
+        except (TimeoutError, StopAsyncIteration, MillError, OSError) as error:
+            log.warning("not_all_moved", node=name, reason=str(error) or "timed out")
+
+    async def _has_open_connections(self, local_allocs: Iterable[Allocation]) -> bool:
+        """Return True if any of the allocations still has an open connection to its port."""
+        ports = {alloc.id: alloc.port for alloc in local_allocs if alloc.port is not None}
+        if not ports:
+            return False
+        try:
+            async with create_containerd_client(self._config) as runtime:
+                states = await containers.list_containers(runtime)
+        except MillError:
+            return False
+        return any(
+            count_connections(state.pid, ports[state.id])
+            for state in states
+            if state.pid and state.id in ports
+        )
+
+
+def plan_alloc_stop_order(state: State, node: str) -> list[dict[str, float]]:
+    """Group a node's allocations into the order in which to stop them, with dependents before
+    dependencies.
+
+    Each group maps an allocation id to its seconds from the stop signal to SIGKILL.
+    """
+    local_allocs = [
+        alloc for alloc in state.active_allocs_on_node(node) if alloc.status not in ENDED_STATUSES
+    ]
+    specs = {
+        alloc.id: spec for alloc in local_allocs if (spec := state.spec_of_alloc(alloc)) is not None
+    }
+    levels = group_by_dependency_level(build_dependency_graph(specs.values()))
+    stop_waves = []
+    for level in reversed(levels):
+        wave = {
+            alloc.id: specs[alloc.id].stop_timeout_ms / 1000
+            for alloc in local_allocs
+            if alloc.id in specs and alloc.service in level
+        }
+        if wave:
+            stop_waves.append(wave)
+    return stop_waves
+
+
+def count_connections(pid: int, port: int) -> int:
+    """Count the established TCP connections to a port in a process's network namespace
+    (/proc/net/tcp in proc(5)).
+    """
+    lines = []
+    for family in ("tcp", "tcp6"):
+        with contextlib.suppress(OSError):
+            lines += Path(f"/proc/{pid}/net/{family}").read_text().splitlines()[1:]
+    fields = (line.split() for line in lines)
+    return sum(
+        int(local.partition(":")[2], 16) == port and state == _TCP_ESTABLISHED
+        for _, local, _, state, *_ in fields
+    )
+
+
+def _can_migrate(state: State, name: str) -> bool:
+    """Return True if this node is not draining and another ready node can accept
+    its allocations.
+    """
+    this_node = state.nodes.get(name)
+    return (
+        this_node is not None
+        and not this_node.draining
+        and any(
+            node.status == "ready" and not node.draining
+            for node in state.nodes.values()
+            if node.name != name
+        )
+    )
+
+
+def _receives_traffic(state: State, local_allocs: Iterable[Allocation]) -> bool:
+    """Return True if any of the allocations is still healthy, and so receives traffic."""
+    return any(
+        current is not None and current.status == "healthy"
+        for current in (state.allocations.get(alloc.id) for alloc in local_allocs)
+    )
+
+
+def extend_systemd_timeout(seconds: float) -> None:
+    """Extend systemd's timeout for this unit to `seconds` from now."""
+    notify_systemd(f"EXTEND_TIMEOUT_USEC={round(seconds * 1e6)}")

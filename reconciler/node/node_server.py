@@ -1,0 +1,854 @@
+"""Assemble one node: Raft, agent, edge, API and, while it leads, the leader's loops.
+
+Its containers, Envoy, DNS and log process outlive it, and the next node process adopts them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import socket
+import time
+from collections.abc import Coroutine, Iterator
+from pathlib import Path
+from typing import Protocol
+
+import structlog
+
+from reconciler.api.address import is_loopback
+from reconciler.api.server.app import ApiServer, listen_on_unix_socket
+from reconciler.api.server.audit import AUDIT_QUERY_RPC, AuditLog
+from reconciler.api.server.dependency_interfaces import (
+    ApiServerDependencies,
+    ClusterLogReader,
+    GitSourceOperations,
+    NodeHealthView,
+)
+from reconciler.api.server.handlers.alarms import compute_active_alarms
+from reconciler.api.tls import create_server_tls_context
+from reconciler.edge.controller import EdgeController
+from reconciler.edge.dns.process_control import DnsListenAddress, DnsProcess
+from reconciler.edge.envoy.listeners import IngressConfig
+from reconciler.edge.envoy.process import EnvoyProcess
+from reconciler.edge.envoy.xds import AdsServer
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.service_nat_controller import ServiceNatController
+from reconciler.errors import MillError
+from reconciler.executor.agent.alloc_supervisor import AllocSupervisor, lease_path_for
+from reconciler.executor.agent.backups import (
+    BackupContainerController,
+    BackupJobRunner,
+    VolumeRestorer,
+)
+from reconciler.executor.agent.container_runtime import NodeContainerRuntime, find_tmpfs_directory
+from reconciler.executor.agent.drift_correction import DriftCorrector
+from reconciler.executor.agent.exec import BackupCommandRunner, ExecSessionManager
+from reconciler.executor.agent.host_directory_mounts import HostDirectoryChecker
+from reconciler.executor.agent.http_error_counts import COUNT_RESPONSES
+from reconciler.executor.agent.image_backups import ImageBackups
+from reconciler.executor.agent.logs import LogStore
+from reconciler.executor.agent.metrics import METRICS_RPC, MetricsCollector, read_machine_usage
+from reconciler.executor.agent.server import (
+    UNLEASED_HEARTBEAT_INTERVAL_S,
+    AgentServer,
+    LeaderTermStore,
+)
+from reconciler.executor.agent.volumes import NodeVolumeManager, VolumeMounts
+from reconciler.executor.builds.builder import ImageBuilder
+from reconciler.executor.containerd.anonymous_volumes import orphaned_volumes_dir
+from reconciler.executor.containerd.cdi_devices import list_device_names
+from reconciler.executor.containerd.cgroups import ContainerUsage, read_container_usage
+from reconciler.executor.containerd.client import ContainerdClient
+from reconciler.executor.containerd.daemon import (
+    ContainerdSupervisor,
+    daemon_paths,
+    start_daemon,
+    stop_daemon_if_outdated,
+)
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.admission.deploy_operations import DeployOperations
+from reconciler.executor.leader.admission.image_resolver import ImageVolumeCache
+from reconciler.executor.leader.admission.manifest_checks import HostPortChecker
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
+from reconciler.executor.leader.builds import BuildOutputReader
+from reconciler.executor.leader.cluster_backup import MAX_PACKS_BYTES, create_backup
+from reconciler.executor.leader.lifecycle.drain import step_down_before_shutdown
+from reconciler.executor.leader.nodes.ca import NodeCertificateIssuer
+from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
+from reconciler.executor.leader.nodes.join import NodeJoinOperations
+from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
+from reconciler.executor.rpc.grpc_channels import PeerCredentials
+from reconciler.executor.rpc.messages import INGRESS_LOG, AgentReport, Heartbeat
+from reconciler.executor.rpc.peer_client import (
+    BACKUP_JOB_RPC,
+    LocalRpcDispatcher,
+    PeerClient,
+    RpcHandlers,
+)
+from reconciler.executor.storage.git_repository_store import RepositoryStore
+from reconciler.executor.storage.hosted_git_repositories import (
+    HostedRepositories,
+    RepositoryRpcClient,
+    RepositoryRpcHandlers,
+)
+from reconciler.executor.storage.image_push import (
+    ClusterImageRegistry,
+    ImageCatalog,
+    ImageRpcHandlers,
+)
+from reconciler.executor.storage.image_rpc_messages import DiskSpaceGuard
+from reconciler.executor.storage.image_store import PushedImageStore
+from reconciler.fsm.images import digests_in_use
+from reconciler.fsm.secret_encryption import SecretEncryptor, decrypt_latest_secret_version
+from reconciler.fsm.state_records import Secret
+from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.ledger.certificate_cache import BasicAuthCredentialsCache, HostCertificateCache
+from reconciler.ledger.replicated_state import Ledger, StateHistory, StateMachine
+from reconciler.net import node_network
+from reconciler.net.machine_network import SlirpUplink
+from reconciler.node import failed_start_tracking
+from reconciler.node.certificate_renewal import NodeCertificateRenewer, ReloadCertificate
+from reconciler.node.config import NodeConfig
+from reconciler.node.diagnostics import HostMonitor, NetworkOverlapMonitor, PortUsageMonitor
+from reconciler.node.disk_cleanup import DiskCleanup
+from reconciler.node.host_warnings import OptionalFeatureCache
+from reconciler.node.leadership import (
+    GitPushManifestValidator,
+    HostedRepositoryAccess,
+    LeaderLoopSupervisor,
+)
+from reconciler.node.membership_tracking import (
+    RaftMembershipView,
+    persist_node_addresses,
+    wait_until_out_of_cluster,
+)
+from reconciler.node.network_sync import (
+    NetworkPolicyController,
+    TunnelController,
+    open_access_log_pipes,
+    sync_peer_routes,
+    watch_peer_reachability,
+)
+from reconciler.oci.registry import list_tags, resolve_image_digest
+from reconciler.pki.certificates import CsrSigner, NodeIdentity, TlsIdentity
+from reconciler.raft.async_replica import RaftReplica
+from reconciler.raft.settings_and_members import RaftMember, RaftSettings
+from reconciler.ui.app import WebUiApp
+from reconciler.util.clock import RealClock
+
+log = structlog.get_logger()
+
+API_SOCKET_NAME = "api.sock"
+"""The API's Unix socket, for webhooks that arrive through the ingress."""
+
+CLEANUP_INTERVAL_S = 60.0
+MAX_ENVOY_WORKERS = 16
+LOOPBACK = "127.0.0.1"
+
+
+class ShutdownHooks(Protocol):
+    """Hooks that let a node react to the shutdown of its machine."""
+
+    async def undo_shutdown_drain(self) -> None:
+        """Return the node to service after a restart, by cancelling the drain that the machine's
+        last shutdown requested.
+        """
+        ...
+
+    async def prepare_for_exit(self, ledger: Ledger, agent: AllocSupervisor) -> None:
+        """Do the final work before the node process exits for any reason, while it still serves
+        requests.
+        """
+        ...
+
+
+class NodeServer:
+    """The server that runs all components of one cluster node: Raft, the agent, the edge proxy and
+    the API.
+
+    `run` starts them in dependency order.
+    """
+
+    def __init__(self, config: NodeConfig, shutdown: ShutdownHooks | None = None) -> None:
+        self.config = config
+        self.shutdown = shutdown
+        self.data = Path(config.data)
+        self.clock = RealClock()
+        self.identity_store = NodeIdentity(config.name, self.data / "identity")
+        self.cluster_key = (self.data / "cluster.key").read_bytes()
+        self.certificates = HostCertificateCache(self.cluster_key)
+        self.logins = BasicAuthCredentialsCache(self.cluster_key)
+        self.state_machine = StateMachine()
+        self.replica = RaftReplica(self._raft_settings(), self.state_machine)
+        self.ledger = Ledger(self.replica, self.state_machine, self.clock)
+        identity = self.identity_store.identity
+        self.credentials = PeerCredentials(identity.ca_pem, identity.cert_pem, identity.key_pem)
+        self.ca = NodeCertificateIssuer(self.ledger, CsrSigner(), self.cluster_key)
+        self.members = RaftMembershipView(self.replica)
+        self.parser = ParserPool()
+        self.repositories = HostedRepositories(
+            config.name,
+            RepositoryStore(self.data / "git", DiskSpaceGuard(config.name, self.data, "this push")),
+            self.ledger,
+            RepositoryRpcClient(self.ledger, self.credentials),
+        )
+        self.poller = RepositoryPoller(hosted=HostedRepositoryAccess(self.repositories))
+        self.image_catalog = ImageCatalog(self.ledger, resolve_image_digest, list_tags)
+        self.deploys = DeployOperations(
+            self.ledger,
+            self._create_admission(),
+            lambda: self.leadership.agents,
+            # `self.leadership` is created below
+            build=lambda *args: self.leadership.build_before_deploy(*args),  # noqa: PLW0108
+        )
+        self.leadership = LeaderLoopSupervisor(
+            config,
+            self.replica,
+            self.ledger,
+            self.clock,
+            lambda: self.credentials,
+            self.deploys,
+            self.parser,
+            self.poller,
+            self._read_secret,
+            self.cluster_key,
+            self.image_catalog.list_tags,
+            lambda: self.images,
+        )
+        self.layout = config.network_layout
+        self.logs = LogStore(self.data / "logs", self.layout.node_netns)
+        self._containerd_outdated = ""
+        self.containerd_supervisor = ContainerdSupervisor(
+            config.containerd_dir, self._send_heartbeat_now
+        )
+        self.overlap_monitor = NetworkOverlapMonitor(self.layout, self._send_heartbeat_now)
+        self._missed_pings: dict[str, int] = {}
+        self.tunnels = TunnelController(
+            self.ledger,
+            self.layout,
+            self.data / "tunnels",
+            self._missed_pings,
+            self._send_heartbeat_now,
+        )
+        self.port_monitor = PortUsageMonitor(
+            config.ports_host or config.ingress_host,
+            lambda: self.edge.envoy_pids() if self.edge else (),
+        )
+        self.host_monitor = HostMonitor(
+            self.layout.uplink_interface_name,
+            lambda: self.port_monitor.ports_in_use,
+            self.clock,
+            self._send_heartbeat_now,
+        )
+        self.network_policy = NetworkPolicyController(self.layout, self._send_heartbeat_now)
+        self.uplink = SlirpUplink(self.layout, Path(config.run) / "outside.log")
+        self.volumes = NodeVolumeManager(
+            VolumeMounts(self.data / "volumes"),
+            self.credentials,
+            self._send_heartbeat_now,
+            orphaned_volumes_dir(self.data),
+        )
+        self.runtime: NodeContainerRuntime | None = None
+        self.images: ClusterImageRegistry | None = None
+        self.exec_sessions: ExecSessionManager | None = None
+        self.piped_commands: BackupCommandRunner | None = None
+        self.backup_jobs: BackupJobRunner | None = None
+        self.builder: ImageBuilder | None = None
+        self.cleanup: DiskCleanup | None = None
+        self.dns = DnsProcess(Path(config.run) / "dns", self._dns_listeners(), config.dns_upstreams)
+        self.access_log_pipes: tuple[Path, ...] = ()
+        self.edge: EdgeController | None = None
+        self.agent: AgentServer | None = None
+        self.supervisor: AllocSupervisor | None = None
+        self.optional_features = OptionalFeatureCache(self.clock)
+        self.drift: DriftCorrector | None = None
+        self.metrics: MetricsCollector | None = None
+        self.audit = AuditLog(self.data / "audit", self.clock)
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Start all of the node's components, and serve until `stop` is set."""
+        self.replica.add_log_closed_callback(self._on_log_closed)
+        await self.replica.start()
+        self.replica.add_applied_callback(self.ledger.notify_state_changed)
+        self.replica.add_leadership_callback(self.leadership.on_leadership_changed)
+        await node_network.ensure_node_network(self.layout)
+        await self.logs.ensure_log_writer_running()
+        await self.logs.upgrade_log_process()
+        self.access_log_pipes = await open_access_log_pipes(self.logs)
+        config = self.config
+        if config.overlay != "hub":  # mill dev's may be starting another node's containers
+            self._containerd_outdated = await asyncio.to_thread(
+                stop_daemon_if_outdated, config.containerd_dir
+            )
+        await asyncio.to_thread(start_daemon, config.containerd_dir)
+        client = ContainerdClient(
+            Path(config.containerd),
+            config.namespace,
+            runc_root=Path(config.runc_root),
+            orphaned_volumes_dir=orphaned_volumes_dir(config.data),
+        )
+        async with client, self.poller:
+            await client.ensure_namespace()
+            self.exec_sessions = ExecSessionManager(client, self.data / "exec")
+            await self.exec_sessions.kill_leftover_commands()
+            self.piped_commands = BackupCommandRunner(client, self.data / "piped")
+            await self.piped_commands.kill_leftover_commands()
+            store = PushedImageStore(client, DiskSpaceGuard(config.name, config.containerd_dir))
+            self.images = ClusterImageRegistry(config.name, store, self.ledger, self.credentials)
+            self.metrics = self._create_metrics()
+            tmpfs_dir = find_tmpfs_directory(config.tag)
+            self.runtime = NodeContainerRuntime(
+                client,
+                self.layout,
+                self.logs,
+                self.data / "mounts",
+                self.volumes.mounts,
+                f"/mill-{config.tag}",
+                self.cluster_key,
+                self.exec_sessions,
+                self.images,
+                tmpfs_dir and tmpfs_dir / "files" / config.name,
+                lease_path_for(self.data / "allocs"),
+                self.network_policy.wait_for_container_firewall_rules,
+                HostDirectoryChecker([self.data, Path(config.run), config.containerd_dir]),
+            )
+            await self._serve(self.runtime, stop)
+
+    async def _serve(self, runtime: NodeContainerRuntime, stop: asyncio.Event) -> None:
+        identity = self.identity_store.identity
+        self.edge = self._create_edge(identity)
+        backend = self._create_api_backend(identity.ca_pem)
+        self.leadership.list_alarms = lambda state: compute_active_alarms(state, backend)
+        api = ApiServer(backend, ui=WebUiApp)
+        renewal = NodeCertificateRenewer(
+            self.ledger, self.identity_store, self.credentials, self._certificate_reloaders(api)
+        )
+        try:
+            async with asyncio.TaskGroup() as group:
+                tasks = [
+                    group.create_task(loop)
+                    for loop in (
+                        runtime.watch_oom_events(),
+                        self._collect_metrics(),
+                        self.network_policy.run(self.ledger),
+                        self.containerd_supervisor.run(),
+                    )
+                ]
+                supervisor = await self._start_agent(runtime, group)
+                assert self.cleanup is not None, "created with the agent"
+                tasks.append(group.create_task(self.cleanup.run()))
+                self.drift = DriftCorrector(
+                    supervisor, runtime, self.clock, self._send_heartbeat_now
+                )
+                tasks += map(
+                    group.create_task,
+                    (
+                        self.drift.run(),
+                        self._run_edge_with_restarts(self.edge),
+                        self.leadership.run(),
+                        self._run_periodic_cleanup(runtime),
+                        self.volumes.measure_and_clean_up_periodically(),
+                        renewal.run(),
+                        watch_peer_reachability(
+                            self.ledger, self.layout, self.edge, self._missed_pings
+                        ),
+                        persist_node_addresses(self.ledger, self.config),
+                        self.port_monitor.run(),
+                        self.logs.keep_log_writer_running(),
+                        *self._network_loops(),
+                    ),
+                )
+                await self._start_api(api)
+                if self.shutdown is not None:
+                    tasks.append(group.create_task(self.shutdown.undo_shutdown_drain()))
+                failed_start_tracking.clear_start_attempts(Path(self.config.run))
+                log.info("serving", node=self.config.name, api=self.config.local_peer.api_port)
+                try:
+                    await self._wait_until_stopped(stop)
+                    if self.shutdown is not None:
+                        await self.shutdown.prepare_for_exit(self.ledger, supervisor)
+                    # Hand over while the API still serves: requests meanwhile wait for the next
+                    # leader.
+                    await step_down_before_shutdown(
+                        self.ledger, self.replica.transfer_leadership, self.config.name
+                    )
+                finally:
+                    await api.stop()
+                await self.replica.stop()
+                await self._stop_agent()
+                for task in (*tasks, *supervisor.asyncio_tasks()):
+                    task.cancel()
+        finally:
+            await self.parser.close()
+
+    def _network_loops(self) -> tuple[Coroutine[None, None, None], ...]:
+        if self.config.overlay == "vxlan":
+            return self.overlap_monitor.run(), self.tunnels.run(), self.host_monitor.run()
+        return sync_peer_routes(self.ledger, self.layout), self.uplink.supervise()
+
+    async def _stop_agent(self) -> None:
+        if self.backup_jobs is not None:
+            await self.backup_jobs.close()
+        if self.agent is not None:
+            await self.agent.stop()
+        if self.builder is not None:  # after the agent, whose requests may wait for a build
+            await self.builder.close()
+        if self.exec_sessions is not None:
+            await self.exec_sessions.close()
+
+    async def _wait_until_stopped(self, stop: asyncio.Event) -> None:
+        stopped = asyncio.ensure_future(stop.wait())
+        removed = asyncio.ensure_future(
+            wait_until_out_of_cluster(
+                self.ledger, self.config, lambda: self.replica.leader, self.members
+            )
+        )
+        # futures are invariant
+        stop_conditions: list[asyncio.Future[object]] = [stopped, removed, self.replica.fatal]  # type: ignore[list-item]
+        await asyncio.wait(stop_conditions, return_when=asyncio.FIRST_COMPLETED)
+        stopped.cancel()
+        if removed.done():
+            log.warning(
+                "removed",
+                node=self.config.name,
+                cluster=self.config.cluster,
+                hint="clean up this machine with: mill leave",
+            )
+        removed.cancel()
+        if self.replica.fatal.done() and not self.replica.fatal.cancelled():
+            error = self.replica.fatal.exception()
+            log.error("log_failed", reason=str(error))
+            raise MillError(
+                f"the Raft log of {self.config.name} has failed: {error}",
+                hint=error.hint if isinstance(error, MillError) else "",
+            )
+
+    # -- components --------------------------------------------------------------------------------
+
+    def _raft_settings(self) -> RaftSettings:
+        initial_members = tuple(RaftMember(p.name, p.host, p.log_port) for p in self.config.peers)
+        identity = self.data / "identity"
+        local = next(member for member in initial_members if member.name == self.config.name)
+        members = (
+            tuple(RaftMember(m.name, m.host, m.port) for m in self.config.members)
+            or initial_members
+        )
+        return RaftSettings(
+            directory=self.data / "log",
+            me=local,
+            members=members,
+            ca_file=identity / "ca.pem",
+            cert_file=identity / "cert.pem",
+            key_file=identity / "key.pem",
+        )
+
+    def _create_admission(self) -> DeployAdmission:
+        return DeployAdmission(
+            self.ledger.read_linearizable,
+            self.parser,
+            self.image_catalog.resolve_tag_to_digest,
+            self._decrypt_secret,
+            HostPortChecker(
+                lambda: self.leadership.agents.all_connections() if self.leadership.agents else (),
+                is_dev_cluster=self.config.overlay == "hub",
+            ),
+            sealer=SecretEncryptor(self.cluster_key, os.urandom),
+            image_volumes=ImageVolumeCache(
+                self.image_catalog.declared_volumes,
+                lambda: self.leadership.agents.all_connections() if self.leadership.agents else (),
+            ),
+        )
+
+    def _decrypt_secret(self, secret: Secret) -> str:
+        return decrypt_latest_secret_version(self.cluster_key, secret)
+
+    def _read_secret(self, name: str) -> str | None:
+        secret = self.ledger.state.secrets.get(name)
+        return self._decrypt_secret(secret) if secret else None
+
+    def _dns_listeners(self) -> tuple[DnsListenAddress, ...]:
+        internal_listener = DnsListenAddress(self.layout.gateway, 53, self.layout.node_netns_path)
+        if not self.config.dns_port:
+            return (internal_listener,)
+        return (
+            internal_listener,
+            DnsListenAddress(self.config.local_peer.host, self.config.dns_port),
+        )
+
+    async def _start_api(self, api: ApiServer) -> None:
+        """Start the API with TLS on an external address, and with plain HTTP on loopback."""
+        local = self.config.local_peer
+        webhook_socket = listen_on_unix_socket(Path(self.config.run) / API_SOCKET_NAME)
+        if is_loopback(local.host):
+            await api.start(host=local.host, port=local.api_port, plain=[webhook_socket])
+            return
+        identity_dir = self.data / "identity"
+        internal_listener = socket.create_server((LOOPBACK, local.api_port), backlog=1024)
+        await api.start(
+            host=local.host,
+            port=local.api_port,
+            plain=[internal_listener, webhook_socket],
+            tls=create_server_tls_context(identity_dir / "cert.pem", identity_dir / "key.pem"),
+        )
+
+    def _certificate_reloaders(self, api: ApiServer) -> tuple[ReloadCertificate, ...]:
+        """Return a reload callback for each component that presents this node's certificate."""
+        identity_dir = self.data / "identity"
+
+        def edge(_ca: bytes, _certificate: bytes, _key: bytes) -> None:
+            if self.edge is not None:
+                self.edge.rotate_certificate(self.identity_store.identity)
+
+        def agent(ca: bytes, certificate: bytes, key: bytes) -> None:
+            if self.agent is not None:
+                self.agent.reload_certificate(ca, certificate, key)
+
+        return (
+            self.credentials.renew,
+            agent,
+            edge,
+            lambda *_: self.replica.reload_tls_certificate(),
+            lambda *_: api.reload_certificate(identity_dir / "cert.pem", identity_dir / "key.pem"),
+        )
+
+    def _create_edge(self, identity: TlsIdentity) -> EdgeController:
+        config = self.config
+        ingress = IngressConfig(
+            config.ingress_host,
+            config.http_port,
+            config.https_port,
+            netns_path=config.host_netns,
+            trusted_proxies=config.trusted_proxies,
+            raw_ports_address=config.ports_host,
+            access_log_enabled=bool(self.access_log_pipes),
+        )
+        envoy = EnvoyProcess(
+            Path(config.run) / "envoy",
+            self.layout.node_netns_path,
+            node=str(config.local_peer.number),
+            concurrency=_envoy_worker_count(config),
+            pipes=self.access_log_pipes,
+        )
+        return EdgeController(
+            envoy,
+            AdsServer(),
+            XdsResourceBuilder(ingress, identity, f"{config.run}/{API_SOCKET_NAME}"),
+            self.dns,
+            self._send_heartbeat_now,
+            self.certificates,
+            self.logins,
+            ServiceNatController(self.layout, self._send_heartbeat_now),
+        )
+
+    def _create_metrics(self) -> MetricsCollector:
+        return MetricsCollector(
+            self.data / "curves",
+            self.clock,
+            lambda: self.ledger.state,
+            self.data / "logs" / INGRESS_LOG,
+            self._read_container_usage,
+            lambda: read_machine_usage(self.data),
+        )
+
+    async def _read_container_usage(self) -> dict[str, ContainerUsage]:
+        """Return the resource usage of this node's running containers, by allocation."""
+        reports = self.supervisor.list_alloc_reports() if self.supervisor else ()
+        running = [report.alloc for report in reports if report.phase == "running"]
+
+        def read_all() -> dict[str, ContainerUsage]:
+            return {
+                alloc: usage
+                for alloc in running
+                if (usage := read_container_usage(f"/mill-{self.config.tag}/{alloc}"))
+            }
+
+        return await asyncio.to_thread(read_all) if running else {}
+
+    async def _collect_metrics(self) -> None:
+        assert self.metrics is not None, "made with the runtime"
+        await self.metrics.run()
+
+    def _send_heartbeat_now(self) -> None:
+        """Send a heartbeat at once, because the node's reported status has changed."""
+        if self.agent is not None:
+            self.agent.send_heartbeat()
+
+    def _build_heartbeat(self) -> Heartbeat:
+        edge = self.edge
+        return Heartbeat(
+            at_ms=self.clock.wall_ms(),
+            edge_index=edge.served_log_index if edge else 0,
+            edge_error=edge.last_error if edge else "",
+            busy=tuple(sorted(edge.draining_ips_with_active_requests)) if edge else (),
+            log_error=self.replica.disk_failure_reason,
+            runtime_error=self.containerd_supervisor.error,
+            warnings=(
+                *self.overlap_monitor.warnings,
+                *self.tunnels.warnings,
+                *(edge.warnings if edge else ()),
+                *self._outdated_companion_warnings(),
+                *filter(
+                    None,
+                    [
+                        self.uplink.error,
+                        self.network_policy.error,
+                        self.drift.warning if self.drift else "",
+                        self.audit.write_failure_warning,
+                    ],
+                ),
+            ),
+            righted=tuple(
+                sorted(
+                    (
+                        *(self.drift.corrections if self.drift else ()),
+                        *self.host_monitor.corrections,
+                    ),
+                    key=lambda correction: correction.at_ms,
+                )
+            ),
+            held=self.port_monitor.ports_in_use,
+            space=self.volumes.report_disk_space(),
+            tunnels=self.tunnels.report if self.config.overlay == "vxlan" else None,
+            use=read_machine_usage(self.data),
+            faults=(*self.host_monitor.faults, *self.tunnels.faults),
+            advisories=self.optional_features.list_missing(),
+            cdi_devices=list_device_names(),
+        )
+
+    def _outdated_companion_warnings(self) -> Iterator[str]:
+        """Yield a warning, with the reason, for each companion process (log process, DNS, Envoy or
+        containerd) that could not be upgraded.
+        """
+        reasons = {
+            "log process": self.logs.upgrade_error,
+            "DNS process": self.dns.outdated_reason,
+            "Envoy": self.edge.envoy_upgrade_blocked_reason if self.edge else "",
+            "containerd": self._containerd_outdated,
+        }
+        for companion, reason in reasons.items():
+            if reason:
+                yield f"{companion} is still running an older version: {reason}"
+
+    def _on_log_closed(self, reason: str) -> None:
+        """Report that the Raft log closed or reopened. The agent, the edge and stale reads keep
+        working, and the heartbeat tells the leader which disk failed.
+        """
+        if reason:
+            log.error("log_closed", node=self.config.name, reason=reason)
+        else:
+            log.info("log_open_again", node=self.config.name)
+        self._send_heartbeat_now()
+
+    async def _start_agent(
+        self, runtime: NodeContainerRuntime, group: asyncio.TaskGroup
+    ) -> AllocSupervisor:
+        def send_report(report: AgentReport) -> None:
+            agent.send_report(report)
+
+        supervisor = AllocSupervisor(runtime, self.data / "allocs", send_report, time.monotonic)
+        handlers: RpcHandlers = {
+            **self.ca.rpc_handlers,
+            BACKUP_JOB_RPC: self._create_backup_jobs(runtime, supervisor).stream_reports,
+            **(
+                {METRICS_RPC: self.metrics.collect, COUNT_RESPONSES: self.metrics.count_responses}
+                if self.metrics
+                else {}
+            ),
+            AUDIT_QUERY_RPC: self.audit.query,
+            **self.volumes.rpc_handlers,
+            **self._create_image_endpoint().handlers,
+            **(await self._create_builder()).rpc_handlers,
+            **self._create_disk_cleanup().rpc_handlers,
+            **RepositoryRpcHandlers(
+                self.repositories, GitPushManifestValidator(self.deploys)
+            ).handlers,
+        }
+        agent = AgentServer(
+            self.config.name,
+            supervisor,
+            runtime,
+            self._build_heartbeat,
+            lambda: self.replica.term,
+            nodes=lambda: self.ledger.state.nodes,
+            term_store=LeaderTermStore(self.data / "agent.term"),
+            confirm_leadership=self.replica.confirm_leader,
+            exec_sessions=self.exec_sessions,
+            handlers=handlers,
+            unleased_interval_s=UNLEASED_HEARTBEAT_INTERVAL_S,
+        )
+        self.volumes.discard_incomplete_copies()
+        await supervisor.adopt_existing_containers(group)
+        local, identity = self.config.local_peer, self.identity_store.identity
+        await agent.start(
+            f"{local.host}:{local.agent_port}",
+            identity.ca_pem,
+            identity.cert_pem,
+            identity.key_pem,
+            backend_path=Path(self.config.run) / "agent.sock",
+        )
+        self.agent, self.supervisor = agent, supervisor
+        self.credentials.local = LocalRpcDispatcher(
+            self.config.name, handlers, agent.explain_stale_leader_rejection
+        )
+        return supervisor
+
+    def _create_image_endpoint(self) -> ImageRpcHandlers:
+        assert self.images is not None, "made with the runtime"
+        return ImageRpcHandlers(self.images.store, self.ledger, self.credentials)
+
+    async def _create_builder(self) -> ImageBuilder:
+        assert self.images is not None, "made with the runtime"
+        self.builder = ImageBuilder(
+            self.images,
+            self.image_catalog,
+            self.layout,
+            self.data / "builds",
+            f"/mill-{self.config.tag}",
+            self.cluster_key,
+        )
+        await asyncio.to_thread(
+            self.builder.clean_up_previous_process_files
+        )  # builds do not survive the node's process
+        return self.builder
+
+    def _create_disk_cleanup(self) -> DiskCleanup:
+        assert self.images is not None, "created with the runtime"
+        assert self.builder is not None, "created first"
+        self.cleanup = DiskCleanup(
+            self.images, self.logs, self.builder, lambda: bool(self.ledger.leader)
+        )
+        return self.cleanup
+
+    def _create_backup_jobs(
+        self, runtime: NodeContainerRuntime, supervisor: AllocSupervisor
+    ) -> BackupJobRunner:
+        assert self.piped_commands is not None, "made with the runtime"
+        volumes = runtime.volumes.directory
+        restoring = VolumeRestorer(
+            runtime, self.piped_commands, volumes, supervisor.protect_temporary_container
+        )
+        restoring.clear_staging()
+        assert self.images is not None, "made with the runtime"
+        images = ImageBackups(
+            self.images.store,
+            daemon_paths(self.config.containerd_dir).blobs_dir,
+            self.data / "restic/images",
+        )
+        self.backup_jobs = BackupJobRunner(
+            BackupContainerController(supervisor, self.piped_commands, f"/mill-{self.config.tag}"),
+            restoring,
+            volumes,
+            self.data / "restic",
+            self.cluster_key,
+            self._create_cluster_backup,
+            images,
+        )
+        return self.backup_jobs
+
+    async def _create_cluster_backup(self, password: str) -> bytes:
+        state = self.ledger.state
+        packs = await self.repositories.pack_for_backup(state, MAX_PACKS_BYTES)
+        return await asyncio.to_thread(
+            create_backup, state, self.cluster_key, password, os.urandom, packs
+        )
+
+    async def _run_edge_with_restarts(self, edge: EdgeController) -> None:
+        while True:
+            try:
+                await edge.run(self.ledger)
+            except* MillError as group:
+                for error in group.exceptions:
+                    log.error("edge_failed", reason=str(error))
+            await asyncio.sleep(1.0)
+
+    def _create_api_backend(self, ca_pem: bytes) -> ApiServerDependencies:
+        peers = PeerClient(self.ledger, self.credentials)
+        return ApiServerDependencies(
+            node=self.config.name,
+            ledger=self.ledger,
+            history=StateHistory(self.replica),
+            deploys=self.deploys,
+            logs=ClusterLogReader(peers),
+            sources=GitSourceOperations(
+                self.ledger,
+                self.deploys,
+                lambda: self.leadership.sources,
+                self.poller.read_commit,
+                lambda: self.leadership.previews,
+            ),
+            health=NodeHealthView(
+                lambda: self.leadership.agents,
+                self.config.name,
+                lambda: self.replica.disk_failure_reason,
+                self.members.is_voter,
+            ),
+            nodes=NodeOperations(
+                self.ledger,
+                self.members.wait_until_not_member,
+                self.members.voter_names,
+                lambda: self.leadership.volumes.blocked_reasons if self.leadership.volumes else {},
+            ),
+            volumes=lambda: (
+                VolumeOperations(self.ledger, self.leadership.volumes)
+                if self.leadership.volumes
+                else None
+            ),
+            joining=NodeJoinOperations(
+                self.ledger, self.ca, CsrSigner(), self.members.list_members, ca_pem
+            ),
+            ca=None if is_loopback(self.config.local_peer.host) else ca_pem,
+            cluster_key=self.cluster_key,
+            clock=self.clock,
+            random_bytes=os.urandom,
+            ingress=f"{self.config.local_peer.host}:{self.config.http_port}",
+            https_port=self.config.https_port,
+            certificates=self.certificates,
+            logins=self.logins,
+            # in mill dev, the first node's address on every node
+            ports=self.config.local_peer.host,
+            token_usage=self.leadership.token_uses,
+            backups=lambda: self.leadership.backups,
+            images=self.images,
+            build_lines=BuildOutputReader(self.ledger, peers),
+            repositories=self.repositories,
+            read_commit=self.poller.read_commit,
+            notifier=lambda: self.leadership.notifier,
+            peers=peers,
+            audit=self.audit,
+        )
+
+    # -- housekeeping ----------------------------------------------------------------------
+
+    async def _run_periodic_cleanup(self, runtime: NodeContainerRuntime) -> None:
+        """Periodically remove logs whose allocation record is gone, and images that no retained
+        revision uses.
+        """
+        while True:
+            await asyncio.sleep(CLEANUP_INTERVAL_S)
+            state = self.ledger.state
+            if not state.cluster:
+                continue  # a state that has not caught up cannot show what is still needed
+            try:
+                await runtime.prune_logs_and_images(
+                    {*state.allocations, *state.runs, INGRESS_LOG}, digests_in_use(state)
+                )
+                if (
+                    self.images is not None
+                    and self.ledger.leader
+                    and not self.replica.disk_failure_reason
+                ):
+                    await self.images.collect_garbage()
+                    await self.repositories.collect_garbage()
+            except (MillError, OSError) as error:
+                log.warning("tidy_failed", reason=str(error))
+
+
+def _envoy_worker_count(config: NodeConfig) -> int:
+    """Return one Envoy worker per core, divided among the nodes of `mill dev`.
+
+    The count is capped because each worker costs 4 MB with 500 services, and has its own
+    connections to each replica.
+    """
+    sharing = len(config.peers) if config.overlay == "hub" else 1
+    return min(math.ceil(len(os.sched_getaffinity(0)) / sharing), MAX_ENVOY_WORKERS)

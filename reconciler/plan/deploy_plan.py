@@ -1,0 +1,911 @@
+"""Build a complete deploy plan: the changes, their placement and any warnings.
+
+Nothing is executed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from reconciler.errors import Conflict
+from reconciler.fsm.certificate_hosts import certificate_secret_names
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import (
+    ENDED_STATUSES,
+    AlarmChange,
+    Allocation,
+    PinnedSecretVersion,
+    ReplicaSlot,
+    SecretChange,
+    ServiceChange,
+    TaskChange,
+)
+from reconciler.language.spec import (
+    AlarmSpec,
+    ServiceSpec,
+    Strategy,
+    TaskSpec,
+    Workload,
+    referenced_resources,
+    referenced_service_names,
+)
+from reconciler.plan.backups import missing_backup_store_warnings
+from reconciler.plan.diff import (
+    MANUAL_OWNER,
+    DesiredService,
+    ServiceDiff,
+    WorkloadSpec,
+    diff_alarms,
+    diff_services,
+)
+from reconciler.plan.placement import (
+    MAX_SHORTAGES,
+    CapacityShortage,
+    ExistingReplica,
+    PlacementRequest,
+    PlacementResult,
+    ReplicaBeingReplaced,
+    place_replicas,
+    replicas_eligible_to_keep,
+)
+from reconciler.plan.placement_constraints import check_placement_constraints
+from reconciler.plan.plan_json import PlanView, build_plan_view
+from reconciler.plan.resource_reservations import (
+    is_preview_workload,
+    nodes_by_image_digest,
+    reservations_by_node,
+)
+from reconciler.plan.rollout_strategy import (
+    StrategyChoice,
+    candidate_rollout_strategies,
+    finalize_rollout_strategy,
+    plan_post_deploy_watch_periods,
+)
+from reconciler.plan.tasks import (
+    DesiredTask,
+    TaskDiff,
+    check_name_conflicts,
+    diff_tasks,
+    task_run_placement_requests,
+    to_task_change,
+    to_task_plan,
+)
+from reconciler.plan.volumes import (
+    VolumeTransferBetweenServices,
+    abandoned_volume_warnings,
+    allowed_nodes_by_service,
+    check_volume_conflicts,
+    find_volume_transfers_between_services,
+    start_blocked_reason,
+)
+
+MAX_WARNINGS = 50
+"""The maximum number of warnings in a plan; the rest are only counted."""
+
+
+class InsufficientCapacityError(Conflict):
+    """Raised if the cluster lacks capacity (HTTP 409). `shortages` describe what each service
+    lacks, and on which node.
+    """
+
+    problem_type = "does-not-fit"
+
+    def __init__(self, shortages: tuple[CapacityShortage, ...], hint: str) -> None:
+        more = " (and possibly more)" if len(shortages) == MAX_SHORTAGES else ""
+        super().__init__("; ".join(s.text for s in shortages) + more, hint=hint)
+        self.shortages = shortages
+
+
+def pre_deploy_tasks(tasks: Iterable[TaskDiff]) -> list[TaskSpec]:
+    """Return the specs of the tasks that run before the new containers start."""
+    return [
+        change_diff.spec
+        for change_diff in tasks
+        if change_diff.will_run and change_diff.spec and change_diff.spec.run == "before"
+    ]
+
+
+class DeployPlan(msgspec.Struct, frozen=True):
+    """The plan of a deploy: its changes to services, tasks and alarms, and any warnings.
+
+    `diffs` and `task_diffs` are for display; `changes` and `tasks` go into the Raft log.
+    """
+
+    diffs: tuple[ServiceDiff, ...]
+    changes: tuple[ServiceChange, ...]
+    warnings: tuple[str, ...]
+    view: PlanView
+    task_diffs: tuple[TaskDiff, ...] = ()
+    tasks: tuple[TaskChange, ...] = ()
+    alarms: tuple[AlarmChange, ...] = ()
+    secrets: tuple[SecretChange, ...] = ()
+    secret_versions: tuple[PinnedSecretVersion, ...] = ()
+
+    def time_limit_ms(self, pull_budget_ms: int) -> int:
+        """Return the deploy's time limit, measured from its start."""
+        specs = {
+            change_diff.spec_hash: change_diff.spec
+            for change_diff in self.diffs
+            if change_diff.spec is not None
+        }
+        batches = {change.service: change.batch for change in self.changes}
+        # A removed service that hands over a volume must stop before the new one starts.
+        handover_ms = max(
+            (
+                change_diff.old.stop_timeout_ms + REQUEST_DRAIN_ALLOWANCE_MS
+                for change_diff in self.diffs
+                if change_diff.old
+                and change_diff.action == "remove"
+                and batches.get(change_diff.service)
+            ),
+            default=0,
+        )
+        return handover_ms + deploy_time_limit_ms(
+            self.changes, specs, pull_budget_ms, pre_deploy_tasks(self.task_diffs)
+        )
+
+
+def make_deploy_plan(
+    desired_services: Iterable[DesiredService],
+    state: State,
+    *,
+    owner: str = MANUAL_OWNER,
+    prune: bool = False,
+    remove: Collection[str] = (),
+    warnings: tuple[str, ...] = (),
+    discard_hotfix: bool = False,
+    discard_hotfixes_of: Collection[str] = (),
+    strategy: Strategy | None = None,
+    tasks: Iterable[DesiredTask] = (),
+    alarms: Iterable[AlarmSpec] = (),
+) -> DeployPlan:
+    """Return the deterministic plan that brings `state` to the desired services and tasks.
+
+    `remove` may name services, tasks and alarms. The caller must have checked references.
+    `warnings` precede the plan's own, and `strategy` overrides each service's setting.
+
+    Raises OwnershipConflictError, NameConflictError, RouteConflictError or
+    InsufficientCapacityError (all HTTP 409).
+    """
+    task_diffs = diff_tasks(
+        tasks,
+        state,
+        owner=owner,
+        prune=prune,
+        discard_hotfix=discard_hotfix,
+        discard_hotfixes_of=discard_hotfixes_of,
+        remove=[name for name in remove if name in state.tasks],
+    )
+    alarm_changes = diff_alarms(
+        alarms,
+        state,
+        owner=owner,
+        prune=prune,
+        remove=[name for name in remove if name in state.alarms],
+    )
+    remove = [name for name in remove if name not in state.tasks and name not in state.alarms]
+    diffs = diff_services(
+        desired_services,
+        state,
+        owner=owner,
+        prune=prune,
+        remove=remove,
+        discard_hotfix=discard_hotfix,
+        discard_hotfixes_of=discard_hotfixes_of,
+    )
+    removed = {change_diff.service for change_diff in diffs if change_diff.action == "remove"}
+    specs = [change_diff.spec for change_diff in diffs if change_diff.spec is not None]
+    check_volume_conflicts(
+        [*specs, *(change_diff.spec for change_diff in task_diffs if change_diff.spec)],
+        state,
+        removed,
+    )
+    check_placement_constraints(
+        [
+            *(diff.spec for diff in diffs if diff.spec and diff.action != "unchanged"),
+            *(
+                diff.spec
+                for diff in task_diffs
+                if diff.spec and (diff.will_run or diff.action != "unchanged")
+            ),
+        ],
+        state,
+    )
+    live = live_allocations(state)
+    after = {
+        change_diff.service: change_diff.spec
+        for change_diff in diffs
+        if change_diff.action != "unchanged"
+    }
+    volume_handovers = find_volume_transfers_between_services(
+        after, pre_deploy_tasks(task_diffs), state
+    )
+    placement = _place_services(diffs, live, state, strategy, volume_handovers)
+    slots = placement.slots
+    choices = {
+        change_diff.service: finalize_rollout_strategy(
+            change_diff,
+            placement.strategies.get(change_diff.service, "surge"),
+            slots.get(change_diff.service, ()),
+            live.get(change_diff.service, ()),
+            strategy,
+            volume_handovers,
+        )
+        for change_diff in diffs
+    }
+    watch_ms, watch_warnings = plan_post_deploy_watch_periods(diffs, choices)
+    check_name_conflicts(
+        [change_diff.service for change_diff in diffs if change_diff.spec],
+        [change_diff.task for change_diff in task_diffs if change_diff.spec],
+        state,
+        removed | {change_diff.task for change_diff in task_diffs if change_diff.spec is None},
+    )
+    task_nodes = _place_task_runs(task_diffs, state)
+    all_warnings = _limit_warnings(
+        (
+            *warnings,
+            *(warning for change_diff in diffs for warning in change_diff.warnings),
+            *(warning for task_diff in task_diffs for warning in task_diff.warnings),
+            *broken_dependency_warnings(specs, state, removed),
+            *watch_warnings,
+            *abandoned_volume_warnings(after, state),
+            *missing_backup_store_warnings(specs, state),
+        )
+    )
+    changes = tuple(
+        _to_service_change(
+            change_diff,
+            choices[change_diff.service],
+            slots.get(change_diff.service, ()),
+            watch_ms.get(change_diff.service, 0),
+        )
+        for change_diff in diffs
+        if change_diff.is_recorded
+    )
+    return DeployPlan(
+        diffs,
+        changes,
+        all_warnings,
+        build_plan_view(
+            diffs,
+            slots,
+            live,
+            choices,
+            all_warnings,
+            tuple(
+                to_task_plan(change_diff, task_nodes.get(change_diff.task, ""))
+                for change_diff in task_diffs
+            ),
+            alarm_changes,
+        ),
+        task_diffs,
+        tuple(
+            to_task_change(change_diff, task_nodes.get(change_diff.task, ""))
+            for change_diff in task_diffs
+            if change_diff.is_recorded
+        ),
+        alarm_changes,
+    )
+
+
+def live_allocations(state: State) -> dict[str, tuple[Allocation, ...]]:
+    """Return each service's allocations that belong to its live revision and have not ended, sorted
+    by replica slot.
+
+    This takes one pass over the state.
+    """
+    by_service: dict[str, list[Allocation]] = {}
+    for alloc in state.allocations.values():
+        if alloc.live and alloc.status not in ENDED_STATUSES:
+            by_service.setdefault(alloc.service, []).append(alloc)
+    return {
+        name: tuple(sorted(allocs, key=lambda a: (a.slot, a.id)))
+        for name, allocs in by_service.items()
+    }
+
+
+def _place_services(
+    diffs: tuple[ServiceDiff, ...],
+    live: dict[str, tuple[Allocation, ...]],
+    state: State,
+    strategy: Strategy | None,
+    volume_handovers: Sequence[VolumeTransferBetweenServices],
+) -> PlacementResult:
+    starting = [
+        change_diff.spec
+        for change_diff in diffs
+        if change_diff.spec is not None and change_diff.action in ("create", "update")
+    ]
+    allowed_nodes = allowed_nodes_by_service(starting, state)
+    removed = {change_diff.service for change_diff in diffs if change_diff.action == "remove"}
+    # A removed service frees its capacity for the service that takes over its volume.
+    before = {
+        handover.taker: live.get(handover.giver, ())
+        for handover in volume_handovers
+        if handover.giver in removed
+    }
+    givers = {handover.giver for handover in volume_handovers}
+    requests = [
+        PlacementRequest(
+            service=change_diff.service,
+            allowed_nodes=allowed_nodes[change_diff.service],
+            cpu_milli=change_diff.spec.cpu_milli,
+            memory_bytes=change_diff.spec.memory_bytes,
+            digest=change_diff.digest,
+            replicas=_replica_count(change_diff.spec, live.get(change_diff.service, ()), state),
+            per_node=change_diff.spec.per_node,
+            existing=_well_placed_replicas(
+                change_diff.spec, live.get(change_diff.service, ()), state
+            )
+            if change_diff.keeps_containers
+            else (),
+            old=tuple(
+                ReplicaBeingReplaced(a.slot, a.node, a.cpu_milli, a.memory_bytes)
+                for a in live.get(change_diff.service) or before.get(change_diff.service, ())
+            ),
+            strategies=("recreate",)
+            if change_diff.action == "create" and change_diff.service in before
+            else candidate_rollout_strategies(change_diff, strategy, givers),
+            batch=change_diff.spec.max_parallel,
+        )
+        for change_diff in diffs
+        if change_diff.spec is not None and change_diff.action in ("create", "update")
+    ]
+    if not requests:
+        return PlacementResult({})
+    nodes = [state.nodes[name] for name in sorted(state.nodes)]
+    reservations = reservations_by_node(
+        state,
+        count_standbys=False,
+        count_previews=is_preview_workload(*(change_diff.spec for change_diff in diffs)),
+    )
+    nodes_by_digest = nodes_by_image_digest(state)
+    placement = place_replicas(requests, nodes, reservations, nodes_by_digest)
+    if placement.shortages and any(len(request.strategies) > 1 for request in requests):
+        # A service that could surge may have taken capacity that others need even to roll.
+        fallback = place_replicas(
+            [replace(request, strategies=request.strategies[-1:]) for request in requests],
+            nodes,
+            reservations,
+            nodes_by_digest,
+        )
+        placement = placement if fallback.shortages else fallback
+    elif state.watched:  # spare the standbys if an equally good placement exists
+        with_standbys = reservations_by_node(
+            state, count_previews=is_preview_workload(*(change_diff.spec for change_diff in diffs))
+        )
+        sparing_standbys = place_replicas(requests, nodes, with_standbys, nodes_by_digest)
+        placement = (
+            sparing_standbys
+            if not sparing_standbys.shortages
+            and sparing_standbys.strategies == placement.strategies
+            else placement
+        )
+    if placement.shortages:
+        _check_node_availability(placement.shortages, {spec.name: spec for spec in starting}, state)
+        raise InsufficientCapacityError(
+            placement.shortages, _capacity_hint(requests, placement.shortages, state)
+        )
+    return placement
+
+
+def _well_placed_replicas(
+    spec: ServiceSpec, live: Sequence[Allocation], state: State
+) -> tuple[ExistingReplica, ...]:
+    """Return the replicas that a service may keep, without those on nodes that do not match."""
+    eligible = state.eligible_nodes(spec)
+    return replicas_eligible_to_keep(
+        (alloc for alloc in live if eligible is None or alloc.node in eligible), state.nodes
+    )
+
+
+def _replica_count(spec: ServiceSpec, live: Sequence[Allocation], state: State) -> int:
+    """Return the number of replicas to place. A per-node service gets one on each schedulable node,
+    and on each ready node where it already runs.
+    """
+    if not spec.per_node:
+        return spec.replicas
+    occupied = {alloc.node for alloc in live}
+    eligible = state.eligible_nodes(spec)
+    count = sum(
+        node.is_schedulable or (node.status == "ready" and node.name in occupied)
+        for node in state.nodes.values()
+        if eligible is None or node.name in eligible
+    )
+    return count if eligible is None else max(1, count)
+
+
+def _check_node_availability(
+    shortages: tuple[CapacityShortage, ...], specs: Mapping[str, Workload], state: State
+) -> None:
+    """Raise a specific error, with a hint, if a shortage is caused by volumes or constraints,
+    and not by capacity.
+    """
+    waiting = {
+        shortage: start_blocked_reason(state, specs[shortage.service]) for shortage in shortages
+    }
+    explained = tuple(
+        replace(shortage, text=f"cannot schedule {shortage.service}: {reason}")
+        for shortage, (reason, _) in waiting.items()
+        if reason
+    )
+    if explained:
+        raise InsufficientCapacityError(
+            explained, next(hint for _, hint in waiting.values() if hint)
+        )
+
+
+def _place_task_runs(diffs: Sequence[TaskDiff], state: State) -> dict[str, str]:
+    """Return the node for each task that the deploy runs.
+
+    Runs need capacity only in addition to the current containers, because they finish before the
+    new ones start, or start after the old ones stop.
+    """
+    requests = task_run_placement_requests(diffs, state)
+    if not requests:
+        return {}
+    nodes = [state.nodes[name] for name in sorted(state.nodes)]
+    reservations = reservations_by_node(
+        state,
+        count_standbys=False,
+        count_previews=is_preview_workload(*(change_diff.spec for change_diff in diffs)),
+    )
+    placement = place_replicas(requests, nodes, reservations, nodes_by_image_digest(state))
+    if placement.shortages:
+        _check_node_availability(
+            placement.shortages, {diff.task: diff.spec for diff in diffs if diff.spec}, state
+        )
+        raise InsufficientCapacityError(
+            placement.shortages, _capacity_hint(requests, placement.shortages, state)
+        )
+    return {name: slots[0].node for name, slots in placement.slots.items()}
+
+
+def _capacity_hint(
+    requests: Sequence[PlacementRequest], shortages: tuple[CapacityShortage, ...], state: State
+) -> str:
+    """Return a hint on how to free capacity. The usual surprise is that old and new containers run
+    at the same time.
+    """
+    names = {shortage.service for shortage in shortages}
+    unplaced = [request for request in requests if request.service in names and request.old]
+    hint = "reduce replicas, cpu or memory, remove a service, or add a node"
+    if any(request.strategies == ("surge",) and not request.existing for request in unplaced):
+        hint = (
+            "the surge strategy needs capacity for the old and new containers at once; use "
+            f"--strategy auto to replace them in batches if needed. Or {hint}"
+        )
+    elif any("rolling" in request.strategies for request in unplaced):
+        hint = (
+            "there is no capacity for even one extra container; use --strategy recreate to stop "
+            f"the old ones first, which causes downtime. Or {hint}"
+        )
+    stopping = sum(alloc.status == "stopping" for alloc in state.allocations.values())
+    if stopping:
+        hint = f"{stopping} allocations are still stopping: try again in a moment. Or {hint}"
+    return hint
+
+
+def _to_service_change(
+    change_diff: ServiceDiff, choice: StrategyChoice, slots: tuple[ReplicaSlot, ...], watch_ms: int
+) -> ServiceChange:
+    return ServiceChange(
+        service=change_diff.service,
+        action=change_diff.action,
+        spec_hash=change_diff.spec_hash,
+        digest=change_diff.digest,
+        from_revision=change_diff.from_revision,
+        to_revision=change_diff.to_revision,
+        generation=change_diff.generation,
+        secrets=change_diff.secrets,
+        strategy=choice.strategy,
+        slots=slots,
+        owner=change_diff.owner,
+        diverged=change_diff.diverged,
+        batch=choice.batch,
+        watch_ms=watch_ms,
+    )
+
+
+def _limit_warnings(warnings: tuple[str, ...]) -> tuple[str, ...]:
+    if len(warnings) <= MAX_WARNINGS:
+        return warnings
+    return (*warnings[:MAX_WARNINGS], f"and {len(warnings) - MAX_WARNINGS} more warnings")
+
+
+# Start order: dependencies start first.
+
+
+DependencyGraph = Mapping[str, Iterable[str]]
+"""Each service's `depends_on`. Dependencies that are not keys are already satisfied, and are
+ignored.
+"""
+
+
+def build_dependency_graph(specs: Iterable[ServiceSpec]) -> dict[str, tuple[str, ...]]:
+    """Map each service's name to its `depends_on`."""
+    return {spec.name: spec.depends_on for spec in specs}
+
+
+def add_pre_deploy_task_dependencies(
+    services: DependencyGraph, tasks: DependencyGraph
+) -> dict[str, tuple[str, ...]]:
+    """Return a dependency graph of services and pre-deploy tasks, in which every service waits for
+    those tasks.
+
+    A service that a task itself depends on does not wait.
+    """
+    first: set[str] = set()
+    waiting = [name for dependencies in tasks.values() for name in dependencies]
+    while waiting:
+        name = waiting.pop()
+        if name not in first:
+            first.add(name)
+            waiting += services.get(name, tasks.get(name, ()))
+    return {
+        name: tuple(
+            sorted({*dependencies} if name in first or name in tasks else {*dependencies, *tasks})
+        )
+        for name, dependencies in (*services.items(), *tasks.items())
+    }
+
+
+def group_by_dependency_level(graph: DependencyGraph) -> tuple[tuple[str, ...], ...]:
+    """Group services into sorted levels, each of which depends only on earlier levels.
+
+    This is Kahn's topological sort. Services on or behind a cycle are omitted, so call `find_cycle`
+    first.
+    """
+    waiting = {
+        name: {n for n in dependencies if n in graph and n != name}
+        for name, dependencies in graph.items()
+    }
+    dependents: dict[str, list[str]] = {}
+    for name, dependencies in waiting.items():
+        for before in dependencies:
+            dependents.setdefault(before, []).append(name)
+    level = sorted(name for name, dependencies in waiting.items() if not dependencies)
+    levels: list[tuple[str, ...]] = []
+    while level:
+        levels.append(tuple(level))
+        free: list[str] = []
+        for done in level:
+            for name in dependents.get(done, ()):
+                waiting[name].discard(done)
+                if not waiting[name]:
+                    free.append(name)
+        level = sorted(free)
+    return tuple(levels)
+
+
+def find_cycle(graph: DependencyGraph) -> tuple[str, ...]:
+    """Return the first dependency cycle by name, such as `("a", "b", "a")`, or () if there
+    is none.
+    """
+    edges = {
+        name: sorted(n for n in dependencies if n in graph) for name, dependencies in graph.items()
+    }
+    done: set[str] = set()
+    for start in sorted(edges):
+        path: list[str] = []
+        position: dict[str, int] = {}
+        stack: list[tuple[str, int]] = [(start, 0)]
+        # Use an explicit stack: a chain of 1,000 services is valid and exceeds the recursion limit.
+        while stack:
+            name, depth = stack.pop()
+            done.update(path[depth:])
+            del path[depth:]
+            if name in done:
+                continue
+            if name in position:
+                return (*path[position[name] :], name)
+            position[name] = len(path)
+            path.append(name)
+            stack.extend((n, len(path)) for n in reversed(edges[name]))
+        done.update(path)
+    return ()
+
+
+def longest_dependency_chain_duration_ms(
+    graph: DependencyGraph, weight_ms: Callable[[str], int]
+) -> int:
+    """Return the duration of the longest dependency chain in milliseconds, summing each service's
+    `weight_ms`.
+    """
+    finish: dict[str, int] = {}
+    for level in group_by_dependency_level(graph):
+        for name in level:
+            before = max((finish[n] for n in graph[name] if n in finish), default=0)
+            finish[name] = before + weight_ms(name)
+    return max(finish.values(), default=0)
+
+
+# A deploy's time limit, which is fixed when it starts (design: Everything is a fact in the log).
+
+
+TASK_STOP_ALLOWANCE_MS = 15_000
+"""The extra time for a task to stop after its timeout, so that the task's own failure is reported
+instead of the deploy's.
+"""
+CONTAINER_START_ALLOWANCE_MS = 1_000
+"""The extra time per container that a node starts, because a node does not start many at once."""
+
+REQUEST_DRAIN_ALLOWANCE_MS = 5_000
+"""The time for in-flight requests to a stopping container to finish."""
+
+
+def deploy_time_limit_ms(
+    changes: Iterable[ServiceChange],
+    specs: Mapping[str, ServiceSpec],
+    pull_budget_ms: int,
+    before: Collection[TaskSpec] = (),
+) -> int:
+    """Return a deploy's time limit in milliseconds.
+
+    It is the sum of the pull budget, the longest dependency chain (a health deadline per batch,
+    plus task timeouts), the bake time, and the start allowance of the busiest node.
+
+    `specs` is keyed by spec hash. A service that keeps all its containers needs no health deadline,
+    and a new service needs no bake time.
+    """
+    starting = {
+        change.service: change
+        for change in changes
+        if change.action in ("create", "update") and any(not s.keep for s in change.slots)
+    }
+    spec_by_service = {name: specs[change.spec_hash] for name, change in starting.items()}
+    durations_ms = {
+        name: _service_budget_ms(starting[name], spec) for name, spec in spec_by_service.items()
+    }
+    durations_ms |= {task.name: task.timeout_ms + TASK_STOP_ALLOWANCE_MS for task in before}
+    chain_ms = longest_dependency_chain_duration_ms(
+        add_pre_deploy_task_dependencies(
+            {name: spec.depends_on for name, spec in spec_by_service.items()},
+            {task.name: task.depends_on for task in before},
+        ),
+        durations_ms.__getitem__,
+    )
+    settle_ms = max(
+        (
+            spec_by_service[name].bake_ms
+            for name, change in starting.items()
+            if change.action == "update"
+        ),
+        default=0,
+    )
+    starts = Counter(
+        slot.node for change in starting.values() for slot in change.slots if not slot.keep
+    )
+    return (
+        pull_budget_ms
+        + chain_ms
+        + settle_ms
+        + CONTAINER_START_ALLOWANCE_MS * max(starts.values(), default=0)
+    )
+
+
+def _service_budget_ms(change: ServiceChange, spec: ServiceSpec) -> int:
+    """Return the time allowed until all new containers are healthy, including the stops of old ones
+    between batches.
+    """
+    if not change.batch:
+        return spec.health.deadline_ms
+    steps = -(-len(change.slots) // change.batch)
+    return steps * (
+        spec.health.deadline_ms + spec.bake_ms + spec.stop_timeout_ms + REQUEST_DRAIN_ALLOWANCE_MS
+    )
+
+
+# A manifest's external references: secrets, and services of other manifests.
+
+
+ReferenceKind = Literal["secret", "registry_auth", "depends_on", "address"]
+
+
+class MissingDependencyReference(msgspec.Struct, frozen=True):
+    """A reference from `service` to a secret or service, `name`, that is missing or unusable."""
+
+    service: str
+    kind: ReferenceKind
+    name: str
+    message: str
+    hint: str
+
+
+def find_dangling_references(
+    specs: Sequence[WorkloadSpec], state: State, removed: Set[str] = frozenset()
+) -> tuple[MissingDependencyReference, ...]:
+    """Return the references in `specs` to secrets or services that are missing or unusable in both
+    the manifest and the cluster, sorted by service.
+
+    `removed` are the services that the deploy removes.
+    """
+    manifest_specs = {spec.name: spec for spec in specs}
+    references: list[MissingDependencyReference] = []
+    for spec in sorted(specs, key=lambda s: s.name):
+        references += _missing_secrets(spec, state)
+        references += _missing_dependencies(spec, manifest_specs, state, removed)
+        references += _unusable_addresses(spec, manifest_specs, state, removed)
+        references += (
+            _unusable_route_targets(spec, manifest_specs, state, removed)
+            if isinstance(spec, ServiceSpec)
+            else ()
+        )
+    return tuple(references)
+
+
+def find_dependency_cycle(
+    specs: Sequence[WorkloadSpec], state: State, removed: Set[str] = frozenset()
+) -> tuple[str, ...]:
+    """Return a dependency cycle among `specs` and the live services, such as `("a", "b", "a")`, or
+    ().
+    """
+    graph = {
+        name: spec.depends_on
+        for name in sorted(state.services)
+        if name not in removed and (spec := state.live_spec(name)) is not None
+    }
+    graph |= {spec.name: spec.depends_on for spec in specs}
+    return find_cycle(graph)
+
+
+def broken_dependency_warnings(
+    specs: Sequence[ServiceSpec], state: State, removed: Set[str] = frozenset()
+) -> tuple[str, ...]:
+    """Return warnings for services that keep running while a dependency is removed or changes its
+    port.
+    """
+    before = {name: state.live_spec(name) for name in sorted(state.services)}
+    after = before | {spec.name: spec for spec in specs}
+    warnings: list[str] = []
+    for name, spec in sorted(after.items()):
+        if spec is None or name in removed:
+            continue
+        dependencies = sorted(_required_services(spec))
+        warnings += [
+            f"{name} depends on {other}, which this deploy removes"
+            for other in dependencies
+            if other in removed
+        ]
+        if before.get(name) == spec:
+            warnings += [
+                f"{name} still uses the old port of {other}; apply the new one with: mill restart "
+                f"{name}"
+                for other in referenced_service_names(spec)
+                if _has_port_changed(before.get(other), after.get(other))
+            ]
+    return tuple(warnings)
+
+
+def dependents_of_removed_services(removed: Set[str], state: State) -> list[tuple[str, str]]:
+    """Return the sorted (service, dependency) pairs in which a remaining service depends on a
+    removed one.
+    """
+    return [
+        (name, other)
+        for name in sorted(state.services.keys() - removed)
+        if (spec := state.live_spec(name)) is not None
+        for other in sorted(_required_services(spec) & removed)
+    ]
+
+
+def _required_services(spec: ServiceSpec) -> set[str]:
+    return {*spec.depends_on, *referenced_service_names(spec), *spec.forward_auth_services}
+
+
+def _has_port_changed(old: ServiceSpec | None, new: ServiceSpec | None) -> bool:
+    return old is not None and new is not None and old.port != new.port
+
+
+def _missing_secrets(spec: WorkloadSpec, state: State) -> Iterable[MissingDependencyReference]:
+    for name, use in dict.fromkeys(
+        (reference.name, reference.use)
+        for reference in referenced_resources(spec)
+        if reference.kind == "secret"
+    ):
+        if use == "certificate":
+            if not certificate_secret_names(state.secrets, name):
+                yield MissingDependencyReference(
+                    spec.name,
+                    "secret",
+                    name,
+                    f"secret `{name}.crt` not found for {_describe_workload(spec)}",
+                    f"set the certificate with: mill secret set {name}.crt < "
+                    f"fullchain.pem, and its key as {name}.key",
+                )
+        elif name not in state.secrets:
+            kind: ReferenceKind = "registry_auth" if use == "registry" else "secret"
+            yield MissingDependencyReference(
+                spec.name,
+                kind,
+                name,
+                f"secret `{name}` not found for {_describe_workload(spec)}",
+                f"set it with: mill secret set {name}",
+            )
+
+
+def _missing_dependencies(
+    spec: WorkloadSpec, manifest_specs: Mapping[str, WorkloadSpec], state: State, removed: Set[str]
+) -> Iterable[MissingDependencyReference]:
+    for name in spec.depends_on:
+        if (
+            name not in manifest_specs
+            and _surviving_spec(name, state, removed) is None
+            and name not in state.tasks
+        ):
+            yield MissingDependencyReference(
+                spec.name,
+                "depends_on",
+                name,
+                f"{_describe_workload(spec)} depends on `{name}`, which does not exist",
+                "deploy it first, or in the same deploy",
+            )
+
+
+def _unusable_addresses(
+    spec: WorkloadSpec, manifest_specs: Mapping[str, WorkloadSpec], state: State, removed: Set[str]
+) -> Iterable[MissingDependencyReference]:
+    for name in referenced_service_names(spec):
+        target = manifest_specs.get(name) or _surviving_spec(name, state, removed)
+        if target is None:
+            yield MissingDependencyReference(
+                spec.name,
+                "address",
+                name,
+                f"{_describe_workload(spec)} refers to the address of `{name}`, which does not "
+                "exist",
+                "deploy it first, or in the same deploy",
+            )
+        elif isinstance(target, TaskSpec) or target.port is None:
+            yield MissingDependencyReference(
+                spec.name,
+                "address",
+                name,
+                f"{_describe_workload(spec)} refers to the address of `{name}`, which has no port",
+                f"set `port` in {name}",
+            )
+        elif target.network != spec.network:
+            yield MissingDependencyReference(
+                spec.name,
+                "address",
+                name,
+                f"{_describe_workload(spec)} refers to the address of `{name}`, which it cannot "
+                f"reach: one is in {_describe_network(spec)}, the other in "
+                f"{_describe_network(target)}",
+                "set the same `network` in both, or remove it from both",
+            )
+
+
+def _unusable_route_targets(
+    spec: ServiceSpec, manifest_specs: Mapping[str, WorkloadSpec], state: State, removed: Set[str]
+) -> Iterable[MissingDependencyReference]:
+    uses = {share.service: "splits traffic with" for route in spec.routes for share in route.split}
+    uses |= dict.fromkeys(spec.forward_auth_services, "authenticates requests with")
+    for name, use in sorted(uses.items()):
+        target = manifest_specs.get(name) or _surviving_spec(name, state, removed)
+        if target is None or isinstance(target, TaskSpec) or target.port is None:
+            yield MissingDependencyReference(
+                spec.name,
+                "address",
+                name,
+                f"{_describe_workload(spec)} {use} `{name}`, which "
+                f"{'does not exist' if target is None else 'has no port'}",
+                "deploy it first, or in the same deploy",
+            )
+
+
+def _describe_network(spec: WorkloadSpec) -> str:
+    return f"the network {spec.network}" if spec.network else "none"
+
+
+def _describe_workload(spec: WorkloadSpec) -> str:
+    return f"{'task' if isinstance(spec, TaskSpec) else 'service'} {spec.name}"
+
+
+def _surviving_spec(name: str, state: State, removed: Set[str]) -> ServiceSpec | None:
+    return None if name in removed else state.live_spec(name)

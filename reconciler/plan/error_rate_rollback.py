@@ -1,0 +1,96 @@
+"""Decide whether a new version returns enough HTTP errors to be rolled back (`watch_errors`)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from reconciler.versioned_structs import VersionedStruct
+
+ERROR_WINDOW_S = 60
+"""The period over which responses are counted, for the new version and for the old one."""
+MIN_ERRORS = 10
+"""The minimum number of errors for a rollback; fewer may be chance. At a true error rate of 1 %, 10
+errors in 200 requests have a probability of 0.004 %.
+"""
+MIN_CLIENTS = 2
+"""The minimum number of clients that must see errors, so that one client cannot force a rollback.
+"""
+BASELINE_FACTOR = 2
+"""The factor by which the new error rate must exceed the old one, so that an outage that began
+before the switch does not roll back its own fix.
+"""
+MAX_REPORTED_PATHS = 3
+
+
+class ResponseCounts(VersionedStruct, frozen=True, kw_only=True):
+    """The numbers of HTTP requests and 5xx errors that a group of allocations served in one time
+    window.
+
+    `errors` are the 5xx responses among `requests`. `clients` and `paths` are samples of the
+    addresses that received errors and of the failing paths, with their frequency. `total_requests`
+    also includes requests before the window.
+    """
+
+    requests: int = 0
+    errors: int = 0
+    clients: tuple[str, ...] = ()
+    paths: tuple[tuple[str, int], ...] = ()
+    total_requests: int = 0
+
+
+def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
+    """Sum the HTTP request and error counts of several allocations or nodes, keeping only a few
+    sample clients and paths.
+    """
+    requests = errors = total_requests = 0
+    clients: set[str] = set()
+    paths: Counter[str] = Counter()
+    for part in parts:
+        requests += part.requests
+        errors += part.errors
+        total_requests += part.total_requests
+        clients.update(part.clients)
+        paths.update(dict(part.paths))
+    return ResponseCounts(
+        requests=requests,
+        errors=errors,
+        clients=tuple(sorted(clients)[:MIN_CLIENTS]),
+        paths=tuple(paths.most_common(4 * MAX_REPORTED_PATHS)),
+        total_requests=total_requests,
+    )
+
+
+def exceeds_error_limit(new: ResponseCounts, old: ResponseCounts, limit_percent: int) -> bool:
+    """Return whether the new version's HTTP error rate exceeds `limit_percent`, and is clearly
+    higher than the old version's.
+
+    An old version without traffic counts as having had no errors.
+    """
+    return (
+        new.errors >= MIN_ERRORS
+        and len(new.clients) >= MIN_CLIENTS
+        and 100 * new.errors > limit_percent * new.requests
+        and new.errors * max(1, old.requests) > BASELINE_FACTOR * old.errors * new.requests
+    )
+
+
+def describe_error_rate_rollback(
+    service: str, new: ResponseCounts, old: ResponseCounts, limit_percent: int
+) -> str:
+    """Return the reason for a rollback, with both error rates and the most frequent paths."""
+    before = (
+        f"the previous version failed {_format_rate(old)}"
+        if old.requests
+        else "the previous version had no requests"
+    )
+    paths = ", ".join(path for path, _ in new.paths[:MAX_REPORTED_PATHS])
+    return (
+        f"{service} failed {_format_rate(new)} with HTTP 5xx, above watch_errors = "
+        f"{limit_percent}; {before} in its last minute"
+        + (f"; most frequent failing paths: {paths}" if paths else "")
+    )
+
+
+def _format_rate(counts: ResponseCounts) -> str:
+    return f"{counts.errors} of {counts.requests} requests ({counts.errors / counts.requests:.1%})"

@@ -1,0 +1,144 @@
+"""Revise a running deploy whose builds produced images that already run. Pure.
+
+A deploy that builds as its first phase is planned before the digests are known, so its plan
+replaces every built service and runs every built task.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from reconciler.errors import Conflict
+from reconciler.fsm.apply_helpers import copy_mapping_with_key
+from reconciler.fsm.events import BuildFinishedEvent
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, ServiceChange, TaskChange
+from reconciler.language.spec import can_update_without_replacing_containers
+from reconciler.plan.deploy_plan import make_deploy_plan
+from reconciler.plan.diff import DesiredService
+from reconciler.plan.tasks import is_same_task_ignoring_build
+
+
+def revise_deploy_for_unchanged_images(
+    state: State, deploy: Deploy
+) -> tuple[tuple[ServiceChange, ...], tuple[TaskChange, ...]]:
+    """Return revised service and task changes for a deploy whose builds produced images that
+    already run, so that these need no restart or new run.
+
+    The result is empty if the deploy built nothing, or has been revised already.
+    """
+    if not any(
+        isinstance(event.data, BuildFinishedEvent)
+        for event in state.deploy_events.get(deploy.id, ())
+    ):
+        return (), ()
+    tasks = tuple(_skip_run_if_same_image(state, change) for change in deploy.tasks)
+    changes = _keep_containers(state, replace(deploy, tasks=tasks))
+    return changes, tuple(change for change in tasks if change not in deploy.tasks)
+
+
+def _skip_run_if_same_image(state: State, change: TaskChange) -> TaskChange:
+    task = state.tasks.get(change.task)
+    if change.action != "update" or task is None or change.digest != task.digest:
+        return change
+    spec, old = state.task_specs[change.spec_hash], state.task_specs[task.spec_hash]
+    if spec.build is None or not is_same_task_ignoring_build(spec, old):
+        return change
+    change = replace(change, run="", node="")
+    if spec != old:
+        return change
+    return replace(
+        change,
+        action="unchanged",
+        to_revision=task.revision,
+        secrets=task.secrets,
+        diverged=change.diverged and task.diverged,
+    )
+
+
+def _can_keep_containers(state: State, change: ServiceChange) -> bool:
+    live = state.live_revision(change.service)
+    if change.action != "update" or live is None or any(slot.keep for slot in change.slots):
+        return False
+    spec = state.specs[change.spec_hash]
+    return (
+        spec.build is not None
+        and change.digest == live.digest
+        and can_update_without_replacing_containers(spec, state.specs[live.spec_hash])
+    )
+
+
+def _changes_declared_secret(state: State, deploy: Deploy, change: ServiceChange) -> bool:
+    live = state.live_revision(change.service)
+    return live is not None and any(
+        pin in deploy.secret_versions and pin not in live.secrets for pin in change.secrets
+    )
+
+
+def _keep_containers(state: State, deploy: Deploy) -> tuple[ServiceChange, ...]:
+    same = [
+        change
+        for change in deploy.changes
+        if _can_keep_containers(state, change)
+        and not _changes_declared_secret(state, deploy, change)
+    ]
+    rebuilt = [change for change in same if _is_live_spec(state, change)]
+    edited = [change for change in same if change not in rebuilt]
+    # The capacity that the deploy reserved for these services is free for their new placement.
+    others = replace(
+        deploy, changes=tuple(change for change in deploy.changes if change not in same)
+    )
+    unreserved = replace(state, deploys=copy_mapping_with_key(state.deploys, deploy.id, others))
+    return (
+        *(_as_unchanged(state, change) for change in rebuilt),
+        *_place_on_running_containers(unreserved, edited),
+    )
+
+
+def _is_live_spec(state: State, change: ServiceChange) -> bool:
+    return state.specs[change.spec_hash] == state.live_spec(change.service)
+
+
+def _as_unchanged(state: State, change: ServiceChange) -> ServiceChange:
+    service, live = state.services[change.service], state.live_revision(change.service)
+    assert live is not None, "only a live service is updated"
+    return replace(
+        change,
+        action="unchanged",
+        to_revision=live.number,
+        secrets=live.secrets,
+        slots=(),
+        strategy="",
+        batch=0,
+        watch_ms=0,
+        way_back=0,
+        diverged=change.diverged and service.diverged,
+    )
+
+
+def _place_on_running_containers(state: State, changes: list[ServiceChange]) -> list[ServiceChange]:
+    """Plan the placement of these services again, keeping their running containers instead of
+    replacing them.
+    """
+    # Routes were checked for the deploy as a whole, which may move them between its services.
+    desired_services = [
+        DesiredService(replace(state.specs[change.spec_hash], routes=(), listens=()), change.digest)
+        for change in changes
+    ]
+    try:
+        plan = make_deploy_plan(desired_services, state)
+    except Conflict:
+        return []  # additional replicas fit only where the original plan puts them
+    placed = {change.service: change for change in plan.changes if change.action == "update"}
+    return [
+        replace(
+            change,
+            slots=new.slots,
+            strategy=new.strategy,
+            batch=new.batch,
+            secrets=new.secrets,
+            watch_ms=0,
+        )
+        for change in changes
+        if (new := placed.get(change.service))
+    ]
