@@ -34,7 +34,7 @@ from reconciler.edge.envoy.xds import AdsServer
 from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
 from reconciler.edge.routing_table import UpstreamEndpoint
 from reconciler.executor.agent.logs import LogStore
-from reconciler.node.network_sync import open_access_log_pipes
+from reconciler.node.access_log_pipes import open_access_log_pipes
 from reconciler.pki.certificates import create_ca, issue_tls_identity
 
 HOST = "s00000.example.com"

@@ -36,7 +36,7 @@ from reconciler.errors import MillError, NotFound
 from reconciler.fsm.commands import RecordSentNotifications
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import SentNotification
-from reconciler.language.nested_blocks import NOTIFICATION_CHANNELS
+from reconciler.language.alarm_block import NOTIFICATION_CHANNELS
 from reconciler.language.spec import AlarmSpec
 from reconciler.ledger.replicated_state import Ledger
 

@@ -28,8 +28,8 @@ from reconciler.executor.leader.certificates.renewal_loop import (
 from reconciler.executor.rpc.messages import MachineFault, MachineUsage
 from reconciler.fsm.apply_nodes import all_nodes_support_encryption
 from reconciler.fsm.certificate_hosts import hosts_needing_acme_certificate
-from reconciler.fsm.codec import node_mill_version
 from reconciler.fsm.events import ClusterEventData
+from reconciler.fsm.node_versions import node_mill_version
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     ACME_SERVER_ENTRY,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.contexts import run_with_client
+from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.options import CliSettings
 from reconciler.cli.output import print_lines, sanitize_line
 from reconciler.errors import Unprocessable

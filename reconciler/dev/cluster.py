@@ -38,8 +38,8 @@ from reconciler.executor.containerd.daemon import (
 )
 from reconciler.machine.installation import host_cpu_milli, host_memory_bytes
 from reconciler.machine.teardown import remove_containers, stop_companion_processes, wipe_data_dir
-from reconciler.net import machine_network as network_outside
-from reconciler.net import node_network
+from reconciler.net import host_uplink_and_routes as network_outside
+from reconciler.net import network_namespace_setup
 from reconciler.node.config import (
     NodeConfig,
     PeerConfig,
@@ -268,7 +268,7 @@ class DevCluster(msgspec.Struct):
                     f"containerd is still running an older version: {outdated_reason}"
                 )
             await asyncio.to_thread(start_daemon, self.data_dir / "containerd")
-            await node_network.bind_mount_host_namespace(self.run_dir / "host.netns")
+            await network_namespace_setup.bind_mount_host_namespace(self.run_dir / "host.netns")
             control = await self._start_control_server()
             try:
                 await asyncio.gather(*(self._spawn_node(name) for name in self.node_names))
@@ -359,7 +359,7 @@ class DevCluster(msgspec.Struct):
         config = load_node_config(self.data_dir / name / "node.json")
         await stop_companion_processes(config)
         await remove_containers(config)
-        await node_network.disconnect_from_dev_hub_bridge(config.network_layout)
+        await network_namespace_setup.disconnect_from_dev_hub_bridge(config.network_layout)
         self.print_message(f"{name} is off")
 
     async def start(self, name: str, *, rejoin: bool = False) -> None:
@@ -391,7 +391,7 @@ class DevCluster(msgspec.Struct):
         await asyncio.gather(*(remove_containers(config) for config in configs))
         await asyncio.to_thread(stop_daemon, self.data_dir / "containerd")
         remove_cgroup(f"/mill-{self.resource_name_tag}")
-        await node_network.remove_all_namespaces(self.resource_name_tag)
+        await network_namespace_setup.remove_all_namespaces(self.resource_name_tag)
         remove_runtime_dirs(self.resource_name_tag)
 
     async def _kill_orphaned_nodes(self) -> None:
@@ -425,7 +425,7 @@ class DevCluster(msgspec.Struct):
                     await stop_companion_processes(load_node_config(config))
             await asyncio.to_thread(purge_daemon, self.data_dir / "containerd")
             remove_cgroup(f"/mill-{self.resource_name_tag}")
-            await node_network.remove_all_namespaces(self.resource_name_tag)
+            await network_namespace_setup.remove_all_namespaces(self.resource_name_tag)
             remove_runtime_dirs(self.resource_name_tag)
             if volumes:
                 shutil.rmtree(self.data_dir, ignore_errors=True)

@@ -19,6 +19,13 @@ import msgspec
 import structlog
 
 from reconciler.edge.dns import control_messages
+from reconciler.edge.dns.zone_builder import (
+    allocation_dns_record,
+    build_dns_zone,
+    build_dns_zone_with_previews,
+    has_dns_aliases,
+    service_dns_records,
+)
 from reconciler.edge.envoy.process import EnvoyError, EnvoyProcess
 from reconciler.edge.envoy.supervisor import EnvoySupervisor
 from reconciler.edge.envoy.tcp_udp_ports import (
@@ -33,16 +40,11 @@ from reconciler.edge.routing_table import (
     UpstreamCluster,
     UpstreamEndpoint,
     acme_challenge_responses,
-    allocation_dns_record,
     allocation_endpoint,
-    build_dns_zone,
-    build_dns_zone_with_previews,
     build_edge_routing_table,
     can_receive_traffic_on_any_port,
     exclude_endpoints_in_networks,
-    has_dns_aliases,
     routable_endpoints,
-    service_dns_records,
     services_whose_requests_wait_for_a_backend,
     with_basic_auth_users,
 )
@@ -51,7 +53,8 @@ from reconciler.edge.update_batching import BATCH_DELAY_S, is_change_only_starti
 from reconciler.errors import MillError
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, TaskRun
-from reconciler.ledger.certificate_cache import BasicAuthCredentialsCache, HostCertificateCache
+from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
+from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.pki.certificates import TlsIdentity
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed

@@ -8,21 +8,18 @@ garbage collector tracking is turned off.
 from __future__ import annotations
 
 import ipaddress
-import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from functools import lru_cache, partial
+from functools import partial
 from operator import attrgetter
 from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
 
-from reconciler.edge.dns import control_messages as dns
 from reconciler.edge.envoy.path_matching import normalize_route_path
-from reconciler.fsm.apply_volumes import spec_of_container
 from reconciler.fsm.state import AllocOrRun, State
-from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Service, TaskRun
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Service
 from reconciler.language.spec import ListenProtocol, ProxyProtocol, Route, ServiceSpec, Workload
 from reconciler.ledger.certificate_cache import CertificateWithHosts
 
@@ -30,9 +27,6 @@ WEB_UI_SERVICE = "api:pages"
 """The pseudo-service for the node's own web UI. Real service names contain no colon."""
 
 UNDECLARED_PORTS_FORMAT = 6
-
-_STARTED_STATUSES = frozenset({"starting", "running", "healthy", "stopping"})
-"""Statuses in which an allocation has a container or is about to have one."""
 
 
 UpstreamProtocol = Literal["http", "h2c"]
@@ -410,7 +404,7 @@ def allocation_endpoint_on_port(
     if alloc.status == "stopping":
         return make_endpoint(draining=True) if alloc.routed else None
     if alloc.status == "healthy" and (
-        alloc.live or alloc.ahead or _is_in_first_deploy(state, alloc)
+        alloc.live or alloc.ahead or is_service_in_first_deploy(state, alloc)
     ):
         return make_endpoint()
     if alloc.standby and alloc.routed:
@@ -429,7 +423,7 @@ def can_receive_traffic_on_any_port(state: State) -> bool:
     return state.all_nodes_support_format(UNDECLARED_PORTS_FORMAT)
 
 
-def _is_in_first_deploy(state: State, alloc: Allocation) -> bool:
+def is_service_in_first_deploy(state: State, alloc: Allocation) -> bool:
     """Return True if the allocation belongs to its service's first deploy, which is still running.
 
     Its address works immediately, so that dependents in the same deploy can start. Its routes wait
@@ -475,94 +469,6 @@ def _host_sort_key(host: str) -> tuple[int, int, str]:
     return (0, 0, host)
 
 
-# -- DNS names -------------------------------------------------------------------------------------
-
-
-def build_dns_zone(state: State) -> dns.DnsZone:
-    """Compute the cluster's internal `.mill` DNS zone from `state`.
-
-    A new service gets its name once one of its allocations has been healthy. An allocation has its
-    name from start to exit, so that it can resolve itself; so does a task run, as `RUN.mill`.
-    """
-    holders: list[AllocOrRun] = [*state.allocations.values(), *state.runs.values()]
-    allocations = {
-        holder.id: name for holder in holders if (name := allocation_dns_record(holder)) is not None
-    }
-    return build_dns_zone_with_previews(state, service_dns_records(state), allocations)
-
-
-def build_dns_zone_with_previews(
-    state: State,
-    services: dict[str, dns.DnsServiceRecord],
-    allocations: dict[str, dns.DnsAllocationRecord],
-) -> dns.DnsZone:
-    """Build a zone that includes the aliases and client addresses of each preview and environment.
-
-    A container is listed as soon as it has an address, since it may send a query right at start-up.
-    """
-    if not has_dns_aliases(state):
-        return dns.DnsZone(services, allocations)
-    aliases: dict[str, dict[str, str]] = {}
-    for name, service in sorted(state.services.items()):
-        spec = service_spec_used_for_routing(state, service)
-        if spec is not None and (namespace := _dns_namespace(spec)):
-            aliases.setdefault(namespace, {})[spec.name_in_manifest] = name
-    namespace_by_address = {
-        holder.address: namespace
-        for holder in state.active_allocs_and_runs()
-        if (workload := spec_of_container(state, holder))
-        and (namespace := _dns_namespace(workload))
-    }
-    return dns.DnsZone(services, allocations, aliases, namespace_by_address)
-
-
-def has_dns_aliases(state: State) -> bool:
-    """Return True if a preview or an environment exists, whose containers have their own names.
-
-    This checks the specs, because an environment's services may outlive their source.
-    """
-    return bool(state.previewed) or any(
-        spec.environment for specs in (state.specs, state.task_specs) for spec in specs.values()
-    )
-
-
-def _dns_namespace(spec: Workload) -> str:
-    """Return the key of the preview or environment whose aliases a workload resolves, or ""."""
-    if spec.environment:
-        return f"environment.{spec.environment.name}"  # a preview's name has no dot
-    return spec.guise.preview if spec.guise else ""
-
-
-def allocation_dns_record(alloc: AllocOrRun) -> dns.DnsAllocationRecord | None:
-    """Return the DNS record of an allocation or task run, or None if it has none now."""
-    if isinstance(alloc, TaskRun):
-        return None if alloc.has_ended else dns.DnsAllocationRecord(alloc.address)
-    return (
-        dns.DnsAllocationRecord(alloc.address, alloc.service)
-        if alloc.status in _STARTED_STATUSES
-        else None
-    )
-
-
-def service_dns_records(state: State) -> dict[str, dns.DnsServiceRecord]:
-    """Return the DNS records of the services that are live or have had a healthy replica."""
-    ready = {
-        alloc.service
-        for alloc in state.allocations.values()
-        if (alloc.status == "healthy" or alloc.routed) and _is_in_first_deploy(state, alloc)
-    }
-    services = {}
-    workers_have_addresses = can_receive_traffic_on_any_port(state)
-    for service in state.services.values():
-        spec = service_spec_used_for_routing(state, service)
-        if spec is not None and (service.live or service.name in ready):
-            has_address = spec.port is not None or workers_have_addresses
-            services[service.name] = dns.DnsServiceRecord(
-                service.vip if has_address else "", spec.port
-            )
-    return services
-
-
 # -- private networks ------------------------------------------------------------------------------
 
 PrivateNetworks = dict[str, tuple[str, ...]]
@@ -603,87 +509,3 @@ def _network_name(state: State, holder: AllocOrRun) -> str:
         return service_spec.network if service_spec else ""
     task_spec = state.task_specs.get(holder.spec_hash)
     return task_spec.network if task_spec else ""
-
-
-# Assign certificates to the filter chains of the TLS listeners.
-#
-# A dedicated chain is best, because changing it affects only connections to its own hosts. But each
-# chain costs Envoy half a megabyte, and 0.1 ms per listener change. So with more than 64
-# certificates they share chains, and Envoy picks the certificate that matches the host.
-
-MAX_DEDICATED_CHAINS = 64
-
-ChainAssignments = tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]
-"""For each filter chain, the secret names of its certificates and the hosts that they serve."""
-
-
-def certificate_secret_name(site: CertificateWithHosts) -> str:
-    """Return the name of the Envoy secret for a site's certificate."""
-    return f"site:{site.name}"
-
-
-def assign_certificates_to_filter_chains(sites: Iterable[CertificateWithHosts]) -> ChainAssignments:
-    """Distribute HTTPS hosts and their certificates over the filter chains of Envoy's TLS
-    listeners.
-
-    The result does not depend on earlier assignments. Host `*` uses the default chain.
-    """
-    certified = [site for site in sites if site.certificate and set(site.hosts) != {"*"}]
-    if len(certified) <= MAX_DEDICATED_CHAINS:
-        return tuple(((certificate_secret_name(site),), _named_hosts(site)) for site in certified)
-    groups: dict[str, CertificateGroup] = {}
-    for site in certified:
-        bucket = str(zlib.crc32(site.name.encode()) % MAX_DEDICATED_CHAINS)
-        if bucket not in groups:
-            groups[bucket] = CertificateGroup()
-        if not groups[bucket].add_if_compatible(site):
-            groups[site.name + "/"] = separate = CertificateGroup()
-            separate.add_if_compatible(site)
-    return tuple(
-        (tuple(group.certificates), tuple(group.hosts)) for _, group in sorted(groups.items())
-    )
-
-
-class CertificateGroup:
-    """A group of TLS certificates that can share one Envoy filter chain, because none matches
-    another's host.
-    """
-
-    def __init__(self, names: Iterable[str] = ()) -> None:
-        self.certificates: list[str] = []
-        self.hosts: list[str] = []
-        self._names = set(names)
-        self._host_matches: set[str] = set()
-
-    def add_if_compatible(self, site: CertificateWithHosts) -> bool:
-        """Add the site unless its certificate conflicts with the group's. Return True if added."""
-        hosts, names = _named_hosts(site), _certificate_names(site)
-        matches = _matching_names(hosts)
-        if not (self._names.isdisjoint(matches) and self._host_matches.isdisjoint(names)):
-            return False
-        self.certificates.append(certificate_secret_name(site))
-        self.hosts += hosts
-        self._names.update(names)
-        self._host_matches.update(matches)
-        return True
-
-
-def find_default_certificate(sites: Iterable[CertificateWithHosts]) -> CertificateWithHosts | None:
-    """Return the HTTPS site whose certificate Envoy serves by default, or None to use the cluster's
-    certificate.
-    """
-    return next((site for site in sites if site.certificate and "*" in site.hosts), None)
-
-
-def _named_hosts(site: CertificateWithHosts) -> tuple[str, ...]:
-    return tuple(host for host in site.hosts if host != "*") if "*" in site.hosts else site.hosts
-
-
-def _certificate_names(site: CertificateWithHosts) -> tuple[str, ...]:
-    return site.certificate.names if site.certificate else ()
-
-
-@lru_cache(4096)
-def _matching_names(hosts: tuple[str, ...]) -> list[str]:
-    """Return the certificate names that would match any of these hosts (RFC 6125, 6.4.3)."""
-    return [name for host in hosts for name in (host, "*." + host.partition(".")[2])]

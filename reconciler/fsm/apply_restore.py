@@ -8,7 +8,7 @@ from reconciler.errors import Unprocessable
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_helpers import CommandRejectedError, copy_mapping_without_keys, emit_event
 from reconciler.fsm.apply_images import _without_tag
-from reconciler.fsm.codec import backup_digest, decode_backup_contents
+from reconciler.fsm.backup_contents import backup_digest, decode_backup_contents
 from reconciler.fsm.deploy_receipts import merge_restored_receipts
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.images import PushedImage

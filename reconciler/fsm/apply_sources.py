@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_cluster import workloads_and_sources_using_secret
 from reconciler.fsm.apply_deploys import find_reverted_deploy
 from reconciler.fsm.apply_helpers import (
     CommandRejectedError,
@@ -16,6 +15,7 @@ from reconciler.fsm.apply_helpers import (
     copy_mapping_without_keys,
     emit_event,
 )
+from reconciler.fsm.apply_secrets import workloads_and_sources_using_secret
 from reconciler.fsm.apply_volumes import (
     containers_using_volumes,
     deploy_using_volumes,

@@ -26,7 +26,7 @@ def tls_secret_names(spec: ServiceSpec | None) -> set[str]:
     return {route.tls_secret for route in spec.routes if route.tls_secret} if spec else set()
 
 
-def hosts_by_certificate_name(specs: Iterable[ServiceSpec]) -> dict[str, tuple[str, ...]]:
+def hosts_by_tls_secret(specs: Iterable[ServiceSpec]) -> dict[str, tuple[str, ...]]:
     """Map each `tls_secret` to its sorted hosts.
 
     A host has only one certificate: if two routes name different ones, the first service by name

@@ -8,7 +8,7 @@ import hashlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Literal
 
-from reconciler.fsm.service_change_lookup import find_service_change
+from reconciler.fsm.deploy_changes_by_service import find_service_change
 from reconciler.language.spec import AlarmSpec, Volume, Workload
 from reconciler.versioned_structs import (
     VersionedStruct,

@@ -18,20 +18,18 @@ from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS, is_commit_ref, is_p
 from reconciler.fsm.commands import BeginPreview
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
-from reconciler.git.reader_messages import CommitManifests, RepositoryUnreachable
-from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
-from reconciler.git.source_controller import ReadSecret, SourceController, load_source_credentials
-from reconciler.git.sync_decisions import (
+from reconciler.git.preview_decisions import (
     RefWithHeadCommit,
-    StartCommitDeploy,
-    SyncOptions,
     filter_preview_refs,
     list_outdated_previews,
     make_commit_preview_command,
-    next_poll_delay_s,
     plan_previews,
     preview_ref_prefixes,
 )
+from reconciler.git.reader_messages import CommitManifests, RepositoryUnreachable
+from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
+from reconciler.git.source_controller import ReadSecret, SourceController, load_source_credentials
+from reconciler.git.sync_decisions import StartCommitDeploy, SyncOptions, next_poll_delay_s
 from reconciler.ledger.replicated_state import Ledger
 
 if TYPE_CHECKING:

@@ -31,7 +31,7 @@ from reconciler.git.cancel_outdated_builds import (
     find_deploy_still_building_images,
     make_supersede_deploy_command,
 )
-from reconciler.git.moves_between_sources import ParseManifests, WorkloadMoveCoordinator
+from reconciler.git.preview_decisions import reject_unapproved_commit
 from reconciler.git.reader_messages import (
     NO_VARIABLES,
     BranchOrPathMissing,
@@ -54,6 +54,7 @@ from reconciler.git.repository_url import (
     parse_credentials,
     parse_location,
 )
+from reconciler.git.service_handover_between_sources import ParseManifests, WorkloadMoveCoordinator
 from reconciler.git.ssh_keys import normalize_private_key
 from reconciler.git.sync_decisions import (
     CommitCannotDeployYet,
@@ -72,7 +73,6 @@ from reconciler.git.sync_decisions import (
     make_sync_result_command,
     needs_redeploy_to_rebuild_lost_image,
     next_poll_delay_s,
-    reject_unapproved_commit,
     sync_result_from_error,
 )
 from reconciler.git.tag_poller import TagPoller

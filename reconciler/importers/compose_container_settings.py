@@ -39,7 +39,7 @@ from reconciler.importers.yaml_loader import (
     as_mapping,
 )
 from reconciler.language.build_block import is_image_reference
-from reconciler.language.name_and_size_limits import RESERVED_ENV_VARS
+from reconciler.language.shared_limits_and_parsers import RESERVED_ENV_VARS
 from reconciler.language.sysctls import is_namespaced_sysctl
 
 PLACEHOLDER_REGISTRY = "registry.example.com"

@@ -25,7 +25,7 @@ from reconciler.importers.yaml_loader import (
     scalar_text,
 )
 from reconciler.language.formatter import format_manifest
-from reconciler.language.name_and_size_limits import MAX_REPLICAS, NAME_RE
+from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS, NAME_RE
 
 OutputValue = str | int | Decimal | bool | tuple[str, ...] | list[str]
 

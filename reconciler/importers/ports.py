@@ -24,7 +24,7 @@ from reconciler.importers.manifest_writer import (
 )
 from reconciler.importers.mounts import MAX_FILES_PER_DIRECTORY, read_mounts, runs_database_client
 from reconciler.importers.yaml_loader import YamlMapping, YamlScalar, as_mapping, scalar_text
-from reconciler.language.name_and_size_limits import parse_duration_ms
+from reconciler.language.shared_limits_and_parsers import parse_duration_ms
 
 _TRAEFIK_HOST_RULE_RE = re.compile(r"Host\(([^)]*)\)")
 _TRAEFIK_PATH_RULE_RE = re.compile(r"PathPrefix\([`'\"]([^`'\"]+)[`'\"]\)")

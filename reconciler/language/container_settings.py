@@ -198,7 +198,7 @@ def read_devices(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[Device
     return tuple(sorted(by_target.values()))
 
 
-def render_devices(devices: tuple[Device, ...]) -> str:
+def format_device_list(devices: tuple[Device, ...]) -> str:
     """Render devices in their shortest manifest form."""
     return value_formatting.format_nonempty_list(
         tuple(

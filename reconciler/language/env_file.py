@@ -13,8 +13,8 @@ from collections.abc import Iterable
 from difflib import get_close_matches
 from typing import NamedTuple
 
-from reconciler.language.name_and_size_limits import RESERVED_ENV_VARS
 from reconciler.language.scanner import REFERENCE_PATTERN
+from reconciler.language.shared_limits_and_parsers import RESERVED_ENV_VARS
 from reconciler.language.source_text_and_errors import (
     DiagnosticError,
     SourceText,

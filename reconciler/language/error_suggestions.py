@@ -12,7 +12,7 @@ from collections.abc import Collection
 from decimal import Decimal
 
 from reconciler.language import value_formatting
-from reconciler.language.name_and_size_limits import MAX_DURATION_MS, UNITS_MS
+from reconciler.language.shared_limits_and_parsers import MAX_DURATION_MS, UNITS_MS
 
 MAX_SUGGESTION_CHARS = 100  # of a value repeated in a hint
 _LOOSE_SIZE_RE = re.compile(r"([0-9]{0,18}\.?[0-9]{1,9})\s*([kmgt])(i?)(?:b|bytes?)?", re.I)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from reconciler.language.name_and_size_limits import NAME_RE
+from reconciler.language.shared_limits_and_parsers import NAME_RE
 from reconciler.language.source_text_and_errors import quote_for_message
 from reconciler.language.spec import ForwardAuthTarget, LiteralTextPart, ServiceAddressRef
 from reconciler.language.symbol_table import ManifestReadCursor

@@ -7,7 +7,7 @@ import re
 import msgspec
 
 from reconciler.language import value_formatting
-from reconciler.language.nested_blocks import validate_block_name
+from reconciler.language.env_health_volume_blocks import validate_block_name
 from reconciler.language.schema import (
     AttributeSchema,
     BlockSchema,

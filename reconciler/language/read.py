@@ -10,8 +10,9 @@ from typing import Literal
 
 import msgspec
 
+from reconciler.language.alarm_block import read_alarm_block
 from reconciler.language.env_file import MissingFileReason
-from reconciler.language.nested_blocks import read_alarm_block, validate_block_name
+from reconciler.language.env_health_volume_blocks import validate_block_name
 from reconciler.language.schema import read_block_label
 from reconciler.language.secret_blocks import SecretDeclaration, read_secret_blocks
 from reconciler.language.service_and_task_blocks import (

@@ -14,7 +14,6 @@ import msgspec
 from reconciler.language import error_suggestions, value_formatting
 from reconciler.language.env_file import read_referenced_file
 from reconciler.language.forward_auth import read_auth_headers, read_forward_auth
-from reconciler.language.name_and_size_limits import NAME_RE, parse_request_rate
 from reconciler.language.schema import (
     AttributeSchema,
     BlockContents,
@@ -25,6 +24,7 @@ from reconciler.language.schema import (
     read_block_label,
     read_nested_block,
 )
+from reconciler.language.shared_limits_and_parsers import NAME_RE, parse_request_rate
 from reconciler.language.source_text_and_errors import DiagnosticError, quote_for_message
 from reconciler.language.spec import HeaderField, ListenPortSpec, Route, TrafficSplitShare
 from reconciler.language.symbol_table import ExclusiveResourceUse, ManifestReadCursor

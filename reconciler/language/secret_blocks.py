@@ -10,8 +10,8 @@ from collections.abc import Iterable
 import msgspec
 
 from reconciler.language.env_file import read_referenced_file, resolve_referenced_path
-from reconciler.language.name_and_size_limits import SECRET_NAME_RE
 from reconciler.language.schema import AttributeSchema, BlockSchema, read_block, read_block_label
+from reconciler.language.shared_limits_and_parsers import SECRET_NAME_RE
 from reconciler.language.sops_file import SopsFile, SopsFileError, SopsValue, parse_sops_file
 from reconciler.language.source_text_and_errors import DiagnosticError, Problem, quote_for_message
 from reconciler.language.symbol_table import FileOffset, ManifestReadCursor

@@ -6,8 +6,8 @@ import msgspec
 
 from reconciler.language import (
     container_settings,
+    env_health_volume_blocks,
     error_suggestions,
-    nested_blocks,
     routes,
     value_formatting,
 )
@@ -21,7 +21,6 @@ from reconciler.language.container_settings import parsed_blocks_of_type, valida
 from reconciler.language.cron import read_schedule, read_timezone
 from reconciler.language.env_file import read_env_files
 from reconciler.language.image_tags import FOLLOW_PATTERN, image_tag, match_tag_numbers
-from reconciler.language.name_and_size_limits import MAX_REPLICAS, NAME_RE
 from reconciler.language.placement_settings import (
     read_allowed_nodes,
     read_folder_block,
@@ -34,6 +33,7 @@ from reconciler.language.schema import (
     NestedBlockSchema,
     read_block,
 )
+from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS, NAME_RE
 from reconciler.language.source_text_and_errors import DiagnosticError, quote_for_message
 from reconciler.language.spec import (
     DEFAULT_MEMORY_BYTES,
@@ -154,7 +154,7 @@ _COMMON_ATTRIBUTES = {
         "devices",
         container_settings.read_devices,
         '["/dev/net/tun"]',
-        container_settings.render_devices,
+        container_settings.format_device_list,
     ),
     "privileged": AttributeSchema("privileged", read_bool, "true", value_formatting.format_bool),
     "nodes": AttributeSchema(
@@ -179,7 +179,9 @@ _COMMON_ATTRIBUTES = {
 }
 _COMMON_BLOCKS = {
     "build": NestedBlockSchema("build", read_build_block, render_build),
-    "env": NestedBlockSchema("env", nested_blocks.read_env_block, nested_blocks.render_env_block),
+    "env": NestedBlockSchema(
+        "env", env_health_volume_blocks.read_env_block, env_health_volume_blocks.render_env_block
+    ),
     "file": NestedBlockSchema(
         "files",
         container_settings.read_file_block,
@@ -188,7 +190,11 @@ _COMMON_BLOCKS = {
         repeatable=True,
     ),
     "volume": NestedBlockSchema(
-        "volumes", nested_blocks.read_volume_block, nested_blocks.render_volumes, 1, repeatable=True
+        "volumes",
+        env_health_volume_blocks.read_volume_block,
+        env_health_volume_blocks.render_volumes,
+        1,
+        repeatable=True,
     ),
     "folder": NestedBlockSchema(
         "folders", read_folder_block, render_folder_mounts, 1, repeatable=True
@@ -238,7 +244,9 @@ SERVICE_SCHEMA = BlockSchema(
     {
         **_COMMON_BLOCKS,
         "health": NestedBlockSchema(
-            "health", nested_blocks.read_health_block, nested_blocks.render_health_block
+            "health",
+            env_health_volume_blocks.read_health_block,
+            env_health_volume_blocks.render_health_block,
         ),
         "route": NestedBlockSchema(
             "routes", routes.read_route_block, routes.render_routes, 1, repeatable=True

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from reconciler.language import error_suggestions
-from reconciler.language.name_and_size_limits import SECRET_NAME_RE
 from reconciler.language.scanner import (
     INNER_REFERENCE_PATTERN,
     REFERENCE_PATTERN,
@@ -22,6 +21,7 @@ from reconciler.language.scanner import (
     masked_string_literal_length,
     scan_source,
 )
+from reconciler.language.shared_limits_and_parsers import SECRET_NAME_RE
 from reconciler.language.source_text_and_errors import (
     DiagnosticError,
     SourceText,

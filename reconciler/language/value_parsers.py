@@ -12,7 +12,7 @@ from typing import assert_never
 
 from reconciler.language import error_suggestions as meant
 from reconciler.language import value_formatting
-from reconciler.language.name_and_size_limits import (
+from reconciler.language.shared_limits_and_parsers import (
     MAX_DURATION_MS,
     NAME_RE,
     SECRET_NAME_RE,

@@ -1,4 +1,4 @@
-"""Decrypt host certificates and basic-auth logins from the current state.
+"""Decrypt host certificates from the current state.
 
 Certificates come from users' secrets or from ACME. They are used by the node's edge and for expiry
 warnings, and are only kept in memory.
@@ -14,14 +14,13 @@ import msgspec
 from reconciler.errors import MillError
 from reconciler.fsm.certificate_hosts import (
     certificate_secret_names,
-    hosts_by_certificate_name,
+    hosts_by_tls_secret,
     hosts_needing_acme_certificate,
     live_service_specs,
 )
-from reconciler.fsm.secret_encryption import decrypt_latest_secret_version, decrypt_secret_value
+from reconciler.fsm.secret_encryption import decrypt_secret_value
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import EncryptedText, Secret, SecretVersion
-from reconciler.pki.basic_auth import BasicAuthLogins, parse_basic_auth_logins
 from reconciler.pki.pem import EXPIRY_WARNING_MS, HostCertificate, parse_host_certificate
 
 DAY_MS = 24 * 3600 * 1000
@@ -77,7 +76,7 @@ class HostCertificateCache:
             old_cache, self._cache = self._cache, {}
             self._sites = tuple(
                 self._secret_site(state, name, hosts, old_cache)
-                for name, hosts in hosts_by_certificate_name(live_service_specs(state)).items()
+                for name, hosts in hosts_by_tls_secret(live_service_specs(state)).items()
             ) + tuple(self._acme_sites(state, old_cache))
             self._last_state = state
         return self._sites
@@ -236,49 +235,3 @@ def _find_initial_problem(certificate: HostCertificate, hosts: tuple[str, ...], 
 
 def _describe_secrets(secrets: tuple[Secret, ...]) -> str:
     return "secret " + " and ".join(secret.name for secret in secrets)
-
-
-# Logins for routes with `auth` are decrypted from the current state, so an updated secret takes
-# effect without a deploy. They are only kept in memory.
-
-
-class BasicAuthCredentialsCache:
-    """Decrypts basic-auth logins with the cluster key, once per secret version."""
-
-    def __init__(self, cluster_key: bytes) -> None:
-        self._key = cluster_key
-        self._cache: dict[str, tuple[Secret, BasicAuthLogins]] = {}
-
-    def get(self, state: State, name: str) -> BasicAuthLogins:
-        """Return the basic-auth logins stored in the newest version of the named secret.
-
-        A missing or unreadable secret allows no users.
-        """
-        secret = state.secrets.get(name)
-        if secret is None:
-            return BasicAuthLogins((), ("the secret does not exist",))
-        cached = self._cache.get(name)
-        if cached is None or cached[0] is not secret:
-            cached = self._cache[name] = (secret, self._read(secret))
-        return cached[1]
-
-    def htpasswd_lines(self, state: State, name: str) -> tuple[str, ...]:
-        """Return the users in a basic-auth secret as htpasswd lines: `USER:{SHA}HASH`."""
-        return self.get(state, name).users
-
-    def warnings(self, state: State) -> Iterator[str]:
-        """Yield a warning for each problem in the login secrets of live routes."""
-        for name in sorted(
-            {name for spec in live_service_specs(state) for name in spec.basic_auth_secret_names}
-        ):
-            for problem in self.get(state, name).problems:
-                yield f"secret {name}, used by a route's `auth`: {problem}"
-        for source, settings in sorted(state.previews.items()):
-            for problem in self.get(state, settings.auth).problems if settings.auth else ():
-                yield f"secret {settings.auth}, used by the previews of {source}: {problem}"
-
-    def _read(self, secret: Secret) -> BasicAuthLogins:
-        try:
-            return parse_basic_auth_logins(decrypt_latest_secret_version(self._key, secret))
-        except MillError as error:
-            return BasicAuthLogins((), (error.what,))

@@ -19,16 +19,10 @@ from msgspec.structs import replace
 from reconciler.errors import MillError
 from reconciler.fsm.apply import CommandRejectedError, DuplicateRequest, apply
 from reconciler.fsm.apply_helpers import ResourceMissingError
-from reconciler.fsm.codec import (
-    LogEntry,
-    check_all_nodes_support_format,
-    decode_log_entry,
-    decode_state_snapshot,
-    encode_log_entry,
-    required_format_of_command,
-)
+from reconciler.fsm.codec import LogEntry, decode_log_entry, decode_state_snapshot, encode_log_entry
 from reconciler.fsm.codec import encode_state_snapshot as encode_state_bytes
 from reconciler.fsm.commands import AnyCommand
+from reconciler.fsm.node_versions import check_all_nodes_support_format, required_format_of_command
 from reconciler.fsm.state import State
 from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.clock import Clock
@@ -36,7 +30,7 @@ from reconciler.versioned_structs import UndecodableDataError
 
 if TYPE_CHECKING:
     from reconciler.raft.async_replica import RaftReplica
-    from reconciler.raft.snapshot import SnapshotAndEntriesToReplay
+    from reconciler.raft.history_archive import SnapshotAndEntriesToReplay
 
 
 log = structlog.get_logger()

@@ -25,7 +25,7 @@ from reconciler.machine.teardown import (
     stop_companion_processes,
     tear_down_node,
 )
-from reconciler.net import node_network
+from reconciler.net import network_namespace_setup
 from reconciler.net.netns import run_ip_commands
 from reconciler.node import failed_start_tracking
 from reconciler.node.config import NodeConfig
@@ -124,7 +124,7 @@ async def _prepare_network(config: NodeConfig) -> None:
     # A network namespace that simulates a machine starts with loopback down, and then cannot reach
     # any of its own addresses.
     await run_ip_commands(None, "link set lo up")
-    await node_network.bind_mount_host_namespace(Path(config.host_netns))
+    await network_namespace_setup.bind_mount_host_namespace(Path(config.host_netns))
 
 
 def _recover_as_single_voter(config: NodeConfig) -> None:

@@ -29,7 +29,7 @@ from reconciler.executor.containerd.daemon import daemon_paths
 from reconciler.fsm.commands import TrafficEncryption
 from reconciler.net import wireguard
 from reconciler.net.addresses import ClusterAddressPlan, suggest_free_prefix
-from reconciler.net.machine_network import list_non_cluster_routes
+from reconciler.net.host_uplink_and_routes import list_non_cluster_routes
 from reconciler.node.config import (
     NodeConfig,
     PeerConfig,

@@ -28,8 +28,8 @@ from reconciler.executor.containerd.daemon import find_daemon_pid, stop_daemon
 from reconciler.executor.containerd.rootfs import PARTIAL_SUFFIX
 from reconciler.executor.rpc.messages import load_start_requests
 from reconciler.machine.installation import NodeInstallation, find_agent_pid
-from reconciler.net import node_network, wireguard
-from reconciler.net.machine_network import stop_slirp
+from reconciler.net import network_namespace_setup, wireguard
+from reconciler.net.host_uplink_and_routes import stop_slirp
 from reconciler.node.config import NodeConfig
 
 log = structlog.get_logger()
@@ -80,8 +80,8 @@ async def remove_containers(config: NodeConfig) -> None:
         await client.ensure_namespace()
         states = await containers.list_containers(client)
         await asyncio.gather(*(containers.remove_container(client, state.id) for state in states))
-    for alloc in await node_network.list_container_networks(config.network_layout):
-        await node_network.remove_container_network(config.network_layout, alloc)
+    for alloc in await network_namespace_setup.list_container_networks(config.network_layout):
+        await network_namespace_setup.remove_container_network(config.network_layout, alloc)
 
 
 def wipe_data_dir(data_dir: Path, last_file: str) -> list[Path]:
@@ -152,8 +152,8 @@ async def _stop_in_waves(
 async def _tear_down_installation(installation: NodeInstallation) -> None:
     config = installation.load_config()
     await tear_down_node(config)
-    await node_network.remove_node_network(config.network_layout)
-    await node_network.remove_all_namespaces(config.tag)
+    await network_namespace_setup.remove_node_network(config.network_layout)
+    await network_namespace_setup.remove_all_namespaces(config.tag)
 
 
 def main() -> int:

@@ -16,7 +16,7 @@ from pathlib import Path
 import structlog
 
 from reconciler.edge.dns.control_messages import RESOLV_CONF, Address, parse_resolv_conf
-from reconciler.edge.envoy.tcp_udp_ports import (
+from reconciler.edge.listening_sockets import (
     PortKey,
     SocketDump,
     dump_listening_sockets,
@@ -34,7 +34,7 @@ from reconciler.net.firewall import (
     evaluate_rules_for_forwarded_traffic,
     evaluate_rules_for_inbound_ports,
 )
-from reconciler.net.machine_network import list_non_cluster_routes
+from reconciler.net.host_uplink_and_routes import list_non_cluster_routes
 from reconciler.net.netns import NodeNetworkLayout
 from reconciler.net.wireguard import TUNNEL_PORTS
 from reconciler.util.aligned_timers import sleep_until_next_tick

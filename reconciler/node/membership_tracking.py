@@ -211,7 +211,7 @@ def is_node_marked_removed(directory: Path) -> bool:
     return (directory / REMOVED_MARKER_FILE).exists()
 
 
-def can_trust_peer_reporting_own_removal(
+def may_exit_when_reported_as_removed(
     leader: str | None, node_name: str, members: RaftMembershipView
 ) -> bool:
     """Return True if this node may exit when other nodes report that it was removed from the
@@ -272,7 +272,7 @@ async def _wait_until_peers_report_removal(
         if is_member and since_check_s < REMOVAL_CHECK_INTERVAL_S:
             continue
         since_check_s = 0.0
-        if can_trust_peer_reporting_own_removal(
+        if may_exit_when_reported_as_removed(
             leader(), config.name, members
         ) and await _is_unknown_to_peers(config):
             return

@@ -17,7 +17,7 @@ from pathlib import Path
 import structlog
 
 from reconciler.edge.controller import EdgeController
-from reconciler.edge.envoy.tcp_udp_ports import (
+from reconciler.edge.peer_reachability import (
     PING_INTERVAL_S,
     MonitoredPeer,
     PeerReachabilityMonitor,
@@ -25,14 +25,13 @@ from reconciler.edge.envoy.tcp_udp_ports import (
 )
 from reconciler.edge.routing_table import PrivateNetworks, private_network_members
 from reconciler.errors import MillError
-from reconciler.executor.agent.logs import LogStore
-from reconciler.executor.rpc.messages import INGRESS_LOG, MachineFault, TunnelStatusReport
+from reconciler.executor.rpc.messages import MachineFault, TunnelStatusReport
 from reconciler.fsm.apply_nodes import hash_node_public_keys, node_public_key
 from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import Ledger
-from reconciler.net import node_network, wireguard
+from reconciler.net import network_namespace_setup, wireguard
 from reconciler.net.firewall import BlockingFirewall, find_firewall_blocking_inbound_ports
-from reconciler.net.machine_network import ensure_network_policy, find_route_device
+from reconciler.net.host_uplink_and_routes import ensure_network_policy, find_route_device
 from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
 from reconciler.net.wireguard import TUNNEL_PORTS, VXLAN_PORT, WireGuardKeys, remove_vxlan
 from reconciler.pki.tunnel_keys import TunnelKeyStore
@@ -130,7 +129,7 @@ async def sync_peer_routes(ledger: Ledger, layout: NodeNetworkLayout) -> None:
         if nodes:
             peers = {n.number: n.agent.rpartition(":")[0] for n in nodes.values()}
             try:
-                await node_network.ensure_routes_to_peer_nodes(layout, peers)
+                await network_namespace_setup.ensure_routes_to_peer_nodes(layout, peers)
             except (MillError, ValueError) as error:
                 log.warning("peers_not_reached", reason=str(error))
                 should_retry = True
@@ -261,7 +260,7 @@ class TunnelController:
         others = {
             number: host
             for number, host in hosts.items()
-            if number != self._layout.number and node_network.is_ipv4(host)
+            if number != self._layout.number and network_namespace_setup.is_ipv4(host)
         }
         public: list[tuple[int, str]] = []
         handshakes: dict[int, dict[int, int]] = {}
@@ -279,7 +278,9 @@ class TunnelController:
                 ] = None
         try:
             if not state.keys or state.keys in handshakes:  # never fall back to plaintext
-                await node_network.ensure_routes_to_peer_nodes(self._layout, hosts, state.keys)
+                await network_namespace_setup.ensure_routes_to_peer_nodes(
+                    self._layout, hosts, state.keys
+                )
                 self._keys.set_active_generation(state.keys)
         except (MillError, ValueError, OSError) as error:
             log.warning("peers_not_reached", reason=str(error))
@@ -492,14 +493,3 @@ def _tunnel_inputs(state: State) -> object:
 def _format_error(error: Exception) -> str:
     hint = error.hint if isinstance(error, MillError) else ""
     return f"{error.what}; {hint}" if hint and isinstance(error, MillError) else str(error)
-
-
-async def open_access_log_pipes(logs: LogStore) -> tuple[Path, ...]:
-    """Return the pipes for the ingress access log, or () on failure: traffic must not wait for its
-    log.
-    """
-    try:
-        return tuple(map(Path, await logs.start_capturing_output(INGRESS_LOG)))
-    except (MillError, OSError) as error:
-        log.warning("no_access_log", reason=str(error))
-        return ()

@@ -36,6 +36,7 @@ from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
 from reconciler.edge.service_nat_controller import ServiceNatController
 from reconciler.errors import MillError
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor, lease_path_for
+from reconciler.executor.agent.backup_commands import BackupCommandRunner
 from reconciler.executor.agent.backups import (
     BackupContainerController,
     BackupJobRunner,
@@ -43,7 +44,7 @@ from reconciler.executor.agent.backups import (
 )
 from reconciler.executor.agent.container_runtime import NodeContainerRuntime, find_tmpfs_directory
 from reconciler.executor.agent.drift_correction import DriftCorrector
-from reconciler.executor.agent.exec import BackupCommandRunner, ExecSessionManager
+from reconciler.executor.agent.exec import ExecSessionManager
 from reconciler.executor.agent.host_directory_mounts import HostDirectoryChecker
 from reconciler.executor.agent.http_error_counts import COUNT_RESPONSES
 from reconciler.executor.agent.image_backups import ImageBackups
@@ -74,8 +75,8 @@ from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.executor.leader.builds import BuildOutputReader
 from reconciler.executor.leader.cluster_backup import MAX_PACKS_BYTES, create_backup
 from reconciler.executor.leader.lifecycle.drain import step_down_before_shutdown
+from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.executor.leader.nodes.ca import NodeCertificateIssuer
-from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
 from reconciler.executor.leader.nodes.join import NodeJoinOperations
 from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
@@ -86,6 +87,7 @@ from reconciler.executor.rpc.peer_client import (
     PeerClient,
     RpcHandlers,
 )
+from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.executor.storage.git_repository_store import RepositoryStore
 from reconciler.executor.storage.hosted_git_repositories import (
     HostedRepositories,
@@ -97,27 +99,25 @@ from reconciler.executor.storage.image_push import (
     ImageCatalog,
     ImageRpcHandlers,
 )
-from reconciler.executor.storage.image_rpc_messages import DiskSpaceGuard
 from reconciler.executor.storage.image_store import PushedImageStore
 from reconciler.fsm.images import digests_in_use
 from reconciler.fsm.secret_encryption import SecretEncryptor, decrypt_latest_secret_version
 from reconciler.fsm.state_records import Secret
 from reconciler.git.repository_poller import RepositoryPoller
-from reconciler.ledger.certificate_cache import BasicAuthCredentialsCache, HostCertificateCache
+from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
+from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.ledger.replicated_state import Ledger, StateHistory, StateMachine
-from reconciler.net import node_network
-from reconciler.net.machine_network import SlirpUplink
+from reconciler.net import network_namespace_setup
+from reconciler.net.host_uplink_and_routes import SlirpUplink
 from reconciler.node import failed_start_tracking
+from reconciler.node.access_log_pipes import open_access_log_pipes
 from reconciler.node.certificate_renewal import NodeCertificateRenewer, ReloadCertificate
 from reconciler.node.config import NodeConfig
 from reconciler.node.diagnostics import HostMonitor, NetworkOverlapMonitor, PortUsageMonitor
 from reconciler.node.disk_cleanup import DiskCleanup
 from reconciler.node.host_warnings import OptionalFeatureCache
-from reconciler.node.leadership import (
-    GitPushManifestValidator,
-    HostedRepositoryAccess,
-    LeaderLoopSupervisor,
-)
+from reconciler.node.hosted_git_access import GitPushManifestValidator, HostedRepositoryAccess
+from reconciler.node.leadership import LeaderLoopSupervisor
 from reconciler.node.membership_tracking import (
     RaftMembershipView,
     persist_node_addresses,
@@ -126,7 +126,6 @@ from reconciler.node.membership_tracking import (
 from reconciler.node.network_sync import (
     NetworkPolicyController,
     TunnelController,
-    open_access_log_pipes,
     sync_peer_routes,
     watch_peer_reachability,
 )
@@ -272,7 +271,7 @@ class NodeServer:
         await self.replica.start()
         self.replica.add_applied_callback(self.ledger.notify_state_changed)
         self.replica.add_leadership_callback(self.leadership.on_leadership_changed)
-        await node_network.ensure_node_network(self.layout)
+        await network_namespace_setup.ensure_node_network(self.layout)
         await self.logs.ensure_log_writer_running()
         await self.logs.upgrade_log_process()
         self.access_log_pipes = await open_access_log_pipes(self.logs)

@@ -39,7 +39,7 @@ def compute_digest(body: bytes, example_digest: str = SHA256_PREFIX) -> str:
     return f"{algorithm}:{hashlib.new(algorithm, body).hexdigest()}"
 
 
-class Sha256AndSha512Hasher:
+class DualAlgorithmDigestHasher:
     """A hasher that digests a stream with both the algorithm of the `expected` digest and
     containerd's SHA-256.
     """

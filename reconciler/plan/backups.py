@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from reconciler.fsm.apply_volumes import services_using_volumes
-from reconciler.fsm.codec import images_to_back_up
+from reconciler.fsm.backup_contents import images_to_back_up
 from reconciler.fsm.images import (
     find_workloads_without_image,
     is_image_awaiting_restore,

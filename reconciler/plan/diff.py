@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict
-from reconciler.fsm.moves_between_sources import (
+from reconciler.fsm.service_handover_between_sources import (
     is_workload_handed_over_to_source,
     list_moving_workloads,
 )

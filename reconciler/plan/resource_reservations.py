@@ -119,7 +119,7 @@ def is_preview_workload(*specs: Workload | None) -> bool:
     return any(spec is not None and spec.guise is not None for spec in specs)
 
 
-def state_if_running_deploys_succeed(state: State) -> State:
+def state_without_deploying_services(state: State) -> State:
     """Return a copy of the cluster state without the running deploys and the allocations of the
     services that they change.
 

@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from reconciler.errors import Conflict
-from reconciler.fsm.moves_between_sources import (
+from reconciler.fsm.service_handover_between_sources import (
     is_workload_handed_over_to_source,
     list_moving_workloads,
 )

@@ -18,7 +18,7 @@ from reconciler.fsm.state_records import (
     VolumeRecord,
     persistent_volumes,
 )
-from reconciler.language.name_and_size_limits import NAME_RE, unmounted_image_volumes
+from reconciler.language.shared_limits_and_parsers import NAME_RE, unmounted_image_volumes
 from reconciler.language.spec import ServiceSpec, Volume, Workload
 from reconciler.language.value_formatting import format_approximate_size
 from reconciler.plan.placement import CapacityShortage, combined_placement_request, place_replicas

@@ -33,6 +33,7 @@ from reconciler.raft.errors import (
     NotLeaderError,
     OutcomeUnknownError,
 )
+from reconciler.raft.history_archive import IndexNotRetainedError, SnapshotAndEntriesToReplay
 from reconciler.raft.messages import MAX_COMMAND_BYTES
 from reconciler.raft.raft_thread import DiskOpener, RaftResultBatch, RaftStatus, RaftThread
 from reconciler.raft.settings_and_members import (
@@ -48,7 +49,6 @@ from reconciler.raft.settings_and_members import (
     RaftTimings,
     RemoveMember,
 )
-from reconciler.raft.snapshot import IndexNotRetainedError, SnapshotAndEntriesToReplay
 
 __all__ = [
     "AddLearner",

@@ -26,6 +26,7 @@ from reconciler.raft.errors import (
     NotLeaderError,
     OutcomeUnknownError,
 )
+from reconciler.raft.history_archive import CompactedLogArchive
 from reconciler.raft.journal import COMMAND, NO_OP, Journal, RaftEntry, check_no_gap_after_snapshot
 from reconciler.raft.membership import LeadershipTransfer, MembershipManager, TransferCallback
 from reconciler.raft.messages import PreVote, PreVoteReply, TermRequest
@@ -46,7 +47,7 @@ from reconciler.raft.settings_and_members import (
     RaftStateMachine,
     RaftTimings,
 )
-from reconciler.raft.snapshot import LogArchive, RaftSnapshot, SnapshotStore
+from reconciler.raft.snapshot import RaftSnapshot, SnapshotStore
 
 MAX_APPLIED_PER_TICK = 2048  # so that a long replay does not delay heartbeats
 MAX_PROPOSED_BYTES_PER_TICK = 4 << 20  # for the same reason
@@ -65,7 +66,7 @@ class RaftNodeDependencies(msgspec.Struct, frozen=True):
     poller: Poller
     listener: RaftListener
     disk: Disk
-    archive: LogArchive | None = None  # None if the disk is simulated
+    archive: CompactedLogArchive | None = None  # None if the disk is simulated
 
 
 class RaftNode(SyncObjAdapter):

@@ -19,6 +19,7 @@ from reconciler.raft.consensus import ProposalCallback, RaftNode, RaftNodeDepend
 from reconciler.raft.disk import Disk, OsDisk
 from reconciler.raft.disk_and_quorum_recovery import open_verified_journal
 from reconciler.raft.errors import LogFailedError, NotLeaderError, OutcomeUnknownError
+from reconciler.raft.history_archive import CompactedLogArchive, SnapshotAndEntriesToReplay
 from reconciler.raft.membership import TransferCallback
 from reconciler.raft.replication import ReadCallback
 from reconciler.raft.settings_and_members import (
@@ -28,7 +29,7 @@ from reconciler.raft.settings_and_members import (
     RaftSettings,
     RaftStateMachine,
 )
-from reconciler.raft.snapshot import LogArchive, SnapshotAndEntriesToReplay, SnapshotStore
+from reconciler.raft.snapshot import SnapshotStore
 from reconciler.raft.socket_poller import EpollPoller
 from reconciler.raft.transport import TlsTransport
 
@@ -102,7 +103,7 @@ class RaftThread:
             cleanup.callback(self._poller.close)
             self._transport = transport = TlsTransport(settings, self._poller)
             cleanup.callback(transport.destroy)
-            self._archive = LogArchive(settings.directory, time.time)
+            self._archive = CompactedLogArchive(settings.directory, time.time)
             parts = RaftNodeDependencies(
                 self._journal,
                 SnapshotStore(self._disk),

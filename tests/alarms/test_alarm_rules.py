@@ -17,7 +17,7 @@ from reconciler.alarms.rules import (
 from reconciler.executor.rpc.messages import MachineFault, MachineUsage
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, Source
-from reconciler.language.nested_blocks import ALARM_KINDS
+from reconciler.language.alarm_block import ALARM_KINDS
 from reconciler.language.spec import ImageBuildSpec, ServiceSpec, encode_canonical_spec, spec_hash
 from tests.docs.pages import ROOT
 from tests.plan.cluster import (

@@ -14,7 +14,7 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import InvalidStatus
 from websockets.typing import Origin
 
-from reconciler.api.server import error_responses
+from reconciler.api.server import auth_rate_limit
 from reconciler.api.server.app import CALLS
 from reconciler.api.server.endpoint_definitions import Endpoint
 from reconciler.executor.rpc.exec_session_frames import (
@@ -74,7 +74,7 @@ HEADERS = (
 @pytest.fixture
 async def two_nodes(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ApiTestCluster]:
     """Start a leader and a follower with one service, and without the limit on wrong tokens."""
-    monkeypatch.setattr(error_responses, "AUTH_FAILURE_BURST", 10**6)
+    monkeypatch.setattr(auth_rate_limit, "AUTH_FAILURE_BURST", 10**6)
     async with running_cluster(2, format=FORMAT) as cluster:
         await complete_deploy(cluster)
         cluster.add_token("read")

@@ -20,9 +20,9 @@ from reconciler.api.server.auth import PERMISSIONS, required_permission
 from reconciler.api.server.endpoint_definitions import Endpoint
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.storage import git_repository_store as of_git
+from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.executor.storage.hosted_git_repositories import HostedRepositories
 from reconciler.executor.storage.image_push import ClusterImageRegistry
-from reconciler.executor.storage.image_rpc_messages import DiskSpaceGuard
 from reconciler.executor.storage.image_store import PushedImageStore
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, ServiceChange, Source

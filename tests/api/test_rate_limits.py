@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reconciler.api.server.error_responses import (
+from reconciler.api.server.auth_rate_limit import (
     AUTH_FAILURE_BURST,
     MAX_TRACKED_ADDRESSES,
     AuthFailureLimiter,

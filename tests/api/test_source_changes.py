@@ -6,7 +6,7 @@ import httpx
 import msgspec
 import pytest
 
-from reconciler.api.types.source_changes import UpdateSourceRequest
+from reconciler.api.types.edit_source_settings import UpdateSourceRequest
 from reconciler.api.types.sources import AddSourceRequest
 from reconciler.cli.commands.git_set import _build_change_body, change_source
 from reconciler.cli.commands.sources import add_git_source

@@ -11,9 +11,8 @@ from importlib import metadata
 
 import pytest
 
-from reconciler.api.server import app, audit, auth, uvicorn_server
+from reconciler.api.server import app, audit, auth, auth_rate_limit, uvicorn_server
 from reconciler.api.server import endpoint_definitions as calls
-from reconciler.api.server import error_responses as limits
 from reconciler.api.server.handlers import secrets
 from reconciler.api.server.handlers.tokens import DEFAULT_JOIN_TOKEN_TTL_MS
 from reconciler.cli.commands import dev
@@ -110,7 +109,7 @@ FIGURES = [
         f"Files of {audit.MAX_FILE_BYTES // _MIB} MiB that are over {audit.RETENTION_DAYS} days",
     ),
     (API, f"{audit.MAX_FIELD_CHARS} characters of it are kept"),
-    (API, f"more than {limits.AUTH_FAILURE_BURST} wrong tokens at once from one address"),
+    (API, f"more than {auth_rate_limit.AUTH_FAILURE_BURST} wrong tokens at once from one address"),
     (LANGUAGE, f"| files of a manifest | {source_text_and_errors.MAX_FILES:,} |"),
     (LANGUAGE, f"| one file | {source_text_and_errors.MAX_FILE_BYTES // 1024} KiB |"),
     (LANGUAGE, f"| all files together | {source_text_and_errors.MAX_MANIFEST_BYTES // _MIB} MiB |"),

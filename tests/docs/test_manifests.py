@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from reconciler.language import container_settings as files
-from reconciler.language import nested_blocks, routes
+from reconciler.language import env_health_volume_blocks, routes
+from reconciler.language.alarm_block import ALARM_SCHEMA
 from reconciler.language.build_block import BUILD_SCHEMA
-from reconciler.language.nested_blocks import ALARM_SCHEMA, BACKUP_SCHEMA
+from reconciler.language.env_health_volume_blocks import BACKUP_SCHEMA
 from reconciler.language.read import ManifestReadResult, read_manifest
 from reconciler.language.schema import BlockSchema
 from reconciler.language.service_and_task_blocks import SERVICE_SCHEMA, TASK_SCHEMA
@@ -38,7 +39,7 @@ _TABLES: dict[str, tuple[str, BlockSchema, str]] = {
     "service": ("## service", SERVICE_SCHEMA, 'service "a" {{ image = "a:v1"; port = 1; {} }}'),
     "health": (
         "### health",
-        nested_blocks.HEALTH_SCHEMA,
+        env_health_volume_blocks.HEALTH_SCHEMA,
         'service "a" {{ image = "a"; port = 1; health {{ {} }} }}',
     ),
     "route": (
@@ -146,7 +147,7 @@ def test_table_lists_exactly_the_schema_attributes(kind: str) -> None:
 
 def test_volume_table_is_complete_and_its_examples_are_valid() -> None:
     rows = read_table(PAGE, "block", "attribute", "### volume")
-    expected = {"volume": nested_blocks.VOLUME_SCHEMA}
+    expected = {"volume": env_health_volume_blocks.VOLUME_SCHEMA}
     listed = sorted(
         (_strip_backticks(row["block"]), _strip_backticks(row["attribute"])) for row in rows
     )

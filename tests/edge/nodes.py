@@ -20,7 +20,8 @@ from reconciler.edge.envoy.xds import AdsServer
 from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
 from reconciler.fsm.state import State
 from reconciler.language.spec import Route
-from reconciler.ledger.certificate_cache import BasicAuthCredentialsCache, HostCertificateCache
+from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
+from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.pki.certificates import TlsIdentity, create_ca, issue_tls_identity
 from tests.edge.backends import EchoBackend, KeepAliveClient
 from tests.edge.hosts import HttpsClient

@@ -26,7 +26,7 @@ from reconciler.edge.routing_table import (
 from reconciler.executor.agent.logfile import parse_log_lines
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.rpc.messages import INGRESS_LOG
-from reconciler.node.network_sync import open_access_log_pipes
+from reconciler.node.access_log_pipes import open_access_log_pipes
 from tests.edge.backends import EchoBackend, KeepAliveClient
 from tests.edge.conftest import EnvoyHarness, new_ingress, start_envoy_harness
 

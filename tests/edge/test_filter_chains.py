@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from reconciler.edge.envoy.listeners import IngressConfig
-from reconciler.edge.envoy.xds import LDS, RDS
-from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
-from reconciler.edge.routing_table import (
+from reconciler.edge.certificate_filter_chains import (
     MAX_DEDICATED_CHAINS,
-    EdgeRoutingTable,
-    HostRoutes,
-    PathRoute,
-    UpstreamCluster,
     assign_certificates_to_filter_chains,
     find_default_certificate,
 )
+from reconciler.edge.envoy.listeners import IngressConfig
+from reconciler.edge.envoy.xds import LDS, RDS
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.routing_table import EdgeRoutingTable, HostRoutes, PathRoute, UpstreamCluster
 from reconciler.ledger.certificate_cache import CertificateWithHosts
 from reconciler.pki.certificates import create_ca, issue_tls_identity
 from reconciler.pki.pem import HostCertificate

@@ -8,11 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.edge.controller import IncrementalEdgeConfig
-from reconciler.edge.routing_table import (
-    allocation_endpoint,
-    build_dns_zone,
-    build_edge_routing_table,
-)
+from reconciler.edge.dns.zone_builder import build_dns_zone
+from reconciler.edge.routing_table import allocation_endpoint, build_edge_routing_table
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation
 from tests.edge.states import service_spec, with_live_service

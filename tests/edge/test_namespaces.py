@@ -17,13 +17,13 @@ import pytest_asyncio
 
 from reconciler.edge.envoy.listeners import IngressConfig
 from reconciler.edge.envoy.process import EnvoyProcess
-from reconciler.edge.envoy.tcp_udp_ports import (
+from reconciler.edge.envoy.xds import AdsServer
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.peer_reachability import (
     MonitoredPeer,
     PeerReachabilityMonitor,
     TcpConnectionCounter,
 )
-from reconciler.edge.envoy.xds import AdsServer
-from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
     HostRoutes,

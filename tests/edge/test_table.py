@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reconciler.edge.dns import control_messages as dns
+from reconciler.edge.dns.zone_builder import build_dns_zone
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
     HostRoutes,
@@ -15,7 +16,6 @@ from reconciler.edge.routing_table import (
     UpstreamCluster,
     UpstreamEndpoint,
     VirtualAddress,
-    build_dns_zone,
     build_edge_routing_table,
 )
 from reconciler.fsm.state import State

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from reconciler.edge.routing_table import build_edge_routing_table
-from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
+from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.executor.requests import NodeDrainProgress
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation

@@ -23,8 +23,8 @@ from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.daemon import daemon_paths, purge_daemon, start_daemon
 from reconciler.executor.leader.image_replication import PushedImageReplicator
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
+from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.executor.storage.image_push import ClusterImageRegistry, ImageRpcHandlers
-from reconciler.executor.storage.image_rpc_messages import DiskSpaceGuard
 from reconciler.executor.storage.image_store import PushedImageStore
 from reconciler.executor.storage.replication import REPLICA_COUNT
 from reconciler.fsm import commands as c

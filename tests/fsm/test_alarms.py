@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_alarms import MAX_SENT_NOTIFICATIONS
-from reconciler.fsm.apply_cluster import non_container_secret_users
+from reconciler.fsm.apply_secrets import non_container_secret_users
 from reconciler.fsm.state_records import AlarmChange, DeployTrigger, SentNotification
 from reconciler.language.spec import AlarmSpec
 from tests.fsm.machine import FsmDriver, make_cluster

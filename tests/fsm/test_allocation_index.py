@@ -12,7 +12,7 @@ from reconciler.fsm.allocation_index import (
     find_allocs_of_service,
 )
 from reconciler.fsm.codec import decode_state_snapshot, encode_state_snapshot
-from reconciler.fsm.service_change_lookup import find_service_change
+from reconciler.fsm.deploy_changes_by_service import find_service_change
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, ServiceChange
 

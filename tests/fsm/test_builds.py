@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from reconciler.executor.leader.builds import rank_build_nodes
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_cluster import non_container_secret_users
 from reconciler.fsm.apply_images import images_still_to_build
+from reconciler.fsm.apply_secrets import non_container_secret_users
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, ReplicaSlot, ServiceChange
 from reconciler.language.spec import ImageBuildSpec, ServiceSpec, encode_canonical_spec, spec_hash
 from tests.fsm.machine import FsmDriver, make_service

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.codec import (
+from reconciler.fsm.node_versions import (
     NodeSoftwareVersion,
     NodeTooOldError,
     OutdatedNodeError,

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.codec import extract_backup_contents
+from reconciler.fsm.backup_contents import extract_backup_contents
 from reconciler.fsm.state_records import Preview, PreviewSettings, Source
 from reconciler.language.spec import PreviewOriginalName, ServiceSpec, Volume
 from tests.fsm.machine import FsmDriver, make_cluster, make_service

@@ -8,11 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.codec import (
-    decode_state_snapshot,
-    encode_state_snapshot,
-    extract_backup_contents,
-)
+from reconciler.fsm.backup_contents import extract_backup_contents
+from reconciler.fsm.codec import decode_state_snapshot, encode_state_snapshot
 from reconciler.fsm.deploy_receipts import (
     MAX_MANUAL_ACTIONS,
     RECEIPTS_FORMAT,

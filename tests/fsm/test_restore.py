@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from reconciler.fsm import codec
 from reconciler.fsm import commands as c
-from reconciler.fsm.codec import (
+from reconciler.fsm.backup_contents import (
     BackupContents,
     backup_digest,
     decode_backup_contents,

@@ -10,7 +10,11 @@ from msgspec.structs import replace
 from reconciler.fsm import codec
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_tasks import RETAINED_RUNS
-from reconciler.fsm.codec import backup_digest, encode_backup_contents, extract_backup_contents
+from reconciler.fsm.backup_contents import (
+    backup_digest,
+    encode_backup_contents,
+    extract_backup_contents,
+)
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, TaskChange, TaskRun
 from reconciler.language.spec import TaskSpec, encode_canonical_spec, spec_hash
 from reconciler.plan.resource_reservations import reservations_by_node

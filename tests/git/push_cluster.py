@@ -21,6 +21,7 @@ from reconciler.api.server.app import ApiServer
 from reconciler.executor.agent.server import AgentServer
 from reconciler.executor.requests import DeployRequest
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
+from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.executor.storage.git_repository_store import RepositoryStore
 from reconciler.executor.storage.hosted_git_repositories import (
     HostedRepositories,
@@ -28,7 +29,6 @@ from reconciler.executor.storage.hosted_git_repositories import (
     RepositoryRpcClient,
     RepositoryRpcHandlers,
 )
-from reconciler.executor.storage.image_rpc_messages import DiskSpaceGuard
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import HostedRepository, Source
@@ -39,7 +39,7 @@ from reconciler.git.sync_decisions import CommitDeployer
 from reconciler.git.tag_poller import TagPoller
 from reconciler.language.source_text_and_errors import InvalidManifestError, Problem
 from reconciler.ledger.replicated_state import Ledger
-from reconciler.node.leadership import GitPushManifestValidator, HostedRepositoryAccess
+from reconciler.node.hosted_git_access import GitPushManifestValidator, HostedRepositoryAccess
 from reconciler.pki.certificates import TlsIdentity, issue_tls_identity
 from reconciler.ui.app import WebUiApp
 from reconciler.versioned_structs import FORMAT

@@ -8,6 +8,14 @@ from msgspec.structs import replace
 
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Preview, PreviewApprovalDecision, PreviewSettings, Source
+from reconciler.git.preview_decisions import (
+    PreviewChanges,
+    RefWithHeadCommit,
+    filter_preview_refs,
+    plan_previews,
+    preview_ref_prefixes,
+    reject_unapproved_commit,
+)
 from reconciler.git.reader_messages import (
     CommitManifests,
     CommitRejected,
@@ -16,14 +24,6 @@ from reconciler.git.reader_messages import (
 )
 from reconciler.git.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
-from reconciler.git.sync_decisions import (
-    PreviewChanges,
-    RefWithHeadCommit,
-    filter_preview_refs,
-    plan_previews,
-    preview_ref_prefixes,
-    reject_unapproved_commit,
-)
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 
 DAY_MS = 86_400_000

@@ -8,17 +8,18 @@ import pytest
 
 from reconciler.alarms.source_rules import evaluate_git_source_alarms
 from reconciler.fsm import commands as c
-from reconciler.fsm.codec import (
+from reconciler.fsm.backup_contents import (
     decode_backup_contents,
     encode_backup_contents,
     extract_backup_contents,
 )
 from reconciler.fsm.deploy_receipts import query_receipts
 from reconciler.fsm.state_records import DeployTrigger, PreviewSettings, ReleaseGates, Source
+from reconciler.git.preview_decisions import RefWithHeadCommit, plan_previews
 from reconciler.git.reader_fork_server import GitForkServer
 from reconciler.git.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
-from reconciler.git.sync_decisions import RefWithHeadCommit, SyncOptions, plan_previews
+from reconciler.git.sync_decisions import SyncOptions
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError, StateMachine
 from reconciler.util.clock import FakeClock
 from tests.git.git_fixtures import GitServer, GitWorkTree, git

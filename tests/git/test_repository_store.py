@@ -9,12 +9,12 @@ import pytest
 
 from reconciler.errors import MillError, NotFound
 from reconciler.executor.storage import git_repository_store as stores
+from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.executor.storage.git_repository_store import (
     GitCommandError,
     RepositoryStore,
     run_git,
 )
-from reconciler.executor.storage.image_rpc_messages import DiskSpaceGuard
 from reconciler.fsm.state_records import GitRef, HostedRepository
 from tests.git.git_fixtures import GitWorkTree as WorkTree
 from tests.git.git_fixtures import git

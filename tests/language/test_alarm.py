@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.language.nested_blocks import ALARM_SCHEMA
+from reconciler.language.alarm_block import ALARM_SCHEMA
 from reconciler.language.spec import AlarmSpec
 from tests.language.manifests import read_single_problem, read_texts
 

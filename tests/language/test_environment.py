@@ -13,9 +13,9 @@ from reconciler.language.environment import (
     map_environment_hosts,
     rewrite_for_environment,
 )
-from reconciler.language.name_and_size_limits import NAME_RE, SECRET_NAME_RE
 from reconciler.language.preview_rewriting import rewrite_for_preview
 from reconciler.language.read import read_manifest
+from reconciler.language.shared_limits_and_parsers import NAME_RE, SECRET_NAME_RE
 from reconciler.language.spec import (
     LiteralTextPart,
     ServiceAddressRef,

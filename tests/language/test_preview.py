@@ -7,7 +7,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from reconciler.language.name_and_size_limits import NAME_RE
 from reconciler.language.preview_rewriting import (
     PreviewManifest,
     PreviewNamespace,
@@ -15,6 +14,7 @@ from reconciler.language.preview_rewriting import (
     rewrite_for_preview,
 )
 from reconciler.language.read import read_manifest
+from reconciler.language.shared_limits_and_parsers import NAME_RE
 from reconciler.language.spec import (
     LiteralTextPart,
     SecretRef,

@@ -6,9 +6,9 @@ import hashlib
 
 import pytest
 
-from reconciler.language.name_and_size_limits import RequestRate, parse_request_rate
 from reconciler.language.read import read_manifest
 from reconciler.language.service_and_task_blocks import render_spec_fields
+from reconciler.language.shared_limits_and_parsers import RequestRate, parse_request_rate
 from reconciler.language.spec import HeaderField, Route
 from reconciler.language.top_level_blocks import find_referenced_files
 from tests.language.manifests import read_valid_service, service_body_problem

@@ -9,9 +9,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from reconciler.language import container_settings, nested_blocks, routes
+from reconciler.language import container_settings, env_health_volume_blocks, routes
 from reconciler.language.build_block import BUILD_SCHEMA
-from reconciler.language.nested_blocks import BACKUP_SCHEMA
+from reconciler.language.env_health_volume_blocks import BACKUP_SCHEMA
 from reconciler.language.read import read_manifest
 from reconciler.language.schema import BlockSchema
 from reconciler.language.service_and_task_blocks import (
@@ -39,12 +39,12 @@ TEST_DIR = Path(__file__).parent
 BLOCKS: dict[str, tuple[BlockSchema, str, dict[str, str]]] = {
     "service": (SERVICE_SCHEMA, "{}", {}),
     "task": (TASK_SCHEMA, "{}", {"schedule": '"* * * * *"', "run": '"before"'}),
-    "health": (nested_blocks.HEALTH_SCHEMA, "health {{ {} }}", {}),
+    "health": (env_health_volume_blocks.HEALTH_SCHEMA, "health {{ {} }}", {}),
     "route": (routes.ROUTE_SCHEMA, 'route "a" {{ {} }}', {}),
     "file": (container_settings.FILE_SCHEMA, 'file "/a" {{ {} }}', {"content": '"a"'}),
     "listen": (routes.LISTEN_SCHEMA, 'listen "tcp" {{ {} }}', {"port": "2222"}),
     "volume": (
-        nested_blocks.VOLUME_SCHEMA,
+        env_health_volume_blocks.VOLUME_SCHEMA,
         'volume "v" {{ {} }}',
         {"path": '"/a"', "size": '"1G"'},
     ),
@@ -115,9 +115,9 @@ def test_attribute_example_is_valid_and_appears_in_plan(kind: str, name: str) ->
     [
         (ServiceSpec, SERVICE_SCHEMA, {"name", "guise", "environment"}),
         (TaskSpec, TASK_SCHEMA, {"name", "guise", "environment"}),
-        (HealthCheckSpec, nested_blocks.HEALTH_SCHEMA, {"kind"}),
+        (HealthCheckSpec, env_health_volume_blocks.HEALTH_SCHEMA, {"kind"}),
         (Route, routes.ROUTE_SCHEMA, {"host"}),
-        (Volume, nested_blocks.VOLUME_SCHEMA, {"name"}),
+        (Volume, env_health_volume_blocks.VOLUME_SCHEMA, {"name"}),
         (VolumeBackupSpec, BACKUP_SCHEMA, set()),
         (ImageBuildSpec, BUILD_SCHEMA, {"content"}),
         (FileBlock, container_settings.FILE_SCHEMA, {"path"}),

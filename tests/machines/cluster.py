@@ -27,7 +27,7 @@ from typing import Any
 
 from reconciler.api.token_formats import derive_root_token
 from reconciler.machine.installation import NodeInstallation, find_agent_pid
-from reconciler.machine.join import purge_node
+from reconciler.machine.join_and_leave import purge_node
 from reconciler.net.netns import run_in_namespace
 from reconciler.net.socket_handover import create_ipv4_socket_in_netns
 from reconciler.util.processes import iter_command_lines

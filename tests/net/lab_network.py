@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from reconciler.net import netns as namespace
-from reconciler.net import node_network
+from reconciler.net import network_namespace_setup
 from reconciler.net.netns import NodeNetworkLayout, TunnelOverlay, create_socket_in_namespace
 from tests.machines.lab import Lab
 
@@ -50,23 +50,28 @@ class LabNetwork:
 
     def set_up_nodes(self, *numbers: int) -> None:
         for number in numbers:
-            self.run_on(number, node_network.ensure_node_network(self.nodes[number]))
+            self.run_on(number, network_namespace_setup.ensure_node_network(self.nodes[number]))
             self.set_peers(number, *numbers)
 
     def set_peers(self, number: int, *numbers: int) -> None:
         hosts = {peer: self.hosts[peer] for peer in numbers}
-        self.run_on(number, node_network.ensure_routes_to_peer_nodes(self.nodes[number], hosts))
+        self.run_on(
+            number, network_namespace_setup.ensure_routes_to_peer_nodes(self.nodes[number], hosts)
+        )
 
     def create_container(self, number: int, alloc: str = "web-aaaaaa") -> str:
         address = f"10.77.{number}.10"
         self.run_on(
-            number, node_network.ensure_container_network(self.nodes[number], alloc, address)
+            number,
+            network_namespace_setup.ensure_container_network(self.nodes[number], alloc, address),
         )
         return self.nodes[number].container_netns_path(alloc)
 
     def sweep(self) -> None:
         for number in sorted(self._used):
-            self.run_on(number, node_network.remove_all_namespaces(self.nodes[number].tag))
+            self.run_on(
+                number, network_namespace_setup.remove_all_namespaces(self.nodes[number].tag)
+            )
 
 
 def bind_socket(

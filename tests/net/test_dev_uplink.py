@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.net import node_network
-from reconciler.net.machine_network import (
+from reconciler.net import network_namespace_setup
+from reconciler.net.host_uplink_and_routes import (
     SlirpUplink,
     _find_slirp_pids,
     missing_slirp_packages,
@@ -43,7 +43,7 @@ def dev_host() -> Iterator[LabNetwork]:
     with Lab(1) as lab:
         network = LabNetwork(lab)
         network.nodes = {1: NodeNetworkLayout(secrets.token_hex(4), "node-1", 1)}
-        network.run_on(1, node_network.ensure_node_network(network.nodes[1]))
+        network.run_on(1, network_namespace_setup.ensure_node_network(network.nodes[1]))
         try:
             yield network
         finally:
@@ -102,5 +102,7 @@ def test_uplink_process_exits_when_its_link_is_deleted(
     asyncio.run(expect_exit(pid))
     dev_host.run_on(1, uplink.ensure_running())
     (pid,) = _find_slirp_pids(layout)
-    dev_host.run_on(1, node_network.remove_all_namespaces(layout.tag))  # as for an orphaned node
+    dev_host.run_on(
+        1, network_namespace_setup.remove_all_namespaces(layout.tag)
+    )  # as for an orphaned node
     assert _find_slirp_pids(layout) == []

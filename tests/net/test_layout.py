@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reconciler.net import node_network
+from reconciler.net import network_namespace_setup
 from reconciler.net.netns import NodeNetworkLayout, TunnelOverlay
 
 TAGS = st.text("0123456789abcdef", min_size=8, max_size=8) | st.just("mill")
@@ -65,9 +65,12 @@ def test_allocation_id_unsafe_as_file_name_is_rejected(alloc: str) -> None:
 @pytest.mark.parametrize("address", ["10.77.2.5", "10.78.1.5", "::1"])
 async def test_address_outside_node_subnet_is_rejected_without_side_effects(address: str) -> None:
     with pytest.raises(ValueError, match=r"10\.77\.1\.0/24"):
-        await node_network.ensure_container_network(
+        await network_namespace_setup.ensure_container_network(
             NodeNetworkLayout("0123abcd", "node-1", 1), "web-aaaaaa", address
         )
     assert (
-        await node_network.list_container_networks(NodeNetworkLayout("0123abcd", "node-1", 1)) == []
+        await network_namespace_setup.list_container_networks(
+            NodeNetworkLayout("0123abcd", "node-1", 1)
+        )
+        == []
     )

@@ -16,7 +16,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.net import netns as namespace
-from reconciler.net import node_network
+from reconciler.net import network_namespace_setup
 from reconciler.net.netns import NetworkSetupError, NodeNetworkLayout, TunnelOverlay
 from reconciler.node.diagnostics import NetworkOverlapMonitor
 from tests.machines.lab import OUTSIDE_ADDRESS
@@ -49,8 +49,8 @@ def test_remove_and_sweep_restore_host_network(lab_network: LabNetwork) -> None:
     before = dump_host_network(lab_network, 1)
     tag = lab_network.nodes[1].tag
     for cleanup in (
-        node_network.remove_node_network(lab_network.nodes[1]),
-        node_network.remove_all_namespaces(tag),
+        network_namespace_setup.remove_node_network(lab_network.nodes[1]),
+        network_namespace_setup.remove_all_namespaces(tag),
     ):
         lab_network.set_up_nodes(1, 2)
         web = lab_network.create_container(1)
@@ -63,7 +63,7 @@ def test_remove_and_sweep_restore_host_network(lab_network: LabNetwork) -> None:
             assert dump_host_network(lab_network, 1) == before
         assert not [path.name for path in namespace.NETNS_DIR.glob(f"mill-{tag}-c1*")]
         assert not Path(lab_network.nodes[1].node_netns_path).exists()
-        lab_network.run_on(1, node_network.remove_node_network(lab_network.nodes[1]))
+        lab_network.run_on(1, network_namespace_setup.remove_node_network(lab_network.nodes[1]))
     lab_network.set_up_nodes(1, 2)
     assert (
         observed_source_address(
@@ -88,9 +88,9 @@ def test_second_cluster_on_a_machine_is_rejected_without_disruption(
                 match=r"another node on this machine already uses "
                 r"10\.77",
             ):
-                lab_network.run_on(1, node_network.ensure_node_network(other))
+                lab_network.run_on(1, network_namespace_setup.ensure_node_network(other))
         finally:
-            lab_network.run_on(1, node_network.remove_all_namespaces(other.tag))
+            lab_network.run_on(1, network_namespace_setup.remove_all_namespaces(other.tag))
         assert transfer(BODY) == BODY
 
 
@@ -111,13 +111,13 @@ def test_overlapping_route_added_later_only_causes_a_warning(lab_network: LabNet
     for route in ("172.31.64.0/20", "10.77.200.0/24"):
         lab_network.lab.run(1, ["ip", "route", "add", route, "dev", "eth0"])
         lab_network.run_on(1, warns_of(route))
-    lab_network.run_on(1, node_network.ensure_node_network(layout))
+    lab_network.run_on(1, network_namespace_setup.ensure_node_network(layout))
 
 
 def test_missing_underlay_address_is_named_in_error(lab_network: LabNetwork) -> None:
     layout = replace(lab_network.nodes[1], overlay=TunnelOverlay("203.0.113.9"))
     with pytest.raises(NetworkSetupError, match=r"no network interface .* 203\.0\.113\.9"):
-        lab_network.run_on(1, node_network.ensure_node_network(layout))
+        lab_network.run_on(1, network_namespace_setup.ensure_node_network(layout))
 
 
 def test_vxlan_id_in_use_is_reported(lab_network: LabNetwork) -> None:
@@ -132,7 +132,9 @@ def test_invalid_peer_address_does_not_block_other_peers(lab_network: LabNetwork
     lab_network.set_peers(1)
     hosts = {2: lab_network.hosts[2], 3: "machine-three.example"}
     with pytest.raises(ValueError, match=r"machine-three\.example"):
-        lab_network.run_on(1, node_network.ensure_routes_to_peer_nodes(lab_network.nodes[1], hosts))
+        lab_network.run_on(
+            1, network_namespace_setup.ensure_routes_to_peer_nodes(lab_network.nodes[1], hosts)
+        )
     assert (
         observed_source_address(
             lab_network.create_container(1), lab_network.create_container(2), "10.77.2.10"
@@ -151,11 +153,14 @@ def test_renumbered_node_fails_with_leave_hint_and_starts_after_sweep(
     ) as caught:
         lab_network.set_up_nodes(1)
     assert "mill leave" in caught.value.hint
-    lab_network.run_on(1, node_network.remove_all_namespaces(renumbered.tag))
-    lab_network.run_on(1, node_network.ensure_node_network(renumbered))
+    lab_network.run_on(1, network_namespace_setup.remove_all_namespaces(renumbered.tag))
+    lab_network.run_on(1, network_namespace_setup.ensure_node_network(renumbered))
     lab_network.set_peers(1, 2)
     lab_network.run_on(
-        2, node_network.ensure_routes_to_peer_nodes(lab_network.nodes[2], {7: lab_network.hosts[1]})
+        2,
+        network_namespace_setup.ensure_routes_to_peer_nodes(
+            lab_network.nodes[2], {7: lab_network.hosts[1]}
+        ),
     )
     web = lab_network.create_container(2)
     assert (
@@ -187,7 +192,7 @@ def test_ensure_node_repairs_lost_network_configuration(node_pair: NodePair, los
         1, loss.format(uplink=layout.uplink_interface_name, node=layout.node_netns).split()
     )
     assert result.returncode == 0, result.stderr
-    network.run_on(1, node_network.ensure_node_network(layout))
+    network.run_on(1, network_namespace_setup.ensure_node_network(layout))
     network.set_peers(1, 2)
     hub, machine = network.lab.machine(0).netns, network.lab.machine(1).netns
     assert observed_source_address(web, api, "10.77.2.10") == "10.77.1.10"
@@ -254,10 +259,10 @@ def test_setup_killed_before_any_command_is_repaired_by_next_run(
             code = int(agents.stdout.readline())
             killed = code == -signal.SIGKILL
             assert killed or code == 0
-            lab_network.run_on(1, node_network.ensure_node_network(layout))
+            lab_network.run_on(1, network_namespace_setup.ensure_node_network(layout))
             lab_network.set_peers(1, 2)
             web = lab_network.create_container(1)
             assert observed_source_address(web, api, "10.77.2.10") == "10.77.1.10"
             assert observed_source_address(web, hub, OUTSIDE_ADDRESS) == lab_network.hosts[1]
-            lab_network.run_on(1, node_network.remove_node_network(layout))
+            lab_network.run_on(1, network_namespace_setup.remove_node_network(layout))
     assert last > 8

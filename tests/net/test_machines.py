@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.net import netns as namespace
-from reconciler.net import node_network
+from reconciler.net import network_namespace_setup
 from reconciler.net.netns import TunnelOverlay
 from tests.machines.lab import OUTSIDE_ADDRESS
 from tests.net.conftest import NodePair
@@ -55,7 +55,8 @@ def test_container_mtu_follows_underlay_and_avoids_fragmentation(lab_network: La
         assert counter.split()[:2] == ["IpFragCreates", "0"]
         for number in (1, 2):
             lab_network.run_on(
-                number, node_network.remove_container_network(lab_network.nodes[number], alloc)
+                number,
+                network_namespace_setup.remove_container_network(lab_network.nodes[number], alloc),
             )
 
 
@@ -105,8 +106,8 @@ def test_adding_and_removing_peers_does_not_interrupt_traffic(lab_network: LabNe
     web, api = lab_network.create_container(1), lab_network.create_container(2)
     with open_tcp_connection(web, api, "10.77.2.10") as transfer:
         assert transfer(BODY) == BODY
-        lab_network.run_on(3, node_network.ensure_node_network(lab_network.nodes[3]))
-        lab_network.run_on(1, node_network.ensure_node_network(lab_network.nodes[1]))
+        lab_network.run_on(3, network_namespace_setup.ensure_node_network(lab_network.nodes[3]))
+        lab_network.run_on(1, network_namespace_setup.ensure_node_network(lab_network.nodes[1]))
         for number in (1, 2, 3):
             lab_network.set_peers(number, 1, 2, 3)
             assert transfer(BODY) == BODY

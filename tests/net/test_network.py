@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from reconciler.net import netns as network_command
-from reconciler.net import node_network
+from reconciler.net import network_namespace_setup
 from reconciler.net.netns import NetworkSetupError, NodeNetworkLayout, create_socket_in_namespace
 
 pytestmark = pytest.mark.containers
@@ -22,15 +22,17 @@ TIMEOUT_S = 20.0
 @pytest.fixture
 async def tag() -> AsyncIterator[str]:
     name = f"{os.getpid() & 0xFFFFFFFF:08x}"
-    await node_network.remove_all_namespaces(name)
+    await network_namespace_setup.remove_all_namespaces(name)
     yield name
-    await node_network.remove_all_namespaces(name)
+    await network_namespace_setup.remove_all_namespaces(name)
 
 
 @pytest.fixture
 async def nodes(tag: str) -> tuple[NodeNetworkLayout, NodeNetworkLayout]:
     layouts = (NodeNetworkLayout(tag, "node-1", 1, (2,)), NodeNetworkLayout(tag, "node-2", 2, (1,)))
-    await asyncio.gather(*(node_network.ensure_node_network(layout) for layout in layouts))
+    await asyncio.gather(
+        *(network_namespace_setup.ensure_node_network(layout) for layout in layouts)
+    )
     return layouts
 
 
@@ -81,8 +83,8 @@ async def test_containers_on_two_nodes_connect_without_nat(
     nodes: tuple[NodeNetworkLayout, NodeNetworkLayout],
 ) -> None:
     first, second = nodes
-    web = await node_network.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
-    api = await node_network.ensure_container_network(second, "api-bbbbbb", "10.77.2.10")
+    web = await network_namespace_setup.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
+    api = await network_namespace_setup.ensure_container_network(second, "api-bbbbbb", "10.77.2.10")
     with closing(listen(api, "0.0.0.0", 80)) as server:
         assert connect_from(web, "10.77.2.10", 80) == "10.77.1.10"
         assert server.accept()[1][0] == "10.77.1.10"
@@ -92,7 +94,7 @@ async def test_node_reaches_allocations_on_all_nodes(
     nodes: tuple[NodeNetworkLayout, NodeNetworkLayout],
 ) -> None:
     first, second = nodes
-    web = await node_network.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
+    web = await network_namespace_setup.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
     with closing(listen(web, "0.0.0.0", 80)):
         assert connect_from(first.node_netns_path, "10.77.1.10", 80) == "10.77.1.1"
         assert connect_from(second.node_netns_path, "10.77.1.10", 80) == "172.31.77.2"
@@ -102,7 +104,9 @@ async def test_virtual_address_is_served_by_containers_local_node(
     nodes: tuple[NodeNetworkLayout, NodeNetworkLayout],
 ) -> None:
     for layout, address in zip(nodes, ("10.77.1.10", "10.77.2.10"), strict=True):
-        netns = await node_network.ensure_container_network(layout, "web-aaaaaa", address)
+        netns = await network_namespace_setup.ensure_container_network(
+            layout, "web-aaaaaa", address
+        )
         with closing(listen(layout.node_netns_path, "10.97.3.4", 8080)) as server:
             assert connect_from(netns, "10.97.3.4", 8080) == address
             assert server.accept()[1][0] == address
@@ -112,8 +116,8 @@ async def test_repeated_setup_keeps_open_connections(
     nodes: tuple[NodeNetworkLayout, NodeNetworkLayout],
 ) -> None:
     first, second = nodes
-    web = await node_network.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
-    api = await node_network.ensure_container_network(second, "api-bbbbbb", "10.77.2.10")
+    web = await network_namespace_setup.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
+    api = await network_namespace_setup.ensure_container_network(second, "api-bbbbbb", "10.77.2.10")
     with (
         closing(listen(api, "0.0.0.0", 80)) as server,
         closing(create_socket_in_namespace(web, socket.AF_INET, socket.SOCK_STREAM)) as client,
@@ -122,29 +126,29 @@ async def test_repeated_setup_keeps_open_connections(
         client.connect(("10.77.2.10", 80))
         accepted = server.accept()[0]
         await asyncio.gather(
-            *(node_network.ensure_node_network(layout) for layout in nodes),
+            *(network_namespace_setup.ensure_node_network(layout) for layout in nodes),
             *(
-                node_network.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
+                network_namespace_setup.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
                 for _ in range(3)
             ),
         )
         client.sendall(b"still here")
         assert accepted.recv(10) == b"still here"
         accepted.close()
-    assert await node_network.list_container_networks(first) == ["web-aaaaaa"]
+    assert await network_namespace_setup.list_container_networks(first) == ["web-aaaaaa"]
 
 
 async def test_node_is_unreachable_while_its_link_is_down(
     nodes: tuple[NodeNetworkLayout, NodeNetworkLayout],
 ) -> None:
     first, second = nodes
-    web = await node_network.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
+    web = await network_namespace_setup.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
     with closing(listen(web, "0.0.0.0", 80)):
-        await node_network.disconnect_from_dev_hub_bridge(first)
+        await network_namespace_setup.disconnect_from_dev_hub_bridge(first)
         with pytest.raises(OSError, match=r"timed out|No route"):
             connect_from(second.node_netns_path, "10.77.1.10", 80, timeout_s=0.3)
         assert connect_from(first.node_netns_path, "10.77.1.10", 80)
-        await node_network.ensure_node_network(first)
+        await network_namespace_setup.ensure_node_network(first)
         assert connect_from(second.node_netns_path, "10.77.1.10", 80) == "172.31.77.2"
 
 
@@ -153,22 +157,26 @@ async def test_reused_address_is_reachable_immediately(
 ) -> None:
     first, second = nodes
     for alloc in ("web-aaaaaa", "web-bbbbbb", "web-cccccc"):
-        netns = await node_network.ensure_container_network(first, alloc, "10.77.1.10")
+        netns = await network_namespace_setup.ensure_container_network(first, alloc, "10.77.1.10")
         with closing(listen(netns, "0.0.0.0", 80)):
             assert connect_from(second.node_netns_path, "10.77.1.10", 80)
-        await node_network.remove_container_network(first, alloc)
-        await node_network.remove_container_network(first, alloc)
-    assert await node_network.list_container_networks(first) == []
+        await network_namespace_setup.remove_container_network(first, alloc)
+        await network_namespace_setup.remove_container_network(first, alloc)
+    assert await network_namespace_setup.list_container_networks(first) == []
 
 
 async def test_namespace_kept_alive_by_socket_does_not_block_its_replacement(
     nodes: tuple[NodeNetworkLayout, NodeNetworkLayout],
 ) -> None:
     first, _ = nodes
-    netns = await node_network.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
+    netns = await network_namespace_setup.ensure_container_network(
+        first, "web-aaaaaa", "10.77.1.10"
+    )
     with closing(listen(netns, "0.0.0.0", 80)):
         ip("netns", "del", Path(netns).name)
-        netns = await node_network.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
+        netns = await network_namespace_setup.ensure_container_network(
+            first, "web-aaaaaa", "10.77.1.10"
+        )
         with closing(listen(netns, "0.0.0.0", 81)):
             assert connect_from(first.node_netns_path, "10.77.1.10", 81)
 
@@ -178,7 +186,9 @@ async def test_empty_file_left_by_reboot_becomes_a_namespace(
 ) -> None:
     first, _ = nodes
     touch(first.container_netns_path("web-aaaaaa"))
-    netns = await node_network.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
+    netns = await network_namespace_setup.ensure_container_network(
+        first, "web-aaaaaa", "10.77.1.10"
+    )
     with closing(listen(netns, "10.77.1.10", 80)):
         assert connect_from(first.node_netns_path, "10.77.1.10", 80)
 
@@ -187,7 +197,9 @@ async def test_route_to_removed_peer_is_deleted(
     nodes: tuple[NodeNetworkLayout, NodeNetworkLayout],
 ) -> None:
     first, _ = nodes
-    await node_network.ensure_node_network(NodeNetworkLayout(first.tag, first.node, 1, (3,)))
+    await network_namespace_setup.ensure_node_network(
+        NodeNetworkLayout(first.tag, first.node, 1, (3,))
+    )
     output = ip("-n", first.node_netns, "route")
     assert "10.77.3.0/24 via 172.31.77.3" in output
     assert "10.77.2.0/24" not in output
@@ -197,10 +209,10 @@ async def test_remove_node_also_removes_its_containers(
     nodes: tuple[NodeNetworkLayout, NodeNetworkLayout],
 ) -> None:
     first, second = nodes
-    await node_network.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
-    await node_network.ensure_container_network(second, "api-bbbbbb", "10.77.2.10")
-    await node_network.remove_node_network(first)
-    await node_network.remove_node_network(first)
+    await network_namespace_setup.ensure_container_network(first, "web-aaaaaa", "10.77.1.10")
+    await network_namespace_setup.ensure_container_network(second, "api-bbbbbb", "10.77.2.10")
+    await network_namespace_setup.remove_node_network(first)
+    await network_namespace_setup.remove_node_network(first)
     assert list_namespaces(first.tag) == {
         first.hub_netns,
         second.node_netns,
@@ -211,16 +223,18 @@ async def test_remove_node_also_removes_its_containers(
 async def test_sweep_removes_only_its_tag_and_restores_host(tag: str, tmp_path: Path) -> None:
     other = NodeNetworkLayout(f"{tag[1:]}x", "node-1", 1)
     try:
-        await node_network.ensure_container_network(
+        await network_namespace_setup.ensure_container_network(
             await _set_up_node(other), "web-aaaaaa", "10.77.1.10"
         )
         before = dump_host_state((tag, other.tag))
         layout = await _set_up_node(NodeNetworkLayout(tag, "node-1", 1))
-        netns = await node_network.ensure_container_network(layout, "web-aaaaaa", "10.77.1.10")
+        netns = await network_namespace_setup.ensure_container_network(
+            layout, "web-aaaaaa", "10.77.1.10"
+        )
         pinned_path = tmp_path / f"mill-{tag}" / "host"
-        await node_network.bind_mount_host_namespace(pinned_path)
+        await network_namespace_setup.bind_mount_host_namespace(pinned_path)
         with closing(listen(netns, "0.0.0.0", 80)):
-            removed = await node_network.remove_all_namespaces(tag)
+            removed = await network_namespace_setup.remove_all_namespaces(tag)
         assert set(removed) == {
             layout.hub_netns,
             layout.node_netns,
@@ -229,22 +243,22 @@ async def test_sweep_removes_only_its_tag_and_restores_host(tag: str, tmp_path: 
         }
         assert dump_host_state((tag, other.tag)) == before
         assert list_namespaces(tag) == set()
-        assert await node_network.remove_all_namespaces(tag) == ()
-        assert await node_network.list_container_networks(other) == ["web-aaaaaa"]
+        assert await network_namespace_setup.remove_all_namespaces(tag) == ()
+        assert await network_namespace_setup.list_container_networks(other) == ["web-aaaaaa"]
     finally:
-        await node_network.remove_all_namespaces(other.tag)
+        await network_namespace_setup.remove_all_namespaces(other.tag)
 
 
 async def _set_up_node(layout: NodeNetworkLayout) -> NodeNetworkLayout:
-    await node_network.ensure_node_network(layout)
+    await network_namespace_setup.ensure_node_network(layout)
     return layout
 
 
 async def test_socket_in_pinned_host_namespace_is_reachable_from_host(tmp_path: Path) -> None:
     pinned_path = tmp_path / "host"
     try:
-        await node_network.bind_mount_host_namespace(pinned_path)
-        await node_network.bind_mount_host_namespace(pinned_path)
+        await network_namespace_setup.bind_mount_host_namespace(pinned_path)
+        await network_namespace_setup.bind_mount_host_namespace(pinned_path)
         with (
             closing(listen(str(pinned_path), "127.0.0.1", 0)) as server,
             closing(socket.create_connection(server.getsockname(), timeout=TIMEOUT_S)),
@@ -263,9 +277,9 @@ def test_socket_in_missing_namespace_fails_with_its_path() -> None:
 
 async def test_failed_step_reports_command_and_namespace(tag: str) -> None:
     layout = NodeNetworkLayout(tag, "node-1", 1)
-    await node_network.ensure_dev_hub_bridge(layout)
+    await network_namespace_setup.ensure_dev_hub_bridge(layout)
     with pytest.raises(NetworkSetupError, match=f"link set {layout.hub_veth_name} down") as caught:
-        await node_network.disconnect_from_dev_hub_bridge(layout)
+        await network_namespace_setup.disconnect_from_dev_hub_bridge(layout)
     assert caught.value.at == layout.hub_netns
 
 
@@ -275,11 +289,11 @@ async def test_ipv6_options_are_omitted_on_kernel_without_ipv6(
     """Such a kernel rejects the whole command, which would leave the link down."""
     monkeypatch.setattr(network_command, "IPV6_PROC_PATH", tmp_path / "if_inet6")
     layout = NodeNetworkLayout(tag, "node-1", 1)
-    await node_network.ensure_node_network(layout)
+    await network_namespace_setup.ensure_node_network(layout)
     output = ip("-n", layout.node_netns, "-details", "link", "show", layout.bridge_name)
     assert "UP" in output
     assert "addrgenmode none" not in output
-    await node_network.ensure_container_network(layout, "web-1", "10.77.1.2")
+    await network_namespace_setup.ensure_container_network(layout, "web-1", "10.77.1.2")
     output = ip("-n", layout.container_netns("web-1"), "-details", "link", "show", "eth0")
     assert "UP" in output
     assert "addrgenmode none" not in output
@@ -289,13 +303,13 @@ async def test_container_link_is_set_up_and_removed_without_running_a_program(
     tag: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     layout = NodeNetworkLayout(tag, "node-1", 1)
-    await node_network.ensure_node_network(layout)
+    await network_namespace_setup.ensure_node_network(layout)
     ip("-n", layout.node_netns, "link", "set", layout.bridge_name, "mtu", "1400")
     with monkeypatch.context() as patch:
         patch.setenv("PATH", "")
-        await node_network.ensure_container_network(layout, "web-1", "10.77.1.2")
-        await node_network.ensure_container_network(layout, "web-2", "10.77.1.3")
-        await node_network.remove_container_network(layout, "web-2")
+        await network_namespace_setup.ensure_container_network(layout, "web-1", "10.77.1.2")
+        await network_namespace_setup.ensure_container_network(layout, "web-2", "10.77.1.3")
+        await network_namespace_setup.remove_container_network(layout, "web-2")
     inside = ("-n", layout.container_netns("web-1"))
     container_end = ip(*inside, "address", "show", "eth0")
     assert "mtu 1400" in container_end
@@ -312,7 +326,7 @@ async def test_container_link_is_set_up_and_removed_without_running_a_program(
 
 async def test_link_created_by_version_0_6_is_kept_and_can_be_removed(tag: str) -> None:
     layout = NodeNetworkLayout(tag, "node-1", 1)
-    await node_network.ensure_node_network(layout)
+    await network_namespace_setup.ensure_node_network(layout)
     name, link = layout.container_netns("web-1"), layout.container_veth_name("web-1")
     ip("netns", "add", name)
     await network_command.run_ip_commands(
@@ -328,17 +342,17 @@ async def test_link_created_by_version_0_6_is_kept_and_can_be_removed(tag: str) 
         layout.node_netns, f"link set {link} addrgenmode none master {layout.bridge_name} up"
     )
     index = ip("-n", layout.node_netns, "link", "show", link).partition(":")[0]
-    netns = await node_network.ensure_container_network(layout, "web-1", "10.77.1.2")
+    netns = await network_namespace_setup.ensure_container_network(layout, "web-1", "10.77.1.2")
     assert ip("-n", layout.node_netns, "link", "show", link).partition(":")[0] == index
     with closing(listen(netns, "0.0.0.0", 80)):
         assert connect_from(layout.node_netns_path, "10.77.1.2", 80)
-        await node_network.remove_container_network(layout, "web-1")
+        await network_namespace_setup.remove_container_network(layout, "web-1")
         assert link not in ip("-n", layout.node_netns, "link", "show")
 
 
 async def test_missing_bridge_is_named_in_the_error(tag: str) -> None:
     layout = NodeNetworkLayout(tag, "node-1", 1)
-    await node_network.ensure_node_network(layout)
+    await network_namespace_setup.ensure_node_network(layout)
     ip("-n", layout.node_netns, "link", "del", layout.bridge_name)
     with pytest.raises(NetworkSetupError, match=f"bridge {layout.bridge_name}: No such device"):
-        await node_network.ensure_container_network(layout, "web-1", "10.77.1.2")
+        await network_namespace_setup.ensure_container_network(layout, "web-1", "10.77.1.2")

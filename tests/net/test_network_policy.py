@@ -11,8 +11,8 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from reconciler.net import node_network
-from reconciler.net.machine_network import ensure_network_policy
+from reconciler.net import network_namespace_setup
+from reconciler.net.host_uplink_and_routes import ensure_network_policy
 from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
 from reconciler.node.network_sync import NetworkPolicyController
 from tests.edge.states import FakeLedger
@@ -42,11 +42,15 @@ class ListeningContainers:
         self.paths: dict[str, str] = {}
 
     async def create(self, stack: ExitStack) -> None:
-        await asyncio.gather(*(node_network.ensure_node_network(layout) for layout in self.layouts))
+        await asyncio.gather(
+            *(network_namespace_setup.ensure_node_network(layout) for layout in self.layouts)
+        )
         for address in (SHOP_ON_NODE_1, DEFAULT_ON_NODE_1, SHOP_ON_NODE_2, DEFAULT_ON_NODE_2):
             layout = self.layouts[int(address.split(".")[2]) - 1]
             name = f"c-{address[-1]}"
-            self.paths[address] = await node_network.ensure_container_network(layout, name, address)
+            self.paths[address] = await network_namespace_setup.ensure_container_network(
+                layout, name, address
+            )
             stack.enter_context(closing(bind_socket(self.paths[address], address, port=PORT)))
         for layout in self.layouts:
             for address in (SHOP_SERVICE_ADDRESS, DEFAULT_SERVICE_ADDRESS, layout.gateway):
@@ -78,7 +82,7 @@ def _can_connect(netns: str, address: str) -> bool:
 @pytest.fixture
 async def containers() -> AsyncIterator[ListeningContainers]:
     tag = f"{os.getpid() & 0xFFFFFFFF:08x}"
-    await node_network.remove_all_namespaces(tag)
+    await network_namespace_setup.remove_all_namespaces(tag)
     listeners = ListeningContainers(
         (NodeNetworkLayout(tag, "node-1", 1, (2,)), NodeNetworkLayout(tag, "node-2", 2, (1,)))
     )
@@ -87,7 +91,7 @@ async def containers() -> AsyncIterator[ListeningContainers]:
             await listeners.create(stack)
             yield listeners
     finally:
-        await node_network.remove_all_namespaces(tag)
+        await network_namespace_setup.remove_all_namespaces(tag)
 
 
 async def test_containers_reach_only_their_own_network(containers: ListeningContainers) -> None:

@@ -10,7 +10,7 @@ from itertools import pairwise
 
 import pytest
 
-from reconciler.net.machine_network import ensure_network_policy
+from reconciler.net.host_uplink_and_routes import ensure_network_policy
 from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
 from reconciler.net.service_nat import ServiceNat, delete_stale_udp_flows, ensure_service_nat
 from tests.net.test_network_policy import (

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.net import node_network, wireguard
+from reconciler.net import network_namespace_setup, wireguard
 from reconciler.net.netns import create_socket_in_namespace
 from reconciler.net.wireguard import WireGuardKeys, remove_vxlan
 from reconciler.pki.tunnel_keys import TunnelKey, TunnelKeyStore
@@ -105,7 +105,7 @@ class WireGuardLab:
         hosts = {peer: self.lab_network.hosts[peer] for peer in (1, 2)}
         self.lab_network.run_on(
             number,
-            node_network.ensure_routes_to_peer_nodes(
+            network_namespace_setup.ensure_routes_to_peer_nodes(
                 self.lab_network.nodes[number], hosts, generation
             ),
         )
@@ -201,7 +201,7 @@ def test_remove_node_removes_tunnel_processes_and_run_directory(
     wireguard_lab.ensure_tunnels(1, 1)
     wireguard_lab.ensure_tunnels(1, 2)
     node = lab_network.nodes[1]
-    lab_network.run_on(1, node_network.remove_node_network(node))
+    lab_network.run_on(1, network_namespace_setup.remove_node_network(node))
     assert [wireguard.find_wireguard_go_pid(node, generation) for generation in (1, 2)] == [
         None
     ] * 2

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.edge.envoy.tcp_udp_ports import socket_owner_names
+from reconciler.edge.listening_sockets import socket_owner_names
 from reconciler.executor.rpc.messages import OccupiedPort
 from reconciler.node.diagnostics import PortUsageMonitor, ensure_ip_forwarding, find_port_conflicts
 from tests.support.ports import free_port

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
+from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.node.config import NodeConfig
 from reconciler.node.membership_tracking import (
-    can_trust_peer_reporting_own_removal,
     is_node_marked_removed,
+    may_exit_when_reported_as_removed,
     wait_until_out_of_cluster,
 )
 from tests.executor.world import world
@@ -36,13 +36,13 @@ class FakeMembership:
 
 def test_voter_with_leader_ignores_removal_report_from_peers() -> None:
     membership = FakeMembership()
-    assert not can_trust_peer_reporting_own_removal("node-1", "node-1", membership), (
+    assert not may_exit_when_reported_as_removed("node-1", "node-1", membership), (
         "it leads, perhaps as the only voter"
     )
-    assert not can_trust_peer_reporting_own_removal("node-2", "node-1", membership)
-    assert can_trust_peer_reporting_own_removal(None, "node-1", membership)
+    assert not may_exit_when_reported_as_removed("node-2", "node-1", membership)
+    assert may_exit_when_reported_as_removed(None, "node-1", membership)
     membership.vote_released.set()
-    assert can_trust_peer_reporting_own_removal("node-2", "node-1", membership)
+    assert may_exit_when_reported_as_removed("node-2", "node-1", membership)
 
 
 async def test_removed_node_runs_until_it_is_no_longer_voter(

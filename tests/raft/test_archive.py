@@ -13,10 +13,13 @@ import msgspec
 import pytest
 
 from reconciler.errors import Unprocessable
-from reconciler.raft import journal
-from reconciler.raft import snapshot as archive
+from reconciler.raft import history_archive, journal
 from reconciler.raft.async_replica import RaftReplica
-from reconciler.raft.snapshot import IndexNotRetainedError, LogArchive, SnapshotAndEntriesToReplay
+from reconciler.raft.history_archive import (
+    CompactedLogArchive,
+    IndexNotRetainedError,
+    SnapshotAndEntriesToReplay,
+)
 from tests.raft.cluster import ReplicaCluster, running_cluster
 from tests.support.wait import wait_until
 
@@ -27,7 +30,7 @@ SMALL_SNAPSHOT_BYTES = 4 << 10
 
 
 def archived_files(directory: Path, kind: str) -> list[Path]:
-    paths = directory.joinpath(archive.ARCHIVE_DIR).glob(f"{kind}-*")
+    paths = directory.joinpath(history_archive.ARCHIVE_DIR).glob(f"{kind}-*")
     return sorted(paths, key=lambda path: int(path.name.split("-")[1]))
 
 
@@ -129,7 +132,9 @@ async def test_history_is_correct_after_crash_during_compaction(tmp_path: Path) 
     async with running_cluster(tmp_path, 1) as cluster:
         items = await write_commands(await cluster.wait_for_leader(), 60)
     cluster = ReplicaCluster(tmp_path, 1, SMALL_SNAPSHOT_BYTES)
-    LogArchive(tmp_path / "node-1", time.time).archive_snapshot_and_journal(0, items[50][0])
+    CompactedLogArchive(tmp_path / "node-1", time.time).archive_snapshot_and_journal(
+        0, items[50][0]
+    )
     try:
         await cluster.start()
         leader = await cluster.wait_for_leader()
@@ -203,7 +208,7 @@ async def test_log_continues_if_archive_cannot_be_created(tmp_path: Path) -> Non
     async with running_cluster(tmp_path, 1, SMALL_SNAPSHOT_BYTES) as cluster:
         leader = await cluster.wait_for_leader()
         # A file in place of the directory makes archiving fail.
-        (tmp_path / "node-1" / archive.ARCHIVE_DIR).write_bytes(b"in the way")
+        (tmp_path / "node-1" / history_archive.ARCHIVE_DIR).write_bytes(b"in the way")
         items = await write_commands(leader, 600)
         with pytest.raises(IndexNotRetainedError) as caught:
             await leader.read_replay_input_for_index(2)
@@ -238,7 +243,7 @@ def populate_archive(directory: Path, count: int) -> None:
     for number in range(1, count + 1):
         base = number * 100
         for name in (f"snapshot-{base}", f"journal-{base}-{base + 100}"):
-            path = directory / archive.ARCHIVE_DIR / name
+            path = directory / history_archive.ARCHIVE_DIR / name
             path.parent.mkdir(exist_ok=True)
             path.write_bytes(bytes(1000))
             os.utime(path, (base, base))
@@ -255,9 +260,11 @@ def test_expired_snapshot_is_pruned_together_with_its_journal(tmp_path: Path) ->
     (tmp_path / "snapshot").write_bytes(bytes(1000))
     (tmp_path / journal.JOURNAL_FILE).write_bytes(b"")
     populate_archive(tmp_path, 5)
-    os.utime(tmp_path / archive.ARCHIVE_DIR / "journal-300-400", (410, 410))
+    os.utime(tmp_path / history_archive.ARCHIVE_DIR / "journal-300-400", (410, 410))
     os.utime(tmp_path / journal.JOURNAL_FILE, (900, 900))
-    LogArchive(tmp_path, lambda: 1000.0, max_age_s=600.0).archive_snapshot_and_journal(600, 700)
+    CompactedLogArchive(tmp_path, lambda: 1000.0, max_age_s=600.0).archive_snapshot_and_journal(
+        600, 700
+    )
     # The snapshot at 300 is too old by itself, but the last entry that needs it is not.
     assert archived_names(tmp_path) == [
         "snapshot-300",
@@ -275,7 +282,7 @@ def test_archive_size_is_limited_to_free_disk_space(tmp_path: Path) -> None:
     (tmp_path / "snapshot").write_bytes(bytes(1000))
     (tmp_path / journal.JOURNAL_FILE).write_bytes(bytes(1000))
     populate_archive(tmp_path, 5)
-    LogArchive(
+    CompactedLogArchive(
         tmp_path, lambda: 1000.0, free_bytes=lambda _directory: 4500
     ).archive_snapshot_and_journal(600, 700)
     assert archived_names(tmp_path) == [
@@ -284,7 +291,7 @@ def test_archive_size_is_limited_to_free_disk_space(tmp_path: Path) -> None:
         "journal-500-600",
         "journal-600-700",
     ]
-    LogArchive(
+    CompactedLogArchive(
         tmp_path, lambda: 1000.0, free_bytes=lambda _directory: 0
     ).archive_snapshot_and_journal(700, 800)
     assert archived_names(tmp_path) == []
@@ -294,7 +301,9 @@ def test_oversized_archive_is_pruned_oldest_first(tmp_path: Path) -> None:
     (tmp_path / "snapshot").write_bytes(bytes(1000))
     (tmp_path / journal.JOURNAL_FILE).write_bytes(bytes(1000))
     populate_archive(tmp_path, 5)
-    LogArchive(tmp_path, lambda: 1000.0, max_bytes=5000).archive_snapshot_and_journal(600, 700)
+    CompactedLogArchive(tmp_path, lambda: 1000.0, max_bytes=5000).archive_snapshot_and_journal(
+        600, 700
+    )
     assert archived_names(tmp_path) == [
         "snapshot-500",
         "snapshot-600",

@@ -18,7 +18,7 @@ import msgspec
 from reconciler.executor import requests
 from reconciler.executor.leader import cluster_backup
 from reconciler.executor.rpc import exec_session_frames, messages
-from reconciler.fsm import codec
+from reconciler.fsm import backup_contents, codec
 from reconciler.fsm.state import State
 from reconciler.language.spec import Manifest
 from reconciler.node.config import NodeConfig
@@ -27,7 +27,7 @@ from reconciler.raft import messages as wire
 ROOTS = (
     codec.LogEntry,
     State,
-    codec.BackupContents,
+    backup_contents.BackupContents,
     cluster_backup.ClusterBackupHeader,
     cluster_backup._BackupPayload,
     Manifest,

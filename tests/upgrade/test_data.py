@@ -14,8 +14,8 @@ import pytest
 
 from reconciler.executor.leader.cluster_backup import decrypt_backup, restore_backup
 from reconciler.executor.rpc.messages import StartRequest, decode_request
+from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.executor.storage.git_repository_store import RepositoryStore
-from reconciler.executor.storage.image_rpc_messages import DiskSpaceGuard
 from reconciler.fsm.secret_encryption import KEY_BYTES, decrypt_secret_value
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Secret

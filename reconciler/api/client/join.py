@@ -20,7 +20,7 @@ from reconciler.api.client.connection import (
 from reconciler.api.tls import describe_tls_error
 from reconciler.errors import MillError, Unavailable
 from reconciler.executor.requests import JoinRequest, JoinResponse
-from reconciler.fsm.codec import LOCAL_VERSION
+from reconciler.fsm.node_versions import LOCAL_VERSION
 from reconciler.language.value_formatting import format_approximate_duration
 from reconciler.versioned_structs import DECODE_ERRORS
 

@@ -28,6 +28,7 @@ from reconciler.api.server.auth import (
     unknown_token_error,
     wait_until_token_invalid,
 )
+from reconciler.api.server.auth_rate_limit import client_address_for_rate_limit
 from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.server.endpoint_definitions import (
     STREAM_KEEPALIVE_INTERVAL_S,
@@ -43,7 +44,6 @@ from reconciler.api.server.error_responses import (
     MethodNotAllowedError,
     UpgradeRequiredError,
     build_error_response,
-    client_address_for_rate_limit,
     handle_internal_error,
     path_not_found_error,
 )
@@ -54,6 +54,7 @@ from reconciler.api.server.handlers import (
     declared_secrets,
     deploy_history,
     deploys,
+    edit_source_settings,
     health,
     hotfixes,
     images,
@@ -66,7 +67,6 @@ from reconciler.api.server.handlers import (
     previews,
     release_gates,
     secrets,
-    source_changes,
     sources,
     tasks,
     tokens,
@@ -129,7 +129,7 @@ _DOCUMENTED_ENDPOINTS = (
     *declared_secrets.CALLS,
     *webhooks.CALLS,
     *sources.CALLS,
-    *source_changes.CALLS,
+    *edit_source_settings.CALLS,
     *release_gates.CALLS,
     *previews.CALLS,
     *hotfixes.CALLS,

@@ -24,7 +24,7 @@ from reconciler.executor.agent.logfile import LogLine, parse_log_lines, split_lo
 from reconciler.executor.leader.admission.deploy_operations import DeployOperations
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.builds import BuildOutputReader
-from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
+from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.executor.leader.nodes.join import NodeJoinOperations
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
 from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
@@ -34,7 +34,7 @@ from reconciler.executor.rpc.peer_client import LOGS_RPC, NODE_HINT, PeerClient,
 from reconciler.executor.storage.hosted_git_repositories import HostedRepositories
 from reconciler.executor.storage.image_push import ClusterImageRegistry
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_cluster import workloads_and_sources_using_secret
+from reconciler.fsm.apply_secrets import workloads_and_sources_using_secret
 from reconciler.fsm.apply_sources import (
     RELEASE_ORPHANS_FORMAT,
     is_commit_ref,
@@ -48,7 +48,8 @@ from reconciler.git.preview_controller import PreviewController
 from reconciler.git.reader_messages import CommitManifests
 from reconciler.git.source_controller import ReadCommitCallback, SourceController
 from reconciler.git.sync_decisions import SyncOptions
-from reconciler.ledger.certificate_cache import BasicAuthCredentialsCache, HostCertificateCache
+from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
+from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.ledger.replicated_state import Ledger, StateHistory
 from reconciler.util.clock import Clock
 

@@ -20,12 +20,9 @@ from starlette.formparsers import MultiPartException, MultiPartParser
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
+from reconciler.api.server.auth_rate_limit import AuthFailureLimiter
 from reconciler.api.server.dependency_interfaces import ApiServerDependencies
-from reconciler.api.server.error_responses import (
-    AuthFailureLimiter,
-    BodyTooLargeError,
-    UnsupportedMediaTypeError,
-)
+from reconciler.api.server.error_responses import BodyTooLargeError, UnsupportedMediaTypeError
 from reconciler.api.types.rows import ManifestFilesRequest
 from reconciler.errors import Malformed, MillError, NotFound, Unavailable, Unprocessable
 from reconciler.executor.requests import (
@@ -36,7 +33,7 @@ from reconciler.executor.requests import (
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, OriginKind, Token, TokenPermission
 from reconciler.fsm.state_records import IdempotentRequestRecord as IdempotencyRequest
-from reconciler.language.name_and_size_limits import MAX_DURATION_MS, parse_duration_ms
+from reconciler.language.shared_limits_and_parsers import MAX_DURATION_MS, parse_duration_ms
 from reconciler.versioned_structs import DECODE_ERRORS
 
 T = TypeVar("T")
@@ -237,7 +234,7 @@ class RequestContext(msgspec.Struct, frozen=True):
 Handler = Callable[[RequestContext], Awaitable[Response]]
 
 
-def require_component_or_forward_to_leader(component: T | None) -> T:
+def require_leader_only_component(component: T | None) -> T:
     """Return a component that runs only on the leader, or raise Unavailable if it is None.
 
     It is None if this node has only just become the leader.

@@ -13,8 +13,8 @@ from reconciler.errors import Conflict, Unprocessable
 from reconciler.fsm.apply_sources import workloads_owned_by_source
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
-from reconciler.language.name_and_size_limits import NAME_RE
 from reconciler.language.routes import normalize_host
+from reconciler.language.shared_limits_and_parsers import NAME_RE
 
 MAX_ENVIRONMENT_CHARS = 20
 """Half of the limit for a service's name, so that the renamed service is still recognizable."""

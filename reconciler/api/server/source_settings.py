@@ -7,8 +7,8 @@ from reconciler.api.server.handlers.webhooks import store_generated_secret
 from reconciler.api.server.source_environments import with_validated_environment
 from reconciler.api.types.sources import AddSourceRequest
 from reconciler.errors import Conflict, NotFound, Unprocessable
-from reconciler.fsm.codec import check_all_nodes_support_format
 from reconciler.fsm.commands import CreateHostedRepository, DeleteHostedRepository
+from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.secret_encryption import deploy_key_secret_name
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ForgeKind, ObjectFormat, Source
@@ -24,7 +24,7 @@ from reconciler.git.repository_url import (
 )
 from reconciler.git.ssh_keys import check_host_known, generate_deploy_key
 from reconciler.git.tag_selection import validate_tag_settings
-from reconciler.language.name_and_size_limits import NAME_RE
+from reconciler.language.shared_limits_and_parsers import NAME_RE
 from reconciler.versioned_structs import DataFormatRequirement
 
 URL_USER_SINCE = 6

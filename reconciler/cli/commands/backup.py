@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import click
 
 from reconciler.cli import contexts
-from reconciler.cli.contexts import run_with_client
+from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import format_bytes, format_count, print_success, sanitize_line, warn
 from reconciler.errors import Conflict, Malformed, NotFound

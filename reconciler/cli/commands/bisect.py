@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
+from reconciler.cli.api_requests import fetch_api_resource, run_with_client
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.commands.git_remote import run_git
-from reconciler.cli.contexts import fetch_api_resource, run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import (
     SHORT_COMMIT_CHARS,

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from reconciler.cli.api_requests import fetch_api_resource
 from reconciler.cli.commands.completion import complete_service_names
-from reconciler.cli.contexts import fetch_api_resource
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import format_age, print_table, sanitize_line
 from reconciler.cli.release_gate_output import format_gate_decisions

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli import contexts
+from reconciler.cli import api_requests, contexts
 from reconciler.cli.commands.completion import complete_context_names
 from reconciler.cli.commands.tokens import format_token_options
 from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
@@ -132,7 +132,7 @@ def show_current_identity(settings: CliSettings) -> None:
       mill whoami
       mill whoami --context staging
     """
-    token: CallerTokenResponse = contexts.fetch_api_resource(settings, "token")
+    token: CallerTokenResponse = api_requests.fetch_api_resource(settings, "token")
     fields = {
         "Name": token.name,
         "Token ID": token.id,

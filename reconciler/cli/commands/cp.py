@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 
 import click
 
-from reconciler.cli.contexts import run_with_client
+from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.terminal import CHUNK_BYTES, read_stdin_chunk, relay_exec_session_io, write_all
 from reconciler.errors import MillError

@@ -13,9 +13,9 @@ import click
 import msgspec
 
 from reconciler.api.deploy_progress_text import DeployProgressFormatter
+from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.commands import manifests
 from reconciler.cli.commands.completion import complete_service_names
-from reconciler.cli.contexts import run_with_client
 from reconciler.cli.options import EXIT_INTERRUPTED, CliSettings, F, MillCommand, pass_settings
 from reconciler.cli.output import (
     attach_manifest_excerpts_to_errors,

@@ -1,30 +1,21 @@
-"""Commands for deploy history: list, show and cancel deploys, `mill why`, hotfixes (manual changes
-that override git) and receipts (long-term deploy records).
-"""
+"""Commands that list, show and cancel deploys, and `mill why`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
+from reconciler.cli.api_requests import fetch_api_resource, send_write_request_and_print_result
 from reconciler.cli.commands.cluster_changes import format_cluster_change
 from reconciler.cli.commands.completion import complete_service_names
-from reconciler.cli.contexts import (
-    fetch_api_resource,
-    run_with_client,
-    send_write_request_and_print_result,
-)
-from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
+from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import (
     SHORT_COMMIT_CHARS,
     abbreviate_digests,
     format_age,
     format_seconds,
     print_result,
-    print_success,
     print_table,
     sanitize_line,
 )
@@ -32,7 +23,6 @@ from reconciler.cli.release_gate_output import format_gate_decisions
 from reconciler.errors import NotFound
 
 if TYPE_CHECKING:
-    from reconciler.api.server.handlers.deploy_history import DeployReceiptsResponse
     from reconciler.api.types.rows import (
         DeployList,
         DeployRecord,
@@ -40,7 +30,6 @@ if TYPE_CHECKING:
         SettingHistoryResponse,
         SettingHistoryRow,
     )
-    from reconciler.api.types.sources import HotfixList
     from reconciler.fsm.deploy_receipts import DeployReceipt
 
 
@@ -308,241 +297,4 @@ def _format_value_change(row: SettingHistoryRow) -> str:
     value = abbreviate_digests(row.value) or "(none)"
     return (
         value if row.before is None else f"{abbreviate_digests(row.before) or '(none)'} → {value}"
-    )
-
-
-@click.group("hotfix", cls=MillGroup)
-def hotfix_command_group() -> None:
-    """Manage manual changes that override git.
-
-    A hotfix is a change deployed by hand to a service that a git source manages.
-
-    Examples:
-      mill hotfix list
-      mill hotfix discard web
-    """
-
-
-@hotfix_command_group.command("list")
-@pass_settings
-def list_hotfixes(settings: CliSettings) -> None:
-    """List hotfixes, their authors and what they change.
-
-    Examples:
-      mill hotfix list
-    """
-    response: HotfixList = fetch_api_resource(settings, "hotfixes")
-    print_table(
-        settings,
-        response,
-        ("SERVICE", "SOURCE", "AGE", "BY", "CHANGES"),
-        [
-            (
-                row.service,
-                row.source,
-                format_age(row.since),
-                row.by or "-",
-                ", ".join(
-                    f"{diff.field} {diff.old or '-'} → {diff.new or '-'}" for diff in row.changes
-                ),
-            )
-            for row in response.hotfixes
-        ],
-        empty="no hotfixes: no manual change overrides git",
-    )
-
-
-@hotfix_command_group.command("discard")
-@click.argument("service", shell_complete=complete_service_names)
-@pass_settings
-def discard_hotfix(settings: CliSettings, service: str) -> None:
-    """Discard a hotfix and deploy the version in git.
-
-    Arguments:
-      SERVICE: Service with a hotfix
-
-    Examples:
-      mill hotfix discard web
-    """
-    send_write_request_and_print_result(
-        settings,
-        lambda client: client.discard_hotfix(service),
-        lambda response: (
-            f"{sanitize_line(response.name)}: hotfix discarded, redeploying from its source; "
-            "check with: "
-            "mill deploys"
-        ),
-    )
-
-
-# -- receipts: the long-term record of deploys and manual changes ----------------------------------
-
-
-class _ReceiptGroup(MillGroup):
-    """The `mill receipt` command group, which treats an unknown subcommand as the ID or date of a
-    deploy record to show.
-    """
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Resolve a subcommand of `mill receipt`. An unknown name is taken as the ID or date of a
-        deploy record to show.
-        """
-        return super().resolve_command(ctx, args) if args[0] in self.commands else ("", _show, args)
-
-
-@click.group(
-    "receipt", cls=_ReceiptGroup, invoke_without_command=True, subcommand_metavar="[ID|DAY]"
-)
-@click.pass_context
-def receipt_command_group(context: click.Context) -> None:
-    """Show what ran at a given time, and who deployed it.
-
-    Shows the commit of a deploy and any manual changes since. Without an argument, shows what runs
-    now.
-
-    Arguments:
-      ID: Deploy ID
-      DAY: Month, day or time in UTC, such as 2026-01, 2026-01-31 or 2026-01-31T14
-
-    Examples:
-      mill receipt
-      mill receipt d-42
-      mill receipt 2026-01-31
-
-    See also:
-      docs/history.md#deploy-receipts
-    """
-    if context.invoked_subcommand is None:
-        context.invoke(_show, what="now")
-
-
-@click.command(cls=MillCommand)
-@click.argument("what")
-@pass_settings
-def _show(settings: CliSettings, what: str) -> None:
-    response: DeployReceiptsResponse = fetch_api_resource(settings, "receipts", what)
-    print_result(
-        settings,
-        response,
-        lambda: list(_format_receipts(response)) or ["  no receipts for that time"],
-    )
-
-
-def _format_manual_overrides(
-    response: DeployReceiptsResponse, commit: DeployReceipt
-) -> Iterator[str]:
-    """Yield a line for each service that this git commit deployed last and that a manual deploy has
-    changed since.
-    """
-    for part in commit.changed or ():
-        last_commit = [
-            receipt.deploy
-            for receipt in response.receipts
-            if receipt.origin.kind == "git"
-            and any(other.name == part.name for other in receipt.changed or ())
-        ][-1]
-        current = (response.running or {}).get(part.name, commit.deploy)
-        if last_commit == commit.deploy and current != commit.deploy:
-            yield f"  {part.name}: changed later by {current}"
-
-
-def _format_receipts(response: DeployReceiptsResponse) -> Iterator[str]:
-    running = response.running
-    for entry in response.receipts:
-        deploy_origin = entry.origin
-        if (
-            running is not None
-            and deploy_origin.kind != "git"
-            and entry.deploy not in running.values()
-        ):
-            continue
-        author = (
-            f', {sanitize_line(deploy_origin.author)}, "{sanitize_line(deploy_origin.subject)}"'
-            if deploy_origin.kind == "git"
-            else ""
-        )
-        yield (
-            f"{entry.deploy}: {entry.outcome} at {entry.ended}, "
-            f"{sanitize_line(format_deploy_origin(entry))}{author}"
-            + format_gate_decisions(deploy_origin)
-        )
-        if entry.reason:
-            yield f"  {sanitize_line(entry.reason)}"
-        for part in entry.changed or ():
-            if running is not None and running.get(part.name) != entry.deploy:
-                continue
-            nodes = sorted({container.partition(" ")[2] for container in part.containers or ()})
-            yield (
-                f"  {part.name}: {part.action}"
-                + (
-                    f", revision {part.revision}, {abbreviate_digests(part.image)}"
-                    if part.image
-                    else ""
-                )
-                + (f", on {', '.join(nodes)}" if nodes else "")
-            )
-        if running is None:
-            yield from (
-                f"  secret {pin.name}: version {pin.version}" for pin in entry.secrets or ()
-            )
-        if running is not None and deploy_origin.kind == "git":
-            yield from _format_manual_overrides(response, entry)
-    yield from map(format_cluster_change, response.restores or ())
-    for action in response.by_hand:
-        yield (
-            f"manual action: {action.at}, {sanitize_line(action.by) or 'unknown user'}: "
-            f"{sanitize_line(action.what)} in "
-            f"{sanitize_line(action.name)}"
-            + (f", {action.times} times" if action.times > 1 else "")
-        )
-
-
-@receipt_command_group.command("save")
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@pass_settings
-def export_deploy_receipts(settings: CliSettings, file: Path) -> None:
-    """Export all receipts to a signed file.
-
-    Arguments:
-      FILE: File to write, with one JSON object per line
-
-    Examples:
-      mill receipt save receipts.jsonl
-    """
-    data = run_with_client(settings, lambda client: client.get_raw_response("receipts"))
-    file.write_bytes(data)
-    _verify_receipts(settings, data, ())
-
-
-@receipt_command_group.command("verify")
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False, exists=True))
-@click.argument("known", nargs=-1)
-@pass_settings
-def verify_deploy_receipts(settings: CliSettings, file: Path, known: tuple[str, ...]) -> None:
-    """Verify an exported receipts file.
-
-    Checks that the file is complete and unchanged since it was signed. Needs no cluster.
-
-    Arguments:
-      FILE: File written by `mill receipt save`
-      KNOWN: Value from another place that the file must contain: the signer's key, or a hash from a
-        commit status or a backup
-
-    Examples:
-      mill receipt verify receipts.jsonl
-    """
-    _verify_receipts(settings, file.read_bytes(), known)
-
-
-def _verify_receipts(settings: CliSettings, data: bytes, expected_values: tuple[str, ...]) -> None:
-    from reconciler.fsm.deploy_receipts import verify_receipts
-
-    seal, receipts = verify_receipts(data, expected_values)
-    days = f", {receipts[0].ended[:10]} to {receipts[-1].ended[:10]}" if receipts else ""
-    print_success(
-        settings,
-        seal,
-        lambda: [f"  verified: {len(receipts)} receipts{days}", f"  signed by {seal.key}"],
     )

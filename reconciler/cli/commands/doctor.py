@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from reconciler.cli import contexts
-from reconciler.cli.contexts import MACHINE_DATA_DIR, fetch_api_resource
+from reconciler.cli.api_requests import fetch_api_resource
+from reconciler.cli.contexts import MACHINE_DATA_DIR
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import print_result, sanitize_line, warn
 from reconciler.cli.platform_check import can_run_node

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.commands.completion import complete_node_names, complete_service_names
-from reconciler.cli.contexts import run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import sanitize_line
 from reconciler.cli.terminal import (

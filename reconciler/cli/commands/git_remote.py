@@ -15,7 +15,7 @@ import click
 
 from reconciler.api.address import address_to_base_url
 from reconciler.cli import contexts
-from reconciler.cli.contexts import run_with_client
+from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, RenamedOption, pass_settings
 from reconciler.cli.output import print_success, sanitize_line, warn
 from reconciler.errors import Conflict, Malformed, MillError, NotFound, Unavailable

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.contexts import run_with_client
+from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import SHORT_COMMIT_CHARS, print_notice, print_result, sanitize_line
 from reconciler.cli.source_sync_status import describe_out_of_sync_services
@@ -94,7 +94,7 @@ def wait_until_commit_deployed(settings: CliSettings, name: str, commit: str, ti
     """
     import asyncio
 
-    from reconciler.language.name_and_size_limits import parse_duration_ms
+    from reconciler.language.shared_limits_and_parsers import parse_duration_ms
 
     timeout_ms = parse_duration_ms(timeout)
     if not timeout_ms:

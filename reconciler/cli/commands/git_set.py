@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
+from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.branch_and_tag_formatting import describe_followed_refs
-from reconciler.cli.contexts import run_with_client
 from reconciler.cli.git_source_setup import (
     load_known_hosts,
     print_repository_setup,
@@ -23,7 +23,7 @@ from reconciler.cli.output import print_json, print_lines, sanitize_line
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
-    from reconciler.api.types.source_changes import UpdateSourceRequest
+    from reconciler.api.types.edit_source_settings import UpdateSourceRequest
     from reconciler.api.types.sources import GitSourceResponse
 
 _RENAMED_FIELDS = {"folder": "path", "shared_secrets": "secrets"}
@@ -113,7 +113,7 @@ def _build_change_body(given: dict[str, Any]) -> UpdateSourceRequest:
     """Convert the options that were given on the command line to the request body."""
     import msgspec
 
-    from reconciler.api.types.source_changes import UpdateSourceRequest
+    from reconciler.api.types.edit_source_settings import UpdateSourceRequest
     from reconciler.cli.commands.manifests import parse_manifest_variables
 
     fields = {_RENAMED_FIELDS.get(option, option): value for option, value in given.items()}

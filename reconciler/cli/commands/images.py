@@ -22,7 +22,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from reconciler.cli.contexts import fetch_api_resource, run_with_client
+from reconciler.cli.api_requests import fetch_api_resource, run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
 from reconciler.cli.output import (
     format_age,

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.commands.completion import complete_service_names
-from reconciler.cli.contexts import run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import (
     format_json,
@@ -45,7 +45,7 @@ def _parse_time_option(_context: click.Context, option: click.Parameter, value: 
     """
     if value is None:
         return ""
-    from reconciler.language.name_and_size_limits import parse_duration_ms
+    from reconciler.language.shared_limits_and_parsers import parse_duration_ms
 
     text = value.strip()
     if parse_duration_ms(text):
@@ -271,7 +271,7 @@ async def _read_existing_logs(
     """Yield the existing log rows. If the cluster is too old to support `since`, filter them
     locally by this computer's clock.
     """
-    from reconciler.language.name_and_size_limits import parse_duration_ms
+    from reconciler.language.shared_limits_and_parsers import parse_duration_ms
 
     try:
         async with aclosing(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.contexts import run_with_client
+from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.options import CliSettings, F, MillCommand, pass_settings
 from reconciler.cli.output import (
     EXIT_INVALID,

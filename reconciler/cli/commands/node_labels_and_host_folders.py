@@ -6,8 +6,8 @@ from __future__ import annotations
 
 import click
 
+from reconciler.cli.api_requests import run_with_client, send_write_request_and_print_result
 from reconciler.cli.commands.completion import complete_node_names
-from reconciler.cli.contexts import run_with_client, send_write_request_and_print_result
 from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
 from reconciler.cli.output import print_table, sanitize_line
 

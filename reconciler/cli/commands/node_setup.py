@@ -170,7 +170,7 @@ def join_existing_cluster(
       sudo mill join 10.0.0.1:4400 --token "$JOIN_TOKEN"
     """
     require_linux("join")
-    from reconciler.machine import join as joining
+    from reconciler.machine import join_and_leave as joining
     from reconciler.machine.installation import (
         NodeInstallation,
         check_prerequisites,
@@ -321,7 +321,7 @@ def leave_current_cluster(
       sudo mill leave --force
     """
     require_linux("leave")
-    from reconciler.machine import join as leaving
+    from reconciler.machine import join_and_leave as leaving
     from reconciler.machine.installation import NodeInstallation, check_prerequisites
 
     check_prerequisites()
@@ -434,7 +434,7 @@ def _confirm_recovery(installation: NodeInstallation, config: NodeConfig) -> Non
 
     Fails if the agent is running or the cluster still has quorum.
     """
-    from reconciler.machine.join import check_recovery_is_safe, describe_last_raft_entry
+    from reconciler.machine.join_and_leave import check_recovery_is_safe, describe_last_raft_entry
 
     asyncio.run(check_recovery_is_safe(installation, config))
     output.confirm_by_typing_name(

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.commands.completion import complete_node_names
-from reconciler.cli.contexts import (
+from reconciler.cli.api_requests import (
     run_operation_with_progress,
     run_with_client,
     send_write_request_and_print_result,
 )
+from reconciler.cli.commands.completion import complete_node_names
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import format_count, format_seconds, print_success, sanitize_line, warn
 

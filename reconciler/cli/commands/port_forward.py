@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
+from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.commands.completion import complete_node_names, complete_service_names
 from reconciler.cli.commands.exec import choose_running_allocation
-from reconciler.cli.contexts import run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import sanitize_line
 from reconciler.errors import Conflict, MillError

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.contexts import (
+from reconciler.cli.api_requests import (
     fetch_api_resource,
     run_with_client,
     send_write_request_and_print_result,

@@ -7,6 +7,11 @@ from typing import TYPE_CHECKING, Literal
 
 import click
 
+from reconciler.cli.api_requests import (
+    fetch_api_resource,
+    run_with_client,
+    send_write_request_and_print_result,
+)
 from reconciler.cli.branch_and_tag_formatting import (
     describe_followed_refs,
     format_commit_with_tag,
@@ -23,11 +28,6 @@ from reconciler.cli.commands.git_set import change_source, copy_source_options
 from reconciler.cli.commands.previews import approve_preview, configure_previews
 from reconciler.cli.commands.release_gates import approve_commit, configure_gates, format_gates
 from reconciler.cli.commands.status import SOURCE_HEADERS, format_source_table_row
-from reconciler.cli.contexts import (
-    fetch_api_resource,
-    run_with_client,
-    send_write_request_and_print_result,
-)
 from reconciler.cli.git_source_setup import (
     format_webhook_instructions,
     load_known_hosts,

@@ -1,28 +1,23 @@
-"""Commands that inspect the cluster: status, nodes, events, audit, services, ps, routes, alarms and
-top.
-"""
+"""Commands that inspect the cluster: status, nodes, events, audit, services, ps and routes."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, cast
 
 import click
 
 from reconciler.api.deploy_progress_text import format_port_address, format_route_address
-from reconciler.cli.branch_and_tag_formatting import format_commit_with_tag
-from reconciler.cli.commands.cluster_changes import format_cluster_change
-from reconciler.cli.commands.completion import complete_service_names
-from reconciler.cli.commands.deploy_history import describe_deploy_state, format_deploy_origin
-from reconciler.cli.commands.logs import since_option
-from reconciler.cli.contexts import (
+from reconciler.cli.api_requests import (
     fetch_api_resource,
     fetch_api_resource_or_stale,
     run_with_client,
-    send_write_request_and_print_result,
 )
-from reconciler.cli.options import CliSettings, MillCommand, MillGroup, RenamedOption, pass_settings
+from reconciler.cli.branch_and_tag_formatting import format_commit_with_tag
+from reconciler.cli.commands.completion import complete_service_names
+from reconciler.cli.commands.deploy_history import describe_deploy_state, format_deploy_origin
+from reconciler.cli.commands.logs import since_option
+from reconciler.cli.options import CliSettings, MillCommand, RenamedOption, pass_settings
 from reconciler.cli.output import (
     SHORT_COMMIT_CHARS,
     format_age,
@@ -47,14 +42,7 @@ if TYPE_CHECKING:
     from msgspec import UnsetType
 
     from reconciler.api.client import Client
-    from reconciler.api.types.alarms import (
-        AlarmList,
-        AlarmRow,
-        HostTrafficStats,
-        ResourceUsageResponse,
-        SilenceAlarmResponse,
-        TestNotificationResponse,
-    )
+    from reconciler.api.types.alarms import AlarmRow
     from reconciler.api.types.rows import (
         AllocationRow,
         ClusterStatusResponse,
@@ -152,11 +140,11 @@ def show_cluster_status(settings: CliSettings, at: int | None, check: bool) -> N
             response, unresponsive if at is None else frozenset(), settings.terminal_width
         ),
     )
-    if check and (response.stale or _has_failure(response.alarms or ())):
+    if check and (response.stale or has_critical_or_error_alarm(response.alarms or ())):
         raise click.exceptions.Exit(1)
 
 
-def _has_failure(active: Sequence[AlarmRow]) -> bool:
+def has_critical_or_error_alarm(active: Sequence[AlarmRow]) -> bool:
     """Return whether any alarm, silenced or not, is more than a warning."""
     return any(alarm.severity != "soon" for alarm in active)
 
@@ -647,247 +635,4 @@ def _alloc_row(service: ServiceRow, row: AllocationRow) -> tuple[str, ...]:
         str(row.restarts),
         format_age(row.started_at),
         row.reason,
-    )
-
-
-# -- alarms ----------------------------------------------------------------------------------------
-
-
-@click.group("alarms", cls=MillGroup, invoke_without_command=True)
-@click.option(
-    "--check",
-    is_flag=True,
-    help="Exit with 1 if a critical or error alarm is active, even a silenced one",
-)
-@click.pass_context
-def list_alarms(context: click.Context, check: bool) -> None:
-    """List active alarms.
-
-    Shows each problem with its start, its impact and a suggested fix, most severe first.
-
-    Examples:
-      mill alarms
-      mill alarms --check
-    """
-    if context.invoked_subcommand is None:
-        settings = context.ensure_object(CliSettings)
-        response: AlarmList = fetch_api_resource(settings, "alarms")
-        print_result(settings, response, lambda: _format_alarms(response, settings))
-        if check and _has_failure(response.alarms):
-            raise click.exceptions.Exit(1)
-
-
-@list_alarms.command("silence")
-@click.argument("name")
-@click.option(
-    "--for",
-    "lasts",
-    default="2h",
-    show_default=True,
-    metavar="DURATION",
-    help="Length of the silence, such as 30m or 2d",
-)
-@click.option("--off", is_flag=True, help="End the silence now")
-@pass_settings
-def silence_alarm(settings: CliSettings, name: str, lasts: str, off: bool) -> None:
-    """Mute an alarm's notifications for a while.
-
-    Arguments:
-      NAME: Alarm ID from `mill alarms -q` (service:web), a kind (backup), or a subject (web)
-
-    Examples:
-      mill alarms silence service:web --for 30m
-      mill alarms silence service:web --off
-    """
-    from reconciler.api.types.alarms import SilenceAlarmRequest
-
-    def format_result(response: SilenceAlarmResponse) -> str:
-        if response.until is None:
-            return f"{sanitize_line(name)}: notifications resumed"
-        return f"{sanitize_line(name)}: notifications silenced until {response.until}"
-
-    send_write_request_and_print_result(
-        settings,
-        lambda client: client.silence_alarm(name, SilenceAlarmRequest("0" if off else lasts)),
-        format_result,
-    )
-
-
-@list_alarms.command("test")
-@click.argument("name")
-@pass_settings
-def send_test_notification(settings: CliSettings, name: str) -> int:
-    """Send a test notification through each channel.
-
-    Arguments:
-      NAME: Name of an `alarm` block
-
-    Examples:
-      mill alarms test oncall
-    """
-    response: TestNotificationResponse = run_with_client(
-        settings, lambda client: client.test_alarm(name)
-    )
-    print_result(
-        settings,
-        response,
-        lambda: (
-            [
-                f"  {channel}: {sanitize_line(reason) or 'sent'}"
-                for channel, reason in response.ways.items()
-            ]
-            or ["  nothing sent: the alarm has only a heartbeat, and no notification channel"]
-        ),
-    )
-    return 1 if any(response.ways.values()) else 0
-
-
-def _format_alarms(response: AlarmList, settings: CliSettings) -> list[str]:
-    if settings.quiet:
-        return [sanitize_line(row.id) for row in response.alarms]
-    if not response.alarms:
-        return ["  no active alarms"]
-    return [line for row in response.alarms for line in _format_alarm(row)]
-
-
-def _format_alarm(row: AlarmRow) -> list[str]:
-    """Format an alarm. One that results from another alarm is indented below its cause."""
-    since = f" (for {format_age(row.since)})" if row.since else ""
-    since += f", silenced until {row.silenced_until}" if row.silenced_until else ""
-    if row.cause:
-        return [f"          as a result: {sanitize_line(row.what)}{since}"]
-    fix = "; or: ".join(filter(None, (sanitize_line(row.hint), sanitize_line(row.line))))
-    return [
-        f"{row.severity:<8}{sanitize_line(row.what)}{since}",
-        *(f"          {sanitize_line(more)}" for more in row.also or ()),
-        *([f"          affects {sanitize_line(row.who)}"] if row.who else []),
-        *(
-            [f"          last change: {format_cluster_change(row.last_change)}"]
-            if row.last_change
-            else []
-        ),
-        *([f"          {fix}"] if fix else []),
-    ]
-
-
-# -- live resource usage ---------------------------------------------------------------------------
-
-TOP_REFRESH_INTERVAL_S = 2.0
-TOP_NODE_HEADERS = ("NODE", "CPU", "MEMORY", "MEMORY FREE", "DISK FREE")
-TOP_ALLOC_HEADERS = ("ALLOCATION", "NODE", "CPU", "RESERVED", "MEMORY", "RESERVED", "LIMIT")
-TOP_HOST_HEADERS = ("HOST", "REQUESTS/S", "FAILED/S", "P90 LATENCY")
-
-
-@click.command("top", cls=MillCommand)
-@click.option(
-    "-n",
-    "--count",
-    type=click.IntRange(min=1),
-    metavar="N",
-    help="Number of times to show resource usage, two seconds apart (default: unlimited on a "
-    "terminal, otherwise 1)",
-)
-@pass_settings
-def show_resource_usage(settings: CliSettings, count: int | None) -> None:
-    """Show live resource usage.
-
-    Lists nodes, services and hosts, busiest first. Press Ctrl-C to quit.
-
-    Examples:
-      mill top
-      mill top -n 1
-    """
-    remaining = count or (None if settings.is_interactive else 1)
-    previous: ResourceUsageResponse | None = None
-    previous_at = 0.0
-    while True:
-        response: ResourceUsageResponse = fetch_api_resource(settings, "top")
-        now = time.monotonic()
-        if settings.json:
-            print_json_line(response)
-        else:
-            if settings.is_interactive:
-                click.clear()
-            print_lines(_format_top(response, previous, now - previous_at, settings.terminal_width))
-        previous, previous_at = response, now
-        remaining = None if remaining is None else remaining - 1
-        if remaining == 0:
-            return
-        time.sleep(TOP_REFRESH_INTERVAL_S)
-
-
-def _format_top(
-    response: ResourceUsageResponse,
-    previous: ResourceUsageResponse | None,
-    elapsed_s: float,
-    width: int,
-) -> list[str]:
-    output = format_table(
-        TOP_NODE_HEADERS,
-        [
-            (
-                node.name,
-                f"{format_cores(round(node.cpu, 2))}/{format_cores(node.cpu_total)}",
-                f"{format_bytes(node.memory)}/{format_bytes(node.memory_total)}",
-                format_bytes(node.memory_free),
-                format_bytes(node.disk_free),
-            )
-            for node in response.nodes
-        ],
-        width=width,
-    )
-    output += [f"  {sanitize_line(name)} is not responding" for name in response.silent]
-    largest = sorted(response.allocations, key=lambda item: (-item.cpu, -item.memory, item.id))
-    if largest:
-        output += [
-            "",
-            *format_table(
-                TOP_ALLOC_HEADERS,
-                [
-                    (
-                        item.id,
-                        item.node,
-                        format_cores(round(item.cpu, 2)),
-                        format_cores(item.cpu_reserved),
-                        format_bytes(item.memory),
-                        format_bytes(item.memory_reserved),
-                        format_bytes(item.memory_limit or item.memory_reserved),
-                    )
-                    for item in largest
-                ],
-                width=width,
-            ),
-        ]
-    previous_hosts = {item.host: item for item in previous.hosts} if previous else {}
-    if response.hosts:
-        output += [
-            "",
-            *format_table(
-                TOP_HOST_HEADERS,
-                [
-                    _host_traffic_row(item, previous_hosts.get(item.host), elapsed_s)
-                    for item in response.hosts
-                ],
-                width=width,
-            ),
-        ]
-    return output
-
-
-def _host_traffic_row(
-    current: HostTrafficStats, previous: HostTrafficStats | None, elapsed_s: float
-) -> tuple[str, ...]:
-    """Return the `mill top` row for one HTTP host name: its request rate, failure rate and latency.
-
-    Rates are per second since the previous sample, and are "-" without one.
-    """
-    name, latency = current.host or "(no route)", f"{current.slowest_tenth_ms} ms"
-    if previous is None or current.requests < previous.requests:
-        return name, "-", "-", latency
-    failed = current.codes.get("5xx", 0) - previous.codes.get("5xx", 0)
-    return (
-        name,
-        f"{(current.requests - previous.requests) / elapsed_s:.1f}",
-        f"{failed / elapsed_s:.1f}",
-        latency,
     )

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from reconciler.cli.api_requests import fetch_api_resource, run_with_client
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.commands.logs import MAX_TAIL, STREAM_BREAK_STATUSES
-from reconciler.cli.contexts import fetch_api_resource, run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import (
     format_age,

@@ -10,14 +10,16 @@ from typing import TYPE_CHECKING, Literal, cast
 
 import click
 
+from reconciler.cli.api_requests import (
+    fetch_api_resource,
+    run_with_client,
+    send_write_request_and_print_result,
+)
 from reconciler.cli.contexts import (
     ClusterContext,
     contexts_file_path,
-    fetch_api_resource,
     load_contexts,
-    run_with_client,
     save_and_select_context,
-    send_write_request_and_print_result,
 )
 from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
 from reconciler.cli.output import (

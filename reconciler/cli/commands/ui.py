@@ -15,12 +15,8 @@ from urllib.parse import urlsplit
 import click
 
 from reconciler.api.address import address_to_base_url
-from reconciler.cli.contexts import (
-    ClusterContext,
-    fetch_api_resource,
-    resolve_cluster_context,
-    run_with_client,
-)
+from reconciler.cli.api_requests import fetch_api_resource, run_with_client
+from reconciler.cli.contexts import ClusterContext, resolve_cluster_context
 from reconciler.cli.options import CliSettings, MillCommand, MillGroup, RenamedOption, pass_settings
 from reconciler.cli.output import print_notice, print_result, sanitize_line
 from reconciler.errors import Unavailable

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from reconciler.cli import contexts
+from reconciler.cli import api_requests
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import print_result, sanitize_line, warn
 from reconciler.errors import MillError
@@ -26,7 +26,7 @@ def show_versions(settings: CliSettings, client_only: bool) -> None:
     nodes: dict[str, str] = {}
     if not client_only:
         try:
-            response, _ = contexts.fetch_api_resource_or_stale(settings, "nodes")
+            response, _ = api_requests.fetch_api_resource_or_stale(settings, "nodes")
             nodes = {node.name: node.version or "unknown" for node in response.nodes}
         except MillError as error:
             warn(f"cannot get the cluster's version: {error.what}", settings)

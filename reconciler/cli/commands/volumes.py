@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.commands.completion import complete_node_names
-from reconciler.cli.contexts import (
+from reconciler.cli.api_requests import (
     fetch_api_resource,
     run_operation_with_progress,
     run_with_client,
     send_write_request_and_print_result,
 )
+from reconciler.cli.commands.completion import complete_node_names
 from reconciler.cli.options import CliSettings, MillGroup, RenamedOption, pass_settings
 from reconciler.cli.output import (
     confirm_by_typing_name,

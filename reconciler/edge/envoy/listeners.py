@@ -25,6 +25,11 @@ from google.protobuf import json_format, wrappers_pb2
 # made by protoc
 from xds.type.matcher.v3 import domain_pb2, ip_pb2, matcher_pb2  # type: ignore[import-untyped]
 
+from reconciler.edge.certificate_filter_chains import (
+    MAX_DEDICATED_CHAINS,
+    CertificateGroup,
+    ChainAssignments,
+)
 from reconciler.edge.envoy.access_log import ACCESS_LOG
 from reconciler.edge.envoy.routes import (
     HTTP_FILTERS,
@@ -40,12 +45,7 @@ from reconciler.edge.envoy.upstreams import (
     MAX_HEADER_COUNT,
     MAX_HEADERS_KB,
 )
-from reconciler.edge.routing_table import (
-    MAX_DEDICATED_CHAINS,
-    CertificateGroup,
-    ChainAssignments,
-    VirtualAddress,
-)
+from reconciler.edge.routing_table import VirtualAddress
 from reconciler.ledger.certificate_cache import CertificateWithHosts
 
 PROTO_MODULES = (

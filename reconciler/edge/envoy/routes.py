@@ -49,8 +49,8 @@ from reconciler.edge.routing_table import (
     HostRoutes,
     PathRoute,
 )
-from reconciler.language.name_and_size_limits import RequestRate, parse_request_rate
 from reconciler.language.routes import MAX_PAGE_BYTES, parse_redirect_target
+from reconciler.language.shared_limits_and_parsers import RequestRate, parse_request_rate
 from reconciler.language.spec import HeaderField, Route
 from reconciler.pki.basic_auth import DENY_ALL_LOGIN
 

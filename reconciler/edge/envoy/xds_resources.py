@@ -8,6 +8,12 @@ from typing import Any, NamedTuple
 
 from google.protobuf import any_pb2
 
+from reconciler.edge.certificate_filter_chains import (
+    ChainAssignments,
+    assign_certificates_to_filter_chains,
+    certificate_secret_name,
+    find_default_certificate,
+)
 from reconciler.edge.envoy.listeners import (
     CERTIFICATE_SLOTS,
     DEFAULT_CERTIFICATE,
@@ -56,16 +62,12 @@ from reconciler.edge.envoy.xds import (
 )
 from reconciler.edge.routing_table import (
     AcmeChallengeResponse,
-    ChainAssignments,
     EdgeRoutingTable,
     HostRoutes,
     PublishedTcpUdpPort,
     UpstreamCluster,
     UpstreamProtocol,
     VirtualAddress,
-    assign_certificates_to_filter_chains,
-    certificate_secret_name,
-    find_default_certificate,
 )
 from reconciler.fsm.certificate_hosts import wildcard_name_covering_host
 from reconciler.ledger.certificate_cache import CertificateWithHosts

@@ -80,7 +80,7 @@ from reconciler.executor.rpc.messages import (
 )
 from reconciler.fsm.secret_encryption import decrypt_secret_value
 from reconciler.language.spec import ExtraHostsEntry
-from reconciler.net import node_network
+from reconciler.net import network_namespace_setup
 from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
 from reconciler.oci.registry_session import ImagePullError
 from reconciler.util.processes import process_age_s
@@ -313,10 +313,10 @@ class NodeContainerRuntime:
         if request.network:
             await self._wait_for_network_policy(request.alloc)
         if request.address:
-            return await node_network.ensure_container_network(
+            return await network_namespace_setup.ensure_container_network(
                 self._layout, request.alloc, request.address
             )
-        return await node_network.ensure_isolated_network(self._layout, request.alloc)
+        return await network_namespace_setup.ensure_isolated_network(self._layout, request.alloc)
 
     async def wait_for_exit(self, alloc: str) -> ContainerExit:
         """Wait for the container to exit. A missing container counts as killed."""
@@ -347,7 +347,7 @@ class NodeContainerRuntime:
         exit_status = await containers.remove_container(self._client, alloc, grace_s)
         self.volumes.release_for_container(alloc)
         await self._logs.stop_capturing_output(alloc)
-        await node_network.remove_container_network(self._layout, alloc)
+        await network_namespace_setup.remove_container_network(self._layout, alloc)
         shutil.rmtree(self._files_dir / alloc, ignore_errors=True)
         if self._secrets_dir is not None:
             shutil.rmtree(self._secrets_dir / alloc, ignore_errors=True)
@@ -368,9 +368,9 @@ class NodeContainerRuntime:
         alive = {state.id for state in states}
         if self._secrets_dir is not None:
             remove_stale_secrets(self._secrets_dir, alive)
-        for alloc in await node_network.list_container_networks(self._layout):
+        for alloc in await network_namespace_setup.list_container_networks(self._layout):
             if alloc not in alive:
-                await node_network.remove_container_network(self._layout, alloc)
+                await network_namespace_setup.remove_container_network(self._layout, alloc)
         images = {state.image for state in states if state.status in ("running", "paused")}
         volumes = {image: await get_declared_volumes(self._client, image) for image in images}
         return [self._describe_container(state, volumes.get(state.image, ())) for state in states]

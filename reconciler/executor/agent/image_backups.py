@@ -23,7 +23,7 @@ from reconciler.executor.rpc.messages import (
     ImageBackupRequest,
     ImageRestoreRequest,
 )
-from reconciler.executor.storage.image_rpc_messages import list_manifest_parts
+from reconciler.executor.storage.image_manifests import list_manifest_parts
 from reconciler.fsm.images import CLUSTER_REGISTRY_HOST
 from reconciler.fsm.state_records import BackupSnapshot
 from reconciler.oci.image import ImageRef, UnusableImageError, compute_digest, detect_media_type

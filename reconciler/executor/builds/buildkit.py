@@ -43,15 +43,16 @@ from reconciler.executor.builds.network_error_hints import (
 )
 from reconciler.executor.builds.sandbox import (
     BuildDiskFullError,
+    BuildEnvironmentError,
     BuildError,
-    BuildKitDaemonError,
     BuildNetworkError,
 )
 from reconciler.executor.containerd.client import ContainerdClient, RuntimeNotFoundError
 from reconciler.executor.containerd.generated import content_pb2
 from reconciler.executor.containerd.pull import fetch_image_blobs, write_manifest
+from reconciler.executor.storage.disk_space_guard import PushRejectedError
+from reconciler.executor.storage.image_manifests import list_manifest_parts
 from reconciler.executor.storage.image_push import ImageCatalog
-from reconciler.executor.storage.image_rpc_messages import PushRejectedError, list_manifest_parts
 from reconciler.fsm.images import (
     BaseImage,
     BuildInputs,
@@ -173,7 +174,7 @@ async def build_image(
                 denied = _DENIED_IMAGE_RE.search(error.details() or "")
                 if denied is None or denied[1] in job.bases.digests_by_reference:
                     if error.code() in _UNAVAILABLE_CODES:
-                        raise BuildKitDaemonError(
+                        raise BuildEnvironmentError(
                             f"cannot build the image: the builder failed: {error.details()}",
                             is_external=True,
                         ) from error

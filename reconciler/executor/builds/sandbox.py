@@ -22,16 +22,20 @@ from reconciler.errors import MillError
 from reconciler.executor.builds.network_error_hints import ISOLATION_HINT, diagnose_machine_network
 from reconciler.executor.containerd.apparmor import HOST_APPARMOR
 from reconciler.executor.containerd.cgroups import host_cgroup_version, remove_cgroup
-from reconciler.executor.storage.disk_usage import measure_free_bytes
-from reconciler.executor.storage.image_rpc_messages import (
+from reconciler.executor.storage.disk_space_guard import (
     DISK_RESERVE_DIVISOR,
     MAX_DISK_RESERVE_BYTES,
     PushRejectedError,
 )
+from reconciler.executor.storage.disk_usage import measure_free_bytes
 from reconciler.language.value_formatting import format_approximate_size
 from reconciler.net import netns as namespace
 from reconciler.net.external_http import OUTBOUND_ENV_VARIABLES
-from reconciler.net.machine_network import SLIRP_NETWORK, list_local_addresses, wait_for_slirp_ready
+from reconciler.net.host_uplink_and_routes import (
+    SLIRP_NETWORK,
+    list_local_addresses,
+    wait_for_slirp_ready,
+)
 from reconciler.net.netns import (
     NetworkSetupError,
     NodeNetworkLayout,
@@ -108,7 +112,7 @@ class BuildNetworkError(BuildError):
     problem_type = "build-network-error"
 
 
-class BuildKitDaemonError(BuildError):
+class BuildEnvironmentError(BuildError):
     """A build failed because of its environment: the build disk, BuildKit or this machine."""
 
     problem_type = "builder-failed"
@@ -197,7 +201,7 @@ class BuildSandbox:
     async def acquire_for_build(self, node_ips: Iterable[str]) -> AsyncGenerator[str, None]:
         """Yield buildkitd's address for one build, starting it if needed.
 
-        `node_ips` are IPv4 addresses that the build must not reach. Raises BuildKitDaemonError.
+        `node_ips` are IPv4 addresses that the build must not reach. Raises BuildEnvironmentError.
         """
         await self.ensure_started()
         if self._idle_timer is not None:
@@ -314,13 +318,13 @@ class BuildSandbox:
             async with asyncio.timeout(START_TIMEOUT_S):
                 while not (self._work_dir / _SOCKET_FILE).exists():
                     if process.returncode is not None:
-                        raise BuildKitDaemonError(
+                        raise BuildEnvironmentError(
                             f"cannot start BuildKit: {self._last_output_line()}", is_external=True
                         )
                     await asyncio.sleep(0.01)
             yield process
         except TimeoutError as error:
-            raise BuildKitDaemonError(
+            raise BuildEnvironmentError(
                 f"BuildKit did not start within {START_TIMEOUT_S:g} s",
                 hint="check the load on the build node, then deploy again",
                 is_external=True,
@@ -669,7 +673,7 @@ async def _start_slirp4netns(path: Path) -> asyncio.subprocess.Process:
     read_fd, write_fd = os.pipe()
     try:
         process = await asyncio.create_subprocess_exec(
-            # As in `net/machine_network.py`: its sandbox would unmount file systems that others
+            # As for the uplink of `mill dev`: its sandbox would unmount file systems that others
             # need.
             "setpriv",
             "--pdeathsig=KILL",

@@ -26,7 +26,7 @@ from reconciler.executor.containerd.client import (
 )
 from reconciler.executor.containerd.generated import content_pb2 as pb
 from reconciler.executor.containerd.generated import leases_pb2
-from reconciler.oci.image import SHA256_PREFIX, Sha256AndSha512Hasher
+from reconciler.oci.image import SHA256_PREFIX, DualAlgorithmDigestHasher
 
 MAX_READ_BYTES = 16 << 20
 """Only manifests and configs are read back; the specification's limit for them is 4 MiB."""
@@ -102,7 +102,7 @@ async def write_blob(
     foreign_hasher = None
     for attempts_left in reversed(range(_MAX_LOCKED_ATTEMPTS)):
         if not blob.digest.startswith(SHA256_PREFIX):
-            foreign_hasher = Sha256AndSha512Hasher(blob.digest)
+            foreign_hasher = DualAlgorithmDigestHasher(blob.digest)
             await _abort_write(client, ref)
         call = client.open_duplex_stream(grpc_methods.CONTENT_WRITE, lease=lease)
         try:
@@ -135,7 +135,7 @@ async def _write_and_commit(
     ref: str,
     blob: ExpectedBlobDigestAndSize,
     chunks: ChunkSource,
-    foreign_hasher: Sha256AndSha512Hasher | None,
+    foreign_hasher: DualAlgorithmDigestHasher | None,
 ) -> None:
     digest, size = "" if foreign_hasher else blob.digest, blob.size
     stat = pb.WriteContentRequest(action=pb.STAT, ref=ref, total=size, expected=digest)
@@ -165,7 +165,7 @@ async def _check_chunks(
     blob: ExpectedBlobDigestAndSize,
     offset: int,
     source: AsyncIterator[bytes],
-    foreign_hasher: Sha256AndSha512Hasher | None,
+    foreign_hasher: DualAlgorithmDigestHasher | None,
 ) -> AsyncIterator[Sequence[bytes]]:
     async for chunk in source:
         offset += len(chunk)

@@ -42,7 +42,7 @@ from reconciler.executor.containerd.oci_runtime_spec import (
     find_device_nodes,
     resolve_ulimits,
 )
-from reconciler.language.name_and_size_limits import unmounted_image_volumes
+from reconciler.language.shared_limits_and_parsers import unmounted_image_volumes
 from reconciler.language.spec import cdi_device_names
 
 STDIN_LABEL, STDOUT_LABEL, STDERR_LABEL = "mill.stdin", "mill.stdout", "mill.stderr"

@@ -22,16 +22,16 @@ from msgspec.structs import replace
 
 from reconciler.errors import Conflict, Unprocessable
 from reconciler.fsm.apply_restore import restore_conflict_reason
-from reconciler.fsm.codec import (
+from reconciler.fsm.backup_contents import (
     BackupContents,
     backup_digest,
-    check_all_nodes_support_format,
     decode_backup_contents,
     encode_backup_contents,
     extract_backup_contents,
 )
 from reconciler.fsm.commands import RestoreState
 from reconciler.fsm.deploy_receipts import latest_receipt_chain_hash
+from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.secret_encryption import (
     KEY_BYTES,
     NONCE_BYTES,

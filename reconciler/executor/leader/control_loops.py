@@ -27,11 +27,9 @@ from reconciler.executor.leader.lifecycle.drain import (
     fail_as_leadership_transfer_unsupported,
 )
 from reconciler.executor.leader.lifecycle.error_rate_monitor import QueryNode
-from reconciler.executor.leader.lifecycle.restart_failed_allocs import AllocHealingController
-from reconciler.executor.leader.lifecycle.stop_old_allocs import (
-    OldAllocShutdownController,
-    PostDeployWatchController,
-)
+from reconciler.executor.leader.lifecycle.heal_services import AllocHealingController
+from reconciler.executor.leader.lifecycle.post_deploy_watch import PostDeployWatchController
+from reconciler.executor.leader.lifecycle.stop_old_allocs import OldAllocShutdownController
 from reconciler.executor.leader.tasks.controller import TaskRunController, TaskScheduleController
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State

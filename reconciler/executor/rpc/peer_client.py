@@ -171,7 +171,7 @@ class LocalRpcDispatcher(msgspec.Struct, frozen=True):
             raise RpcRejectedError(rejection)
         return self.handlers[method](*((self.node,) if method.pass_caller else ()), request)
 
-    def convert_error(self, error: Exception, method: RpcMethod[Any, Any]) -> MillError:
+    def to_remote_call_error(self, error: Exception, method: RpcMethod[Any, Any]) -> MillError:
         """Convert a handler's exception to the error that a remote call would have raised."""
         if isinstance(error, MillError | OSError):
             return _error_for_status(
@@ -198,7 +198,7 @@ class PeerClient(msgspec.Struct, frozen=True):
                     async for response in local_responses:
                         yield response
             except Exception as error:
-                raise local.convert_error(error, method) from error
+                raise local.to_remote_call_error(error, method) from error
             return
         try:
             async with (
@@ -243,7 +243,7 @@ class PeerClient(msgspec.Struct, frozen=True):
             except Exception as error:
                 if limit.expired():
                     raise Unavailable(f"request to {node} timed out", hint=NODE_HINT) from error
-                raise local.convert_error(error, method) from error
+                raise local.to_remote_call_error(error, method) from error
         try:
             async with self.credentials.borrow_channel(self._agent_address(node), node) as channel:
                 return await call_unary(channel, method, request, timeout_s)

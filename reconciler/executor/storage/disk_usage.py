@@ -10,7 +10,7 @@ import os
 import shutil
 from pathlib import Path
 
-from reconciler.executor.storage.image_rpc_messages import (
+from reconciler.executor.storage.disk_space_guard import (
     DISK_RESERVE_DIVISOR,
     MAX_DISK_RESERVE_BYTES,
 )

@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from reconciler.errors import MillError, NotFound, Unavailable
-from reconciler.executor.storage.image_rpc_messages import DiskSpaceGuard
+from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.fsm.state_records import HostedRepository, RefUpdate
 
 PACK_CHUNK_BYTES = 256 << 10

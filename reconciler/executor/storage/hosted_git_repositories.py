@@ -17,6 +17,7 @@ import structlog
 
 from reconciler.errors import MillError, NotFound, Unavailable
 from reconciler.executor.rpc.peer_client import PeerClient, RpcHandlers, RpcMethod
+from reconciler.executor.storage.disk_space_guard import PushRejectedError
 from reconciler.executor.storage.git_repository_store import (
     PACK_CHUNK_BYTES,
     GitCommandError,
@@ -24,7 +25,6 @@ from reconciler.executor.storage.git_repository_store import (
 )
 from reconciler.executor.storage.image_rpc_messages import (
     DataChunk,
-    PushRejectedError,
     RaftLogIndexResponse,
     ReplicaLocation,
     ReplicationProgress,

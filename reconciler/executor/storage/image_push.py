@@ -21,14 +21,12 @@ from msgspec.structs import replace
 from reconciler.errors import NotFound, Unavailable
 from reconciler.executor.containerd.pull import PulledImage, PullProgressCallback, pull_image
 from reconciler.executor.rpc.peer_client import PeerClient, RpcHandlers
+from reconciler.executor.storage import image_manifests
 from reconciler.executor.storage import image_rpc_messages as o
-from reconciler.executor.storage.image_rpc_messages import (
-    PeerImageSource,
-    PushRejectedError,
-    can_run_any_platform,
-    list_image_platforms,
-)
+from reconciler.executor.storage.disk_space_guard import PushRejectedError
+from reconciler.executor.storage.image_manifests import can_run_any_platform, list_image_platforms
 from reconciler.executor.storage.image_store import PushedImageStore
+from reconciler.executor.storage.peer_image_source import PeerImageSource
 from reconciler.executor.storage.replication import (
     live_replica_nodes,
     run_and_report_progress_periodically,
@@ -121,7 +119,8 @@ class ClusterImageRegistry(msgspec.Struct, frozen=True):
                 request,
                 subject=parse_artifact_metadata(manifest.body).subject_digest,
                 builds=tuple(
-                    descriptor.digest for descriptor in o.list_manifest_parts(manifest).manifests
+                    descriptor.digest
+                    for descriptor in image_manifests.list_manifest_parts(manifest).manifests
                 ),
             )
         index = await self.rpc_client.record_push(request)

@@ -33,11 +33,8 @@ from reconciler.executor.containerd.content_store import read_blob
 from reconciler.executor.containerd.daemon import daemon_paths
 from reconciler.executor.containerd.generated import content_pb2, images_pb2, leases_pb2, types_pb2
 from reconciler.executor.containerd.pull import fetch_image_blobs, write_manifest
-from reconciler.executor.storage.image_rpc_messages import (
-    DiskSpaceGuard,
-    PushRejectedError,
-    list_manifest_parts,
-)
+from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard, PushRejectedError
+from reconciler.executor.storage.image_manifests import list_manifest_parts
 from reconciler.oci.image import (
     MANIFEST_MEDIA_TYPES,
     OciDescriptor,

@@ -16,7 +16,8 @@ import msgspec
 import structlog
 
 from reconciler.errors import MillError
-from reconciler.executor.storage.image_rpc_messages import PushRejectedError, ReplicaLocation
+from reconciler.executor.storage.disk_space_guard import PushRejectedError
+from reconciler.executor.storage.image_rpc_messages import ReplicaLocation
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from reconciler.executor.agent.backup_commands import BackupCommandError, ChunkProducer
 from reconciler.executor.agent.backups import BackupJobRunner, VolumeRestorer
-from reconciler.executor.agent.exec import BackupCommandError, ChunkProducer
 from reconciler.executor.rpc.messages import (
     BackupJobReport,
     BackupJobRequest,

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.codec import OutdatedNodeError
 from reconciler.fsm.image_build_inputs import secrets_newer_than_build_cache
 from reconciler.fsm.images import BaseImage, BuildInputs, strip_cluster_registry_prefix
+from reconciler.fsm.node_versions import OutdatedNodeError
 from reconciler.fsm.state_records import DeployTrigger, PinnedSecretVersion
 from tests.executor.admission_harness import AdmissionHarness
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_cluster import workloads_and_sources_using_secret
+from reconciler.fsm.apply_secrets import workloads_and_sources_using_secret
 from reconciler.fsm.state_records import AcmeAccount, EncryptedText
 from reconciler.plan.diff import RouteConflictError
 from tests.edge.hosts import FakePublicCa

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.fsm.apply_cluster import workloads_and_sources_using_secret
+from reconciler.fsm.apply_secrets import workloads_and_sources_using_secret
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.codec import OutdatedNodeError
+from reconciler.fsm.node_versions import OutdatedNodeError
 from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from tests.executor.admission_harness import AdmissionHarness

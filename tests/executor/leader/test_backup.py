@@ -19,7 +19,7 @@ from reconciler.executor.leader.cluster_backup import (
     restore_backup,
 )
 from reconciler.fsm import commands as c
-from reconciler.fsm.codec import extract_backup_contents
+from reconciler.fsm.backup_contents import extract_backup_contents
 from reconciler.fsm.secret_encryption import decrypt_secret_value, encrypt_secret_value
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import AcmeAccount, AcmeOrder, EncryptedText, Source

@@ -24,8 +24,10 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
 from reconciler.fsm.apply_restore import restore_conflict_reason
-from reconciler.fsm.codec import LogEntry, check_all_nodes_support_format, extract_backup_contents
+from reconciler.fsm.backup_contents import extract_backup_contents
+from reconciler.fsm.codec import LogEntry
 from reconciler.fsm.declared_secrets import state_seen_by_deploy
+from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.secret_encryption import (
     age_key_secret_name,
     decrypt_secret_value,
@@ -43,7 +45,7 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.language.source_text_and_errors import InvalidManifestError
-from reconciler.node.leadership import GitPushManifestValidator
+from reconciler.node.hosted_git_access import GitPushManifestValidator
 from reconciler.plan.diff import outdated_secret_warnings
 from reconciler.plan.plan_json import SecretPlan
 from reconciler.versioned_structs import min_data_format_version_for

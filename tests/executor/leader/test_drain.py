@@ -9,7 +9,7 @@ import pytest
 
 from reconciler.errors import Unavailable
 from reconciler.executor.leader.lifecycle import drain
-from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
+from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.executor.requests import NodeDrainProgress
 from reconciler.fsm import commands as c
 from reconciler.ledger.replicated_state import ProposalRejectedError, StateMachine

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from reconciler.errors import Conflict, NotFound
-from reconciler.executor.leader.nodes import drain_and_remove as nodes_service
-from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
+from reconciler.executor.leader.nodes import admin_operations as nodes_service
+from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.fsm import commands as c
 from reconciler.ledger.replicated_state import ProposalRejectedError
 from tests.executor.drain_helpers import (

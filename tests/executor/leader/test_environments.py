@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from reconciler.edge.dns.zone_builder import build_dns_zone
 from reconciler.edge.dns.zone_resolver import zone_with_preview_aliases
-from reconciler.edge.routing_table import build_dns_zone, private_network_members
+from reconciler.edge.routing_table import private_network_members
 from reconciler.errors import MillError, NotFound, Unprocessable
 from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
 from reconciler.executor.leader.admission.environments import find_environment_source
@@ -25,7 +26,7 @@ from reconciler.fsm.state_records import (
     PreviewSettings,
     Source,
 )
-from reconciler.git.sync_decisions import RefWithHeadCommit, plan_previews
+from reconciler.git.preview_decisions import RefWithHeadCommit, plan_previews
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.plan.resource_reservations import is_preview_workload
 from tests.executor.admission_harness import AdmissionHarness, decrypt_secret, service_manifest

@@ -19,7 +19,7 @@ from reconciler.executor.leader.admission.deploy_admission import DeployAdmissio
 from reconciler.executor.leader.admission.deploy_operations import DeployOperations
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.executor.leader.lifecycle.drain import step_down_before_shutdown
-from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
+from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import Secret, Token
 from reconciler.ledger.replicated_state import StateHistory

@@ -12,8 +12,8 @@ from reconciler.edge.routing_table import build_edge_routing_table
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.agent.container_runtime_interface import ContainerStartError
 from reconciler.executor.leader.agent_connections import AgentConnection, LeaderTimings
-from reconciler.executor.leader.lifecycle import restart_failed_allocs
-from reconciler.executor.leader.lifecycle.restart_failed_allocs import AllocHealingController
+from reconciler.executor.leader.lifecycle import heal_services
+from reconciler.executor.leader.lifecycle.heal_services import AllocHealingController
 from reconciler.executor.rpc.messages import AllocReport, ProbeConfig, StartRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import Allocation
@@ -162,7 +162,7 @@ def _exited_alloc(restarts: int, started_ms: int, healthy_ms: int) -> Allocation
 
 def test_restart_backoff_grows_to_one_minute() -> None:
     waits = [
-        restart_failed_allocs.restart_delay_s(BACKOFF_S, _exited_alloc(n, 1_000, 900), 2_000)
+        heal_services.restart_delay_s(BACKOFF_S, _exited_alloc(n, 1_000, 900), 2_000)
         for n in range(6)
     ]
     assert waits == [1.0, 5.0, 30.0, 60.0, 60.0, 60.0]
@@ -171,21 +171,17 @@ def test_restart_backoff_grows_to_one_minute() -> None:
 def test_backoff_resets_after_long_healthy_period() -> None:
     steady = _exited_alloc(9, started_ms=1_000, healthy_ms=2_000)
     assert (
-        restart_failed_allocs.restart_delay_s(
-            BACKOFF_S, steady, 2_000 + restart_failed_allocs.BACKOFF_RESET_MS
-        )
+        heal_services.restart_delay_s(BACKOFF_S, steady, 2_000 + heal_services.BACKOFF_RESET_MS)
         == 1.0
     )
     assert (
-        restart_failed_allocs.restart_delay_s(
-            BACKOFF_S, steady, 1_999 + restart_failed_allocs.BACKOFF_RESET_MS
-        )
+        heal_services.restart_delay_s(BACKOFF_S, steady, 1_999 + heal_services.BACKOFF_RESET_MS)
         == 60.0
     )
     never_healthy_since = _exited_alloc(9, started_ms=3_000, healthy_ms=2_000)
     assert (
-        restart_failed_allocs.restart_delay_s(
-            BACKOFF_S, never_healthy_since, 2_000 + restart_failed_allocs.BACKOFF_RESET_MS
+        heal_services.restart_delay_s(
+            BACKOFF_S, never_healthy_since, 2_000 + heal_services.BACKOFF_RESET_MS
         )
         == 60.0
     )

@@ -19,7 +19,11 @@ from reconciler.executor.leader.volumes.image_backups import (
 )
 from reconciler.executor.rpc.messages import ImageBackupRequest, ImageRestoreRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.codec import backup_digest, encode_backup_contents, extract_backup_contents
+from reconciler.fsm.backup_contents import (
+    backup_digest,
+    encode_backup_contents,
+    extract_backup_contents,
+)
 from reconciler.fsm.images import find_workloads_without_image
 from reconciler.fsm.state_records import (
     IMAGES_BACKUP_KEY,

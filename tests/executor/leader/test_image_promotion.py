@@ -10,7 +10,11 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_deploys import RETAINED_REVISIONS
 from reconciler.fsm.apply_restore import restore_state
-from reconciler.fsm.codec import backup_digest, encode_backup_contents, extract_backup_contents
+from reconciler.fsm.backup_contents import (
+    backup_digest,
+    encode_backup_contents,
+    extract_backup_contents,
+)
 from reconciler.fsm.images import PRUNE_ALL_TAGS_RETENTION, expired_image_digests
 from reconciler.fsm.images_by_commit import find_commit_images
 from reconciler.fsm.state import State

@@ -14,7 +14,7 @@ from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.rpc.messages import Heartbeat, NodeInventory, TunnelStatusReport
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_nodes import hash_node_public_keys
-from reconciler.fsm.codec import LOCAL_VERSION
+from reconciler.fsm.node_versions import LOCAL_VERSION
 from reconciler.util.clock import FakeClock
 from tests.executor.virtual_time import enable_virtual_time
 from tests.support.fake_replica import memory_ledger

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
+from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.fsm import commands as c
 from reconciler.node.membership_tracking import wait_until_removed_from_state
 from tests.executor.raft_cluster import raft_cluster

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from reconciler.executor.storage.image_rpc_messages import MAX_INDEX_ENTRIES, list_manifest_parts
+from reconciler.executor.storage.image_manifests import MAX_INDEX_ENTRIES, list_manifest_parts
 from reconciler.oci.image import MAX_ARTIFACT_LAYERS, UnusableImageError
 from reconciler.oci.registry import RawManifest
 

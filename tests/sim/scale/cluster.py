@@ -26,12 +26,12 @@ from reconciler.executor.leader.admission.deploy_admission import DeployAdmissio
 from reconciler.executor.leader.admission.deploy_operations import DeployOperations, ignore_progress
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.control_loops import LeaderLoops
+from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.executor.leader.nodes.control_loops import (
     DriftCorrectionRecorder,
     NodeVersionRecorder,
 )
 from reconciler.executor.leader.nodes.device_inventory import NodeDeviceRecorder
-from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
 from reconciler.executor.leader.nodes.membership import MembershipController
 from reconciler.executor.leader.rehearsal.simulation_fakes import (
     RuntimeOperation,

@@ -17,7 +17,7 @@ from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.server.endpoint_definitions import (
     Endpoint,
     RequestContext,
-    require_component_or_forward_to_leader,
+    require_leader_only_component,
 )
 from reconciler.api.server.handlers.cluster_changes import build_change_row
 from reconciler.api.types.alarms import (
@@ -31,7 +31,7 @@ from reconciler.api.types.alarms import (
 from reconciler.errors import Unprocessable
 from reconciler.fsm.commands import SilenceAlarm
 from reconciler.fsm.state import State
-from reconciler.language.name_and_size_limits import MAX_DURATION_MS, parse_duration_ms
+from reconciler.language.shared_limits_and_parsers import MAX_DURATION_MS, parse_duration_ms
 
 
 def nodes_run_on_separate_machines(state: State) -> bool:
@@ -153,7 +153,7 @@ async def silence_alarm(ctx: RequestContext) -> Response:
 
 async def send_test_notification(ctx: RequestContext) -> Response:
     """Send a test notification through each channel of a receiver, and return the results."""
-    results = await require_component_or_forward_to_leader(
+    results = await require_leader_only_component(
         ctx.server_dependencies.notifier()
     ).send_test_notifications(ctx.path_param("name"))
     return responses.json_response(

@@ -14,9 +14,9 @@ from reconciler.api.types.declared_secrets import (
     SourceAgeKey,
 )
 from reconciler.errors import Unprocessable
-from reconciler.fsm.codec import check_all_nodes_support_format
 from reconciler.fsm.commands import AssignSecretToSource, CreateSourceAgeKey
 from reconciler.fsm.declared_secrets import DECLARED_SECRETS_FORMAT
+from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.secret_encryption import (
     age_key_secret_name,
     decrypt_latest_secret_version,

@@ -75,7 +75,7 @@ from reconciler.fsm.state_records import Deploy, DeployTrigger, Source
 from reconciler.git.commit_status_reporter import CommitStatus, send_status_once
 from reconciler.git.repository_url import validate_branch_name
 from reconciler.language.container_settings import attribute_granting_host_access
-from reconciler.language.name_and_size_limits import MAX_REPLICAS
+from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
 from reconciler.language.spec import Strategy, Workload
 from reconciler.plan.plan_json import AlarmPlan, PlanView, SecretPlan, ServicePlan, TaskPlan
 

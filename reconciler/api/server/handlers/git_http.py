@@ -66,6 +66,7 @@ from reconciler.fsm.state_records import (
     Token,
     sources_tracking_ref,
 )
+from reconciler.git.preview_decisions import filter_preview_refs
 from reconciler.git.reader_messages import (
     BranchOrPathMissing,
     CommitManifests,
@@ -75,7 +76,6 @@ from reconciler.git.reader_messages import (
 from reconciler.git.release_gate_decisions import describe_wait_of_pushed_commit
 from reconciler.git.repository_url import TAG_REF_PREFIX, parse_location, validate_branch_name
 from reconciler.git.source_controller import ReadCommitCallback
-from reconciler.git.sync_decisions import filter_preview_refs
 from reconciler.git.tag_selection import (
     describe_followed_refs,
     describe_moved_tag,

@@ -23,22 +23,17 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
 from reconciler.api.server.auth import TokenLookup, check_token_not_expired, has_permission
+from reconciler.api.server.auth_rate_limit import client_address_for_rate_limit
 from reconciler.api.server.endpoint_definitions import ServerContext
-from reconciler.api.server.error_responses import (
-    ForbiddenError,
-    UnauthorizedError,
-    client_address_for_rate_limit,
-)
+from reconciler.api.server.error_responses import ForbiddenError, UnauthorizedError
 from reconciler.api.server.responses import ClosingStreamingResponse
 from reconciler.errors import Malformed, MillError, NotFound
 from reconciler.executor.containerd.client import RuntimeNotFoundError
 from reconciler.executor.containerd.content_store import UploadOffsetError
+from reconciler.executor.storage.disk_space_guard import PushRejectedError
+from reconciler.executor.storage.image_manifests import list_manifest_parts
 from reconciler.executor.storage.image_push import ClusterImageRegistry
-from reconciler.executor.storage.image_rpc_messages import (
-    NoImageReplicaError,
-    PushRejectedError,
-    list_manifest_parts,
-)
+from reconciler.executor.storage.peer_image_source import NoImageReplicaError
 from reconciler.fsm.images import (
     CLUSTER_REGISTRY_HOST,
     find_image,

@@ -22,8 +22,8 @@ from reconciler.fsm.commands import LabelNode, RegisterHostFolder, UnregisterHos
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import HostFolder
 from reconciler.language.host_paths import folder_path_error, is_within_directory, path_syntax_error
-from reconciler.language.name_and_size_limits import NAME_RE
 from reconciler.language.placement_settings import LABEL_HINT, LABEL_RE
+from reconciler.language.shared_limits_and_parsers import NAME_RE
 
 MAX_NAMES_PER_FOLDER = 256
 

@@ -31,10 +31,10 @@ from reconciler.api.types.rows import (
     NodeTrafficEncryptionStatus,
 )
 from reconciler.errors import Conflict, NotFound, Unavailable, printable
-from reconciler.executor.leader.nodes.drain_and_remove import NodeOperations
+from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.executor.requests import JoinRequest, JoinResponse
 from reconciler.executor.rpc.messages import MachineUsage
-from reconciler.fsm.codec import NodeSoftwareVersion, node_mill_version
+from reconciler.fsm.node_versions import NodeSoftwareVersion, node_mill_version
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import Allocation, Node
 

@@ -33,8 +33,8 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PreviewSettings
 from reconciler.git.repository_url import HEAD, validate_branch_name
 from reconciler.git.sync_decisions import SyncOptions
-from reconciler.language.name_and_size_limits import SECRET_NAME_RE
 from reconciler.language.routes import normalize_host
+from reconciler.language.shared_limits_and_parsers import SECRET_NAME_RE
 
 MAX_PREVIEW_LIMIT = 100
 MAX_PATTERNS = 50

@@ -24,10 +24,10 @@ from reconciler.api.types.rows import (
     SetSecretResponse,
 )
 from reconciler.errors import Conflict, Malformed, NotFound, Unprocessable
-from reconciler.fsm.apply_cluster import non_container_secret_users
-from reconciler.fsm.codec import check_all_nodes_support_format
+from reconciler.fsm.apply_secrets import non_container_secret_users
 from reconciler.fsm.commands import BindSecretToRegistries, DeleteSecret, SetSecret
 from reconciler.fsm.declared_secrets import is_declared_by_source
+from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.secret_encryption import (
     MAX_SECRET_VALUE_BYTES,
     NONCE_BYTES,
@@ -38,7 +38,7 @@ from reconciler.fsm.secret_encryption import (
 )
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Secret
-from reconciler.language.name_and_size_limits import SECRET_NAME_RE
+from reconciler.language.shared_limits_and_parsers import SECRET_NAME_RE
 from reconciler.oci.image import ImageRef
 from reconciler.versioned_structs import min_data_format_version_for
 

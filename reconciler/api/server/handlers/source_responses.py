@@ -25,8 +25,8 @@ from reconciler.api.types.sources import (
 from reconciler.errors import NotFound
 from reconciler.fsm.apply_sources import git_ref_display_name
 from reconciler.fsm.display_messages import format_stored_reason_for_display
-from reconciler.fsm.moves_between_sources import list_pending_moves
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version, deploy_key_secret_name
+from reconciler.fsm.service_handover_between_sources import list_pending_moves
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source, hosted_repository_name
 from reconciler.git.ssh_keys import format_public_key

@@ -48,8 +48,8 @@ from reconciler.executor.rpc.messages import (
 )
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_tasks import latest_run_per_workload
-from reconciler.fsm.codec import check_all_nodes_support_format
 from reconciler.fsm.display_messages import format_stored_reason_for_display
+from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Task, TaskRun
 from reconciler.versioned_structs import DataFormatRequirement, min_data_format_version_for

@@ -63,7 +63,7 @@ from reconciler.fsm.state_records import (
     TokenPermission,
     UiSettings,
 )
-from reconciler.language.name_and_size_limits import MAX_DURATION_MS, NAME_RE
+from reconciler.language.shared_limits_and_parsers import MAX_DURATION_MS, NAME_RE
 from reconciler.ledger.replicated_state import ProposalRejectedError
 
 SECRET_BYTES = 32

@@ -16,7 +16,7 @@ from reconciler.api.server.endpoint_definitions import (
     RequestContext,
     find_idempotent_request_result,
     idempotent_request_id,
-    require_component_or_forward_to_leader,
+    require_leader_only_component,
 )
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.volumes import (
@@ -418,11 +418,11 @@ async def _start_backup_job(ctx: RequestContext, kind: BackupJobKind) -> Respons
 
 
 def _volume_operations(ctx: RequestContext) -> VolumeOperations:
-    return require_component_or_forward_to_leader(ctx.server_dependencies.volumes())
+    return require_leader_only_component(ctx.server_dependencies.volumes())
 
 
 def _backup_operations(ctx: RequestContext) -> BackupOperations:
-    return require_component_or_forward_to_leader(ctx.server_dependencies.backups())
+    return require_leader_only_component(ctx.server_dependencies.backups())
 
 
 _BACKUP_ID_PARAM = QueryParam("at", "ID or ID prefix of a backup (default: the newest)")

@@ -24,13 +24,13 @@ from reconciler.executor.leader.admission.manifest_checks import (
 from reconciler.executor.leader.admission.sops_decryption import decrypt_sops_file
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.certificate_hosts import certificate_secret_names, tls_secret_names
-from reconciler.fsm.codec import check_all_nodes_support_format
 from reconciler.fsm.declared_secrets import (
     DECLARED_SECRETS_FORMAT,
     current_version_number,
     is_declared_by_source,
     secret_versions_of_failed_deploys,
 )
+from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.secret_encryption import (
     MAX_SECRET_VALUE_BYTES,
     SecretEncryptor,

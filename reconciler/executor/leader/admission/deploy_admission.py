@@ -73,14 +73,10 @@ from reconciler.executor.leader.admission.tag_source_validation import (
 from reconciler.executor.requests import DEFAULT_PULL_BUDGET_MS, MAX_KEY_CHARS, DeployRequest
 from reconciler.fsm.apply_deploys import CONCURRENT_DEPLOYS_FORMAT, RETAINED_REVISIONS
 from reconciler.fsm.apply_helpers import add_running_deploy
-from reconciler.fsm.codec import (
-    MAX_COMMAND_BYTES,
-    LogEntry,
-    check_all_nodes_support_format,
-    encode_log_entry,
-)
+from reconciler.fsm.codec import MAX_COMMAND_BYTES, LogEntry, encode_log_entry
 from reconciler.fsm.commands import BindSecretToRegistries, SpecKind, StartDeploy, StoreSpec
 from reconciler.fsm.declared_secrets import state_with_secret_changes
+from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.secret_encryption import SecretEncryptor
 from reconciler.fsm.source_deploy_holds import (
     HOLDS_FORMAT,
@@ -98,9 +94,9 @@ from reconciler.fsm.state_records import (
     Task,
 )
 from reconciler.language.environment import rewrite_for_environment
-from reconciler.language.name_and_size_limits import MAX_REPLICAS
 from reconciler.language.preview_rewriting import rewrite_for_preview
 from reconciler.language.read import ManifestReadResult, required_data_format
+from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
 from reconciler.language.spec import (
     Manifest,
     ServiceSpec,

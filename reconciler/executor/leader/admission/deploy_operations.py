@@ -46,7 +46,7 @@ from reconciler.plan.plan_json import PlanView
 from reconciler.plan.resource_reservations import (
     DeployResourceClaims,
     running_deploy_resource_claims,
-    state_if_running_deploys_succeed,
+    state_without_deploying_services,
 )
 from reconciler.util.asyncio_helpers import completes_within
 
@@ -468,7 +468,7 @@ class DeployOperations(msgspec.Struct, frozen=True):
     async def _would_fit(self, admit: Callable[[State], Awaitable[AdmittedDeploy]]) -> bool:
         """Return True if the deploy could fit once all running deploys have finished."""
         try:
-            await admit(state_if_running_deploys_succeed(self.ledger.state))
+            await admit(state_without_deploying_services(self.ledger.state))
         except InsufficientCapacityError:
             return False
         except MillError:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from reconciler.errors import Conflict, Unprocessable
 from reconciler.executor.requests import DeployRequest
-from reconciler.fsm.moves_between_sources import (
+from reconciler.fsm.service_handover_between_sources import (
     is_workload_handed_over_to_source,
     list_moving_workloads,
 )

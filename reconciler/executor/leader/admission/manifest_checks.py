@@ -13,7 +13,7 @@ from reconciler.executor.leader.agent_connections import AgentConnection
 from reconciler.fsm.certificate_hosts import (
     can_acme_validate_host,
     certificate_secret_names,
-    hosts_by_certificate_name,
+    hosts_by_tls_secret,
     live_service_specs,
     wildcard_name_covering_host,
 )
@@ -259,7 +259,7 @@ def route_certificate_problems(
     """
     problems: list[Problem] = []
     warnings: list[str] = []
-    for name, hosts in hosts_by_certificate_name(reading.manifest.services).items():
+    for name, hosts in hosts_by_tls_secret(reading.manifest.services).items():
         secret_names = certificate_secret_names(state.secrets, name)
         if not secret_names:
             continue  # reported as a missing secret elsewhere

@@ -15,7 +15,6 @@ from reconciler.executor.leader.admission.image_resolver import (
     resolve_current_digests,
 )
 from reconciler.executor.storage.replication import live_replica_nodes
-from reconciler.fsm.codec import check_all_nodes_support_format
 from reconciler.fsm.image_build_inputs import (
     BUILD_INPUTS_FORMAT,
     find_built_image_name,
@@ -23,6 +22,7 @@ from reconciler.fsm.image_build_inputs import (
     workload_image_and_digest,
 )
 from reconciler.fsm.images import BuildInputs, strip_cluster_registry_prefix
+from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.spec import Workload

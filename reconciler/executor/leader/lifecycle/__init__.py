@@ -1,4 +1,4 @@
 """Manage allocations after their deploy: healing, drains and retirement.
 
-Runs on the leader. Start with `restart_failed_allocs.py`.
+Runs on the leader. Start with `heal_services.py`.
 """

@@ -1,4 +1,4 @@
-"""Stop retired allocations after draining their requests, and watch deploys after their switch.
+"""Stop retired allocations after draining their requests.
 
 Retirement is level-triggered: the state says which allocations are `stopping`, and the agents
 report which containers exist. Containers that the state does not know, or records as finished, are
@@ -8,37 +8,20 @@ removed too.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from itertools import starmap
 
 import msgspec
 import structlog
 
-from reconciler.errors import MillError
 from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
-from reconciler.executor.leader.alloc_status import (
-    alloc_condition_from_report,
-    describe_alloc_failure,
-)
 from reconciler.executor.leader.container_start_request import RUN_STOP_TIMEOUT_MS
-from reconciler.executor.leader.deploy.stage_context import run_for_each_deploy
 from reconciler.executor.leader.lifecycle.container_fault_events import record_container_incident
-from reconciler.executor.leader.lifecycle.error_rate_monitor import (
-    DeployErrorRateMonitor,
-    QueryNode,
-    error_rate_limits_for_deploy,
-)
 from reconciler.executor.leader.lifecycle.loop_throttling import delay_between_loop_iterations_s
 from reconciler.executor.rpc.messages import StopRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import AllocOrRun, State
-from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Deploy, DeployFailure
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
-from reconciler.plan.rollout_strategy import (
-    find_alloc_failed_after_deploy,
-    old_allocs_kept_for_revert,
-    plan_deploy_revert,
-)
 
 log = structlog.get_logger()
 
@@ -190,192 +173,4 @@ def _drain_timeout_ms(state: State, holder: AllocOrRun) -> int:
             if (stored.name, stored.image) == (holder.service, holder.image)
         ),
         default=RUN_STOP_TIMEOUT_MS,
-    )
-
-
-# The post-deploy watch: it either expires or reverts the deploy.
-#
-# The replaced allocations keep running as standbys, outside the routes. The log records which
-# deploy is watched and until when, so a new leader can resume the watch.
-
-
-REJECTION_RETRY_DELAY_S = 0.05
-"""The delay after a rejected command, so that the conflicting entry can be applied first."""
-
-
-class PostDeployWatchController(msgspec.Struct):
-    """The leader's loop that monitors each deploy during its post-deploy watch period, and reverts
-    it if the new version fails.
-
-    Each deploy has an asyncio task of its own. `query_node` fetches response counts; it is None in
-    a rehearsal (simulated deploy), which has no traffic.
-    """
-
-    ledger: Ledger
-    agents: AgentPool
-    query_node: QueryNode | None = None
-
-    async def run(self) -> None:
-        await run_for_each_deploy(
-            self.ledger, State.deploys_in_post_deploy_watch, self._watch_until_finished
-        )
-
-    async def _watch_until_finished(self, deploy_id: str) -> None:
-        errors: DeployErrorRateMonitor | None = None
-        while (deploy := self._find_watched_deploy(self.ledger.state, deploy_id)) is not None:
-            if (
-                errors is None
-                and self.query_node
-                and error_rate_limits_for_deploy(self.ledger.state, deploy)
-            ):
-                errors = DeployErrorRateMonitor(self.ledger, self.query_node, deploy)
-            try:
-                await self._watch_once(deploy, errors)
-            except ProposalRejectedError as rejection:
-                log.info("command_refused", reason=rejection.what)
-                await asyncio.sleep(REJECTION_RETRY_DELAY_S)
-            except MillError as error:
-                log.warning("watch_stumbled", deploy=deploy_id, reason=error.what)
-                await asyncio.sleep(self.agents.timings.retry_delay_s)
-
-    def _find_watched_deploy(self, state: State, deploy_id: str) -> Deploy | None:
-        return next(
-            (deploy for deploy in state.deploys_in_post_deploy_watch() if deploy.id == deploy_id),
-            None,
-        )
-
-    async def _watch_once(self, deploy: Deploy, errors: DeployErrorRateMonitor | None) -> None:
-        remaining_ms = min(
-            deploy.watch_until_ms - self.ledger.clock.wall_ms(),
-            max(change.watch_ms for change in deploy.changes),
-        )
-
-        def needs_action(state: State) -> bool:
-            return (
-                self._find_watched_deploy(state, deploy.id) is None
-                or find_alloc_failed_after_deploy(state, deploy) is not None
-                or _has_draining_standby(state, deploy)
-            )
-
-        outcome = await self._wait(max(0, remaining_ms) / 1000, needs_action, errors)
-        if outcome is False:
-            await self._end_watch(deploy, "the watch period has elapsed", errors)
-            return
-        state = self.ledger.state
-        if self._find_watched_deploy(state, deploy.id) is None:
-            return
-        failed_alloc = find_alloc_failed_after_deploy(state, deploy)
-        if failed_alloc is not None:
-            await self._revert(deploy, failed_alloc, errors)
-        elif isinstance(outcome, DeployFailure):
-            await self._revert(deploy, outcome, errors)
-        else:
-            await self._end_watch(deploy, "a node with old containers is draining", errors)
-
-    async def _wait(
-        self,
-        timeout_s: float,
-        condition: Callable[[State], bool],
-        errors: DeployErrorRateMonitor | None,
-    ) -> bool | DeployFailure:
-        """Wait until `condition` is true of the state, the timeout passes, or the deploy's HTTP
-        error rate exceeds its limit.
-
-        Returns True, False or the deploy failure, respectively.
-        """
-        if errors is None:
-            return await self.ledger.wait_until_or_timeout(timeout_s, condition)
-        changed = asyncio.create_task(self.ledger.wait_until_or_timeout(timeout_s, condition))
-        failed = asyncio.create_task(errors.wait_for_failure())
-        try:
-            await asyncio.wait((changed, failed), return_when=asyncio.FIRST_COMPLETED)
-            return failed.result() if failed.done() else changed.result()
-        finally:
-            changed.cancel()
-            failed.cancel()
-            await asyncio.gather(changed, failed, return_exceptions=True)
-
-    async def _end_watch(
-        self, deploy: Deploy, reason: str, errors: DeployErrorRateMonitor | None
-    ) -> None:
-        await self.ledger.propose_command(
-            c.EndDeployWatch(deploy.id, reason, errors.requests_seen if errors else None)
-        )
-
-    async def _revert(
-        self,
-        deploy: Deploy,
-        cause: Allocation | DeployFailure,
-        errors: DeployErrorRateMonitor | None,
-    ) -> None:
-        state = self.ledger.state
-        healthy_ids = [
-            alloc.id
-            for alloc in old_allocs_kept_for_revert(state, deploy)
-            if self._is_healthy(alloc)
-        ]
-        if not healthy_ids:
-            await self._end_watch(deploy, "no old container is still running", errors)
-            return
-        if not state.deploys[
-            deploy.id
-        ].is_finished:  # it is only waiting for the old allocations to stop
-            if not state.deploys[deploy.id].routed:
-                await self.ledger.propose_command(c.ConfirmDeployRoutes(deploy.id))
-            await self.ledger.propose_command(c.FinishDeploy(deploy.id))
-            state = self.ledger.state
-        failure = (
-            cause
-            if isinstance(cause, DeployFailure)
-            else self._describe_alloc_failure(state, cause)
-        )
-        index = await self.ledger.propose_command(
-            c.RevertDeploy(
-                deploy.id, plan_deploy_revert(state, state.deploys[deploy.id], healthy_ids), failure
-            )
-        )
-        log.warning(
-            "deploy_taken_back",
-            deploy=deploy.id,
-            by=f"d-{index}",
-            reason=failure.reason,
-            service=failure.service,
-            alloc=failure.alloc,
-            node=failure.node,
-        )
-
-    def _is_healthy(self, alloc: Allocation) -> bool:
-        """Return True if the agent reports the allocation as healthy, or is not connected."""
-        agent = self.agents.get_if_connected(alloc.node)
-        return (
-            agent is None
-            or alloc_condition_from_report(alloc, agent.allocs.get(alloc.id)) == "well"
-        )
-
-    def _describe_alloc_failure(self, state: State, failed_alloc: Allocation) -> DeployFailure:
-        agent = self.agents.get(failed_alloc.node)
-        report = agent.allocs.get(failed_alloc.id) if agent is not None else None
-        reason = failed_alloc.reason or (
-            describe_alloc_failure(report) if report else "failed after the traffic switch"
-        )
-        spec = state.live_spec(failed_alloc.service)
-        replicas = [a for a in state.active_allocs_of_service(failed_alloc.service) if a.live]
-        healthy_count = sum(replica.status == "healthy" for replica in replicas)
-        desired = state.desired_replicas(spec) if spec else 0
-        return DeployFailure(
-            reason=f"{failed_alloc.id} on {failed_alloc.node} {reason}; {healthy_count} of "
-            f"{desired} replicas remained healthy "
-            "after the switch",
-            service=failed_alloc.service,
-            alloc=failed_alloc.id,
-            node=failed_alloc.node,
-            logs=report.tail if report else (),
-        )
-
-
-def _has_draining_standby(state: State, deploy: Deploy) -> bool:
-    return any(
-        state.nodes[alloc.node].draining
-        for alloc in old_allocs_kept_for_revert(state, deploy)
-        if alloc.node in state.nodes
     )

@@ -19,8 +19,8 @@ from reconciler.executor.requests import (
     JoinTokenExpiredError,
     UnknownJoinTokenError,
 )
-from reconciler.fsm.codec import LOCAL_VERSION, NodeSoftwareVersion, check_version_can_join
 from reconciler.fsm.commands import JoinNode
+from reconciler.fsm.node_versions import LOCAL_VERSION, NodeSoftwareVersion, check_version_can_join
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Node
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError

@@ -20,7 +20,7 @@ from reconciler.executor.leader.admission.image_resolver import resolve_images
 from reconciler.executor.leader.tasks.controller import deterministic_run_id
 from reconciler.executor.requests import StartTaskRunRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.codec import check_all_nodes_support_format
+from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PinnedSecretVersion, TaskRun
 from reconciler.language.source_text_and_errors import FORBIDDEN_CHAR_RE

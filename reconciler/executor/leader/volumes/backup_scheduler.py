@@ -42,7 +42,11 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply_backups import find_volume_copy, volume_data_lineage_id
 from reconciler.fsm.apply_restore import restore_conflict_reason
 from reconciler.fsm.apply_volumes import containers_using_volumes, deploy_using_volumes
-from reconciler.fsm.codec import encode_backup_contents, extract_backup_contents, images_to_back_up
+from reconciler.fsm.backup_contents import (
+    encode_backup_contents,
+    extract_backup_contents,
+    images_to_back_up,
+)
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,

@@ -14,7 +14,7 @@ from reconciler.executor.rpc.messages import (
 )
 from reconciler.executor.storage.replication import live_replica_nodes, rank_nodes_for_image_replica
 from reconciler.fsm import commands as c
-from reconciler.fsm.codec import images_to_back_up
+from reconciler.fsm.backup_contents import images_to_back_up
 from reconciler.fsm.images import is_image_awaiting_restore
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import IMAGES_BACKUP_KEY, BackupJob, VolumeBackups

@@ -23,7 +23,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply_backups import find_volume_copy
 from reconciler.fsm.apply_helpers import CommandRejectedError
 from reconciler.fsm.apply_volumes import adopt_orphaned_volume, containers_using_volumes
-from reconciler.fsm.codec import check_all_nodes_support_format
+from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     InactiveVolumeCopy,
@@ -32,7 +32,7 @@ from reconciler.fsm.state_records import (
     persistent_volumes,
     volume_dir_name,
 )
-from reconciler.language.name_and_size_limits import NAME_RE
+from reconciler.language.shared_limits_and_parsers import NAME_RE
 from reconciler.language.value_formatting import format_approximate_size
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.backups import unhealthy_services_using_volume

@@ -5,7 +5,7 @@ from __future__ import annotations
 from reconciler.errors import NotFound, Unprocessable
 from reconciler.fsm.apply_backups import find_volume_copy
 from reconciler.fsm.apply_volumes import services_using_volumes
-from reconciler.fsm.codec import check_all_nodes_support_format
+from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY, VolumeBackups
 from reconciler.language.spec import container_secret_names

@@ -40,7 +40,7 @@ from reconciler.machine.installation import (
     write_node_config,
 )
 from reconciler.machine.teardown import stop_companion_processes, wipe_data_dir
-from reconciler.net import node_network
+from reconciler.net import network_namespace_setup
 from reconciler.net.addresses import ClusterAddressPlan
 from reconciler.node.config import NodeConfig, RaftMemberConfig
 from reconciler.node.membership_tracking import (
@@ -113,7 +113,7 @@ async def join_cluster(
     write_identity(installation.data_dir / "identity", identity)
     write_private_file(installation.data_dir / "cluster.key", cluster_key)
     # Network resources left by an earlier node on this machine would have another node number.
-    await node_network.remove_all_namespaces(installation.resource_name_tag)
+    await network_namespace_setup.remove_all_namespaces(installation.resource_name_tag)
     node = create_local_peer_config(name, response.number, host)
     others = tuple(f"https://{n.api}" for n in response.nodes if n.name != name)
     joined = JoinedCluster(
@@ -237,8 +237,8 @@ async def purge_node(installation: NodeInstallation, config: NodeConfig) -> list
     await stop_companion_processes(config)
     purge_daemon(installation.containerd_dir)
     remove_cgroup(f"/mill-{config.tag}")
-    await node_network.remove_node_network(config.network_layout)
-    await node_network.remove_all_namespaces(config.tag)
+    await network_namespace_setup.remove_node_network(config.network_layout)
+    await network_namespace_setup.remove_all_namespaces(config.tag)
     remove_runtime_dirs(config.tag)
     return wipe_data_dir(installation.data_dir, installation.config_path.name)
 

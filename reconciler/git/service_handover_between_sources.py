@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from reconciler.fsm.apply_sources import is_preview, workloads_owned_by_source
 from reconciler.fsm.commands import RecordWorkloadMoves
 from reconciler.fsm.environment_names import stored_workload_name
-from reconciler.fsm.moves_between_sources import (
+from reconciler.fsm.service_handover_between_sources import (
     WORKLOAD_MOVES_FORMAT,
     find_workload_owner,
     is_workload_handed_over_to_source,

@@ -17,18 +17,21 @@ from reconciler.api.server.handlers.source_responses import (
 )
 from reconciler.api.server.handlers.webhooks import generate_webhook_secret
 from reconciler.api.server.source_settings import prepare_repository, validate_source
-from reconciler.api.types.source_changes import CommitStatusSettingsUpdate, UpdateSourceRequest
+from reconciler.api.types.edit_source_settings import (
+    CommitStatusSettingsUpdate,
+    UpdateSourceRequest,
+)
 from reconciler.api.types.sources import AddSourceRequest, CommitStatusSettings, GitSourceResponse
 from reconciler.errors import Conflict, Unprocessable
-from reconciler.fsm.apply_source_changes import CHANGEABLE_SETTINGS
-from reconciler.fsm.codec import check_all_nodes_support_format
+from reconciler.fsm.apply_source_edits import CHANGEABLE_SETTINGS
 from reconciler.fsm.commands import RollBackDeploy, UpdateSource
+from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.secret_encryption import webhook_secret_name
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, Source
 from reconciler.git.cancel_outdated_builds import find_deploy_still_building_images
+from reconciler.git.preview_decisions import preview_secret_ref
 from reconciler.git.repository_url import HEAD, parse_location
-from reconciler.git.sync_decisions import preview_secret_ref
 from reconciler.language.value_formatting import format_duration
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.versioned_structs import DataFormatRequirement

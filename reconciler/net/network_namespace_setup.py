@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import assert_never
 
 from reconciler.net import container_veth, wireguard
-from reconciler.net import machine_network as machine
+from reconciler.net import host_uplink_and_routes as machine
 from reconciler.net import netns as namespace
 from reconciler.net.netns import (
     DevClusterHubOverlay,

@@ -1,0 +1,142 @@
+"""`mill alarms`: list, silence and test alarms."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from reconciler.cli.api_requests import (
+    fetch_api_resource,
+    run_with_client,
+    send_write_request_and_print_result,
+)
+from reconciler.cli.commands.cluster_changes import format_cluster_change
+from reconciler.cli.options import CliSettings, MillGroup, pass_settings
+from reconciler.cli.output import format_age, print_result, sanitize_line
+
+if TYPE_CHECKING:
+    from reconciler.api.types.alarms import (
+        AlarmList,
+        AlarmRow,
+        SilenceAlarmResponse,
+        TestNotificationResponse,
+    )
+from reconciler.cli.commands.status import has_critical_or_error_alarm
+
+
+@click.group("alarms", cls=MillGroup, invoke_without_command=True)
+@click.option(
+    "--check",
+    is_flag=True,
+    help="Exit with 1 if a critical or error alarm is active, even a silenced one",
+)
+@click.pass_context
+def list_alarms(context: click.Context, check: bool) -> None:
+    """List active alarms.
+
+    Shows each problem with its start, its impact and a suggested fix, most severe first.
+
+    Examples:
+      mill alarms
+      mill alarms --check
+    """
+    if context.invoked_subcommand is None:
+        settings = context.ensure_object(CliSettings)
+        response: AlarmList = fetch_api_resource(settings, "alarms")
+        print_result(settings, response, lambda: _format_alarms(response, settings))
+        if check and has_critical_or_error_alarm(response.alarms):
+            raise click.exceptions.Exit(1)
+
+
+@list_alarms.command("silence")
+@click.argument("name")
+@click.option(
+    "--for",
+    "lasts",
+    default="2h",
+    show_default=True,
+    metavar="DURATION",
+    help="Length of the silence, such as 30m or 2d",
+)
+@click.option("--off", is_flag=True, help="End the silence now")
+@pass_settings
+def silence_alarm(settings: CliSettings, name: str, lasts: str, off: bool) -> None:
+    """Mute an alarm's notifications for a while.
+
+    Arguments:
+      NAME: Alarm ID from `mill alarms -q` (service:web), a kind (backup), or a subject (web)
+
+    Examples:
+      mill alarms silence service:web --for 30m
+      mill alarms silence service:web --off
+    """
+    from reconciler.api.types.alarms import SilenceAlarmRequest
+
+    def format_result(response: SilenceAlarmResponse) -> str:
+        if response.until is None:
+            return f"{sanitize_line(name)}: notifications resumed"
+        return f"{sanitize_line(name)}: notifications silenced until {response.until}"
+
+    send_write_request_and_print_result(
+        settings,
+        lambda client: client.silence_alarm(name, SilenceAlarmRequest("0" if off else lasts)),
+        format_result,
+    )
+
+
+@list_alarms.command("test")
+@click.argument("name")
+@pass_settings
+def send_test_notification(settings: CliSettings, name: str) -> int:
+    """Send a test notification through each channel.
+
+    Arguments:
+      NAME: Name of an `alarm` block
+
+    Examples:
+      mill alarms test oncall
+    """
+    response: TestNotificationResponse = run_with_client(
+        settings, lambda client: client.test_alarm(name)
+    )
+    print_result(
+        settings,
+        response,
+        lambda: (
+            [
+                f"  {channel}: {sanitize_line(reason) or 'sent'}"
+                for channel, reason in response.ways.items()
+            ]
+            or ["  nothing sent: the alarm has only a heartbeat, and no notification channel"]
+        ),
+    )
+    return 1 if any(response.ways.values()) else 0
+
+
+def _format_alarms(response: AlarmList, settings: CliSettings) -> list[str]:
+    if settings.quiet:
+        return [sanitize_line(row.id) for row in response.alarms]
+    if not response.alarms:
+        return ["  no active alarms"]
+    return [line for row in response.alarms for line in _format_alarm(row)]
+
+
+def _format_alarm(row: AlarmRow) -> list[str]:
+    """Format an alarm. One that results from another alarm is indented below its cause."""
+    since = f" (for {format_age(row.since)})" if row.since else ""
+    since += f", silenced until {row.silenced_until}" if row.silenced_until else ""
+    if row.cause:
+        return [f"          as a result: {sanitize_line(row.what)}{since}"]
+    fix = "; or: ".join(filter(None, (sanitize_line(row.hint), sanitize_line(row.line))))
+    return [
+        f"{row.severity:<8}{sanitize_line(row.what)}{since}",
+        *(f"          {sanitize_line(more)}" for more in row.also or ()),
+        *([f"          affects {sanitize_line(row.who)}"] if row.who else []),
+        *(
+            [f"          last change: {format_cluster_change(row.last_change)}"]
+            if row.last_change
+            else []
+        ),
+        *([f"          {fix}"] if fix else []),
+    ]

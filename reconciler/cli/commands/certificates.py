@@ -1,0 +1,266 @@
+"""`mill certificates`: show and configure automatic HTTPS certificates."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from reconciler.cli.api_requests import fetch_api_resource, send_write_request_and_print_result
+from reconciler.cli.options import CliSettings, MillGroup, RenamedOption, pass_settings
+from reconciler.cli.output import (
+    format_count,
+    format_table,
+    print_json,
+    print_lines,
+    sanitize_line,
+    warn,
+)
+from reconciler.errors import Malformed
+
+if TYPE_CHECKING:
+    from reconciler.api.client import Client
+    from reconciler.api.types.rows import CertificatesResponse, HostCertificateRow
+
+
+CERTIFICATE_HEADERS = ("HOST", "CERTIFICATE", "EXPIRES", "STATUS")
+MAX_FILE_BYTES = 64 * 1024
+
+
+@click.group("certificates", cls=MillGroup, invoke_without_command=True)
+@click.pass_context
+def show_certificates(context: click.Context) -> None:
+    """Manage automatic HTTPS certificates.
+
+    Without a command, shows the certificate authority and the status of each host.
+
+    Examples:
+      mill certificates
+      mill certificates set letsencrypt --email ops@example.com --agree-tos
+    """
+    if context.invoked_subcommand is None:
+        settings = context.ensure_object(CliSettings)
+        response: CertificatesResponse = fetch_api_resource(settings, "certificates")
+        _print_certificates(settings, response)
+
+
+@show_certificates.command("set")
+@click.argument("authority", required=False)
+@click.option(
+    "--email",
+    "--contact",
+    "contact",
+    cls=RenamedOption,
+    multiple=True,
+    metavar="ADDRESS",
+    help="Contact address for the ACME account",
+)
+@click.option(
+    "--agree-tos",
+    "--agree",
+    "agree",
+    cls=RenamedOption,
+    is_flag=True,
+    help="Accept the certificate authority's terms of service",
+)
+@click.option(
+    "--public-ip",
+    "--leads-here",
+    "addresses",
+    cls=RenamedOption,
+    multiple=True,
+    metavar="IP",
+    help="Public IP or network that your domains may resolve to besides the nodes, such as a load "
+    "balancer's; `any` skips the DNS check, and `none` clears the list",
+)
+@click.option(
+    "--dns-task",
+    metavar="TASK",
+    help="Task that solves DNS-01 challenges for wildcard certificates: it must create the TXT "
+    "record $ACME_NAME with the value $ACME_VALUE; '' for none",
+)
+@click.option(
+    "--ca-file",
+    "--root",
+    "root",
+    cls=RenamedOption,
+    type=click.Path(path_type=Path, dir_okay=False),
+    metavar="FILE",
+    help="CA certificate that signed a private ACME server's own HTTPS certificate",
+)
+@click.option(
+    "--profile",
+    metavar="NAME",
+    help="ACME certificate profile (default: the one with the longest validity)",
+)
+@click.option(
+    "--eab-kid",
+    "--customer",
+    "customer",
+    cls=RenamedOption,
+    metavar="ID",
+    help="External Account Binding key ID",
+)
+@click.option(
+    "--eab-key-file",
+    "--key-file",
+    "key_file",
+    cls=RenamedOption,
+    type=click.Path(path_type=Path, dir_okay=False),
+    metavar="FILE",
+    help="File with the External Account Binding HMAC key, or - for standard input",
+)
+@pass_settings
+def configure_certificate_authority(
+    settings: CliSettings,
+    authority: str | None,
+    contact: tuple[str, ...],
+    agree: bool,
+    addresses: tuple[str, ...],
+    dns_task: str | None,
+    root: Path | None,
+    profile: str | None,
+    customer: str | None,
+    key_file: Path | None,
+) -> None:
+    """Enable automatic certificates for all hosts.
+
+    Certificates are ordered and renewed through ACME. Settings that are not given stay unchanged.
+
+    Arguments:
+      AUTHORITY: letsencrypt, letsencrypt-staging (for testing; browsers do not trust it), or the
+        URL of an ACME directory
+
+    Examples:
+      mill certificates set letsencrypt --email ops@example.com --agree-tos
+      mill certificates set https://ca.example.com/acme --eab-kid kid-1 --eab-key-file eab.key
+
+    See also:
+      docs/https.md
+    """
+    from reconciler.executor.requests import ConfigureAcmeRequest
+
+    body = ConfigureAcmeRequest(
+        authority=authority,
+        contact=contact or None,
+        agree=agree,
+        addresses=tuple(address for address in addresses if address != "none")
+        if addresses
+        else None,
+        dns_task=dns_task,
+        root=_read_text_file(root) if root else None,
+        profile=profile,
+        customer=customer,
+        customer_key=_read_text_file(key_file).strip() if key_file else None,
+    )
+    send_write_request_and_print_result(
+        settings,
+        lambda client: client.set_certificates(body),
+        lambda response: (
+            f"{sanitize_line(response.authority)} now issues certificates for "
+            f"{format_count(len(response.hosts), 'host')}; check progress with: mill certificates"
+        ),
+    )
+
+
+@show_certificates.command("renew")
+@click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
+@pass_settings
+def renew_certificate(settings: CliSettings, hosts: tuple[str, ...]) -> None:
+    """Renew certificates now.
+
+    Use it after a key is compromised, or to retry a failed order immediately.
+
+    Arguments:
+      HOST: Host names
+
+    Examples:
+      mill certificates renew shop.example.com
+    """
+
+    async def work(client: Client) -> CertificatesResponse:
+        for host in hosts[:-1]:
+            await client.renew_certificate(host)
+        return await client.renew_certificate(hosts[-1])
+
+    send_write_request_and_print_result(
+        settings,
+        work,
+        lambda _: "\n  ".join(
+            f"{sanitize_line(host)}: new certificate requested" for host in hosts
+        ),
+    )
+
+
+@show_certificates.command("forget")
+@pass_settings
+def disable_automatic_certificates(settings: CliSettings) -> None:
+    """Stop ordering and renewing certificates.
+
+    Existing certificates are served until they expire.
+
+    Examples:
+      mill certificates forget
+    """
+    send_write_request_and_print_result(
+        settings,
+        lambda client: client.forget_certificates(),
+        lambda _: "automatic certificates are disabled",
+    )
+
+
+def _print_certificates(settings: CliSettings, response: CertificatesResponse) -> None:
+    if settings.json:
+        print_json(response)
+        return
+    if not response.authority:
+        if not settings.quiet:
+            click.echo(
+                "  no ACME server is configured; set one with: mill certificates set "
+                "letsencrypt --email YOU@EXAMPLE.COM --agree-tos"
+            )
+    elif not settings.quiet:
+        click.echo(
+            f"{sanitize_line(response.authority)} issues certificates; contact: "
+            f"{sanitize_line(', '.join(response.contact))}"
+        )
+    if response.error:
+        warn(response.error, settings)
+    if response.hosts and (response.authority or any(row.ends for row in response.hosts)):
+        print_lines(
+            format_table(
+                CERTIFICATE_HEADERS,
+                [_certificate_row(row) for row in response.hosts],
+                quiet=settings.quiet,
+                width=settings.terminal_width,
+            )
+        )
+    if response.account and not settings.quiet:
+        click.echo(f"account {sanitize_line(response.account)}")
+
+
+def _certificate_row(row: HostCertificateRow) -> tuple[str, ...]:
+    status = row.error or ("requesting a new certificate" if row.ordering else "")
+    return (row.host, row.authority or "cluster CA", str(row.ends or "")[:10] or "-", status or "-")
+
+
+def _read_text_file(path: Path) -> str:
+    """Read a small text file, or standard input if the path is `-`."""
+    data = (
+        sys.stdin.buffer.read(MAX_FILE_BYTES + 1)
+        if str(path) == "-"
+        else path.read_bytes()[: MAX_FILE_BYTES + 1]
+    )
+    if len(data) > MAX_FILE_BYTES:
+        raise Malformed(
+            f"{path} exceeds the limit of 64 KiB",
+            hint="specify the file that contains the key or root certificate",
+        )
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        raise Malformed(
+            f"{path} is not a text file", hint="use a PEM file, which starts with -----BEGIN"
+        ) from None

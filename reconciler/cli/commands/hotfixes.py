@@ -1,0 +1,79 @@
+"""`mill hotfix`: list and discard the manual changes that override git."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from reconciler.cli.api_requests import fetch_api_resource, send_write_request_and_print_result
+from reconciler.cli.commands.completion import complete_service_names
+from reconciler.cli.options import CliSettings, MillGroup, pass_settings
+from reconciler.cli.output import format_age, print_table, sanitize_line
+
+if TYPE_CHECKING:
+    from reconciler.api.types.sources import HotfixList
+
+
+@click.group("hotfix", cls=MillGroup)
+def hotfix_command_group() -> None:
+    """Manage manual changes that override git.
+
+    A hotfix is a change deployed by hand to a service that a git source manages.
+
+    Examples:
+      mill hotfix list
+      mill hotfix discard web
+    """
+
+
+@hotfix_command_group.command("list")
+@pass_settings
+def list_hotfixes(settings: CliSettings) -> None:
+    """List hotfixes, their authors and what they change.
+
+    Examples:
+      mill hotfix list
+    """
+    response: HotfixList = fetch_api_resource(settings, "hotfixes")
+    print_table(
+        settings,
+        response,
+        ("SERVICE", "SOURCE", "AGE", "BY", "CHANGES"),
+        [
+            (
+                row.service,
+                row.source,
+                format_age(row.since),
+                row.by or "-",
+                ", ".join(
+                    f"{diff.field} {diff.old or '-'} → {diff.new or '-'}" for diff in row.changes
+                ),
+            )
+            for row in response.hotfixes
+        ],
+        empty="no hotfixes: no manual change overrides git",
+    )
+
+
+@hotfix_command_group.command("discard")
+@click.argument("service", shell_complete=complete_service_names)
+@pass_settings
+def discard_hotfix(settings: CliSettings, service: str) -> None:
+    """Discard a hotfix and deploy the version in git.
+
+    Arguments:
+      SERVICE: Service with a hotfix
+
+    Examples:
+      mill hotfix discard web
+    """
+    send_write_request_and_print_result(
+        settings,
+        lambda client: client.discard_hotfix(service),
+        lambda response: (
+            f"{sanitize_line(response.name)}: hotfix discarded, redeploying from its source; "
+            "check with: "
+            "mill deploys"
+        ),
+    )

@@ -1,0 +1,102 @@
+"""Compute the `.mill` DNS zone from the cluster state. Pure."""
+
+from __future__ import annotations
+
+from reconciler.edge.dns import control_messages as dns
+from reconciler.edge.routing_table import (
+    can_receive_traffic_on_any_port,
+    is_service_in_first_deploy,
+    service_spec_used_for_routing,
+)
+from reconciler.fsm.apply_volumes import spec_of_container
+from reconciler.fsm.state import AllocOrRun, State
+from reconciler.fsm.state_records import TaskRun
+from reconciler.language.spec import Workload
+
+_STARTED_STATUSES = frozenset({"starting", "running", "healthy", "stopping"})
+"""Statuses in which an allocation has a container or is about to have one."""
+
+
+def build_dns_zone(state: State) -> dns.DnsZone:
+    """Compute the cluster's internal `.mill` DNS zone from `state`.
+
+    A new service gets its name once one of its allocations has been healthy. An allocation has its
+    name from start to exit, so that it can resolve itself; so does a task run, as `RUN.mill`.
+    """
+    holders: list[AllocOrRun] = [*state.allocations.values(), *state.runs.values()]
+    allocations = {
+        holder.id: name for holder in holders if (name := allocation_dns_record(holder)) is not None
+    }
+    return build_dns_zone_with_previews(state, service_dns_records(state), allocations)
+
+
+def build_dns_zone_with_previews(
+    state: State,
+    services: dict[str, dns.DnsServiceRecord],
+    allocations: dict[str, dns.DnsAllocationRecord],
+) -> dns.DnsZone:
+    """Build a zone that includes the aliases and client addresses of each preview and environment.
+
+    A container is listed as soon as it has an address, since it may send a query right at start-up.
+    """
+    if not has_dns_aliases(state):
+        return dns.DnsZone(services, allocations)
+    aliases: dict[str, dict[str, str]] = {}
+    for name, service in sorted(state.services.items()):
+        spec = service_spec_used_for_routing(state, service)
+        if spec is not None and (namespace := _dns_namespace(spec)):
+            aliases.setdefault(namespace, {})[spec.name_in_manifest] = name
+    namespace_by_address = {
+        holder.address: namespace
+        for holder in state.active_allocs_and_runs()
+        if (workload := spec_of_container(state, holder))
+        and (namespace := _dns_namespace(workload))
+    }
+    return dns.DnsZone(services, allocations, aliases, namespace_by_address)
+
+
+def has_dns_aliases(state: State) -> bool:
+    """Return True if a preview or an environment exists, whose containers have their own names.
+
+    This checks the specs, because an environment's services may outlive their source.
+    """
+    return bool(state.previewed) or any(
+        spec.environment for specs in (state.specs, state.task_specs) for spec in specs.values()
+    )
+
+
+def _dns_namespace(spec: Workload) -> str:
+    """Return the key of the preview or environment whose aliases a workload resolves, or ""."""
+    if spec.environment:
+        return f"environment.{spec.environment.name}"  # a preview's name has no dot
+    return spec.guise.preview if spec.guise else ""
+
+
+def allocation_dns_record(alloc: AllocOrRun) -> dns.DnsAllocationRecord | None:
+    """Return the DNS record of an allocation or task run, or None if it has none now."""
+    if isinstance(alloc, TaskRun):
+        return None if alloc.has_ended else dns.DnsAllocationRecord(alloc.address)
+    return (
+        dns.DnsAllocationRecord(alloc.address, alloc.service)
+        if alloc.status in _STARTED_STATUSES
+        else None
+    )
+
+
+def service_dns_records(state: State) -> dict[str, dns.DnsServiceRecord]:
+    """Return the DNS records of the services that are live or have had a healthy replica."""
+    ready = {
+        alloc.service
+        for alloc in state.allocations.values()
+        if (alloc.status == "healthy" or alloc.routed) and is_service_in_first_deploy(state, alloc)
+    }
+    services = {}
+    workers_have_addresses = can_receive_traffic_on_any_port(state)
+    for service in state.services.values():
+        spec = service_spec_used_for_routing(state, service)
+        if spec is not None and (service.live or service.name in ready):
+            has_address = spec.port is not None or workers_have_addresses
+            services[service.name] = dns.DnsServiceRecord(
+                service.vip if has_address else "", spec.port
+            )
+    return services

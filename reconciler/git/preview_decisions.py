@@ -1,0 +1,272 @@
+"""Decide which previews to create and remove, given a repository's branches. Pure."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from reconciler.fsm.apply_sources import (
+    BRANCH_PREFIX,
+    SHORT_COMMIT_CHARS,
+    git_ref_display_name,
+    is_commit_ref,
+    is_pull_request_ref,
+)
+from reconciler.fsm.commands import BeginPreview
+from reconciler.fsm.secret_encryption import deploy_key_secret_name
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import GateApprovalsAndVerdict, Preview, PreviewSettings, Source
+from reconciler.git.reader_messages import CommitManifests, CommitRejected, PollResult
+from reconciler.git.repository_url import parse_location
+from reconciler.language.suffixed_names import suffixed_name
+
+# Choosing and naming the branches and pull requests that get a preview.
+#
+# A branch keeps its preview until it is deleted or has had no commit for too long, and a free slot
+# goes to the newest commit. Busy branches therefore do not evict each other's previews.
+
+PREVIEW_POLL_INTERVAL_MS = 60_000
+"""The poll interval of a preview's own source. It can be long, because the poll of all branches
+reports new commits.
+"""
+MAX_SLUG_CHARS = 20
+_HASH_SUFFIX_CHARS = 4
+
+
+class RefWithHeadCommit(NamedTuple):
+    """A ref, the commit that it points to, and that commit's timestamp."""
+
+    ref: str
+    commit: str
+    committed_ms: int
+
+
+class PreviewChanges(NamedTuple):
+    """The preview environments to create and remove, and the git refs that must wait because the
+    preview limit is reached.
+    """
+
+    to_create: tuple[tuple[Source, Preview], ...]
+    to_remove: tuple[str, ...]
+    waiting: tuple[str, ...]
+
+
+def preview_ref_prefixes(previews: PreviewSettings) -> list[str]:
+    """Return the prefixes of all refs that may get a preview."""
+    prefixes = {
+        BRANCH_PREFIX + re.split(r"[*?\[]", pattern, maxsplit=1)[0] for pattern in previews.branches
+    }
+    prefixes |= {decision.ref for decision in previews.words if decision.allows}
+    return sorted(prefixes)
+
+
+def filter_preview_refs(
+    source: Source, previews: PreviewSettings, refs: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the refs that may get a preview, with their commits, except the source's
+    own branch.
+    """
+    allowed = {decision.ref for decision in previews.words if decision.allows}
+    return {
+        ref: commit
+        for ref, commit in sorted(refs.items())
+        if (source.tags or ref != BRANCH_PREFIX + source.branch)
+        and (
+            ref in allowed
+            or (
+                ref.startswith(BRANCH_PREFIX)
+                and any(
+                    fnmatchcase(ref.removeprefix(BRANCH_PREFIX), pattern)
+                    for pattern in previews.branches
+                )
+            )
+        )
+    }
+
+
+def plan_previews(
+    source: Source,
+    previews: PreviewSettings,
+    tips: Iterable[RefWithHeadCommit],
+    state: State,
+    now_ms: int,
+) -> PreviewChanges:
+    """Compare the refs with the existing previews, and return the previews to create and remove."""
+    recent = [
+        tip
+        for tip in _apply_user_decisions(tips, previews)
+        if now_ms - tip.committed_ms <= previews.lifetime_ms
+    ]
+    running = {
+        preview.ref: name for name, preview in state.previewed.items() if preview.of == source.name
+    }
+    ranked = sorted(recent, key=lambda tip: (tip.ref not in running, -tip.committed_ms, tip.ref))
+    chosen, waiting = ranked[: previews.most], ranked[previews.most :]
+    chosen_refs = {tip.ref for tip in chosen}
+    to_create: list[tuple[Source, Preview]] = []
+    used_slugs = {preview.slug for preview in state.previewed.values() if preview.of == source.name}
+    # A branch named `staging` must not get the names of that environment.
+    used_slugs |= {other.environment for other in state.sources.values()}
+    for tip in chosen:
+        if tip.ref not in running:
+            slug = make_preview_slug(
+                tip.ref,
+                used_slugs,
+                {*state.sources, *(preview.name for preview, _ in to_create)},
+                source.name,
+            )
+            used_slugs.add(slug)
+            to_create.append(
+                (
+                    _make_preview_source(source, tip.ref, suffixed_name(source.name, slug)),
+                    Preview(of=source.name, ref=tip.ref, slug=slug),
+                )
+            )
+    return PreviewChanges(
+        tuple(to_create),
+        tuple(
+            sorted(
+                n for ref, n in running.items() if ref not in chosen_refs and not is_commit_ref(ref)
+            )
+        ),
+        tuple(git_ref_display_name(tip.ref) for tip in waiting),
+    )
+
+
+def _apply_user_decisions(
+    tips: Iterable[RefWithHeadCommit], previews: PreviewSettings
+) -> Iterator[RefWithHeadCommit]:
+    """Yield the branch and pull request tips whose preview no user has closed.
+
+    An approved ref's age counts from its approval.
+    """
+    decisions = {decision.ref: decision for decision in previews.words}
+    for tip in tips:
+        decision = decisions.get(tip.ref)
+        if decision is None or (decision.commit != tip.commit and not decision.allows):
+            yield tip
+        elif decision.allows:
+            yield tip._replace(
+                committed_ms=decision.at_ms
+                if is_pull_request_ref(tip.ref)
+                else max(tip.committed_ms, decision.at_ms)
+            )
+
+
+def make_preview_slug(
+    ref: str, used_slugs: Collection[str], sources: Collection[str], source: str
+) -> str:
+    """Return a preview's slug: `feature-login` for `feature/Login`, `pr-12` for a pull request.
+
+    A hash suffix is added if the slug is in use or had to be truncated.
+    """
+    raw_name = (
+        f"pr-{ref.split('/')[2]}" if is_pull_request_ref(ref) else ref.removeprefix(BRANCH_PREFIX)
+    )
+    slug = re.sub(r"[^a-z0-9]+", "-", raw_name.lower()).strip("-")
+    if (
+        slug
+        and len(slug) <= MAX_SLUG_CHARS
+        and slug not in used_slugs
+        and suffixed_name(source, slug) not in sources
+    ):
+        return slug
+    suffix = hashlib.sha256(ref.encode()).hexdigest()[:_HASH_SUFFIX_CHARS]
+    return f"{slug[: MAX_SLUG_CHARS - _HASH_SUFFIX_CHARS - 1].rstrip('-')}-{suffix}".lstrip("-")
+
+
+def preview_secret_ref(source: Source) -> str:
+    """Return the name of the secret with which a source's previews read its repository."""
+    uses_deploy_key = parse_location(source.url).kind == "ssh" and not source.secret_ref
+    return deploy_key_secret_name(source.name) if uses_deploy_key else source.secret_ref
+
+
+def _make_preview_source(source: Source, ref: str, name: str) -> Source:
+    """Return a preview's source: the same repository with another branch.
+
+    A preview is never privileged, because a user who may push a branch may not be allowed to push
+    the source's own.
+    """
+    return replace(
+        source,
+        name=name,
+        secret_ref=preview_secret_ref(source),
+        branch=ref if is_pull_request_ref(ref) else ref.removeprefix(BRANCH_PREFIX),
+        poll_ms=PREVIEW_POLL_INTERVAL_MS,
+        services=(),
+        hosts=(),
+        no_rewrites=False,
+        privileged=False,
+        status="waiting",
+        reason="",
+        since_ms=0,
+        head="",
+        applied="",
+        quarantined=(),
+        rewritten="",
+        rewritten_ms=0,
+        hold=None,
+        resumed=(),
+        redeploy_index=0,
+        history_changed=False,
+        has_deploy_key=False,
+        moves=(),
+        tags="",
+        seen_tags=(),
+        gates=None,
+        gate_progress=GateApprovalsAndVerdict(),
+    )
+
+
+def make_commit_preview_command(source: Source, commit: str) -> BeginPreview:
+    """Return the command that creates a preview pinned to one commit, which polling does not
+    update.
+    """
+    slug = commit[:SHORT_COMMIT_CHARS]
+    preview_source = _make_preview_source(source, commit, suffixed_name(source.name, slug))
+    return BeginPreview(
+        replace(preview_source, branch=source.branch, status="suspended"),
+        Preview(of=source.name, ref=commit, slug=slug),
+    )
+
+
+def reject_unapproved_commit(state: State, source: Source, poll_result: PollResult) -> PollResult:
+    """Reject a pull request's commit unless a user has approved exactly that commit, since anyone
+    can be its author. Other poll results are returned unchanged.
+    """
+    preview = state.previewed.get(source.name)
+    if (
+        preview is None
+        or not is_pull_request_ref(preview.ref)
+        or not isinstance(poll_result, CommitManifests)
+    ):
+        return poll_result
+    previews = state.previews.get(preview.of)
+    if previews and any(
+        decision.allows and (decision.ref, decision.commit) == (preview.ref, poll_result.sha)
+        for decision in previews.words
+    ):
+        return poll_result
+    return CommitRejected(
+        f"{git_ref_display_name(preview.ref)} has a new commit, "
+        f"{poll_result.sha[:SHORT_COMMIT_CHARS]}, "
+        "which needs approval; "
+        f"review it, then run: mill git allow {preview.of} {preview.ref.split('/')[2]}",
+        poll_result.sha,
+    )
+
+
+def list_outdated_previews(state: State, source: str, refs: Mapping[str, str]) -> Sequence[str]:
+    """Return the names of the previews whose refs have moved since they were last polled."""
+    return [
+        name
+        for name, preview in sorted(state.previewed.items())
+        if preview.of == source
+        and name in state.sources
+        and refs.get(preview.ref, "") not in ("", state.sources[name].head)
+    ]
