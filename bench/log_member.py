@@ -19,7 +19,7 @@ from pathlib import Path
 
 from bench.log_loops import TOKEN, VALUE_BYTES, run_closed_loop
 from reconciler.api.server.app import ApiServer
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.fsm import commands as c
 from reconciler.fsm.secret_encryption import NONCE_BYTES, encrypt_secret_value
 from reconciler.ledger.replicated_state import Ledger, StateHistory, StateMachine

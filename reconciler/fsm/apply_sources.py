@@ -437,7 +437,7 @@ def is_pull_request_ref(ref: str) -> bool:
     return ref.startswith(PULL_REQUEST_PREFIXES)
 
 
-def is_commit_ref(ref: str) -> bool:
+def is_commit_preview_ref(ref: str) -> bool:
     """Return True if a preview's git ref names a single commit, not a branch or pull request.
 
     Such a preview lasts only while a user is testing it.

@@ -84,7 +84,7 @@ def _changed_secret(state: State, change: SecretChange, at_ms: int) -> Secret | 
     )
 
 
-def state_seen_by_deploy(state: State, deploy_id: str) -> State:
+def state_with_deploys_secret_versions(state: State, deploy_id: str) -> State:
     """Return the state with the secrets that a deploy's own pulls, builds and containers use."""
     deploy = state.deploys.get(deploy_id)
     if deploy is None or deploy.committed or deploy.outcome != "running":

@@ -14,7 +14,11 @@ from typing import TYPE_CHECKING
 import structlog
 
 from reconciler.errors import Conflict, MillError, Unavailable
-from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS, is_commit_ref, is_pull_request_ref
+from reconciler.fsm.apply_sources import (
+    SHORT_COMMIT_CHARS,
+    is_commit_preview_ref,
+    is_pull_request_ref,
+)
 from reconciler.fsm.commands import BeginPreview
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
@@ -105,7 +109,7 @@ class PreviewController:
                 await asyncio.gather(*(self._poll_source(group, name) for name in due))
                 for name, preview in sorted(self._ledger.state.previewed.items()):
                     if preview.of not in self._ledger.state.previews or (
-                        is_commit_ref(preview.ref) and name not in self._commit_previews
+                        is_commit_preview_ref(preview.ref) and name not in self._commit_previews
                     ):
                         self._start_removal(group, name)
                 for name in self._previews_to_evict(self._ledger.state):
@@ -129,7 +133,7 @@ class PreviewController:
         await self._ledger.wait_until(
             lambda now: (
                 not any(
-                    is_commit_ref(preview.ref) and name not in self._commit_previews
+                    is_commit_preview_ref(preview.ref) and name not in self._commit_previews
                     for name, preview in now.previewed.items()
                 )
             )

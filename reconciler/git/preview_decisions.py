@@ -14,7 +14,7 @@ from reconciler.fsm.apply_sources import (
     BRANCH_PREFIX,
     SHORT_COMMIT_CHARS,
     git_ref_display_name,
-    is_commit_ref,
+    is_commit_preview_ref,
     is_pull_request_ref,
 )
 from reconciler.fsm.commands import BeginPreview
@@ -131,7 +131,9 @@ def plan_previews(
         tuple(to_create),
         tuple(
             sorted(
-                n for ref, n in running.items() if ref not in chosen_refs and not is_commit_ref(ref)
+                n
+                for ref, n in running.items()
+                if ref not in chosen_refs and not is_commit_preview_ref(ref)
             )
         ),
         tuple(git_ref_display_name(tip.ref) for tip in waiting),

@@ -20,13 +20,13 @@ from reconciler.edge.dns.process_control import DnsProcess
 from reconciler.edge.envoy.process import stop_all_envoys
 from reconciler.errors import MillError
 from reconciler.executor.agent.logs import LogStore
+from reconciler.executor.agent.start_request_store import load_start_requests
 from reconciler.executor.agent.volumes import DELETED_SUFFIX
 from reconciler.executor.containerd import containers
 from reconciler.executor.containerd.anonymous_volumes import orphaned_volumes_dir
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.daemon import find_daemon_pid, stop_daemon
 from reconciler.executor.containerd.rootfs import PARTIAL_SUFFIX
-from reconciler.executor.rpc.messages import load_start_requests
 from reconciler.machine.installation import NodeInstallation, find_agent_pid
 from reconciler.net import network_namespace_setup, wireguard
 from reconciler.net.host_uplink_and_routes import stop_slirp

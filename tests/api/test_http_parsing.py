@@ -12,7 +12,7 @@ import pytest
 from starlette.requests import Request
 from starlette.types import Message
 
-from reconciler.api.server import endpoint_definitions, uvicorn_server
+from reconciler.api.server import request_bodies, uvicorn_server
 from reconciler.api.tls import create_client_tls_context
 from reconciler.errors import Malformed
 from tests.api.cluster import TOKENS, WAIT_TIMEOUT_S, ApiTestCluster, running_cluster
@@ -300,11 +300,9 @@ async def test_request_body_only_times_out_if_it_stalls() -> None:
             await arrived.wait()
             return {"type": "http.request", "body": bytes(100_000), "more_body": remaining > 0}
 
-        return await endpoint_definitions.read_body(
-            Request({"type": "http", "headers": []}, receive)
-        )
+        return await request_bodies.read_body(Request({"type": "http", "headers": []}, receive))
 
     with frozen_loop_time() as advance:
-        assert len(await read_slow_body(12, endpoint_definitions.BODY_TIMEOUT_S / 10)) == 1_200_000
+        assert len(await read_slow_body(12, request_bodies.BODY_TIMEOUT_S / 10)) == 1_200_000
         with pytest.raises(Malformed, match="timed out reading the request body after 0 bytes"):
-            await read_slow_body(1, endpoint_definitions.BODY_TIMEOUT_S + 1)
+            await read_slow_body(1, request_bodies.BODY_TIMEOUT_S + 1)

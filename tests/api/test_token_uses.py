@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reconciler.api.server.dependency_interfaces import TOKEN_USE_RESOLUTION_MS, TokenUsageTracker
+from reconciler.api.server.token_usage import TOKEN_USE_RESOLUTION_MS, TokenUsageTracker
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import Token
 from tests.plan.cluster import PlanningCluster

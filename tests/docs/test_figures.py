@@ -11,10 +11,9 @@ from importlib import metadata
 
 import pytest
 
-from reconciler.api.server import app, audit, auth, auth_rate_limit, uvicorn_server
-from reconciler.api.server import endpoint_definitions as calls
+from reconciler.api.server import app, audit, auth, auth_rate_limit, request_bodies, uvicorn_server
 from reconciler.api.server.handlers import secrets
-from reconciler.api.server.handlers.tokens import DEFAULT_JOIN_TOKEN_TTL_MS
+from reconciler.api.server.handlers.tokens_and_sign_in import DEFAULT_JOIN_TOKEN_TTL_MS
 from reconciler.cli.commands import dev
 from reconciler.cli.commands.mcp import MCP_REQUIREMENT
 from reconciler.edge.dns import zone_resolver
@@ -66,7 +65,7 @@ FIGURES = [
     (OPERATIONS, f"| processes and threads of a container | {oci_runtime_spec.MAX_PIDS:,} |"),
     (OPERATIONS, f"commands in the containers of a node | {exec.MAX_EXEC_SESSIONS} at once |"),
     (OPERATIONS, f"| layers of an image | {image.MAX_IMAGE_LAYERS} |"),
-    (OPERATIONS, f"| body of a request | {calls.MAX_BODY_BYTES // _MIB} MiB |"),
+    (OPERATIONS, f"| body of a request | {request_bodies.MAX_BODY_BYTES // _MIB} MiB |"),
     (OPERATIONS, f"| a secret's value | {secrets.MAX_SECRET_VALUE_BYTES // 1024} KiB |"),
     (OPERATIONS, f"| {uvicorn_server.MAX_CONNECTIONS:,}; {process.MAX_CONNECTIONS:,} |"),
     (OPERATIONS, f"entry in the log | {codec.MAX_COMMAND_BYTES // 1024} KiB"),

@@ -24,9 +24,9 @@ from reconciler.executor.containerd.daemon import daemon_paths, purge_daemon, st
 from reconciler.executor.leader.image_replication import PushedImageReplicator
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
+from reconciler.executor.storage.image_and_repository_replication import REPLICA_COUNT
 from reconciler.executor.storage.image_push import ClusterImageRegistry, ImageRpcHandlers
 from reconciler.executor.storage.image_store import PushedImageStore
-from reconciler.executor.storage.replication import REPLICA_COUNT
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.pki.certificates import TlsIdentity, issue_tls_identity

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from reconciler.executor.storage.replication import (
+from reconciler.executor.storage.image_and_repository_replication import (
     plan_replica_placement,
     rank_nodes_for_image_replica,
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reconciler.executor.storage.replication import (
+from reconciler.executor.storage.image_and_repository_replication import (
     plan_replica_placement,
     rank_nodes_for_repository_replica,
 )

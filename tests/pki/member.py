@@ -17,7 +17,7 @@ from typing import Any, cast
 import structlog
 
 from reconciler.api.server.app import ApiServer
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.tls import create_server_tls_context
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.agent.server import AgentServer

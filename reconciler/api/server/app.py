@@ -29,7 +29,6 @@ from reconciler.api.server.auth import (
     wait_until_token_invalid,
 )
 from reconciler.api.server.auth_rate_limit import client_address_for_rate_limit
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.server.endpoint_definitions import (
     STREAM_KEEPALIVE_INTERVAL_S,
     Endpoint,
@@ -38,7 +37,6 @@ from reconciler.api.server.endpoint_definitions import (
     ServerContext,
     cancel_on_disconnect,
     parse_query,
-    read_body,
 )
 from reconciler.api.server.error_responses import (
     MethodNotAllowedError,
@@ -59,7 +57,7 @@ from reconciler.api.server.handlers import (
     hotfixes,
     images,
     ingress_routes,
-    logs,
+    logs_and_events,
     manifests,
     metrics,
     node_labels_and_host_folders,
@@ -68,9 +66,9 @@ from reconciler.api.server.handlers import (
     release_gates,
     secrets,
     sources,
-    tasks,
-    tokens,
-    volumes,
+    tasks_and_exec,
+    tokens_and_sign_in,
+    volumes_and_backups,
     webhooks,
 )
 from reconciler.api.server.handlers.git_http import GIT_PATH_PREFIX as GIT_ROOT
@@ -82,7 +80,9 @@ from reconciler.api.server.handlers.image_registry import (
 )
 from reconciler.api.server.leader_forwarding import FORWARDED_HEADER, LeaderForwarder
 from reconciler.api.server.openapi import create_openapi_endpoint
+from reconciler.api.server.request_bodies import read_body
 from reconciler.api.server.responses import ClosingStreamingResponse
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.uvicorn_server import EmbeddedUvicornServer
 from reconciler.api.server.web_ui_interface import SHELL_PATH_PREFIX, WebUi, WebUiFactory
 from reconciler.api.tls import replace_certificate
@@ -123,8 +123,8 @@ _DOCUMENTED_ENDPOINTS = (
     *health.CALLS,
     *alarms.CALLS,
     *deploys.CALLS,
-    *logs.CALLS,
-    *tasks.CALLS,
+    *logs_and_events.CALLS,
+    *tasks_and_exec.CALLS,
     *secrets.CALLS,
     *declared_secrets.CALLS,
     *webhooks.CALLS,
@@ -134,8 +134,8 @@ _DOCUMENTED_ENDPOINTS = (
     *previews.CALLS,
     *hotfixes.CALLS,
     *ingress_routes.CALLS,
-    *tokens.CALLS,
-    *volumes.CALLS,
+    *tokens_and_sign_in.CALLS,
+    *volumes_and_backups.CALLS,
     *metrics.CALLS,
     *audit.CALLS,
     *deploy_history.CALLS,
@@ -149,7 +149,7 @@ CALLS: tuple[Endpoint, ...] = (
 )
 """All API endpoints. Any other path gets a 404."""
 _SHOW_TOKEN_ENDPOINT = next(
-    endpoint for endpoint in CALLS if endpoint.handler is tokens.show_caller_token
+    endpoint for endpoint in CALLS if endpoint.handler is tokens_and_sign_in.show_caller_token
 )
 
 
@@ -246,8 +246,8 @@ class ApiApp:
         response = await self._handle_api_request(request)
         authorized = response is not None and response.status_code == HTTPStatus.OK
         exec_request = (
-            tasks.parse_exec_request(
-                request.path_params["alloc"], parse_query(tasks.EXEC_ENDPOINT, request)
+            tasks_and_exec.parse_exec_request(
+                request.path_params["alloc"], parse_query(tasks_and_exec.EXEC_ENDPOINT, request)
             )
             if authorized
             else None
@@ -257,7 +257,7 @@ class ApiApp:
             request,
             response,
             None,
-            tasks.describe_exec_request(exec_request) if exec_request else "",
+            tasks_and_exec.describe_exec_request(exec_request) if exec_request else "",
         )
         await receive()  # consume the initial websocket.connect
         if response is None:
@@ -270,13 +270,13 @@ class ApiApp:
             await send({"type": "websocket.http.response.start", **head})
             await send({"type": "websocket.http.response.body", "body": response.body})
             return
-        admitted = msgspec.json.decode(response.body, type=tasks.ExecTarget)
+        admitted = msgspec.json.decode(response.body, type=tasks_and_exec.ExecTarget)
         token_invalidated = wait_until_token_invalid(
             self.server_context.backend,
             request.scope["mill.token"],
             parse_bearer_token(request.headers),
         )
-        await tasks.relay_exec_websocket(
+        await tasks_and_exec.relay_exec_websocket(
             self.server_context, admitted, exec_request, receive, send, token_invalidated
         )
 
@@ -288,7 +288,7 @@ class ApiApp:
         return Request(
             {
                 **scope,
-                "path": tasks.EXEC_PATH.partition("{")[0]
+                "path": tasks_and_exec.EXEC_PATH.partition("{")[0]
                 + scope["path"].removeprefix(SHELL_PATH_PREFIX),
                 "query_string": b"&".join(query),
                 "headers": [*scope["headers"], authorization],
@@ -622,7 +622,7 @@ async def _send_shell_error(rejection: Response, send: Send) -> None:
                 ),
             }
         )
-        await send({"type": "websocket.close", "code": tasks.WS_CLOSE_POLICY_VIOLATION})
+        await send({"type": "websocket.close", "code": tasks_and_exec.WS_CLOSE_POLICY_VIOLATION})
 
 
 async def _receive_empty_body() -> Message:

@@ -25,10 +25,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
 from reconciler.api.server.handlers.deploys import DEPLOY_HEADER
-from reconciler.api.server.handlers.logs import parse_time_param
+from reconciler.api.server.handlers.logs_and_events import parse_time_param
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.types.tokens import REASON, AuditList, AuditRow
 from reconciler.errors import MillError
 from reconciler.executor.rpc import peer_client

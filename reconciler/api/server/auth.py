@@ -13,10 +13,10 @@ from typing import Literal
 import msgspec
 from starlette.datastructures import Headers
 
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.server.endpoint_definitions import Endpoint
 from reconciler.api.server.error_responses import ForbiddenError, UnauthorizedError
 from reconciler.api.server.permission_messages import describe_endpoint_action
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.sse import TOKEN_EXPIRED_MESSAGE, TOKEN_REVOKED_MESSAGE
 from reconciler.api.token_formats import ROOT_TOKEN_ID, derive_root_token
 from reconciler.errors import Unavailable

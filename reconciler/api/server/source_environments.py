@@ -7,8 +7,8 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.server.handlers.ingress_routes import live_route_rows
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.errors import Conflict, Unprocessable
 from reconciler.fsm.apply_sources import workloads_owned_by_source
 from reconciler.fsm.state import State

@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp
 
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 
 SHELL_PATH_PREFIX = "/shell/"
 """Path prefix of a web shell's websocket. The allocation id follows it."""

@@ -1,4 +1,4 @@
-"""`mill top`: live resource usage of nodes, allocations and hosts."""
+"""`mill top`: live resource usage of nodes and allocations, and traffic per domain."""
 
 from __future__ import annotations
 

@@ -28,14 +28,9 @@ from reconciler.executor.agent.health_probes import (
     run_probe,
 )
 from reconciler.executor.agent.singleton_lease import read_lease_expiry, write_lease_expiry
+from reconciler.executor.agent.start_request_store import load_start_requests, save_start_request
 from reconciler.executor.agent.wait_for_open_port import wait_for_open_port
-from reconciler.executor.rpc.messages import (
-    AgentReport,
-    AllocReport,
-    StartRequest,
-    load_start_requests,
-    save_start_request,
-)
+from reconciler.executor.rpc.messages import AgentReport, AllocReport, StartRequest
 from reconciler.util.aligned_timers import shorten_to_tick, sleep_until_next_tick
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
 

@@ -137,7 +137,7 @@ class LogStore:
 
         Idempotent. Restarting the container in place needs no new call.
         """
-        await self._request(logwriter.AttachLogRequest(_validate_alloc_id(alloc)))
+        await self._request(logwriter.StartCapturingOutputRequest(_validate_alloc_id(alloc)))
         paths = [
             logwriter.output_fifo_path(self._directory, alloc, stream)
             for stream in logwriter.STREAMS
@@ -193,7 +193,7 @@ class LogStore:
 
     async def stop_capturing_output(self, alloc: str) -> None:
         """Log the remaining output of an exited container and remove its FIFOs."""
-        await self._request(logwriter.DetachLogRequest(_validate_alloc_id(alloc)))
+        await self._request(logwriter.StopCapturingOutputRequest(_validate_alloc_id(alloc)))
         self._close_fifos(alloc)
 
     async def remove(self, alloc: str) -> None:

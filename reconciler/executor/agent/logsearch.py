@@ -139,6 +139,6 @@ class LogLineFilter:
         return lines
 
     def close(self) -> None:
-        """Release the child process."""
+        """Tell the regular expression worker process that this filter no longer needs it."""
         if not self._is_plain:
             _worker.thread.submit(_worker.release)

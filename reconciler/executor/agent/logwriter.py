@@ -64,11 +64,11 @@ class _AllocLogRequest(_LogWriterRequest, frozen=True):
     alloc: str
 
 
-class AttachLogRequest(_AllocLogRequest, frozen=True, tag="Attach"):
+class StartCapturingOutputRequest(_AllocLogRequest, frozen=True, tag="Attach"):
     """A request to create the allocation's FIFOs, if they are missing, and start reading them."""
 
 
-class DetachLogRequest(_AllocLogRequest, frozen=True, tag="Detach"):
+class StopCapturingOutputRequest(_AllocLogRequest, frozen=True, tag="Detach"):
     """A request to log the remaining output, including unfinished lines, and remove the FIFOs."""
 
 
@@ -129,8 +129,8 @@ class LogWriterResponse(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 
 
 LogWriterRequest = (
-    AttachLogRequest
-    | DetachLogRequest
+    StartCapturingOutputRequest
+    | StopCapturingOutputRequest
     | MarkContainerRestartRequest
     | DrainLogRequest
     | CopyOutputToFifosRequest
@@ -440,9 +440,9 @@ class LogWriter:
         try:
             request: LogWriterRequest = msgspec.msgpack.decode(message, type=LogWriterRequest)
             match request:
-                case AttachLogRequest(alloc):
+                case StartCapturingOutputRequest(alloc):
                     self.start_capturing_output(alloc)
-                case DetachLogRequest(alloc):
+                case StopCapturingOutputRequest(alloc):
                     self.stop_capturing_output(alloc)
                 case MarkContainerRestartRequest(alloc):
                     self.mark_container_restart(alloc)

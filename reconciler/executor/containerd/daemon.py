@@ -32,8 +32,8 @@ import structlog
 from google.protobuf.empty_pb2 import Empty
 
 from reconciler.errors import MillError, Unavailable
-from reconciler.executor.containerd import exec_with_default_limits, grpc_methods
-from reconciler.executor.containerd.exec_with_default_limits import MAX_OPEN_FILES
+from reconciler.executor.containerd import grpc_methods, reset_process_limits
+from reconciler.executor.containerd.reset_process_limits import MAX_OPEN_FILES
 from reconciler.language.container_settings import CAPABILITIES
 from reconciler.util.aligned_timers import sleep_until_next_tick
 from reconciler.util.asyncio_helpers import wait_for_first_completed
@@ -132,7 +132,7 @@ def start_daemon(directory: Path) -> int:
         required_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     with _exclusive_lock(paths.directory / "lock"):
         pid = find_daemon_pid(directory)
-        if pid is not None and _read_umask(pid) not in (None, exec_with_default_limits.UMASK):
+        if pid is not None and _read_umask(pid) not in (None, reset_process_limits.UMASK):
             # An earlier version started it. Its containers would be accessible only to root.
             stop_daemon(directory)
             pid = None
@@ -249,7 +249,7 @@ def _spawn_daemon(paths: DaemonPaths) -> int:
                 sys.executable,
                 "-I",
                 "-S",
-                exec_with_default_limits.__file__,
+                reset_process_limits.__file__,
                 "ionice",
                 "-t",
                 "-c",

@@ -34,11 +34,11 @@ from reconciler.executor.leader.container_start_request import encrypted_registr
 from reconciler.executor.leader.deploy.stage_context import DeployContext, DeployFailedError
 from reconciler.executor.requests import PreDeployBuildFailedError
 from reconciler.executor.rpc.peer_client import PeerClient
+from reconciler.executor.storage.image_and_repository_replication import live_replica_nodes
 from reconciler.executor.storage.image_push import ClusterImageRegistry
-from reconciler.executor.storage.replication import live_replica_nodes
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_images import images_still_to_build
-from reconciler.fsm.declared_secrets import state_seen_by_deploy
+from reconciler.fsm.declared_secrets import state_with_deploys_secret_versions
 from reconciler.fsm.events import BuildFinishedEvent, BuildOutputEvent, BuildStartedEvent
 from reconciler.fsm.image_build_inputs import (
     BUILD_INPUTS_FORMAT,
@@ -285,7 +285,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
         )
 
     def _state_with_deploy_secrets(self) -> State:
-        return state_seen_by_deploy(self.ledger.state, self.name)
+        return state_with_deploys_secret_versions(self.ledger.state, self.name)
 
     def _build_request(
         self, build: ImageBuildSpec, node: Node, inline_context: bytes

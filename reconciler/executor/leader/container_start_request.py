@@ -19,7 +19,10 @@ from reconciler.executor.rpc.messages import (
     StartRequest,
     ValuePart,
 )
-from reconciler.fsm.declared_secrets import secret_versions_of_failed_deploys, state_seen_by_deploy
+from reconciler.fsm.declared_secrets import (
+    secret_versions_of_failed_deploys,
+    state_with_deploys_secret_versions,
+)
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import (
     Allocation,
@@ -146,7 +149,7 @@ def _base_start_request(
     """Build the start request common to all workloads. `probe` and `stop_timeout_ms` differ by
     kind.
     """
-    state = state_seen_by_deploy(state, alloc.deploy)
+    state = state_with_deploys_secret_versions(state, alloc.deploy)
     pins = {pin.name: pin.version for pin in _secret_pins(state, alloc)}
     return StartRequest(
         term=term,
@@ -241,7 +244,7 @@ def image_pull_request_for(state: State, alloc: AllocOrRun, term: int) -> PullRe
         if isinstance(alloc, TaskRun)
         else state.spec_of_alloc(alloc)
     )
-    state = state_seen_by_deploy(state, alloc.deploy)
+    state = state_with_deploys_secret_versions(state, alloc.deploy)
     auth = encrypted_registry_credentials(state, spec.registry_auth) if spec else None
     return PullRequest(term=term, image=alloc.image, digest=alloc.digest, auth=auth)
 

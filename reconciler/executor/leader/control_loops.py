@@ -14,12 +14,12 @@ import structlog
 
 from reconciler.errors import MillError
 from reconciler.executor.leader.agent_connections import AgentPool
+from reconciler.executor.leader.deploy.leader_health_probe import skip_leader_health_probe
 from reconciler.executor.leader.deploy.pipeline import DeployPipeline
 from reconciler.executor.leader.deploy.stage_context import (
     ConfirmHealth,
     DeployContext,
     run_for_each_deploy,
-    skip_leader_health_probe,
 )
 from reconciler.executor.leader.lifecycle.drain import (
     DrainController,

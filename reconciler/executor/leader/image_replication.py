@@ -9,14 +9,14 @@ from typing import Any
 from reconciler.errors import Unavailable
 from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
 from reconciler.executor.storage.disk_usage import is_low_on_space
-from reconciler.executor.storage.image_pruning import remove_expired_images
-from reconciler.executor.storage.image_push import RUNNING_STATUSES, ImageRpcClient
-from reconciler.executor.storage.image_rpc_messages import ReplicaLocation
-from reconciler.executor.storage.replication import (
+from reconciler.executor.storage.image_and_repository_replication import (
     ReplicationLoopBase,
     ReplicationStatus,
     rank_nodes_for_image_replica,
 )
+from reconciler.executor.storage.image_pruning import remove_expired_images
+from reconciler.executor.storage.image_push import RUNNING_STATUSES, ImageRpcClient
+from reconciler.executor.storage.image_rpc_messages import ReplicaLocation
 from reconciler.fsm import commands as c
 from reconciler.fsm.images import (
     LOW_DISK_RETENTION,

@@ -6,13 +6,10 @@ Secrets travel encrypted, and the agent decrypts them in memory for a start or a
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
-from pathlib import Path
 from typing import Literal
 
 import msgspec
-import structlog
 
 from reconciler.fsm.state_records import BackupSnapshot
 from reconciler.language.spec import (
@@ -24,10 +21,7 @@ from reconciler.language.spec import (
     Sysctl,
     Ulimit,
 )
-from reconciler.util.files import sync_directory
-from reconciler.versioned_structs import DECODE_ERRORS, VersionedStruct, added_in_format
-
-log = structlog.get_logger()
+from reconciler.versioned_structs import VersionedStruct, added_in_format
 
 AGENT_SERVICE = "mill.agent.v1.Agent"
 SESSION_METHOD = "Session"
@@ -657,47 +651,3 @@ class BackupJobReport(VersionedStruct, frozen=True, kw_only=True):
     snapshot: str = ""
     line: str = ""
     data: bytes = b""
-
-
-# -- saved start requests --------------------------------------------------------------------------
-
-
-def load_start_requests(directory: Path) -> dict[str, StartRequest]:
-    """Return the last saved start request of each allocation, skipping unreadable files.
-
-    Requests are saved on the node's disk, with their secrets encrypted, so that a restarted agent
-    can adopt its containers without a leader and without restarting them.
-    """
-    requests = (
-        {path.name: _read_start_request(path) for path in directory.iterdir()}
-        if directory.is_dir()
-        else {}
-    )
-    return {alloc: request for alloc, request in requests.items() if request is not None}
-
-
-def save_start_request(directory: Path, request: StartRequest) -> None:
-    """Save a start request atomically, so that a partial file is never read.
-
-    Only requests that must not run twice are synced. The leader resends others after a power cut.
-    """
-    temp_path = directory / f".{request.alloc}"
-    with open(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        file.write(encode(request))
-        if request.once:
-            file.flush()
-            os.fsync(file.fileno())
-    temp_path.rename(directory / request.alloc)
-    if request.once:
-        sync_directory(directory)
-
-
-def _read_start_request(path: Path) -> StartRequest | None:
-    if path.name.startswith("."):
-        path.unlink(missing_ok=True)
-        return None
-    try:
-        return msgspec.msgpack.decode(path.read_bytes(), type=StartRequest)
-    except DECODE_ERRORS as error:
-        log.warning("order_unreadable", alloc=path.name, reason=str(error))
-        return None

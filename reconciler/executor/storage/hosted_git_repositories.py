@@ -23,13 +23,7 @@ from reconciler.executor.storage.git_repository_store import (
     GitCommandError,
     RepositoryStore,
 )
-from reconciler.executor.storage.image_rpc_messages import (
-    DataChunk,
-    RaftLogIndexResponse,
-    ReplicaLocation,
-    ReplicationProgress,
-)
-from reconciler.executor.storage.replication import (
+from reconciler.executor.storage.image_and_repository_replication import (
     ReplicationLoopBase,
     ReplicationStatus,
     live_replica_nodes,
@@ -37,6 +31,12 @@ from reconciler.executor.storage.replication import (
     replicate_push,
     run_and_report_progress_periodically,
     wait_until_applied,
+)
+from reconciler.executor.storage.image_rpc_messages import (
+    DataChunk,
+    RaftLogIndexResponse,
+    ReplicaLocation,
+    ReplicationProgress,
 )
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State

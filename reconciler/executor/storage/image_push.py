@@ -24,14 +24,14 @@ from reconciler.executor.rpc.peer_client import PeerClient, RpcHandlers
 from reconciler.executor.storage import image_manifests
 from reconciler.executor.storage import image_rpc_messages as o
 from reconciler.executor.storage.disk_space_guard import PushRejectedError
-from reconciler.executor.storage.image_manifests import can_run_any_platform, list_image_platforms
-from reconciler.executor.storage.image_store import PushedImageStore
-from reconciler.executor.storage.peer_image_source import PeerImageSource
-from reconciler.executor.storage.replication import (
+from reconciler.executor.storage.image_and_repository_replication import (
     live_replica_nodes,
     run_and_report_progress_periodically,
     wait_until_applied,
 )
+from reconciler.executor.storage.image_manifests import can_run_any_platform, list_image_platforms
+from reconciler.executor.storage.image_store import PushedImageStore
+from reconciler.executor.storage.peer_image_source import PeerImageSource
 from reconciler.fsm import commands as c
 from reconciler.fsm.images import (
     CLUSTER_REGISTRY_HOST,

@@ -12,7 +12,7 @@ import grpc
 import msgspec
 import pytest
 
-from reconciler.api.server.dependency_interfaces import ClusterLogReader
+from reconciler.api.server.cluster_log_reader import ClusterLogReader
 from reconciler.errors import MillError, Unavailable
 from reconciler.executor.agent.server import LeaderTermStore
 from reconciler.executor.rpc.grpc_channels import PeerCredentials

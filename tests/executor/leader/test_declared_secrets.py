@@ -26,7 +26,7 @@ from reconciler.fsm.apply import apply
 from reconciler.fsm.apply_restore import restore_conflict_reason
 from reconciler.fsm.backup_contents import extract_backup_contents
 from reconciler.fsm.codec import LogEntry
-from reconciler.fsm.declared_secrets import state_seen_by_deploy
+from reconciler.fsm.declared_secrets import state_with_deploys_secret_versions
 from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.secret_encryption import (
     age_key_secret_name,
@@ -461,7 +461,7 @@ async def test_same_image_after_a_build_does_not_skip_the_new_value(
     )
     (change,) = deploy.changes
     assert (change.action, change.secrets[0].version, change.slots[0].keep) == ("update", 2, "")
-    seen_by_build = state_seen_by_deploy(harness.cluster.state, deploy.id)
+    seen_by_build = state_with_deploys_secret_versions(harness.cluster.state, deploy.id)
     assert decrypt_secret(seen_by_build.secrets["api.key"]) == SECOND
 
 

@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from reconciler.api.server.app import ApiServer
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
 from reconciler.executor.leader.admission.deploy_operations import DeployOperations
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool

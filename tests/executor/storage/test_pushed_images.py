@@ -35,7 +35,7 @@ from reconciler.executor.leader.image_replication import (
     PushedImageReplicator,
     RunningImageReplicator,
 )
-from reconciler.executor.storage import replication
+from reconciler.executor.storage import image_and_repository_replication
 from reconciler.executor.storage.image_store import PushedImageStore
 from reconciler.fsm import commands as c
 from reconciler.fsm.images import CLUSTER_REGISTRY_HOST, find_image
@@ -528,7 +528,7 @@ async def test_replication_skips_a_node_that_has_just_died(
     cluster: ImageCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node has not been marked as down yet."""
-    monkeypatch.setattr(replication, "RECONCILE_INTERVAL_S", 0.05)
+    monkeypatch.setattr(image_and_repository_replication, "RECONCILE_INTERVAL_S", 0.05)
     test_image = server_image("v1")
     await cluster.image_nodes["node-2"].close()
     (await push_as_docker(cluster.registry_client(), "web", "v1", test_image)).raise_for_status()

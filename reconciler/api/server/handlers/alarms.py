@@ -13,13 +13,13 @@ from reconciler.alarms.last_change_before_alarm import find_last_change_before_e
 from reconciler.alarms.rules import AlarmEvaluationInputs, evaluate_alarms
 from reconciler.api.address import is_loopback, parse_host
 from reconciler.api.server import responses
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.server.endpoint_definitions import (
     Endpoint,
     RequestContext,
     require_leader_only_component,
 )
 from reconciler.api.server.handlers.cluster_changes import build_change_row
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.types.alarms import (
     AlarmList,
     AlarmReceiverRow,

@@ -14,7 +14,6 @@ from starlette.responses import Response
 from reconciler.alarms.alarm import Alarm
 from reconciler.alarms.rules import AlarmEvaluationInputs, evaluate_alarms
 from reconciler.api.server import responses
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.server.endpoint_definitions import (
     MAX_INDEX,
     Endpoint,
@@ -30,6 +29,7 @@ from reconciler.api.server.handlers.deploys import build_deploy_record
 from reconciler.api.server.handlers.ingress_routes import build_listen_port_rows, live_route_rows
 from reconciler.api.server.handlers.nodes import build_node_encryption_status, build_node_rows
 from reconciler.api.server.handlers.source_responses import build_source_row
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.types.rows import (
     AllocationRow,
     ClusterStatusResponse,

@@ -26,15 +26,15 @@ from reconciler.api.server.endpoint_definitions import (
     RequestContext,
     cancel_on_disconnect,
     deploy_idempotency_key,
-    read_manifest_files,
 )
 from reconciler.api.server.error_responses import ForbiddenError, error_to_problem_details
-from reconciler.api.server.handlers.logs import (
+from reconciler.api.server.handlers.logs_and_events import (
     encode_deploy_event,
     follow_deploy_with_build_output,
     parse_last_event_id,
 )
 from reconciler.api.server.handlers.source_responses import require_source
+from reconciler.api.server.request_bodies import read_manifest_files
 from reconciler.api.server.source_permissions import check_source_in_token_scope
 from reconciler.api.sse import cancel_and_wait, encode_sse_event, interleave_streams
 from reconciler.api.types.rows import (

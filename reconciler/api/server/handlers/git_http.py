@@ -29,7 +29,6 @@ from starlette.responses import Response
 
 from reconciler.api.deploy_progress_text import DeployProgressFormatter, sanitize_line
 from reconciler.api.server.auth import has_permission, wait_until_token_invalid
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.server.endpoint_definitions import ServerContext
 from reconciler.api.server.error_responses import ForbiddenError, UnauthorizedError
 from reconciler.api.server.handlers.deploys import deploy_start_log_index
@@ -40,8 +39,9 @@ from reconciler.api.server.handlers.image_registry import (
     read_first_chunk_before_responding,
 )
 from reconciler.api.server.handlers.ingress_routes import build_listen_port_rows, live_route_rows
-from reconciler.api.server.handlers.logs import follow_deploy_with_build_output
+from reconciler.api.server.handlers.logs_and_events import follow_deploy_with_build_output
 from reconciler.api.server.responses import ClosingStreamingResponse
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.sse import DeployEvent, ProgressEventData
 from reconciler.errors import Conflict, Malformed, MillError, NotFound, Unavailable, Unprocessable
 from reconciler.executor.storage.git_repository_store import (
@@ -52,7 +52,7 @@ from reconciler.executor.storage.git_repository_store import (
     spawn_receive_pack,
 )
 from reconciler.executor.storage.hosted_git_repositories import HostedRepositories
-from reconciler.fsm.apply_sources import is_commit_ref, is_preview
+from reconciler.fsm.apply_sources import is_commit_preview_ref, is_preview
 from reconciler.fsm.events import BuildOutputEvent
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -558,7 +558,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
             source
             for source in sources_tracking_ref(state, self.repository, ref)
             if (preview := state.previewed.get(source.name)) is None
-            or not is_commit_ref(preview.ref)
+            or not is_commit_preview_ref(preview.ref)
         ] + self._sources_choosing_tag(state, ref)
 
     def _sources_choosing_tag(self, state: State, ref: str) -> list[Source]:

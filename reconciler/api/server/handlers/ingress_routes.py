@@ -8,8 +8,8 @@ from msgspec import UNSET
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.rows import (
     CertificatesResponse,

@@ -10,14 +10,14 @@ from starlette.responses import Response
 from reconciler.alarms.alarm import MACHINE_ALARM_KINDS
 from reconciler.api.client.join import FORMAT, VERSION
 from reconciler.api.server import responses
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
 from reconciler.api.server.handlers.alarms import (
     compute_active_alarms,
     format_alarm_lines,
     nodes_run_on_separate_machines,
 )
-from reconciler.api.server.handlers.tokens import require_node_join_support
+from reconciler.api.server.handlers.tokens_and_sign_in import require_node_join_support
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.rows import (
     CpuUse,

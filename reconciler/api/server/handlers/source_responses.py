@@ -7,9 +7,9 @@ from msgspec import UNSET, UnsetType
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.release_gate_responses import build_gates_row, build_waiting_commit_row
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.source_environments import list_source_urls
 from reconciler.api.server.source_sync_status import (
     describe_source_deploy_hold,

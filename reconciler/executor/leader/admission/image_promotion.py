@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from reconciler.executor.storage.replication import live_replica_nodes
+from reconciler.executor.storage.image_and_repository_replication import live_replica_nodes
 from reconciler.fsm.images import WorkloadImage, strip_cluster_registry_prefix
 from reconciler.fsm.images_by_commit import find_commit_images, name_in_manifest
 from reconciler.fsm.state import State

@@ -15,7 +15,7 @@ import msgspec
 import structlog
 
 from reconciler.errors import MillError, printable
-from reconciler.executor.storage.replication import live_replica_nodes
+from reconciler.executor.storage.image_and_repository_replication import live_replica_nodes
 from reconciler.fsm.images import find_image, strip_cluster_registry_prefix
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Secret

@@ -14,7 +14,7 @@ from reconciler.executor.leader.admission.image_resolver import (
     UnsealSecret,
     resolve_current_digests,
 )
-from reconciler.executor.storage.replication import live_replica_nodes
+from reconciler.executor.storage.image_and_repository_replication import live_replica_nodes
 from reconciler.fsm.image_build_inputs import (
     BUILD_INPUTS_FORMAT,
     find_built_image_name,

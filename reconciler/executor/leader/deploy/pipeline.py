@@ -15,12 +15,9 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
+from reconciler.executor.leader.deploy.image_pull_stage import ImagePullStage
 from reconciler.executor.leader.deploy.rollout import ContainerStartStage
-from reconciler.executor.leader.deploy.stage_context import (
-    DeployContext,
-    DeployFailedError,
-    ImagePullStage,
-)
+from reconciler.executor.leader.deploy.stage_context import DeployContext, DeployFailedError
 from reconciler.executor.leader.tasks.controller import DeployTaskRunner
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_allocations import stopped_replicas_awaiting_replacement

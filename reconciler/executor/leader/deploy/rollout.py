@@ -19,10 +19,10 @@ from reconciler.executor.leader.alloc_status import (
     next_alloc_status,
 )
 from reconciler.executor.leader.container_start_request import alloc_start_request
+from reconciler.executor.leader.deploy.image_pull_stage import ImagePullStage
 from reconciler.executor.leader.deploy.stage_context import (
     DeployContext,
     DeployFailedError,
-    ImagePullStage,
     NodeFaultError,
 )
 from reconciler.executor.leader.tasks.controller import DeployTaskRunner

@@ -16,7 +16,7 @@ import structlog
 
 from reconciler.errors import Conflict, MillError
 from reconciler.executor.leader.agent_connections import AgentPool
-from reconciler.executor.leader.lifecycle.loop_throttling import delay_between_loop_iterations_s
+from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation

@@ -25,7 +25,7 @@ from reconciler.executor.leader.alloc_status import (
 )
 from reconciler.executor.leader.container_start_request import alloc_start_request
 from reconciler.executor.leader.lifecycle.container_fault_events import ResourceLimitEventRecorder
-from reconciler.executor.leader.lifecycle.loop_throttling import delay_between_loop_iterations_s
+from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_allocations import (

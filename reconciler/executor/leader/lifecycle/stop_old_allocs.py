@@ -16,7 +16,7 @@ import structlog
 from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
 from reconciler.executor.leader.container_start_request import RUN_STOP_TIMEOUT_MS
 from reconciler.executor.leader.lifecycle.container_fault_events import record_container_incident
-from reconciler.executor.leader.lifecycle.loop_throttling import delay_between_loop_iterations_s
+from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
 from reconciler.executor.rpc.messages import StopRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import AllocOrRun, State

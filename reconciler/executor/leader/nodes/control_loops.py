@@ -12,7 +12,7 @@ import structlog
 
 from reconciler.errors import MillError
 from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
-from reconciler.executor.leader.lifecycle.loop_throttling import delay_between_loop_iterations_s
+from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
 from reconciler.executor.leader.nodes.report_polling import wait_until_reported
 from reconciler.executor.requests import NodeDrainProgress
 from reconciler.executor.rpc.messages import DriftCorrectionReport

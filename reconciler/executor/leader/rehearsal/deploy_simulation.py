@@ -20,6 +20,7 @@ from reconciler.edge.routing_table import build_edge_routing_table
 from reconciler.errors import Unavailable
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.agent.container_runtime_interface import ContainerExit, ContainerStartError
+from reconciler.executor.agent.start_request_store import save_start_request
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.container_start_request import (
     alloc_start_request,
@@ -47,7 +48,6 @@ from reconciler.executor.rpc.messages import (
     Heartbeat,
     PullRequest,
     StartRequest,
-    save_start_request,
 )
 from reconciler.fsm.commands import AnyCommand
 from reconciler.fsm.state import State

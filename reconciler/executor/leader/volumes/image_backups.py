@@ -12,7 +12,10 @@ from reconciler.executor.rpc.messages import (
     ImageRestoreRequest,
     ResticRepositoryConfig,
 )
-from reconciler.executor.storage.replication import live_replica_nodes, rank_nodes_for_image_replica
+from reconciler.executor.storage.image_and_repository_replication import (
+    live_replica_nodes,
+    rank_nodes_for_image_replica,
+)
 from reconciler.fsm import commands as c
 from reconciler.fsm.backup_contents import images_to_back_up
 from reconciler.fsm.images import is_image_awaiting_restore

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from reconciler.api.server import responses
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.server.endpoint_definitions import (
     LOCAL_STALE_PARAM,
     MAX_INDEX,
@@ -27,6 +26,7 @@ from reconciler.api.server.endpoint_definitions import (
     RequestContext,
     parse_bounded_duration_ms,
 )
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.sse import encode_sse_event, interleave_streams
 from reconciler.api.types.rows import AccessLogRow, EventList, EventRow, LogRow
 from reconciler.errors import Malformed, MillError, NotFound, Unavailable

@@ -23,7 +23,6 @@ from reconciler.api.server.browser_session import (
     BrowserSession,
     SessionCookieCipher,
 )
-from reconciler.api.server.dependency_interfaces import ApiServerDependencies
 from reconciler.api.server.endpoint_definitions import (
     Endpoint,
     RequestContext,
@@ -32,6 +31,7 @@ from reconciler.api.server.endpoint_definitions import (
     parse_bounded_duration_ms,
 )
 from reconciler.api.server.error_responses import ForbiddenError
+from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.token_formats import (
     MAX_LOGIN_ADDRESSES,
     JoinToken,

@@ -1,0 +1,231 @@
+"""The API's operations on git sources and previews, which run on the leader."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
+import structlog
+
+from reconciler.errors import Conflict, MillError, NotFound, Unavailable
+from reconciler.executor.leader.admission.deploy_operations import DeployOperations
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm import commands as c
+from reconciler.fsm.apply_secrets import workloads_and_sources_using_secret
+from reconciler.fsm.apply_sources import (
+    RELEASE_ORPHANS_FORMAT,
+    is_commit_preview_ref,
+    is_preview,
+    secrets_generated_for_source,
+)
+from reconciler.fsm.state_records import Deploy, DeployTrigger, Source
+from reconciler.git.preview_controller import PreviewController
+from reconciler.git.reader_messages import CommitManifests
+from reconciler.git.source_controller import ReadCommitCallback, SourceController
+from reconciler.git.sync_decisions import SyncOptions
+from reconciler.ledger.replicated_state import Ledger
+
+if TYPE_CHECKING:
+    pass
+
+
+log = structlog.get_logger()
+PREVIEWS_END_TIMEOUT_S = 20.0
+
+
+class GitSourceOperations(msgspec.Struct, frozen=True):
+    """The API's operations on git sources, such as adding, syncing, suspending and removing them.
+
+    They use the ledger (the replicated state) and the source and preview controllers.
+    """
+
+    ledger: Ledger
+    deploys: DeployOperations
+    get_controller: Callable[[], SourceController | None]
+    reader: ReadCommitCallback
+    get_preview_controller: Callable[[], PreviewController | None]
+
+    async def add(self, source: Source) -> None:
+        """Add a git source to the cluster, so that the leader starts polling and deploying it."""
+        await self.ledger.propose_command(c.PutSource(source))
+
+    async def sync(self, name: str, request: SyncOptions) -> None:
+        """Check a git source for new commits now, without waiting for its next poll."""
+        self._check_exists(name)
+        controller = self.get_controller()
+        if controller is not None:
+            controller.sync_now(name, request)
+
+    async def read_commit(self, name: str, branch: str, commit: str) -> CommitManifests:
+        """Read the manifests at one commit of a git source, for example to plan its deploy."""
+        return await self._require_controller().read_commit(name, branch, commit, self.reader)
+
+    async def resolve_refs(self, name: str, refs: Sequence[str]) -> Mapping[str, str]:
+        """Return the commit that each ref points to. Raises Unavailable if the repository does not
+        respond.
+        """
+        self._check_exists(name)
+        return await self._require_preview_controller().resolve_refs(
+            self.ledger.state.sources[name], refs
+        )
+
+    async def start_commit_preview(
+        self, source: Source, commit: CommitManifests
+    ) -> tuple[str, str]:
+        """Start a preview of a commit that lasts until `end_commit_preview`. Return its name and
+        deploy ID.
+        """
+        return await self._require_preview_controller().create_commit_preview(source, commit)
+
+    async def end_commit_preview(self, preview: str) -> None:
+        """Remove the temporary preview of a commit.
+
+        A preview that a previous leader started is already gone.
+        """
+        controller = self.get_preview_controller()
+        if controller is not None:
+            controller.mark_commit_preview_for_removal(preview)
+
+    def branches_waiting_for_preview(self, name: str) -> tuple[tuple[str, ...], str]:
+        """Return the branches that are waiting for a preview, and the error if branches cannot be
+        listed.
+        """
+        controller = self.get_preview_controller()
+        return controller.get_waiting_branches_and_error(name) if controller else ((), "")
+
+    def schedule_poll(self, name: str) -> None:
+        """Make the source and preview controllers poll a source soon."""
+        controller, previews = self.get_controller(), self.get_preview_controller()
+        if controller is not None:
+            controller.request_poll(name)
+        if previews is not None:
+            previews.request_poll(name)
+
+    async def suspend(self, name: str) -> None:
+        """Stop polling a source."""
+        await self._require_controller().suspend(name)
+
+    async def resume(self, name: str) -> None:
+        """Resume polling a suspended source."""
+        await self._require_controller().resume(name)
+
+    async def remove(self, name: str, prune: bool) -> None:
+        """Remove a source. With `prune`, first remove its services in one deploy.
+
+        A preview is removed completely, and is recreated by the next commit.
+        """
+        self._check_exists(name)
+        state = self.ledger.state
+        if is_preview(state, name):
+            preview = state.previewed[name]
+            if is_commit_preview_ref(preview.ref):
+                await self.end_commit_preview(name)
+            elif preview.of in state.previews:  # otherwise it is being removed already
+                await self.ledger.propose_command(
+                    c.RecordPreviewDecision(
+                        preview.of, preview.ref, state.sources[name].head, allows=False
+                    )
+                )
+            return
+        if prune:
+            await self._prune(name)
+        if self.ledger.state.all_nodes_support_format(RELEASE_ORPHANS_FORMAT):
+            await self.ledger.propose_command(c.RemoveSource(name, release=True))
+            return
+        # An older node is in the cluster. `git/removed_source_cleanup.py` releases the rest after
+        # its upgrade.
+        generated = secrets_generated_for_source(self.ledger.state, name)
+        await self.ledger.propose_command(c.RemoveSource(name))
+        for secret in generated:
+            await self._delete_once_unused(secret)
+
+    async def _prune(self, name: str) -> None:
+        """Remove everything that a source deployed. Raises Conflict if that fails; the source then
+        stays as it was."""
+        was_suspended = self.ledger.state.sources[name].status == "suspended"
+        await self.suspend(name)  # or it could deploy again before it is removed
+        try:
+            for running in self.ledger.state.running_deploys():
+                if running.origin.source == name:
+                    with contextlib.suppress(Conflict):  # it is past its commit, or rolling back
+                        await self.deploys.cancel(running.id)
+                    await self._wait_for_deploy(running.id)
+            deploy = await self._wait_for_deploy(
+                await self.deploys.start(
+                    DeployRequest(
+                        files={},
+                        prune=True,
+                        discard_hotfix=True,
+                        owner=name,
+                        origin=DeployTrigger(kind="git", source=name),
+                    )
+                )
+            )
+            if deploy is not None and deploy.outcome != "deployed":
+                reason = deploy.failure.reason if deploy.failure else deploy.outcome
+                raise Conflict(
+                    f"cannot remove the services of source {name}: {reason}",
+                    hint=f"see mill deploy-show {deploy.id}, then try again",
+                )
+        except MillError:
+            if not was_suspended:
+                await self.resume(name)
+            raise
+
+    async def _wait_for_deploy(self, deploy_id: str) -> Deploy | None:
+        state = await self.ledger.wait_until(
+            lambda now: deploy_id not in now.deploys or now.deploys[deploy_id].is_finished
+        )
+        return state.deploys.get(deploy_id)
+
+    async def _delete_once_unused(self, secret: str) -> None:
+        """Delete a generated secret. Previews use their source's deploy key until they end."""
+        if await self.ledger.wait_until_or_timeout(
+            PREVIEWS_END_TIMEOUT_S,
+            lambda state: not workloads_and_sources_using_secret(state, secret),
+        ):
+            await self.ledger.propose_command(c.DeleteSecret(secret))
+        else:
+            log.warning("secret_not_deleted", secret=secret)
+
+    def next_poll_ms(self, name: str) -> int | None:
+        """Return the time of the source's next poll, in ms since the epoch."""
+        controller = self.get_controller()
+        return controller.next_poll_time_ms(name) if controller else None
+
+    def image_update_status(self, name: str) -> str:
+        """Return the status of the source's automatic image updates."""
+        controller = self.get_controller()
+        return controller.image_update_status.get(name, "") if controller else ""
+
+    def commit_status_error(self, name: str) -> str:
+        """Return why the latest commit status could not be sent to the git host (such as GitHub),
+        or "".
+        """
+        controller = self.get_controller()
+        return controller.forge_problems.get(name, "") if controller else ""
+
+    def _require_controller(self) -> SourceController:
+        controller = self.get_controller()
+        if controller is None:
+            raise Unavailable(
+                "cannot handle the git source request: this node has not started "
+                "syncing sources yet",
+                hint="try again",
+            )
+        return controller
+
+    def _require_preview_controller(self) -> PreviewController:
+        controller = self.get_preview_controller()
+        if controller is None:
+            raise Unavailable(
+                "cannot handle the preview request: this node is no longer the leader",
+                hint="try again",
+            )
+        return controller
+
+    def _check_exists(self, name: str) -> None:
+        if name not in self.ledger.state.sources:
+            raise NotFound(f"source {name} not found", hint="list them with: mill git list")

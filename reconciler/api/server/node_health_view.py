@@ -1,0 +1,82 @@
+"""The health of the cluster's nodes, as the API's node knows it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from reconciler.alarms.rules import ReportedNodeHealth
+from reconciler.executor.leader.agent_connections import AgentPool
+
+if TYPE_CHECKING:
+    pass
+
+
+class NodeHealthView(msgspec.Struct, frozen=True):
+    """Node health as seen through the leader's agent connections, plus the local node's Raft log
+    status.
+    """
+
+    get_agents: Callable[[], AgentPool | None]
+    local_node: str
+    local_log_error: Callable[[], str]
+    has_vote: Callable[[str], bool]
+
+    def last_seen(self, node: str) -> int | None:
+        """Return the time of a node's last heartbeat, in ms since the epoch."""
+        agents = self.get_agents()
+        agent = agents.get(node) if agents else None
+        return agent.last_seen_ms if agent and agent.has_reported else None
+
+    def is_voter(self, node: str) -> bool:
+        """Return True if the node is a Raft voter."""
+        return self.has_vote(node)
+
+    def raft_log_error(self, node: str) -> str:
+        """Return why a node's Raft log is closed, or "". Only the leader knows this for other
+        nodes.
+        """
+        if node == self.local_node:
+            return self.local_log_error()
+        agents = self.get_agents()
+        agent = agents.get(node) if agents else None
+        return agent.heartbeat.log_error if agent and agent.connected else ""
+
+    def agent_reported_health(self, node: str) -> ReportedNodeHealth:
+        """Return the problems and resource usage that a node's agent reports.
+
+        A disconnected agent has no report; that it is down is reported elsewhere.
+        """
+        agents = self.get_agents()
+        agent = agents.get(node) if agents else None
+        if agent is None or not agent.connected:
+            return ReportedNodeHealth(
+                voter=self.has_vote(node),
+                log_error=self.raft_log_error(node),
+                connection_error=f"{agent.address}: {agent.connection_error}"
+                if agent and agent.connection_error
+                else "",
+            )
+        return ReportedNodeHealth(
+            voter=self.has_vote(node),
+            log_error=self.raft_log_error(node),
+            runtime_error=agent.heartbeat.runtime_error,
+            faults=agent.heartbeat.warnings,
+            usage=agent.heartbeat.use,
+            failed_checks=agent.heartbeat.faults,
+            clock_skew_ms=agents.clock_skew_ms(agent) if agents else 0,
+            advisories=agent.heartbeat.advisories,
+            edge_error=agent.heartbeat.edge_error
+            or ("" if agent.edge_index else "it has not loaded any configuration yet"),
+            volume_sizes=dict(agent.heartbeat.space.used) if agent.heartbeat.space else {},
+            image_volumes={
+                report.alloc: report.volumes for report in agent.allocs.values() if report.volumes
+            },
+            probe_failures={
+                report.alloc: report.detail
+                for report in agent.allocs.values()
+                if report.phase == "running" and not report.healthy and report.detail
+            },
+        )

@@ -1,0 +1,56 @@
+"""Store start requests on the node's disk, so that a restarted agent can adopt its containers."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from reconciler.executor.rpc.messages import StartRequest, encode
+from reconciler.util.files import sync_directory
+from reconciler.versioned_structs import DECODE_ERRORS
+
+log = structlog.get_logger()
+
+
+def load_start_requests(directory: Path) -> dict[str, StartRequest]:
+    """Return the last saved start request of each allocation, skipping unreadable files.
+
+    Requests are saved on the node's disk, with their secrets encrypted, so that a restarted agent
+    can adopt its containers without a leader and without restarting them.
+    """
+    requests = (
+        {path.name: _read_start_request(path) for path in directory.iterdir()}
+        if directory.is_dir()
+        else {}
+    )
+    return {alloc: request for alloc, request in requests.items() if request is not None}
+
+
+def save_start_request(directory: Path, request: StartRequest) -> None:
+    """Save a start request atomically, so that a partial file is never read.
+
+    Only requests that must not run twice are synced. The leader resends others after a power cut.
+    """
+    temp_path = directory / f".{request.alloc}"
+    with open(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        file.write(encode(request))
+        if request.once:
+            file.flush()
+            os.fsync(file.fileno())
+    temp_path.rename(directory / request.alloc)
+    if request.once:
+        sync_directory(directory)
+
+
+def _read_start_request(path: Path) -> StartRequest | None:
+    if path.name.startswith("."):
+        path.unlink(missing_ok=True)
+        return None
+    try:
+        return msgspec.msgpack.decode(path.read_bytes(), type=StartRequest)
+    except DECODE_ERRORS as error:
+        log.warning("order_unreadable", alloc=path.name, reason=str(error))
+        return None
