@@ -139,7 +139,7 @@ class MoveScenario:
             CommitDeployer(process.ledger, start_deploy, count_services),
             lambda _: None,
             chance=self.world.rng.random,
-            parse_manifests=reader.read,
+            parse_manifests=reader.parse_manifest,
         ).run()
 
 
