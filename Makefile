@@ -4,7 +4,7 @@
 # make package FOR_PYTHON=3.12  build it for another Python version, such as that of Ubuntu 24.04
 # make format    format the code
 # make check     check the formatting, and run the linter and the type checker
-# make unit      run the tests that need no containers
+# make unit      run the fast tests that need no containers
 # make test      run the checks and all tests, including those with real containers
 # make bench     run the benchmarks and compare with similar tools
 # make soak      run the long soak tests
@@ -51,7 +51,7 @@ check: $(STAMP)
 	$(BIN)/mypy
 
 unit: $(STAMP)
-	$(BIN)/pytest -q -m "not containers"
+	@$(BIN)/python -m tests.runner.unit
 
 test: $(STAMP)
 	$(BIN)/ruff format --check --quiet . || { echo 'error: run make format'; exit 1; }

@@ -1,0 +1,62 @@
+"""Run the fast tests that need no containers, in parallel: `make unit`.
+
+`make test` also runs the tests in `SLOW_TESTS`.
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+
+from tests.runner import parallel
+
+SLOW_TESTS = (
+    # Simulations, fuzzing and proofs.
+    "growth",
+    "language/test_fuzz.py",
+    "proof",
+    "sim",
+    # Clusters of machines, and runs of mypy and pytest.
+    "end_to_end",
+    "machines",
+    "runner",
+    "vm",
+    # Tests that start other servers or many processes: Pebble, restic, PostgreSQL and Raft members.
+    "executor/agent/test_backup_jobs.py",
+    "executor/leader/test_certificates.py",
+    "executor/leader/test_rehearsal.py",
+    "language/test_postgres_restore.py",
+    "raft/test_processes.py",
+)
+LANE_DIRECTORIES = (
+    ("executor",),
+    ("api", "cli", "ui"),
+    ("git", "edge"),
+    ("raft", "pki", "upgrade"),
+)
+"""Tests that mostly wait. One more lane has all other directories."""
+
+
+def build_unit_lanes() -> list[parallel.Lane]:
+    """Return lanes that together hold every test except the slow ones."""
+
+    def ignore(*places: str) -> list[str]:
+        return [f"--ignore=tests/{place}" for place in places]
+
+    assigned = [directory for directories in LANE_DIRECTORIES for directory in directories]
+    return [
+        *(
+            parallel.Lane(names[0], [*(f"tests/{name}" for name in names), *ignore(*SLOW_TESTS)])
+            for names in LANE_DIRECTORIES
+        ),
+        parallel.Lane(parallel.DEFAULT_LANE, ["tests", *ignore(*assigned, *SLOW_TESTS)]),
+    ]
+
+
+if __name__ == "__main__":
+    parallel.end_at_the_first_signal()
+    try:
+        code = parallel.run(build_unit_lanes(), ["-m", "not containers", *sys.argv[1:]])
+    except KeyboardInterrupt:
+        code = 128 + signal.SIGINT
+    raise SystemExit(code)
