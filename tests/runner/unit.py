@@ -21,18 +21,25 @@ SLOW_TESTS = (
     "machines",
     "runner",
     "vm",
-    # Tests that start other servers or many processes: Pebble, restic, PostgreSQL and Raft members.
+    # Tests that start other servers or many processes, such as Envoy, Pebble, restic or git.
+    "api/test_any_node.py",
+    "edge",
     "executor/agent/test_backup_jobs.py",
     "executor/leader/test_certificates.py",
+    "executor/leader/test_handover.py",
     "executor/leader/test_rehearsal.py",
+    "git/test_pushes.py",
+    "importers/test_coverage.py",
     "language/test_postgres_restore.py",
+    "node/test_diagnostics.py",
+    "raft/test_failing_disk.py",
     "raft/test_processes.py",
 )
 LANE_DIRECTORIES = (
     ("executor",),
     ("api", "cli", "ui"),
-    ("git", "edge"),
-    ("raft", "pki", "upgrade"),
+    ("git", "upgrade"),
+    ("raft", "pki"),
 )
 """Tests that mostly wait. One more lane has all other directories."""
 

@@ -108,7 +108,9 @@ async def test_daemon_with_wrong_umask_is_replaced_while_containers_keep_running
     paths = daemon.daemon_paths(daemon_dir)
     with monkeypatch.context() as old_version:
         old_version.setattr(daemon.reset_process_limits, "UMASK", 0o077)
-        old_version.setattr(daemon.reset_process_limits, "__file__", _write_umask_077_launcher(tmp_path))
+        old_version.setattr(
+            daemon.reset_process_limits, "__file__", _write_umask_077_launcher(tmp_path)
+        )
         first = daemon.start_daemon(daemon_dir)
     async with ContainerdClient(paths.socket, "burdened", runc_root=paths.runc_root) as client:
         await client.ensure_namespace()

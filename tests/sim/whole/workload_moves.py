@@ -131,7 +131,11 @@ class MoveScenario:
             )
 
         async def count_services(files: Mapping[str, bytes], variables: Mapping[str, str]) -> int:
-            return len((await reader.read(files, variables)).manifest.services) if files else 0
+            return (
+                len((await reader.parse_manifest(files, variables)).manifest.services)
+                if files
+                else 0
+            )
 
         await SourceController(
             process.ledger,
