@@ -65,7 +65,7 @@ async def main() -> None:
                 state = await w.ledger.wait_until(
                     lambda s, now=now_ms: (
                         all(t.next_due_ms > now for t in s.tasks.values())
-                        and all(run.ended for run in s.runs.values())
+                        and all(run.has_ended for run in s.runs.values())
                     )
                 )
                 runs = len(state.runs)
