@@ -659,3 +659,8 @@ async def _flatten_batches(
 
 
 _log_row_decoder = msgspec.json.Decoder(LogRow)
+
+
+# Earlier names, which scripts may import.
+Refused = RequestRejectedError
+NoAnswer = NoResponseError
