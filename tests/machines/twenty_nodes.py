@@ -165,6 +165,7 @@ class ClusterProof:
 
     def upgrade(self, numbers: list[int]) -> None:
         """Upgrade these machines one by one, without restarting a container."""
+        self._wait_until_replicas_run_without(())
         before = self._healthy_allocs()
         for number in numbers:
             started_at = time.monotonic()
@@ -174,7 +175,10 @@ class ClusterProof:
                     lambda n=number: self.machines.nodes(n)[f"node-{n}"]["version"] == VERSION
                 )
             report(f"  node-{number} runs {VERSION} after {time.monotonic() - started_at:.1f} s")
-        assert self._healthy_allocs() == before
+        # An allocation is not listed as healthy while a probe on an overloaded machine is late.
+        self._wait_until_replicas_run_without(())
+        after = self._healthy_allocs()
+        assert after == before, f"replicas were replaced: {before} became {after}"
 
     # -- checks ------------------------------------------------------------------------------------
 
