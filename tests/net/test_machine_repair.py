@@ -205,7 +205,7 @@ def test_ensure_node_repairs_lost_network_configuration(node_pair: NodePair, los
 AGENT_SCRIPT = """
 import asyncio, os, sys
 from reconciler.net.addresses import ClusterAddressPlan
-from reconciler.net import node_network
+from reconciler.net import network_namespace_setup as node_network
 from reconciler.net.netns import NodeNetworkLayout, TunnelOverlay
 async def main():
     await node_network.ensure_node_network({layout!r})

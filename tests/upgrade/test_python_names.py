@@ -1,7 +1,6 @@
 """The public Python names of 0.6.0 can still be imported, under their released names."""
 
 import importlib
-import inspect
 import json
 from pathlib import Path
 
@@ -15,9 +14,7 @@ def test_released_names_still_exist(module_name):
     module = importlib.import_module(module_name)
     missing = []
     for name in RELEASED_NAMES[module_name]:
-        owner = module
-        for part in name.split("."):
-            owner = inspect.getattr_static(owner, part, None)
-        if owner is None:
+        top, _, member = name.partition(".")
+        if not hasattr(module, top) or (member and member not in dir(getattr(module, top))):
             missing.append(name)
     assert missing == []
