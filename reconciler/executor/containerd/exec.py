@@ -54,7 +54,8 @@ KILLED_EXIT_CODE = 137
 _EXIT_POLL_INTERVAL_S = 0.2
 _FIFO_OPEN_RETRY_DELAY_S = 0.005
 _KILL_ROUNDS = 8
-"""Levels of a process tree that are killed one by one, before the rest is killed at once."""
+_CHILDREN_FIRST_ROUNDS = 25
+"""Rounds in which only processes without children are killed, before the rest is killed at once."""
 _REAP_WAIT_S = 0.02
 FlushCallback = Callable[[], Awaitable[None]]
 _PROCESS_TYPE_URL = "types.containerd.io/opencontainers/runtime-spec/1/Process"
@@ -498,6 +499,17 @@ def _find_process_tree(cgroup: str, sessions: set[int]) -> dict[int, _ProcessSta
         sessions |= started
 
 
+def _has_unreaped_children(pid: int) -> bool:
+    """Return True if a process has children, including zombies, which a cgroup does not list.
+
+    On a busy machine, a parent may not have run since its child was killed.
+    """
+    try:
+        return bool(Path(f"/proc/{pid}/task/{pid}/children").read_text())
+    except OSError:  # it has exited, or the kernel lacks this file
+        return False
+
+
 async def _kill_process_tree(cgroup: str, leader: int) -> None:
     """Kill a command and everything that it started.
 
@@ -505,13 +517,32 @@ async def _kill_process_tree(cgroup: str, leader: int) -> None:
     first process, and few programs reap those: the zombies would add up to the process limit.
     """
     sessions = {leader}
-    for attempt in range(2 * _KILL_ROUNDS):
+    for attempt in range(_CHILDREN_FIRST_ROUNDS + _KILL_ROUNDS):
         tree = _find_process_tree(cgroup, sessions)
         if not tree:
             return
-        parents = {status.parent for status in tree.values()} if attempt < _KILL_ROUNDS else set()
-        _signal_all(tree.keys() - parents, signal.SIGKILL)
+        parents: set[int] = set()
+        if attempt < _CHILDREN_FIRST_ROUNDS:
+            parents = {status.parent for status in tree.values()}
+            parents.update(filter(_has_unreaped_children, tree))
+        await _kill_together(cgroup, tree.keys() - parents, tree.keys() & parents)
         await asyncio.sleep(_REAP_WAIT_S)
+
+
+async def _kill_together(cgroup: str, victims: set[int], parents: set[int]) -> None:
+    """Kill processes while their parents are paused.
+
+    Otherwise a shell could exit at the first death, and orphan a child that is still dying.
+    """
+    _signal_all(parents, signal.SIGSTOP)
+    try:
+        _signal_all(victims, signal.SIGKILL)
+        for _ in range(_KILL_ROUNDS):
+            if not victims & _list_processes(cgroup).keys():
+                break
+            await asyncio.sleep(_REAP_WAIT_S)
+    finally:
+        _signal_all(parents & _list_processes(cgroup).keys(), signal.SIGCONT)
 
 
 async def _kill_exec(client: ContainerdClient, container_id: str, exec_id: str) -> None:
