@@ -7,7 +7,7 @@
 # make unit      run the fast tests that need no containers
 # make test      run the checks and all tests, including those with real containers
 # make bench     run the benchmarks and compare with similar tools
-# make soak      run the long soak tests
+# make soak      run the long soak tests; only some of them: make soak PARTS="disk vm"
 # make envoy-module  recompile the Envoy module; run it after changing reconciler/edge/envoy/http1_fixup.c
 # make screenshots  regenerate the manual's screenshots of the web UI
 # make clean     remove .venv, build output and caches
@@ -23,6 +23,8 @@ STAMP := .venv/.installed
 PACKAGES := python3-venv git containerd runc nftables iproute2 slirp4netns dnsutils curl docker-registry skopeo tcc busybox-static procps ca-certificates systemd openssh-client openssh-server gpg gpg-agent gpgv restic tini e2fsprogs pebble wireguard-tools wireguard-go
 TEST_PACKAGES := chromium fonts-dejavu-core
 BENCH_PACKAGES := buildah etcd-server nginx haproxy caddy nghttp2-client wrk $(TEST_PACKAGES)
+QEMU_PACKAGE = qemu-system-$(if $(filter aarch64,$(shell uname -m)),arm,x86)
+SOAK_PACKAGES = haproxy gcc libc6-dev mmdebstrap $(QEMU_PACKAGE) $(if $(shell command -v go),,golang-go) $(TEST_PACKAGES)
 
 .DEFAULT_GOAL := help
 .PHONY: help envoy-module package screenshots demo test format check unit bench soak soak-mutants install clean
@@ -68,29 +70,8 @@ screenshots: $(STAMP)
 	$(BIN)/python -m tests.ui.screenshots
 
 soak: $(STAMP)
-	@BENCH_PACKAGES="haproxy gcc libc6-dev $(TEST_PACKAGES)" bash scripts/install.sh
-	$(BIN)/python -m tests.sim.soak --goal 10000
-	$(BIN)/python -m tests.sim.whole.good_deploys
-	$(BIN)/python -m tests.sim.whole.release_gates
-	$(BIN)/python -m tests.sim.whole.workload_moves
-	$(BIN)/python -m tests.sim.scale.growth
-	$(BIN)/python -m tests.proof.rounds --rounds 50
-	$(BIN)/python -m tests.proof.pushes
-	$(BIN)/python -m tests.proof.pipelines
-	$(BIN)/python -m tests.proof.registry
-	$(BIN)/python -m tests.proof.traffic
-	$(BIN)/python -m tests.proof.disk --builds 300
-	$(BIN)/python -m tests.vm.soak
-	$(BIN)/python -m tests.vm.machine
-	$(BIN)/python -m tests.machines.rolling
-	$(BIN)/python -m tests.machines.twenty_nodes
-	MILL_DEPLOYS=50 MILL_UPDATES=20 $(BIN)/pytest -q --timeout 0 tests/end_to_end/test_nothing_leaks.py tests/end_to_end/test_zero_failed_requests.py
-	MILL_REHEARSALS=20 $(BIN)/pytest -q --timeout 0 tests/end_to_end/test_rehearsals.py
-	MILL_EVERY_POINT=1 $(BIN)/pytest -q --timeout 0 tests/sim $$(grep -rlE --include='test_*.py' --exclude-dir=sim 'support.fault_points import|support import .*fault_points' tests)
-	MILL_FLOOD=10000 $(BIN)/pytest -q --timeout 0 tests/pki/test_floods.py
-	$(MAKE) envoy-module && git diff --exit-code reconciler/edge/envoy/http1_fixup.*.so
-	$(BIN)/python -m tests.edge.fuzz_http1_fixup
-	MILL_ODD_INPUT=100 $(BIN)/pytest -q --timeout 0 $$(find tests -name test_fuzz.py)
+	@BENCH_PACKAGES="$(SOAK_PACKAGES)" bash scripts/install.sh
+	@$(BIN)/python -m tests.runner.soak $(PARTS)
 
 soak-mutants: $(STAMP)
 	$(BIN)/python -m tests.sim.mutants
