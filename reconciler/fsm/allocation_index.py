@@ -20,25 +20,24 @@ class _IndexedAllocations(dict[str, Allocation]):
     An allocation never changes its service or its node, and never resumes after it has ended.
     """
 
-    __slots__ = ("active_ids_by_node", "ids_by_service")
+    __slots__ = ("active_ids_by_node", "ids_by_service", "is_mutable")
     active_ids_by_node: _IdsByName
     ids_by_service: _IdsByName
+    is_mutable: bool
 
 
 def copy_allocations_with_update(
     allocations: Mapping[str, Allocation], *updated: Allocation
 ) -> dict[str, Allocation]:
-    """Return an indexed copy of `allocations` in which the `updated` ones are added or replaced."""
-    copy = _IndexedAllocations(allocations)
-    if isinstance(allocations, _IndexedAllocations):
-        by_service, by_node = allocations.ids_by_service, allocations.active_ids_by_node
+    """Return an indexed copy of `allocations` in which the `updated` ones are added or replaced.
+
+    A result of `make_mutable_allocations` already is a private copy, and is updated in place.
+    """
+    if isinstance(allocations, _IndexedAllocations) and allocations.is_mutable:
+        copy = allocations
     else:
-        by_service = _group_ids((alloc.service, alloc.id) for alloc in allocations.values())
-        by_node = _group_ids(
-            (alloc.node, alloc.id)
-            for alloc in allocations.values()
-            if alloc.status not in ENDED_STATUSES
-        )
+        copy = _copy_with_index(allocations)
+    by_service, by_node = copy.ids_by_service, copy.active_ids_by_node
     for alloc in updated:
         previous = copy.get(alloc.id)
         copy[alloc.id] = alloc
@@ -52,6 +51,19 @@ def copy_allocations_with_update(
             by_node = _remove_id(by_node, alloc.node, alloc.id)
     copy.ids_by_service, copy.active_ids_by_node = by_service, by_node
     return copy
+
+
+def make_mutable_allocations(allocations: Mapping[str, Allocation]) -> dict[str, Allocation]:
+    """Return a private copy that is updated in place until it is passed to `freeze_allocations`."""
+    copy = _copy_with_index(allocations)
+    copy.is_mutable = True
+    return copy
+
+
+def freeze_allocations(allocations: Mapping[str, Allocation]) -> None:
+    """Stop updating `allocations` in place, so that other code may keep a reference."""
+    if isinstance(allocations, _IndexedAllocations):
+        allocations.is_mutable = False
 
 
 def find_allocs_of_service(allocations: Mapping[str, Allocation], service: str) -> list[Allocation]:
@@ -72,6 +84,20 @@ def find_active_allocs_on_node(
         for alloc in allocations.values()
         if alloc.node == node and alloc.status not in ENDED_STATUSES
     ]
+
+
+def _copy_with_index(allocations: Mapping[str, Allocation]) -> _IndexedAllocations:
+    copy = _IndexedAllocations(allocations)
+    copy.is_mutable = False
+    if isinstance(allocations, _IndexedAllocations):
+        copy.ids_by_service = allocations.ids_by_service
+        copy.active_ids_by_node = allocations.active_ids_by_node
+    else:
+        copy.ids_by_service = _group_ids((alloc.service, alloc.id) for alloc in copy.values())
+        copy.active_ids_by_node = _group_ids(
+            (alloc.node, alloc.id) for alloc in copy.values() if alloc.status not in ENDED_STATUSES
+        )
+    return copy
 
 
 def _group_ids(names_and_ids: Iterable[tuple[str, str]]) -> _IdsByName:

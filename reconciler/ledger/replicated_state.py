@@ -24,6 +24,7 @@ from reconciler.fsm.codec import encode_state_snapshot as encode_state_bytes
 from reconciler.fsm.commands import AnyCommand
 from reconciler.fsm.node_versions import check_all_nodes_support_format, required_format_of_command
 from reconciler.fsm.state import State
+from reconciler.fsm.state_draft import DRAFT_COMMANDS, freeze_draft, open_draft
 from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.clock import Clock
 from reconciler.versioned_structs import UndecodableDataError
@@ -69,6 +70,11 @@ def record_proposed_commands() -> Iterator[list[AnyCommand]]:
         _recorded_commands.reset(token)
 
 
+MIN_DRAFT_ENTRIES = 4
+MIN_DRAFT_ALLOCATIONS = 512
+"""A draft saves little time in a shorter batch or a smaller state."""
+
+
 class StateMachine:
     """The Raft state machine, which holds the current cluster state. Only called in the Raft
     thread.
@@ -80,6 +86,22 @@ class StateMachine:
     def __init__(self) -> None:
         self.state = State()
         self._replay_state: State | None = None  # set while a replay has not caught up with `state`
+        self._is_in_long_batch = False
+        self._draft: State | None = None
+
+    @contextmanager
+    def batch(self, entry_count: int) -> Iterator[None]:
+        """Let the entries that are applied in the `with` block share a draft of the state.
+
+        `state` may lag behind these entries until the block ends, because readers must never see a
+        draft.
+        """
+        self._is_in_long_batch = entry_count >= MIN_DRAFT_ENTRIES
+        try:
+            yield
+        finally:
+            self._is_in_long_batch = False
+            self._publish_draft()
 
     def apply(self, index: int, command: bytes) -> object:
         """Apply one committed Raft log entry to the cluster state, and return the command's result.
@@ -88,7 +110,12 @@ class StateMachine:
         skipping it would make the state diverge from the other nodes.
         """
         try:
-            state, result = apply(self._newest, index, decode_log_entry(command))
+            entry = decode_log_entry(command)
+            if self._should_use_draft(entry.command):
+                self._draft, result = apply(self._draft or open_draft(self._newest), index, entry)
+                return result
+            self._publish_draft()
+            state, result = apply(self._newest, index, entry)
         except UndecodableDataError as error:
             raise UndecodableDataError(
                 error.what, at=f"Raft log entry {index}", hint=error.hint
@@ -113,7 +140,19 @@ class StateMachine:
 
     @property
     def _newest(self) -> State:
-        return self.state if self._replay_state is None else self._replay_state
+        return self._draft or self._replay_state or self.state
+
+    def _should_use_draft(self, command: AnyCommand) -> bool:
+        return (
+            self._is_in_long_batch
+            and len(self._newest.allocations) >= MIN_DRAFT_ALLOCATIONS
+            and isinstance(command, DRAFT_COMMANDS)
+        )
+
+    def _publish_draft(self) -> None:
+        if self._draft is not None:
+            draft, self._draft = self._draft, None
+            self._set_state(freeze_draft(draft))
 
     def _set_state(self, state: State) -> None:
         if state.index >= self.state.index:
@@ -275,6 +314,7 @@ def replay_state(replay_input: SnapshotAndEntriesToReplay) -> State:
     machine = StateMachine()
     if replay_input.base is not None:
         machine.load_snapshot(replay_input.base)
-    for index, command in replay_input.commands:
-        machine.apply(index, command)
+    with machine.batch(len(replay_input.commands)):
+        for index, command in replay_input.commands:
+            machine.apply(index, command)
     return machine.state
