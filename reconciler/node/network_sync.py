@@ -122,23 +122,28 @@ class NetworkPolicyController:
 
 async def sync_peer_routes(ledger: Ledger, layout: NodeNetworkLayout) -> None:
     """Keep this node's routes in sync with the nodes in the state, until cancelled."""
-    state = ledger.state
     while True:
-        nodes = state.nodes
+        hosts = _hosts_by_node_number(ledger.state)
         should_retry = False
-        if nodes:
-            peers = {n.number: n.agent.rpartition(":")[0] for n in nodes.values()}
+        if hosts:
             try:
-                await network_namespace_setup.ensure_routes_to_peer_nodes(layout, peers)
+                await network_namespace_setup.ensure_routes_to_peer_nodes(layout, hosts)
             except (MillError, ValueError) as error:
                 log.warning("peers_not_reached", reason=str(error))
                 should_retry = True
+        # Node records also change with every placed allocation, which affects no route.
         await ledger.wait_until_or_timeout(
             RETRY_DELAY_S if should_retry else RESYNC_INTERVAL_S,
-            # mypy does not infer a lambda's default
-            lambda s, nodes=nodes: s.nodes is not nodes,  # type: ignore[misc]
+            partial(_have_hosts_changed, hosts),
         )
-        state = ledger.state
+
+
+def _hosts_by_node_number(state: State) -> dict[int, str]:
+    return {node.number: node.agent.rpartition(":")[0] for node in state.nodes.values()}
+
+
+def _have_hosts_changed(hosts: dict[int, str], state: State) -> bool:
+    return _hosts_by_node_number(state) != hosts
 
 
 async def watch_peer_reachability(
@@ -256,7 +261,7 @@ class TunnelController:
         """Set up the tunnels and routes. Return True if all peers are reachable with all key
         generations.
         """
-        hosts = {node.number: node.agent.rpartition(":")[0] for node in state.nodes.values()}
+        hosts = _hosts_by_node_number(state)
         others = {
             number: host
             for number, host in hosts.items()
