@@ -117,14 +117,8 @@ class DeployPipeline(msgspec.Struct, frozen=True):
     async def _run_stages(self) -> None:
         try:
             await self.ctx.build(self.ctx)
-            if self.ctx.replica_slots_to_start() and not self.ctx.current_deploy_record.pulls_begun:
-                await self.ctx.try_propose_command(c.BeginPulls(self.ctx.deploy_id))
-            for message in self.ctx.current_deploy_record.warnings[
-                self.ctx.current_deploy_record.warned :
-            ]:
-                await self.ctx.try_propose_command(c.WarnDeploy(self.ctx.deploy_id, message))
+            await self._announce_and_schedule()
             if self.ctx.replica_slots_to_start():
-                await self._schedule()
                 await self._wait_for_agents()
                 await ImagePullStage(self.ctx).run()
             await ContainerStartStage(self.ctx).run()
@@ -137,7 +131,15 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             raise _first_failure(failures) from None
         await self._commit()
 
-    async def _schedule(self) -> None:
+    async def _announce_and_schedule(self) -> None:
+        """Record the start of the pulls and the admission warnings, and place the new replicas."""
+        deploy, slots = self.ctx.current_deploy_record, self.ctx.replica_slots_to_start()
+        announcements: list[c.AnyCommand] = (
+            [c.BeginPulls(deploy.id)] if slots and not deploy.pulls_begun else []
+        )
+        announcements += [
+            c.WarnDeploy(deploy.id, text) for text in deploy.warnings[deploy.warned :]
+        ]
         missing = [
             c.ScheduleAlloc(
                 alloc=self.ctx.new_id(change.service),
@@ -146,11 +148,11 @@ class DeployPipeline(msgspec.Struct, frozen=True):
                 slot=number,
                 deploy=self.ctx.deploy_id,
             )
-            for change, number in self.ctx.replica_slots_to_start()
+            for change, number in slots
             if self.ctx.alloc_for_slot(change.service, number) is None
         ]
-        results = await asyncio.gather(*map(self.ctx.try_propose_command, missing))
-        for command, placed in zip(missing, results, strict=True):
+        results = await self.ctx.try_propose_commands(*announcements, *missing)
+        for command, placed in zip(missing, results[len(announcements) :], strict=True):
             if (
                 not placed
                 and not self.ctx.is_cancelled_or_ended

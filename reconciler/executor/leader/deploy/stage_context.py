@@ -99,6 +99,13 @@ class DeployContext(msgspec.Struct, frozen=True):
             return False
         return True
 
+    async def try_propose_commands(self, *commands: c.AnyCommand) -> list[bool]:
+        """Propose several commands at once, and return whether each was accepted.
+
+        The log keeps their order, and none waits for the commit of the one before.
+        """
+        return await asyncio.gather(*map(self.try_propose_command, commands))
+
     def get_allocation(self, alloc_id: str) -> Allocation:
         """Return an allocation's current record in the state."""
         return self.ledger.state.allocations[alloc_id]
