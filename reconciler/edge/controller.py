@@ -49,7 +49,11 @@ from reconciler.edge.routing_table import (
     with_basic_auth_users,
 )
 from reconciler.edge.service_nat_controller import ServiceNatController, build_service_nat
-from reconciler.edge.update_batching import BATCH_DELAY_S, is_change_only_starting_new_services
+from reconciler.edge.update_batching import (
+    BATCH_DELAY_S,
+    adds_only_services_without_endpoints,
+    is_change_only_starting_new_services,
+)
 from reconciler.errors import MillError
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, TaskRun
@@ -271,7 +275,7 @@ class EdgeController:
         True on success.
         """
         table = self._desired_table(state)
-        if table == self._table:
+        if table == self._table or adds_only_services_without_endpoints(self._table, table, state):
             return await self._publish(state, None)
         self._table = table
         return await self._publish(state, self._publish_envoy(state))

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
+from reconciler.edge.routing_table import EdgeRoutingTable
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 
@@ -36,6 +39,28 @@ def is_change_only_starting_new_services(before: State, after: State) -> bool:
         ):
             return False
     return True
+
+
+def adds_only_services_without_endpoints(
+    published: EdgeRoutingTable, desired: EdgeRoutingTable, state: State
+) -> bool:
+    """Return True if `desired` only adds new services that have no endpoint yet, and for which
+    nothing in their deploy waits.
+
+    Such a service has no DNS name, so Envoy can learn of it together with its first endpoint.
+    """
+    new_services = {
+        change.service
+        for deploy in state.running_deploys()
+        if _has_no_waiters(state, deploy)
+        for change in deploy.changes
+        if change.action == "create"
+    }
+    return bool(new_services) and published == replace(
+        desired,
+        clusters=tuple(c for c in desired.clusters if c.endpoints or c.service not in new_services),
+        addresses=tuple(a for a in desired.addresses if a.service not in new_services),
+    )
 
 
 def _has_no_waiters(state: State, deploy: Deploy) -> bool:

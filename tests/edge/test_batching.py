@@ -5,17 +5,25 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.edge.update_batching import is_change_only_starting_new_services
+from reconciler.edge.routing_table import build_edge_routing_table
+from reconciler.edge.update_batching import (
+    adds_only_services_without_endpoints,
+    is_change_only_starting_new_services,
+)
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import AllocStatus
 from tests.edge.states import service_spec, with_alloc, with_live_service, with_pending_service
 
 
-def with_new_db(depends_on: tuple[str, ...] = ()) -> State:
+def with_live_web() -> State:
     state = with_live_service(State(), service_spec("web"), "10.97.0.1")
-    state = with_alloc(state, "web-1", "web", "10.77.1.2")
+    return with_alloc(state, "web-1", "web", "10.77.1.2")
+
+
+def with_new_db(depends_on: tuple[str, ...] = ()) -> State:
     spec = replace(service_spec("db"), depends_on=depends_on)
-    return with_db_replica(with_pending_service(state, spec, "10.97.0.2", "d1"), "running")
+    state = with_pending_service(with_live_web(), spec, "10.97.0.2", "d1")
+    return with_db_replica(state, "running")
 
 
 def with_db_replica(state: State, status: AllocStatus) -> State:
@@ -42,3 +50,27 @@ def test_change_of_a_live_service_does_not_wait() -> None:
     before = with_new_db()
     after = with_alloc(with_db_replica(before, "healthy"), "web-2", "web", "10.77.1.4", deploy="d1")
     assert not is_change_only_starting_new_services(before, after)
+
+
+def is_envoy_update_skipped(state: State) -> bool:
+    published, desired = build_edge_routing_table(with_live_web()), build_edge_routing_table(state)
+    assert desired != published
+    return adds_only_services_without_endpoints(published, desired, state)
+
+
+def test_envoy_gets_a_new_service_with_its_first_endpoint() -> None:
+    assert is_envoy_update_skipped(with_new_db())
+    assert not is_envoy_update_skipped(with_db_replica(with_new_db(), "healthy"))
+
+
+def test_envoy_gets_a_new_service_at_once_in_a_deploy_with_dependencies() -> None:
+    assert not is_envoy_update_skipped(with_new_db(depends_on=("web",)))
+
+
+def test_envoy_gets_a_live_service_without_endpoints_at_once() -> None:
+    state = with_live_service(with_live_web(), service_spec("db"), "10.97.0.2")
+    assert not is_envoy_update_skipped(state)
+
+
+def test_new_service_does_not_delay_the_endpoints_of_others() -> None:
+    assert not is_envoy_update_skipped(with_alloc(with_new_db(), "web-2", "web", "10.77.1.4"))
