@@ -77,6 +77,10 @@ class SystemdBox:
             )
         self._init_pid = self._find_init_pid()
         link = self.name.rpartition("-")[2]
+        # The kernel removes the previous boot's link some time after its last process has ended.
+        subprocess.run(
+            ["ip", "-n", self.hub, "link", "del", link], capture_output=True, check=False
+        )
         for line in (
             f"link add {link} type veth peer name host0 netns {self._init_pid}",
             f"link set {link} master br0 up",
