@@ -41,6 +41,8 @@ log = structlog.get_logger()
 
 MAX_QUEUED_REQUESTS = 10_000
 """The request queue limit per agent: a whole cluster's allocations, more than any node has."""
+FIRST_CONNECTION_GRACE_S = 1.0
+"""How long route changes wait for an agent that a new leader is still connecting to."""
 
 
 class LeaderTimings(msgspec.Struct, frozen=True):
@@ -71,6 +73,8 @@ class AgentConnection(msgspec.Struct):
     `clock_offset_ms`: the agent's wall clock minus this node's monotonic clock.
     `heartbeat`: the latest heartbeat.
     `edge_index`: the highest edge index in any heartbeat.
+    `is_expected`: the first connection attempt has not failed, and began less than
+    FIRST_CONNECTION_GRACE_S ago.
     """
 
     node: str
@@ -78,6 +82,7 @@ class AgentConnection(msgspec.Struct):
     clock: Clock
     wake: Callable[[], None]
     connected: bool = False
+    is_expected: bool = False
     has_reported: bool = False
     last_seen_ms: int = 0
     seen_at: float = 0.0
@@ -238,14 +243,18 @@ class AgentPool:
         return [self._agents[name] for name in sorted(self._agents)]
 
     def agents_serving_traffic(self) -> list[AgentConnection]:
-        """Return the connected agents on nodes that are not down. Route changes wait for the edge
-        proxies of these agents.
+        """Return the agents whose edge proxies a route change waits for: those on nodes that are
+        not down, if they are connected or about to be.
+
+        Right after an election the agents connect one by one, and the first must not count as all.
         """
         nodes = self._ledger.state.nodes
         return [
             agent
             for agent in self.all_connections()
-            if agent.connected and agent.node in nodes and nodes[agent.node].status != "down"
+            if (agent.connected or agent.is_expected)
+            and agent.node in nodes
+            and nodes[agent.node].status != "down"
         ]
 
     def cluster_time_ms(self) -> int | None:
@@ -351,6 +360,7 @@ class AgentPool:
                         node.agent,
                         self._clock,
                         self.wake_report_waiters,
+                        is_expected=True,
                         last_seen_ms=self._clock.wall_ms(),
                         seen_at=self._clock.monotonic(),
                     )
@@ -359,6 +369,9 @@ class AgentPool:
 
     async def _maintain_connection(self, agent: AgentConnection, term: int) -> None:
         channel, serial = None, -1
+        grace_timer = asyncio.get_running_loop().call_later(
+            FIRST_CONNECTION_GRACE_S, self._stop_expecting, agent
+        )
         try:
             while True:
                 if channel is None or serial != self._credentials.serial:
@@ -388,14 +401,19 @@ class AgentPool:
                     # One undecodable message must not close the connections to all nodes.
                     log.exception("session_failed", node=agent.node)
                 finally:
-                    agent.connected = False
+                    agent.connected = agent.is_expected = False
                     agent.reset_session()
                     self.wake_report_waiters()
                     self.wake_alloc_watchers(None)
                 await asyncio.sleep(self.timings.reconnect_delay_s)
         finally:
+            grace_timer.cancel()
             if channel is not None:
                 await channel.close()
+
+    def _stop_expecting(self, agent: AgentConnection) -> None:
+        agent.is_expected = False
+        self.wake_report_waiters()
 
     async def _run_session(
         self, channel: grpc.aio.Channel, agent: AgentConnection, term: int

@@ -164,10 +164,9 @@ class DrainController(msgspec.Struct):
             return can_stop_old_alloc_early(state, pair, self.ledger.clock.wall_ms())
         now = self.ledger.clock.monotonic()
         since, index = self._healthy_since.setdefault(pair.survivor.id, (now, state.index))
-        # Right after an election no agent is connected yet, which must not count as confirmation.
-        connected = [agent for agent in self.agents.all_connections() if agent.connected]
+        edges = self.agents.agents_serving_traffic()
         return now - since >= EDGE_CONFIRM_TIMEOUT_S or (
-            bool(connected) and all(agent.edge_index >= index for agent in connected)
+            bool(edges) and all(agent.edge_index >= index for agent in edges)
         )
 
     async def _retire(self, pair: DrainMove) -> None:

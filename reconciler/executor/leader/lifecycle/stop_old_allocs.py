@@ -81,13 +81,13 @@ class OldAllocShutdownController(msgspec.Struct):
     async def _retire(self, stopping: list[AllocOrRun]) -> None:
         """Stop the containers whose requests have finished, and record those that are gone.
 
-        A container is drained once every connected edge has removed it and has no request in flight
+        A container is drained once every edge has removed it and has no request in flight
         to it.
         """
         now = self.ledger.clock.monotonic()
-        connected = [agent for agent in self.agents.all_connections() if agent.connected]
-        served_index = min((agent.edge_index for agent in connected), default=0)
-        busy_addresses = set[str]().union(*(agent.heartbeat.busy for agent in connected))
+        edges = self.agents.agents_serving_traffic()
+        served_index = min((agent.edge_index for agent in edges), default=0)
+        busy_addresses = set[str]().union(*(agent.heartbeat.busy for agent in edges))
         removed: list[tuple[AllocOrRun, AgentConnection]] = []
         for holder in stopping:
             until, index = self._drain_deadlines[holder.id]
