@@ -1,136 +1,68 @@
-"""Create a fresh Debian and install mill as on a server: `apt install ./mill_….deb`.
+"""Create a disk image with Debian 12, and install mill as on a server: `apt install ./mill_….deb`.
 
-The result is a root tree for boxes, or a disk image for a virtual machine.
+No test may write more than 1 GB or 20,000 files. Everything is downloaded and installed directly
+into one file system that is smaller than that, so an installation that outgrows it fails.
 """
 
 from __future__ import annotations
 
-import contextlib
-import shutil
+import re
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
-from debian.build import main as build_package
-from tests.images.compile import HOST_ARCH
-from tests.vm.boxes import ROOT
+from debian.build import DEPENDS
 
-PACKAGES = (
-    "systemd-sysv",
-    "dbus",
-    "libpam-systemd",
-    "iproute2",
-    "procps",
-    "curl",
-    "docker-registry",
-    "python3",
-    "python3-venv",
-    "containerd",
-    "runc",
-    "nftables",
-    "util-linux",
-    "openssh-client",
-    "ca-certificates",
-)
-DISK_BYTES = 3 << 30
+INSTALL_SCRIPT = Path(__file__).with_name("install_debian.sh")
+PACKAGES = ("systemd-sysv", "dbus", "procps", "curl", "docker-registry", "python3")
+"""The packages that the test needs in addition to the kernel and mill's dependencies."""
+DISK_BYTES = 950_000_000
+DISK_INODES = 19_968
+"""A multiple of 128, which mkfs.ext4 does not round up on a disk of this size."""
 
 
-def bootstrap_debian(
-    cache_dir: Path, suite: str = "bookworm", architecture: str = HOST_ARCH
-) -> Path:
-    """Return a cached root tree of a Debian release, creating it if needed. `install_mill` adds
-    mill.
+def create_disk_image(
+    image: Path, architecture: str, mill_package: Path, extra_files: Path
+) -> None:
+    """Create `image` with Debian, mill and the tree `extra_files`.
 
-    A foreign architecture requires qemu-user-static.
+    The kernel and initrd are written to `IMAGE.kernel` and `IMAGE.initrd`.
     """
-    tree = cache_dir / (suite if architecture == HOST_ARCH else f"{suite}-{architecture}")
-    if not (tree / ".whole").exists():
-        shutil.rmtree(tree, ignore_errors=True)
-        packages = ",".join((*PACKAGES, f"linux-image-cloud-{architecture}"))
-        subprocess.run(
-            [
-                "debootstrap",
-                f"--arch={architecture}",
-                "--variant=minbase",
-                f"--include={packages}",
-                suite,
-                str(tree),
-                _apt_mirror_url(),
-            ],
-            check=True,
-            stdout=subprocess.DEVNULL,
-        )
-        # Booting needs only the kernel modules for the emulated disk.
-        (tree / "etc/initramfs-tools/conf.d/small").write_text("MODULES=list\n")
-        with (tree / "etc/initramfs-tools/modules").open("a") as modules:
-            modules.write("virtio_pci\nvirtio_blk\next4\n")
-        _run_in_chroot(tree, "update-initramfs -u")
-        (tree / ".whole").touch()
-    return tree
-
-
-def install_mill(tree: Path, architecture: str = HOST_ARCH) -> None:
-    """Build this checkout's package and install it in `tree` with apt. Its dependencies are already
-    there.
-    """
-    assert build_package([architecture]) == 0
-    newest = max(
-        (ROOT / "dist").glob(f"mill_*_{architecture}.deb"), key=lambda file: file.stat().st_mtime
-    )
-    shutil.copy(newest, tree / "root/mill.deb")
-    _run_in_chroot(
-        tree,
-        "apt-get install -y --allow-downgrades --reinstall /root/mill.deb "
-        "&& mill --version && ls /usr/lib/mill/lib/*/site-packages/hcl2/.lark_cache.bin",
-    )
-
-
-def create_disk_image(tree: Path, image_path: Path) -> None:
-    """Create an ext4 disk image that contains `tree`."""
-    image_path.unlink(missing_ok=True)
-    with image_path.open("wb") as file:
+    with image.open("wb") as file:
         file.truncate(DISK_BYTES)
-    subprocess.run(["mkfs.ext4", "-q", "-d", str(tree), str(image_path)], check=True)
+    mkfs = ["mkfs.ext4", "-q", "-m0", "-b4096", "-I256", f"-N{DISK_INODES}", str(image)]
+    subprocess.run(mkfs, check=True)
+    assert _read_superblock(image)["Inode count"] <= DISK_INODES
+    dependencies = [alternatives.split()[0] for alternatives in DEPENDS]
+    packages = ",".join((*PACKAGES, *dependencies, f"linux-image-cloud-{architecture}"))
+    # The kernel removes the mounts and processes of these namespaces however the script ends.
+    unshare = ["unshare", "--mount", "--pid", "--mount-proc", "--kill-child"]
+    arguments = [str(image), architecture, _find_debian_mirror(), packages]
+    subprocess.run([*unshare, INSTALL_SCRIPT, *arguments, mill_package, extra_files], check=True)
 
 
-def _apt_mirror_url() -> str:
-    """Return the URL of this host's apt mirror."""
+def format_disk_usage(image: Path) -> str:
+    """Describe the bytes and inodes in use on an image that is not mounted."""
+    fields = _read_superblock(image)
+    used_bytes = (fields["Block count"] - fields["Free blocks"]) * fields["Block size"]
+    return (
+        f"{used_bytes // 10**6} of {DISK_BYTES // 10**6} MB, "
+        f"{fields['Inode count'] - fields['Free inodes']:,} of {fields['Inode count']:,} inodes"
+    )
+
+
+def _read_superblock(image: Path) -> dict[str, int]:
     output = subprocess.run(
-        ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages"],
+        ["env", "LC_ALL=C", "dumpe2fs", "-h", image], capture_output=True, text=True, check=True
+    ).stdout
+    return {name: int(value) for name, value in re.findall(r"(?m)^(.+): +(\d+)$", output)}
+
+
+def _find_debian_mirror() -> str:
+    """Return the URL of this host's Debian mirror, or the default if apt has no package lists."""
+    mirrors = subprocess.run(
+        ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian"],
         capture_output=True,
         text=True,
         check=True,
-    ).stdout
-    return next(line for line in output.splitlines() if "security" not in line)
-
-
-def _run_in_chroot(tree: Path, command: str) -> None:
-    with _mount_proc(tree):
-        result = subprocess.run(
-            [
-                "chroot",
-                str(tree),
-                "env",
-                "-i",
-                "PATH=/usr/sbin:/usr/bin:/sbin:/bin",
-                "LC_ALL=C",
-                "DEBIAN_FRONTEND=noninteractive",
-                "RUNLEVEL=1",
-                "sh",
-                "-c",
-                command,
-            ],
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-    assert result.returncode == 0, f"{command}\n{result.stdout[-2000:]}{result.stderr[-2000:]}"
-
-
-@contextlib.contextmanager
-def _mount_proc(tree: Path) -> Iterator[None]:
-    subprocess.run(["mount", "-t", "proc", "proc", str(tree / "proc")], check=True)
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", str(tree / "proc")], check=True)
+    ).stdout.split()
+    return mirrors[0] if mirrors else "http://deb.debian.org/debian"

@@ -1,24 +1,29 @@
-"""Test mill in an emulated Debian VM: `python -m tests.vm.machine [DIRECTORY [arm64]]`.
+"""Test mill's package in an emulated Debian 12 VM: `python -m tests.vm.machine [ARCHITECTURE]`.
 
-The VM has its own kernel and cgroup v2. The test covers limits, out of memory, a restart and a
-power cycle. It runs about 15 times slower than real hardware, but its clock slows too, so nothing
-in it times out. DIRECTORY caches the Debian tree. A foreign architecture needs qemu-user-static to
-install Debian, and a cross gcc for the test server.
+Build the package first, with `make package`. The VM has its own kernel and cgroup v2. The test
+covers limits, out of memory, a restart and a power cycle. It runs about 15 times slower than real
+hardware, but its clock slows too, so nothing in it times out. A foreign architecture needs
+qemu-user-static and arch-test to install Debian, and a cross gcc for the test server.
 """
 
 from __future__ import annotations
 
+import argparse
+import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
 
+from reconciler.version import VERSION
 from tests.images.compile import HOST_ARCH
 from tests.machines.cluster import create_demo_registry
-from tests.vm.debian import bootstrap_debian, create_disk_image, install_mill
+from tests.vm.boxes import ROOT
+from tests.vm.debian import create_disk_image, format_disk_usage
 
 EMULATORS = {
     "amd64": ("qemu-system-x86", "ttyS0", ("qemu-system-x86_64", "-cpu", "max")),
@@ -38,7 +43,7 @@ http: {addr: "127.0.0.1:5000"}
 WEB_MANIFEST = """\
 service "web" {
   image = "127.0.0.1:5000/web:v1"
-  port = 3000; cpu = 0.5; memory = "64M"; user = "1000"
+  port = 3000; cpu = 0.25; cpu_max = 0.5; memory = "64M"; user = "1000"
   health { path = "/health"; interval = "30s"; timeout = "20s"; deadline = "10m" }
   route "app.example.com" { path = "/" }
 }
@@ -57,54 +62,69 @@ WantedBy=multi-user.target
 RUN_TIMEOUT_S = 3_600.0
 
 
-def main(cache_dir: str = "", architecture: str = HOST_ARCH) -> int:
-    """Run the VM checks. Return 0 if all pass, 1 if any fails, and 3 if tools are missing."""
-    package, _, (emulator, *_) = EMULATORS[architecture]
-    if not shutil.which(emulator) or not shutil.which("debootstrap"):
-        print(f"no virtual machine here: apt-get install {package} debootstrap e2fsprogs")
+def main() -> int:
+    """Run the VM checks. Return 0 if all pass, 1 if any fails, and 3 if they cannot run here."""
+    parser = argparse.ArgumentParser(prog="python -m tests.vm.machine", description=__doc__)
+    parser.add_argument("architecture", nargs="?", choices=EMULATORS, default=HOST_ARCH)
+    architecture = parser.parse_args().architecture
+    mill_package = ROOT / "dist" / f"mill_{VERSION}_{architecture}.deb"
+    if reason := _find_missing_requirement(architecture, mill_package):
+        print(f"cannot run the virtual machine: {reason}", file=sys.stderr)
         return 3
     with tempfile.TemporaryDirectory(prefix="mill-machine-") as name:
-        work_dir = Path(name)
-        tree = bootstrap_debian(
-            Path(cache_dir) if cache_dir else work_dir, architecture=architecture
-        )
-        install_mill(tree, architecture)
-        _prepare(tree, architecture)
-        create_disk_image(tree, work_dir / "disk")
+        image, extra_files = Path(name, "disk"), Path(name, "files")
+        started_at = time.monotonic()
+        _write_test_files(extra_files, architecture)
+        create_disk_image(image, architecture, mill_package, extra_files)
+        _report_step("installed Debian and mill", started_at, image)
         facts: dict[str, str] = {}
-        for _ in range(2):
-            facts |= _boot(tree, work_dir, architecture)
+        for step in ("first boot", "second boot"):
+            started_at = time.monotonic()
+            facts |= _boot(image, architecture)
+            _report_step(step, started_at, image)
     for fact, value in facts.items():
         print(f"{fact:24} {value}")
     mismatches = _find_mismatches(facts)
-    print("\n".join(mismatches) or "machine: all as it should be")
+    print("\n".join(mismatches) or "all checks in the virtual machine passed")
     return 1 if mismatches else 0
 
 
-def _prepare(tree: Path, architecture: str) -> None:
+def _find_missing_requirement(architecture: str, mill_package: Path) -> str:
+    package, _, (emulator, *_) = EMULATORS[architecture]
+    if os.geteuid() != 0:
+        return "mounting its disk requires root"
+    if not all(map(shutil.which, (emulator, "mmdebstrap", "mkfs.ext4"))):
+        return f"programs are missing: apt-get install {package} mmdebstrap e2fsprogs"
+    if not mill_package.exists():
+        return f"{mill_package} is missing: make package ARCH={architecture}"
+    return ""
+
+
+def _report_step(step: str, started_at: float, image: Path) -> None:
+    print(f"{time.monotonic() - started_at:5.0f} s  {step}: {format_disk_usage(image)}", flush=True)
+
+
+def _write_test_files(tree: Path, architecture: str) -> None:
+    """Write the files that are added to the VM's root file system."""
     create_demo_registry(tree / "var/registry", architecture)
-    root = tree / "root"
-    (root / "registry.yml").write_text(REGISTRY_CONFIG)
-    (root / "web.mill").write_text(WEB_MANIFEST)
-    (root / "eat.mill").write_text(OOM_MANIFEST)
-    shutil.copy(Path(__file__).with_name("machine.sh"), root)
-    (tree / "etc/fstab").write_text("/dev/vda / ext4 defaults 0 1\n")
-    (tree / "etc/systemd/system/trial.service").write_text(UNIT)
-    wants = tree / "etc/systemd/system/multi-user.target.wants"
-    wants.mkdir(exist_ok=True)
-    (wants / "trial.service").unlink(missing_ok=True)
-    (wants / "trial.service").symlink_to("/etc/systemd/system/trial.service")
-    (wants / "docker-registry.service").unlink(missing_ok=True)
+    for path, text in {
+        "root/registry.yml": REGISTRY_CONFIG,
+        "root/web.mill": WEB_MANIFEST,
+        "root/eat.mill": OOM_MANIFEST,
+        "root/machine.sh": Path(__file__).with_name("machine.sh").read_text(),
+        "etc/fstab": "/dev/vda / ext4 defaults 0 1\n",
+        "etc/hostname": "m1\n",
+        "etc/systemd/system/vm-test.service": UNIT,
+    }.items():
+        (tree / path).parent.mkdir(parents=True, exist_ok=True)
+        (tree / path).write_text(text)
 
 
-def _boot(tree: Path, work_dir: Path, architecture: str) -> dict[str, str]:
+def _boot(image: Path, architecture: str) -> dict[str, str]:
     """Boot the VM, wait until it powers off, and return the facts that it printed."""
     _, terminal, emulator = EMULATORS[architecture]
-    (kernel,) = (tree / "boot").glob("vmlinuz-*")
-    (initrd,) = (tree / "boot").glob("initrd.img-*")
-    console = work_dir / "console"
+    console = image.with_name("console")
     console.unlink(missing_ok=True)
-    started_at = time.monotonic()
     # With icount the guest's clock follows its instruction count, so a busy host causes no
     # timeouts.
     result = subprocess.run(
@@ -123,14 +143,13 @@ def _boot(tree: Path, work_dir: Path, architecture: str) -> dict[str, str]:
             f"file:{console}",
             "-no-reboot",
             "-kernel",
-            str(kernel),
+            f"{image}.kernel",
             "-initrd",
-            str(initrd),
+            f"{image}.initrd",
             "-append",
-            f"root=/dev/vda rw console={terminal} mitigations=off no_timer_check "
-            "systemd.hostname=m1",
+            f"root=/dev/vda rw console={terminal} mitigations=off no_timer_check",
             "-drive",
-            f"file={work_dir / 'disk'},format=raw,if=virtio,cache=unsafe",
+            f"file={image},format=raw,if=virtio,cache=unsafe",
             "-device",
             "virtio-rng-pci",
         ],
@@ -141,7 +160,8 @@ def _boot(tree: Path, work_dir: Path, architecture: str) -> dict[str, str]:
     assert result.returncode == 0, output[-3000:]
     facts = dict(re.findall(r"fact: ([\w.-]+)=(.*?)\r?$", output, re.MULTILINE))
     assert facts, output[-3000:]
-    print(f"{time.monotonic() - started_at:5.0f} s  a boot, to its end", flush=True)
+    if "gave-up" in facts:
+        print(output[-10_000:])
     return facts
 
 
@@ -155,10 +175,12 @@ def _find_mismatches(facts: dict[str, str]) -> list[str]:
         "cpu.max": "50000 100000",
         "after-reload": "64000000",
         "eat": "1",
+        "after-restart": "1",
         "second-boot": "200",
         "sshd-before-containers": "-500 0",
     }
-    return [
+    timeouts = [f"timed out waiting for: {facts['gave-up']}"] if "gave-up" in facts else []
+    return timeouts + [
         f"{fact} is {facts.get(fact)!r}, not {value!r}"
         for fact, value in expected.items()
         if not facts.get(fact, "nothing").startswith(value)
@@ -166,4 +188,5 @@ def _find_mismatches(facts: dict[str, str]) -> list[str]:
 
 
 if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as after Ctrl-C
+    sys.exit(main())
