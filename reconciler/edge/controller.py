@@ -51,7 +51,8 @@ from reconciler.edge.routing_table import (
 from reconciler.edge.service_nat_controller import ServiceNatController, build_service_nat
 from reconciler.edge.update_batching import (
     BATCH_DELAY_S,
-    adds_only_services_without_endpoints,
+    adds_only_services_that_are_starting,
+    has_last_container_started,
     is_change_only_starting_new_services,
 )
 from reconciler.errors import MillError
@@ -251,6 +252,7 @@ class EdgeController:
                     and published.allocations is not state.allocations
                     and _has_same_inputs_except_allocations(published, state)
                     and is_change_only_starting_new_services(published, state)
+                    and not has_last_container_started(published, state)
                 ):
                     state = await ledger.wait_for_change(state)
         return state
@@ -275,7 +277,7 @@ class EdgeController:
         True on success.
         """
         table = self._desired_table(state)
-        if table == self._table or adds_only_services_without_endpoints(self._table, table, state):
+        if table == self._table or adds_only_services_that_are_starting(self._table, table, state):
             return await self._publish(state, None)
         self._table = table
         return await self._publish(state, self._publish_envoy(state))

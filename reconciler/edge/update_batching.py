@@ -41,18 +41,19 @@ def is_change_only_starting_new_services(before: State, after: State) -> bool:
     return True
 
 
-def adds_only_services_without_endpoints(
+def adds_only_services_that_are_starting(
     published: EdgeRoutingTable, desired: EdgeRoutingTable, state: State
 ) -> bool:
-    """Return True if `desired` only adds new services that have no endpoint yet, and for which
-    nothing in their deploy waits.
+    """Return True if `desired` only adds new services without endpoints, whose deploy is still
+    starting containers and has nothing that waits for them.
 
-    Such a service has no DNS name, so Envoy can learn of it together with its first endpoint.
+    Such a service has no DNS name yet. Updating Envoy later, while the containers become healthy,
+    leaves the processors to their start.
     """
     new_services = {
         change.service
         for deploy in state.running_deploys()
-        if _has_no_waiters(state, deploy)
+        if _has_no_waiters(state, deploy) and _is_starting_containers(state, deploy)
         for change in deploy.changes
         if change.action == "create"
     }
@@ -61,6 +62,19 @@ def adds_only_services_without_endpoints(
         clusters=tuple(c for c in desired.clusters if c.endpoints or c.service not in new_services),
         addresses=tuple(a for a in desired.addresses if a.service not in new_services),
     )
+
+
+def has_last_container_started(before: State, after: State) -> bool:
+    """Return True if a deploy has started the last of its containers between the two states."""
+    return any(
+        _is_starting_containers(before, deploy) and not _is_starting_containers(after, deploy)
+        for deploy in before.running_deploys()
+    )
+
+
+def _is_starting_containers(state: State, deploy: Deploy) -> bool:
+    statuses = {alloc.status for alloc in state.allocations.values() if alloc.deploy == deploy.id}
+    return not statuses or not statuses.isdisjoint(("pending", "pulling", "starting"))
 
 
 def _has_no_waiters(state: State, deploy: Deploy) -> bool:

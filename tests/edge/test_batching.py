@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from reconciler.edge.routing_table import build_edge_routing_table
 from reconciler.edge.update_batching import (
-    adds_only_services_without_endpoints,
+    adds_only_services_that_are_starting,
+    has_last_container_started,
     is_change_only_starting_new_services,
 )
 from reconciler.fsm.state import State
@@ -55,16 +56,26 @@ def test_change_of_a_live_service_does_not_wait() -> None:
 def is_envoy_update_skipped(state: State) -> bool:
     published, desired = build_edge_routing_table(with_live_web()), build_edge_routing_table(state)
     assert desired != published
-    return adds_only_services_without_endpoints(published, desired, state)
+    return adds_only_services_that_are_starting(published, desired, state)
 
 
-def test_envoy_gets_a_new_service_with_its_first_endpoint() -> None:
-    assert is_envoy_update_skipped(with_new_db())
-    assert not is_envoy_update_skipped(with_db_replica(with_new_db(), "healthy"))
+def test_envoy_gets_a_new_service_once_its_containers_have_started() -> None:
+    starting, running = with_db_replica(with_new_db(), "starting"), with_new_db()
+    assert is_envoy_update_skipped(starting)
+    assert not is_envoy_update_skipped(running)
+    assert has_last_container_started(starting, running)
+    assert not has_last_container_started(running, with_db_replica(running, "healthy"))
+
+
+def test_envoy_gets_a_healthy_replica_while_another_is_starting() -> None:
+    state = with_db_replica(with_new_db(), "starting")
+    state = with_alloc(state, "db-2", "db", "10.77.1.4", live=False, deploy="d1")
+    assert not is_envoy_update_skipped(state)
 
 
 def test_envoy_gets_a_new_service_at_once_in_a_deploy_with_dependencies() -> None:
-    assert not is_envoy_update_skipped(with_new_db(depends_on=("web",)))
+    state = with_db_replica(with_new_db(depends_on=("web",)), "starting")
+    assert not is_envoy_update_skipped(state)
 
 
 def test_envoy_gets_a_live_service_without_endpoints_at_once() -> None:
@@ -73,4 +84,5 @@ def test_envoy_gets_a_live_service_without_endpoints_at_once() -> None:
 
 
 def test_new_service_does_not_delay_the_endpoints_of_others() -> None:
-    assert not is_envoy_update_skipped(with_alloc(with_new_db(), "web-2", "web", "10.77.1.4"))
+    state = with_db_replica(with_new_db(), "starting")
+    assert not is_envoy_update_skipped(with_alloc(state, "web-2", "web", "10.77.1.4"))
