@@ -38,6 +38,8 @@ TARGET_RATIO = 1.3
 MILESTONES = ("healthy", "routed", "done")
 LARGE_DEPLOY_SERVICES = 20
 """Deploys with at least this many services are repeated less often."""
+TEARDOWN_PAUSE_S = 6.0
+"""Time for the kernel and the daemons to finish removing the previous round's containers."""
 
 PhaseSamples = dict[str, list[float]]
 
@@ -187,6 +189,12 @@ async def run_round(
     samples: dict[str, PhaseSamples],
 ) -> None:
     """Run every scenario once, alternating between the systems."""
+    # Otherwise the first system alone would pay for the previous round's cleanup and cold caches.
+    await asyncio.sleep(TEARDOWN_PAUSE_S)
+    await mill.deploy(BASE_WORKLOADS)
+    await mill.remove_services()
+    await ctr.time_until_ready(registry, BASE_WORKLOADS)
+
     _add_samples(samples["mill seed"], await mill.deploy(BASE_WORKLOADS))
     _add_samples(samples["mill update"], await mill.deploy(BASE_WORKLOADS))
     migrated = await mill.deploy(BASE_WORKLOADS, migrating=True)
