@@ -229,11 +229,14 @@ async def test_init_reaps_orphans_and_forwards_signals(
     await wait_until((root / "ended").exists, "the orphan has ended")
 
     def states() -> list[str]:
-        return sorted(
-            read_file(str(process_dir / "stat")).rpartition(")")[2].split()[0]
-            for process_dir in (root / "proc").iterdir()
-            if process_dir.name.isdecimal()
-        )
+        try:
+            return sorted(
+                read_file(str(process_dir / "stat")).rpartition(")")[2].split()[0]
+                for process_dir in (root / "proc").iterdir()
+                if process_dir.name.isdecimal()
+            )
+        except (FileNotFoundError, ProcessLookupError):  # the orphan was reaped meanwhile
+            return []
 
     await wait_until(
         lambda: states() == (["S", "S"] if has_init else ["S", "Z"]),
