@@ -214,7 +214,7 @@ class RaftNode(SyncObjAdapter):
         if self.is_raft_leader:
             deadline = min(self.next_heartbeat_time(), self.replication.next_deadline())
         else:
-            deadline = self.election_deadline
+            deadline = self.elections.next_deadline()
         if not self._is_idle():
             deadline = min(deadline, now + self.timing.tick_s)
         return max(0.0, min(deadline, self.transport.next_deadline()) - now)
@@ -604,7 +604,7 @@ class PreVoteElectionGuard:
         if (
             raft.is_raft_leader
             or pysyncobj_monotonic_time() - self._leader_message_at
-            <= LEADER_LOST_FACTOR * raft.conf.raftMaxTimeout
+            <= LEADER_LOST_FACTOR * raft.conf.raftMaxTimeout + self._grace_s
         ):
             return raft.leader
         return None
@@ -614,8 +614,22 @@ class PreVoteElectionGuard:
         """True if this node leads, or the leader sent a message within the election timeout."""
         raft = self._raft
         return raft.is_raft_leader or (
-            pysyncobj_monotonic_time() - self._leader_alive_at <= raft.conf.raftMinTimeout
+            pysyncobj_monotonic_time() - self._leader_alive_at
+            <= raft.conf.raftMinTimeout + self._grace_s
         )
+
+    @property
+    def _grace_s(self) -> float:
+        raft = self._raft
+        return 0.0 if raft.members.is_voter else raft.timing.learner_grace_s
+
+    def next_deadline(self) -> float:
+        """Return the monotonic time at which this follower starts to look for a new leader."""
+        raft = self._raft
+        if raft.members.is_voter:
+            return raft.election_deadline
+        overdue_at = self._leader_alive_at + raft.timing.election_min_s + self._grace_s
+        return max(raft.election_deadline, overdue_at)
 
     def check_election_timer(self) -> None:
         """Start a pre-vote if the election timer has expired. Called before each tick."""
@@ -623,7 +637,7 @@ class PreVoteElectionGuard:
         if (
             raft.is_raft_leader
             or self.can_start_election
-            or pysyncobj_monotonic_time() <= raft.election_deadline
+            or pysyncobj_monotonic_time() <= self.next_deadline()
         ):
             return
         raft.reset_election_timer()

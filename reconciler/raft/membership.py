@@ -307,6 +307,8 @@ class MembershipManager:
     def _is_responsive(self, name: str) -> bool:
         raft, peer = self._raft, RaftPeer(name)
         since = pysyncobj_monotonic_time() - raft.conf.leaderFallbackTimeout
+        if peer not in self.voters:
+            since -= raft.timing.learner_grace_s
         return peer in raft.connected_peers and raft.last_response_times.get(peer, since) > since
 
     def _update_peers(self) -> None:
@@ -317,6 +319,10 @@ class MembershipManager:
         )
         others = {member.name for member in latest.all_members if member.name != self.me}
         self.followers = _sorted_peers(others | self._leaving.keys())
+        if raft.is_raft_leader:
+            # A learner's last response may be older than the step-down timeout allows for a voter.
+            for promoted in set(self.non_voters).intersection(self.voters):
+                raft.last_response_times[promoted] = pysyncobj_monotonic_time()
         self.non_voters = [peer for peer in self.followers if peer not in self.voters]
         raft.set_voters(self.voters)
         for by_peer in (raft.next_index, raft.match_index, raft.last_response_times):

@@ -86,9 +86,9 @@ class RaftTimings(msgspec.Struct, frozen=True):
     election_max_s].
     """
 
-    election_min_s: float = 0.6
+    election_min_s: float = 0.7
     election_max_s: float = 1.2
-    heartbeat_s: float = 0.1
+    heartbeat_s: float = 0.2
     step_down_s: float = 1.0  # a leader steps down after this long without a quorum's response
     redial_s: float = 0.3
     silence_s: float = 2.0  # an unresponsive connection or handshake is closed after this long
@@ -101,9 +101,16 @@ class RaftTimings(msgspec.Struct, frozen=True):
     def learner_heartbeat_s(self) -> float:
         """The interval between heartbeats to a learner, which starts no election.
 
-        It is below the election timeout, after which a learner asks its peers for a new leader.
+        It must stay below `silence_s`, after which version 0.5.0 closes an idle connection.
         """
-        return self.election_min_s * 2 / 3
+        return 5 * self.heartbeat_s
+
+    @property
+    def learner_grace_s(self) -> float:
+        """The time added to each timeout between the leader and a learner, so that a heartbeat may
+        be as late for a learner as for a voter.
+        """
+        return self.learner_heartbeat_s - self.heartbeat_s
 
 
 @dataclass(frozen=True)

@@ -28,7 +28,7 @@ BULK_BUFFER_BYTES = 2 << 20  # bulk data is only queued below this level
 MAX_PENDING_HANDSHAKES = 64  # above this, the oldest unfinished handshake is closed
 ACCEPT_BACKOFF_S = 0.5  # pause in accepting after running out of file descriptors
 MIN_CHECK_INTERVAL_S = 0.02  # between checks for missing or silent peers, even in a flood
-MAX_CHECK_INTERVAL_S = 0.35  # a later tick checks early, which saves a wake-up at the deadline
+MAX_CHECK_INTERVAL_S = 0.55  # a later tick checks early, which saves a wake-up at the deadline
 ACCEPTS_PER_EVENT = 16  # so that a flood of connections leaves time for the members
 HANDSHAKE_BUDGET_S = 0.001  # per tick, for incoming handshakes, which are the most expensive work
 RECEIVES_PER_EVENT = 64  # of up to one TLS record (16 KiB) each
@@ -180,8 +180,10 @@ class TlsTransport(PeerTransport):
         voters = {peer.id for peer in members.voters} if members.is_voter else set()
         deadline = float("inf")
         for peer, connection in list(self._connected.items()):
-            if peer.id in in_use or connection.needs_frequent_pings:
+            if connection.needs_frequent_pings:
                 allowed_idle_s = 0.0
+            elif peer.id in in_use:
+                allowed_idle_s = 0.0 if peer.id in voters else timing.learner_grace_s
             elif peer.id in voters:
                 allowed_idle_s = timing.voter_ping_s
             else:

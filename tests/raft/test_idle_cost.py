@@ -18,7 +18,7 @@ from tests.raft.cluster import ReplicaCluster
 from tests.support.wait import wait_until
 
 VOTERS, LEARNERS = ("node-1", "node-2", "node-3"), ("node-4", "node-5", "node-6")
-SLOW_TIMINGS = RaftTimings(election_min_s=1.2, election_max_s=2.0, step_down_s=5.0)
+SLOW_TIMINGS = RaftTimings(election_min_s=1.2, election_max_s=2.0, heartbeat_s=0.1, step_down_s=5.0)
 """A busy machine must not cause an election, whose messages would be counted."""
 
 
@@ -83,7 +83,7 @@ async def test_idle_follower_wakes_for_heartbeats_and_not_for_each_peer(
     counts = work.counts.copy()
     assert counts[voter, "tick"] < 45
     for learner in LEARNERS:
-        assert 1 <= counts[learner, "heartbeat"] <= 10
+        assert 1 <= counts[learner, "heartbeat"] <= 8
         assert counts[learner, "tick"] < 25
         assert counts[learner, "ping"] <= 3  # from the leader; each peer would add three more
 

@@ -93,7 +93,7 @@ class RivalCandidates:
     @staticmethod
     def create_cluster(rng: random.Random) -> SimRaftCluster:
         # Election timeouts are nearly equal, so most elections have several candidates.
-        timing = RaftTimings(election_min_s=0.6, election_max_s=rng.choice((0.61, 0.63)))
+        timing = RaftTimings(election_min_s=0.7, election_max_s=rng.choice((0.71, 0.73)))
         slow_s = rng.choice((0.05, 0.1))
         cluster = SimRaftCluster(
             rng, rng.choice((3, 3, 5)), unreliable=True, slow_s=slow_s, timing=timing

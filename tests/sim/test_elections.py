@@ -11,10 +11,11 @@ from collections.abc import Iterator
 import pytest
 
 from reconciler.errors import MillError
-from reconciler.raft import pysyncobj_adapter
+from reconciler.raft import messages, pysyncobj_adapter
 from reconciler.raft.errors import NotLeaderError
-from reconciler.raft.settings_and_members import RaftTimings
-from tests.sim.world import SimNode, SimRaftCluster
+from reconciler.raft.pysyncobj_adapter import RaftPeer
+from reconciler.raft.settings_and_members import AddLearner, PromoteLearner, RaftTimings
+from tests.sim.world import SimNode, SimRaftCluster, member
 
 MAX_STEPS = 1_000  # 10 ms each
 ELECTION_TIMEOUT_S = RaftTimings().election_min_s
@@ -58,6 +59,57 @@ def test_killed_leader_is_replaced_before_election_timeout(seed: int, voters: in
     cluster.kill(next(node for node in cluster.live if node.leads))
     _wait_for_leader(cluster)
     assert cluster.now_s - killed_at < ELECTION_TIMEOUT_S
+
+
+def test_learner_waits_for_its_heartbeats_and_asks_its_peers_once_they_stop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = _stable_cluster(0, 3)
+    leader = _wait_for_leader(cluster)
+    learner = cluster.join("learner", leader.membership.voters)
+    cluster.change(leader, AddLearner(member("learner")))
+    for _ in range(200):
+        cluster.step()
+    assert learner.raft is not None
+    sent: set[type] = set()
+    transmit = learner.raft.transport.transmit
+
+    def record(peer: RaftPeer, message: messages.RaftMessage) -> bool:
+        sent.add(type(message))
+        return transmit(peer, message)
+
+    monkeypatch.setattr(learner.raft.transport, "transmit", record)
+    for _ in range(MAX_STEPS):
+        cluster.step()
+        assert learner.raft.elections.has_active_leader
+    assert sent == {messages.AppendResponse}
+
+    for node in cluster.live:
+        if node is not learner:
+            node.paused_until_s = cluster.now_s + 10
+    for _ in range(400):
+        cluster.step()
+    assert messages.TermRequest in sent
+    assert learner.raft.elections.responsive_leader is None
+
+
+@pytest.mark.parametrize("idle_steps", range(100, 200, 10))
+def test_learner_is_promoted_at_any_time_between_heartbeats_without_an_election(
+    idle_steps: int,
+) -> None:
+    """The learner's last response is older than the step-down timeout in half of the cases."""
+    timing = RaftTimings(step_down_s=0.5)
+    cluster = SimRaftCluster(random.Random(0), 1, unreliable=False, slow_s=0.0, timing=timing)
+    leader = _wait_for_leader(cluster)
+    term = leader.term
+    cluster.join("learner", leader.membership.voters)
+    cluster.change(leader, AddLearner(member("learner")))
+    for _ in range(idle_steps):
+        cluster.step()
+    cluster.change(leader, PromoteLearner("learner"))
+    for _ in range(100):
+        cluster.step()
+    assert (len(leader.membership.voters), leader.leads, leader.term) == (2, True, term)
 
 
 @pytest.mark.parametrize("seed", range(10))

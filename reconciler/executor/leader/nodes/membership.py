@@ -24,6 +24,7 @@ from reconciler.raft.settings_and_members import (
     MembershipChange,
     PromoteLearner,
     RaftMember,
+    RaftTimings,
     RemoveMember,
 )
 from reconciler.raft.settings_and_members import Membership as Members
@@ -40,7 +41,8 @@ VOTER_REPLACE_DELAY_MS = 60_000
 MAX_CAUGHT_UP_LAG = 256
 """A learner that lags by at most this many entries can catch up with one message."""
 RESPONSE_TIMEOUT_S = 1.0
-"""A member that has not responded to the Raft leader for this long may be dead."""
+"""A voter that has not responded to the Raft leader for this long may be dead."""
+LEARNER_RESPONSE_TIMEOUT_S = RESPONSE_TIMEOUT_S + RaftTimings().learner_grace_s
 POLL_INTERVAL_S = 1.0
 
 
@@ -95,8 +97,9 @@ class _MembershipView(msgspec.Struct, frozen=True):
 
     def is_responsive(self, name: str) -> bool:
         peer = self.progress.get(name)
+        timeout_s = RESPONSE_TIMEOUT_S if name in self.voters else LEARNER_RESPONSE_TIMEOUT_S
         return name == self.leader or (
-            peer is not None and peer.connected and peer.last_response_age_s < RESPONSE_TIMEOUT_S
+            peer is not None and peer.connected and peer.last_response_age_s < timeout_s
         )
 
     def is_caught_up(self, name: str) -> bool:
