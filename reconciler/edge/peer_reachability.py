@@ -14,7 +14,7 @@ import structlog
 
 from reconciler.edge.envoy.upstreams import HTTP_SOCKET_MARK
 from reconciler.net.netns import run_in_namespace
-from reconciler.util.aligned_timers import time_to_next_tick_s
+from reconciler.util.aligned_timers import EARLY_WAKE_UP_S, time_to_next_tick_s
 
 log = structlog.get_logger()
 
@@ -33,9 +33,11 @@ log = structlog.get_logger()
 # reply less often, so that its idle cost does not grow with their number.
 
 PING_INTERVAL_S = 0.25
-MAX_PEERS_AT_FULL_PACE, IDLE_PING_INTERVAL_S = 5, 2.0
-"""With more peers, a node without connections uses this interval. Its first request to a dead peer
-is still aborted and retried before Envoy's connect timeout of 5 s.
+MAX_PEERS_AT_FULL_PACE, IDLE_PING_INTERVAL_S = 5, 10.0
+"""With more peers, a node without connections uses this interval."""
+CONNECTION_CHECK_INTERVAL_S = 2.0
+"""How soon such a node notices a connection and resumes the full pace. Its first request to a dead
+peer is still aborted and retried before Envoy's connect timeout of 5 s.
 """
 MAX_MISSED_PINGS = 5
 """A peer is unresponsive after this many consecutive missed pings. Pings are counted only while
@@ -108,17 +110,19 @@ class PeerReachabilityMonitor:
                 task.cancel()
 
     def _next_poll_delay_s(self) -> float:
-        """Return the ping interval while a reply is outstanding, or else the time to a round."""
-        if any(self._missed_pings.values()):
+        """Return the ping interval, or longer if the node is idle and no reply is outstanding."""
+        if any(self._missed_pings.values()) or monotonic() >= self._next_round_at:
             return PING_INTERVAL_S
-        return max(PING_INTERVAL_S, self._next_round_at - monotonic())
+        return time_to_next_tick_s(CONNECTION_CHECK_INTERVAL_S)
 
     def _select_peers_to_ping(self, peers: tuple[MonitoredPeer, ...]) -> tuple[MonitoredPeer, ...]:
         """Return all peers if a round is due, and otherwise those that have not replied."""
         now = monotonic()
-        if now < self._next_round_at:
+        if len(peers) <= MAX_PEERS_AT_FULL_PACE or self._has_connections():
+            self._next_round_at = now
+        elif now + EARLY_WAKE_UP_S < self._next_round_at:
             return tuple(peer for peer in peers if self._missed_pings[peer.address])
-        if len(peers) > MAX_PEERS_AT_FULL_PACE and not self._has_connections():
+        else:
             self._next_round_at = now + time_to_next_tick_s(IDLE_PING_INTERVAL_S)
         return peers
 

@@ -302,8 +302,11 @@ async def monitor_container(
         await asyncio.wait({watching, *publishing})
 
 
-async def test_node_without_connections_repeats_only_unanswered_pings(net: NamespacePair) -> None:
+async def test_node_without_connections_repeats_only_unanswered_pings(
+    net: NamespacePair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The 19 peers are loopback addresses of the node's namespace."""
+    monkeypatch.setattr("reconciler.edge.peer_reachability.IDLE_PING_INTERVAL_S", 2.0)
     pings: Counter[str] = Counter()
 
     class CountingSocket(socket.socket):
@@ -358,6 +361,38 @@ async def test_node_without_connections_repeats_only_unanswered_pings(net: Names
         finally:
             watching.cancel()
             await asyncio.wait({watching})
+
+
+async def test_first_connection_of_idle_node_starts_pings_before_the_next_round(
+    net: NamespacePair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("reconciler.edge.peer_reachability.IDLE_PING_INTERVAL_S", 1e9)
+    failing = "10.77.9.9"
+    run_ip("-n", net.node, "address", "add", failing, "dev", "lo")
+    peers = [
+        MonitoredPeer(ip, f"{ip}/32") for ip in (failing, *(f"127.0.0.{n}" for n in range(2, 20)))
+    ]
+    changes: list[frozenset[str]] = []
+    has_connections = asyncio.Event()
+    monitor = PeerReachabilityMonitor(
+        net.node_path,
+        lambda: create_socket_in_namespace(
+            net.node_path, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP
+        ),
+        changes.append,
+        None,
+        has_connections.is_set,
+    )
+    watching = asyncio.create_task(monitor.ping_peers_until_cancelled(lambda: peers))
+    try:
+        await wait_until(lambda: monitor._missed_pings.get(failing) == 0, "the first reply")
+        run_ip("-n", net.node, "address", "del", failing, "dev", "lo")
+        has_connections.set()
+        await wait_until(lambda: changes)
+        assert changes == [{f"{failing}/32"}]
+    finally:
+        watching.cancel()
+        await asyncio.wait({watching})
 
 
 async def test_endpoint_on_unreachable_machine_soon_stops_getting_traffic(

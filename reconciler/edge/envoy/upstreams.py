@@ -115,7 +115,7 @@ _CLUSTER_DEFAULTS: dict[str, Any] = {
         "enforcing_success_rate": 0,
         "enforcing_local_origin_success_rate": 0,
         # Every cluster has this timer, even when idle. An ejection lasts until its next run.
-        "interval": "1s",
+        "interval": "2s",
         "base_ejection_time": "2s",
         "max_ejection_time": "4s",
         "max_ejection_percent": 67,
