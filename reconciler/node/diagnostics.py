@@ -46,7 +46,7 @@ HOST_CHECK_INTERVAL_S = 30.0
 """Checks repeat because a firewall reload, a sysctl change, Docker or a VPN can alter the host at
 any time.
 """
-PORT_SCAN_INTERVAL_S = 4.0
+PORT_SCAN_INTERVAL_S = 6.0
 MAX_REPORTED_PORTS = 200
 FIRST_EPHEMERAL_PORT = 32_768
 """The kernel assigns ports from here on to short-lived sockets (ip(7)), so they are not reported.
@@ -266,10 +266,13 @@ class PortUsageMonitor:
     """Tracks the host ports that programs other than mill's edge proxy are listening on.
 
     `ports_in_use` holds the result. `address` is the address of the edge's raw ports, and `pids`
-    returns the edge's processes.
+    returns the edge's processes. `run` calls `on_change` if the result changes.
     """
 
-    def __init__(self, address: str, pids: Callable[[], Iterable[int]]) -> None:
+    def __init__(
+        self, address: str, pids: Callable[[], Iterable[int]], on_change: Callable[[], None]
+    ) -> None:
+        self._on_change = on_change
         self._address = address
         self._pids = pids
         self._owner_names: dict[int, str] = {}  # by socket inode
@@ -281,8 +284,11 @@ class PortUsageMonitor:
         while True:
             with contextlib.suppress(OSError):
                 if (dump := dump_listening_sockets()) != scanned:
+                    before = self.ports_in_use
                     await asyncio.to_thread(self.scan, dump)
                     scanned = dump
+                    if self.ports_in_use != before:
+                        self._on_change()
             await sleep_until_next_tick(PORT_SCAN_INTERVAL_S)
 
     def scan(self, dump: SocketDump | None = None) -> None:

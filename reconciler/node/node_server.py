@@ -231,6 +231,7 @@ class NodeServer:
         self.port_monitor = PortUsageMonitor(
             config.ports_host or config.ingress_host,
             lambda: self.edge.envoy_pids() if self.edge else (),
+            self._send_heartbeat_now,
         )
         self.host_monitor = HostMonitor(
             self.layout.uplink_interface_name,

@@ -29,7 +29,7 @@ log = structlog.get_logger()
 GIL_SWITCH_INTERVAL_S = 0.0005
 DEFAULT_GC_THRESHOLDS = (700, 10, 10)
 """Python's default thresholds, restored because the CLI starts with others."""
-WATCHDOG_INTERVAL_S = 5.0
+WATCHDOG_INTERVAL_S = 4.0
 """Short enough for several pings within the unit's WatchdogSec."""
 MEMORY_PROBE_BYTES = 16 << 20
 """A node that cannot allocate this much more memory is no longer able to work."""

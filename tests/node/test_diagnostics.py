@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 import subprocess
@@ -15,6 +16,7 @@ from reconciler.edge.listening_sockets import socket_owner_names
 from reconciler.executor.rpc.messages import OccupiedPort
 from reconciler.node.diagnostics import PortUsageMonitor, ensure_ip_forwarding, find_port_conflicts
 from tests.support.ports import free_port
+from tests.support.wait import wait_until
 
 
 def test_only_foreign_program_on_ingress_port_is_reported() -> None:
@@ -39,12 +41,32 @@ def test_owner_of_a_port_is_looked_up_once(monkeypatch: pytest.MonkeyPatch) -> N
         return socket_owner_names(inodes)
 
     monkeypatch.setattr("reconciler.node.diagnostics.socket_owner_names", count_lookups)
-    monitor = PortUsageMonitor("127.0.0.1", lambda: ())
+    monitor = PortUsageMonitor("127.0.0.1", lambda: (), lambda: None)
     with socket.create_server(("127.0.0.1", free_port())) as first:
         monitor.scan()
         with socket.create_server(("127.0.0.1", free_port())) as second:
             monitor.scan()
             assert [lookups[os.fstat(sock.fileno()).st_ino] for sock in (first, second)] == [1, 1]
+
+
+async def test_port_is_reported_when_it_is_bound_and_when_it_is_released(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("reconciler.node.diagnostics.PORT_SCAN_INTERVAL_S", 0.05)
+    port, reports = free_port(), [False]
+    monitor = PortUsageMonitor(
+        "127.0.0.1",
+        lambda: (),
+        lambda: reports.append(any(used.port == port for used in monitor.ports_in_use)),
+    )
+    scanning = asyncio.create_task(monitor.run())
+    try:
+        with socket.create_server(("127.0.0.1", port)):
+            await wait_until(lambda: reports[-1], "a report with the port")
+        await wait_until(lambda: not reports[-1], "a report without the port")
+    finally:
+        scanning.cancel()
+        await asyncio.wait({scanning})
 
 
 def test_disabled_ip_forwarding_is_enabled_again(tmp_path: Path) -> None:

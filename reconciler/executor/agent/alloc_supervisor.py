@@ -288,7 +288,7 @@ TAIL_REPORT_INTERVAL_MS = 1_000
 """The minimum interval between reports of an unhealthy container's output. The cause is often
 logged after the first failed probe.
 """
-LIMITS_POLL_INTERVAL_S = 5.0
+LIMITS_POLL_INTERVAL_S = 6.0
 """The kernel's counters are polled because containerd's events miss the process limit, and
 everything that happens while the agent is down."""
 EXIT_KILLED = 128 + signal.SIGKILL

@@ -41,7 +41,7 @@ from reconciler.util.aligned_timers import sleep_until_next_tick
 
 RESPONSE_TIMEOUT_S = 10.0
 RETRY_DELAY_S = 0.02
-SUPERVISE_INTERVAL_S = 5.0
+SUPERVISE_INTERVAL_S = 6.0
 FOLLOW_POLL_INTERVAL_S = 0.1  # the maximum delay of a follower
 DRAIN_QUIET_PERIOD_S = 0.05
 """A log that has not grown for this long after its container's exit is complete."""
