@@ -378,7 +378,9 @@ class AgentPool:
                     if channel is not None:
                         await channel.close()
                     serial = self._credentials.serial
-                    channel = self._credentials.create_channel(agent.address, agent.node)
+                    channel = self._credentials.create_channel(
+                        agent.address, agent.node, low_volume=True
+                    )
                 try:
                     await self._run_session(channel, agent, term)
                 except grpc.aio.AioRpcError as error:

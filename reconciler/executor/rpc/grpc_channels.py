@@ -21,6 +21,7 @@ CHANNEL_IDLE_TIMEOUT_S = 10.0
 """How long an unused channel stays open. A push or a deploy calls a node several times within
 seconds, and a new handshake would take longer than each call.
 """
+_LOW_VOLUME_OPTIONS = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1 << 20))
 
 
 class _CachedChannel(msgspec.Struct):
@@ -50,8 +51,14 @@ class PeerCredentials:
         self.ca, self.certificate, self.key = ca, certificate, key
         self.serial += 1
 
-    def create_channel(self, address: str, node: str) -> grpc.aio.Channel:
-        """Create a channel to the agent of `node`, whose certificate must name that node."""
+    def create_channel(
+        self, address: str, node: str, *, low_volume: bool = False
+    ) -> grpc.aio.Channel:
+        """Create a channel to the agent of `node`, whose certificate must name that node.
+
+        A `low_volume` channel has a fixed flow-control window. Otherwise gRPC estimates the
+        bandwidth with a ping after each message, which doubles the cost of a heartbeat.
+        """
         return grpc.aio.secure_channel(
             address,
             grpc.ssl_channel_credentials(self.ca, self.key, self.certificate),
@@ -70,6 +77,7 @@ class PeerCredentials:
                 ),  # the machine's proxy is only for traffic that leaves the cluster
                 ("grpc.keepalive_time_ms", 5_000),
                 ("grpc.keepalive_timeout_ms", 5_000),
+                *(_LOW_VOLUME_OPTIONS if low_volume else ()),
             ],
         )
 

@@ -14,13 +14,18 @@ import pytest
 
 from reconciler.api.server.cluster_log_reader import ClusterLogReader
 from reconciler.errors import MillError, Unavailable
-from reconciler.executor.agent.server import LeaderTermStore
+from reconciler.executor.agent.server import (
+    UNLEASED_HEARTBEAT_INTERVAL_S,
+    AgentServer,
+    LeaderTermStore,
+)
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.rpc.messages import (
     AGENT_SERVICE,
     SESSION_METHOD,
     AgentReport,
     AgentRequest,
+    Heartbeat,
     LogRequest,
     NodeInventory,
     ProbeConfig,
@@ -37,8 +42,17 @@ from reconciler.executor.rpc.peer_client import (
     RpcMethod,
     build_grpc_handlers,
 )
+from reconciler.executor.rpc.tls_listener import TlsPeerRelayProtocol
 from reconciler.pki.certificates import create_ca, issue_tls_identity
-from tests.executor.world import ExecutorCluster, FakeLogReader, Node, service, world
+from tests.executor.world import (
+    ExecutorCluster,
+    FakeLogReader,
+    Node,
+    service,
+    virtual_time_world,
+    world,
+)
+from tests.support.wait import wait_until
 
 
 def _start_request(alloc: str, term: int) -> StartRequest:
@@ -108,6 +122,49 @@ async def test_logs_are_sent_in_blocks_or_as_single_lines_to_older_node(
         {"ts": timestamp_format.format(0), "stream": "stdout", "line": "a\tb"},
         {"ts": timestamp_format.format(2), "stream": "stderr", "line": "c"},
     ]
+
+
+async def test_leader_sends_nothing_in_response_to_heartbeats(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """By default, gRPC follows a received message with a ping that estimates the bandwidth."""
+    received: list[bytes] = []
+    relay = TlsPeerRelayProtocol.data_received
+
+    def record(connection: TlsPeerRelayProtocol, data: bytes) -> None:
+        received.append(data)
+        relay(connection, data)
+
+    monkeypatch.setattr(TlsPeerRelayProtocol, "data_received", record)
+    monkeypatch.setattr("reconciler.executor.agent.server.HEARTBEAT_INTERVAL_S", 0.2)
+    async with world(tmp_path, 1) as w:
+        await wait_until(lambda: w.links.get("node-1"), "the connection")
+        agent = w.links.get("node-1")
+        for number in range(12):
+            if number == 2:
+                received.clear()
+            await wait_until(lambda seen_at=agent.seen_at: agent.seen_at != seen_at, "a heartbeat")
+        assert len(received) <= 2  # a keepalive, on a slow machine
+
+
+@pytest.mark.parametrize(
+    ("nodes", "leased", "interval_s"), [(6, False, 2), (7, False, 4), (20, True, 1)]
+)
+async def test_heartbeats_are_less_frequent_in_large_cluster_unless_they_renew_a_lease(
+    tmp_path: Path, nodes: int, leased: bool, interval_s: int
+) -> None:
+    async with virtual_time_world(tmp_path, nodes) as w:
+        node, heartbeat = w.nodes["node-1"], Heartbeat(at_ms=0, number=int(leased))
+        server = AgentServer(
+            node.name,
+            node.supervisor,
+            node.images,
+            lambda: heartbeat,
+            lambda: 0,
+            nodes=lambda: w.ledger.state.nodes,
+            unleased_interval_s=UNLEASED_HEARTBEAT_INTERVAL_S,
+        )
+        assert server._interval_after(heartbeat) == interval_s
 
 
 async def test_session_with_older_term_is_rejected(tmp_path: Path) -> None:
@@ -199,7 +256,7 @@ async def test_local_call_behaves_like_remote_call(tmp_path: Path) -> None:
         await server.start()
 
         class Plain(PeerCredentials):
-            def create_channel(self, _address: str, _node: str) -> grpc.aio.Channel:
+            def create_channel(self, _address: str, _node: str, **_: bool) -> grpc.aio.Channel:
                 return grpc.aio.insecure_channel(f"127.0.0.1:{port}")
 
         remote, local = Plain(b"", b"", b""), Plain(b"", b"", b"")

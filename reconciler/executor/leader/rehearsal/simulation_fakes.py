@@ -430,7 +430,7 @@ class SimulatedPeerCredentials(PeerCredentials):
         super().__init__(b"", b"", b"")
         self._open_call = open_call
 
-    def create_channel(self, address: str, node: str) -> Any:
+    def create_channel(self, address: str, node: str, *, low_volume: bool = False) -> Any:
         """Return a simulated channel, whose `stream_stream` opens a session with the node."""
         return _SimChannel(partial(self._open_call, node))
 
