@@ -229,7 +229,7 @@ async def start_container(
                 if running_pid is not None:
                     return running_pid
             except ContainerRuntimeError as error:
-                if "file exists" not in error.what or not attempts_left:
+                if not _is_bundle_conflict(error) or not attempts_left:
                     raise
                 await asyncio.sleep(_CREATE_RETRY_DELAY_S)
         else:
@@ -242,6 +242,16 @@ async def start_container(
             grpc_methods.TASK_START, pb.StartRequest(container_id=container_id)
         )
         return pid
+
+
+def _is_bundle_conflict(error: ContainerRuntimeError) -> bool:
+    """Return True if the daemon's cleanup of an interrupted Create may have caused this failure.
+
+    Both use the same bundle directory. It either still existed, or was removed under the new shim.
+    """
+    return "file exists" in error.what or (
+        "failed to start shim" in error.what and "no such file or directory" in error.what
+    )
 
 
 async def _stop_task(

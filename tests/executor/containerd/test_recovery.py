@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -175,6 +176,34 @@ async def test_daemon_directory_is_reusable_after_all_processes_were_killed(
             await create_and_start(client, spec)
             await remove_container(client, "cut")
             assert await list_containers(client) == []
+    finally:
+        daemon.purge_daemon(daemon_dir)
+
+
+async def test_start_is_retried_if_late_cleanup_removes_the_bundle(
+    tmp_path: Path, registry: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After an agent is killed during a Create, containerd removes that bundle by its path, which
+    may by then belong to the next Create. Here, the first shim removes it instead.
+    """
+    shim, removed = tmp_path / "containerd-shim-runc-v2", tmp_path / "removed"
+    shim.write_text(
+        f'#!/bin/sh\n[ -e {removed} ] || {{ touch {removed}; rm -r "$PWD"; }}\n'
+        f'exec {shutil.which(shim.name)} "$@"\n'
+    )
+    shim.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    daemon_dir = tmp_path / "daemon"
+    daemon.start_daemon(daemon_dir)
+    try:
+        paths = daemon.daemon_paths(daemon_dir)
+        async with ContainerdClient(paths.socket, "late", runc_root=paths.runc_root) as client:
+            await client.ensure_namespace()
+            image = await pull.pull_image(client, f"{registry}/web:v1", None, None, ignore_progress)
+            pid = await create_and_start(client, ContainerSpecFactory(tmp_path, image).spec("late"))
+            assert removed.exists()
+            assert is_process_alive(pid)
+            await remove_container(client, "late")
     finally:
         daemon.purge_daemon(daemon_dir)
 
