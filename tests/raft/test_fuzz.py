@@ -5,15 +5,17 @@ from __future__ import annotations
 import contextlib
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from reconciler.raft import journal, messages
+from reconciler.raft.disk import replace_file_atomically
 from reconciler.raft.errors import LogCorruptError
 from reconciler.raft.journal import Journal, RaftEntry
 from reconciler.raft.settings_and_members import Membership, RaftMember
 from reconciler.versioned_structs import DECODE_ERRORS
 from tests.raft.test_journal import journal_bytes, make_entry, write_batches
+from tests.sim.disk import SimDisk
 from tests.support.fuzz import fuzz_settings, mutated
 
 pytestmark = pytest.mark.stored_data
@@ -32,10 +34,21 @@ ENTRIES = [journal.recover_journal_contents(data, "x").entries for data in FILES
 
 @fuzz_settings(300)
 @given(mutated(FILES))
+@example(FILES[0].replace(journal.encode_entry(83, make_entry(1)), b""))
 def test_mutated_journal_is_rejected_or_yields_original_prefix(data: bytes) -> None:
+    """A journal that has lost its first entries looks like a compacted one. A node rejects it
+    because no snapshot covers them.
+    """
+    disk = SimDisk("node-1")
+    replace_file_atomically(disk, journal.JOURNAL_FILE, (data,))
     with contextlib.suppress(LogCorruptError):
-        entries = journal.recover_journal_contents(data, "x").entries
-        assert any(entries == original[: len(entries)] for original in ENTRIES)
+        opened = Journal(disk)
+        entries = opened.copy_entries()
+        if not any(entries == original[: len(entries)] for original in ENTRIES):
+            original = max((each for each in ENTRIES if entries[0] in each), key=len)
+            assert entries == original[original.index(entries[0]) :][: len(entries)]
+            with pytest.raises(LogCorruptError, match="are missing"):
+                journal.check_no_gap_after_snapshot(opened, original[0].index, "x")
 
 
 NUMBERS = st.sampled_from([0, 1, 2, 3, 11, 60, 1 << 31, (1 << 64) - 1])
