@@ -33,22 +33,20 @@ ENTRIES = [journal.recover_journal_contents(data, "x").entries for data in FILES
 
 
 @fuzz_settings(300)
-@given(mutated(FILES))
-@example(FILES[0].replace(journal.encode_entry(83, make_entry(1)), b""))
-def test_mutated_journal_is_rejected_or_yields_original_prefix(data: bytes) -> None:
-    """A journal that has lost its first entries looks like a compacted one. A node rejects it
-    because no snapshot covers them.
-    """
-    disk = SimDisk("node-1")
-    replace_file_atomically(disk, journal.JOURNAL_FILE, (data,))
+@given(st.one_of(st.tuples(st.just(n), mutated([data])) for n, data in enumerate(FILES)))
+@example((0, FILES[0].replace(journal.encode_entry(83, make_entry(1)), b"")))
+def test_mutated_journal_is_rejected_or_yields_original_prefix(case: tuple[int, bytes]) -> None:
+    """Each file is mutated with its own bytes only: a whole record of another journal is valid."""
+    original, data = ENTRIES[case[0]], case[1]
     with contextlib.suppress(LogCorruptError):
-        opened = Journal(disk)
-        entries = opened.copy_entries()
-        if not any(entries == original[: len(entries)] for original in ENTRIES):
-            original = max((each for each in ENTRIES if entries[0] in each), key=len)
-            assert entries == original[original.index(entries[0]) :][: len(entries)]
+        entries = journal.recover_journal_contents(data, "x").entries
+        skipped = original.index(entries[0]) if entries else 0
+        assert entries == original[skipped : skipped + len(entries)]
+        if skipped:  # it looks compacted, but no snapshot covers the gap
+            disk = SimDisk("node-1")
+            replace_file_atomically(disk, journal.JOURNAL_FILE, (data,))
             with pytest.raises(LogCorruptError, match="are missing"):
-                journal.check_no_gap_after_snapshot(opened, original[0].index, "x")
+                journal.check_no_gap_after_snapshot(Journal(disk), original[0].index, "x")
 
 
 NUMBERS = st.sampled_from([0, 1, 2, 3, 11, 60, 1 << 31, (1 << 64) - 1])
