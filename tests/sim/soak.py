@@ -159,20 +159,22 @@ def run_batch(batch: SeedBatch) -> list[int]:
 
 
 def next_batches(soak: SoakHistory, goal: int) -> list[SeedBatch]:
-    """Return the next batch of each simulation, without exceeding the goal in total."""
-    batches, remaining = [], goal - soak.count()
-    for number, kind in enumerate(SIMULATIONS):
-        first = soak.next_seed(kind.name)
-        end = first + min(SEEDS_PER_BATCH, remaining)
-        remaining -= end - first
-        if end > first:
-            batches.append((number, first, end))
+    """Return the batches, of each simulation in turn, that the current code lacks for the goal."""
+    batches: list[SeedBatch] = []
+    remaining = goal - soak.count(current_code=True)
+    next_seeds = [soak.next_seed(kind.name) for kind in SIMULATIONS]
+    while remaining > 0:
+        number = len(batches) % len(SIMULATIONS)
+        first, size = next_seeds[number], min(SEEDS_PER_BATCH, remaining)
+        batches.append((number, first, first + size))
+        next_seeds[number] += size
+        remaining -= size
     return batches
 
 
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--goal", type=int, default=10_000, help="seeds of all kinds and runs")
+    parser.add_argument("--goal", type=int, default=10_000, help="seeds with the current code")
     parser.add_argument(
         "--minutes", type=float, default=float("inf"), help="no more turns after so long"
     )
@@ -181,14 +183,18 @@ def main(arguments: list[str]) -> int:
     options = parser.parse_args(arguments)
     soak = SoakHistory(options.state, code_hash(ROOT))
     ends_at = time.monotonic() + options.minutes * 60
-    with ProcessPoolExecutor(options.jobs) as pool:
-        while soak.count() < options.goal and time.monotonic() < ends_at:
-            batches = next_batches(soak, options.goal)
-            for (number, first, end), failed in zip(
-                batches, pool.map(run_batch, batches), strict=True
-            ):
-                soak.add(SIMULATIONS[number].name, first, end, failed)
-            print(f"{soak.count()} of {options.goal} seeds", flush=True)
+    batches = next_batches(soak, options.goal)
+    pool = ProcessPoolExecutor(options.jobs)
+    try:
+        # All batches are queued at once, so that no process waits for the slowest simulation.
+        for (number, first, end), failed in zip(batches, pool.map(run_batch, batches), strict=True):
+            soak.add(SIMULATIONS[number].name, first, end, failed)
+            if number == len(SIMULATIONS) - 1:
+                print(f"{soak.count(current_code=True)} of {options.goal} seeds", flush=True)
+            if time.monotonic() >= ends_at:
+                break
+    finally:
+        pool.shutdown(cancel_futures=True)
     _print_summary(soak)
     return 1 if soak.failures(current_code=True) else 0
 

@@ -49,6 +49,14 @@ def test_soak_does_not_exceed_seed_goal(tmp_path: Path) -> None:
     assert batches == [(0, 0, SEEDS_PER_BATCH), (1, 0, 3)]
 
 
+def test_seeds_of_other_code_are_not_repeated_and_do_not_count(tmp_path: Path) -> None:
+    state = tmp_path / "seeds.json"
+    SoakHistory(state, "old").add(soak.SIMULATIONS[0].name, 0, 500, [])
+    batches = next_batches(SoakHistory(state, "new"), 200)
+    assert sum(end - first for _, first, end in batches) == 200
+    assert [first for number, first, _ in batches if number == 0] == [500, 510, 520]
+
+
 def test_failing_seed_prints_replay_command_and_exits_with_1(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
