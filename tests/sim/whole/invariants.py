@@ -381,7 +381,9 @@ class ClusterInvariants:
         """
         deploy = self.newest.deploys.get(alloc.deploy)
         change = deploy.find_service_change(alloc.service) if deploy else None
-        if alloc.live or change is None or change.strategy != "recreate":
+        if alloc.live or deploy is None or change is None or change.strategy != "recreate":
+            return
+        if deploy.outcome == "deployed":  # a restart of a replica that has just been retired
             return
         for machine in self._world.all_nodes.values():
             for name, other in machine.containers.by_alloc.items():
@@ -398,8 +400,15 @@ class ClusterInvariants:
     def _check_mounts(self, node: str, request: StartRequest) -> None:
         """Check that a container mounts the volume directory that the log names, not an
         older copy.
+
+        A start that is under way cannot be recalled. If the leader has given up on it, it may still
+        create its own empty directory, while the volume is placed elsewhere.
         """
+        alloc = self.newest.allocations.get(request.alloc)
+        has_failed = alloc is not None and alloc.status == "failed"
         for mount in request.mounts:
+            if mount.new and has_failed:
+                continue
             record = self.newest.volumes.get(mount.name)
             if mount.folder and (
                 record is None or (record.node, record.folder) != (node, mount.folder)
