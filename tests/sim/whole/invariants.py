@@ -261,6 +261,9 @@ class ClusterInvariants:
         for node in self._world.present:
             if self._world.now_s - self.last_fault_s.get(node.name, 0.0) < FAULT_RECOVERY_S:
                 continue
+            record = self.newest.nodes.get(node.name)
+            if record is None or record.status == "down":  # it is still joining
+                continue
             if successor.address not in {ip for _, ip, _ in serving_endpoints(node.edge)}:
                 raise InvariantViolationError(
                     f"{old_alloc.id} moves, and the edge of {node.name} does not know of "
