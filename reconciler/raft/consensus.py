@@ -252,6 +252,8 @@ class RaftNode(SyncObjAdapter):
             return
         if self.members.is_removed_peer(peer) and not isinstance(message, messages.AppendResponse):
             return  # the peer was removed but does not know it yet
+        if isinstance(message, PreVote | messages.RequestVote) and self.members.is_joining:
+            return  # the candidate may take this node for a removed voter of the same name
         match message:
             case messages.AppendEntries():
                 self.replication.on_append_entries(peer, message)

@@ -90,6 +90,14 @@ class MembershipManager:
         """True if this node may stand for election."""
         return self.current_membership.is_voter(self.me)
 
+    @property
+    def is_joining(self) -> bool:
+        """True if this node is no bootstrap voter and has not received any entry yet.
+
+        No leader promotes such a node, so no election needs its vote.
+        """
+        return not self.is_voter and self._raft.journal.last_entry.index == 1
+
     def membership_at(self, index: int) -> Membership:
         """Return the membership to store in a snapshot at `index`."""
         return self._history.membership_at(index)

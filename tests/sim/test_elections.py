@@ -93,6 +93,18 @@ def test_learner_waits_for_its_heartbeats_and_asks_its_peers_once_they_stop(
     assert learner.raft.elections.responsive_leader is None
 
 
+def test_joining_node_without_a_log_grants_no_vote(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It may have the name of a removed voter, which a candidate with an old log still counts."""
+    cluster = _stable_cluster(0, 3)
+    joining = cluster.join("reused", _wait_for_leader(cluster).membership.voters).raft
+    assert joining is not None
+    sent: list[messages.RaftMessage] = []
+    monkeypatch.setattr(joining.transport, "transmit", lambda _, message: sent.append(message))
+    joining.receive(RaftPeer("n0"), messages.PreVote(9, 5, 1))
+    joining.receive(RaftPeer("n0"), messages.RequestVote(9, 5, 1))
+    assert (sent, joining.journal.voted_for) == ([], None)
+
+
 @pytest.mark.parametrize("idle_steps", range(100, 200, 10))
 def test_learner_is_promoted_at_any_time_between_heartbeats_without_an_election(
     idle_steps: int,

@@ -58,8 +58,8 @@ def test_losing_one_disk_at_a_time_loses_no_acknowledged_write(seed: int) -> Non
 
 
 @pytest.mark.parametrize(
-    "seed", [*sample_points(range(20), 2), 64]
-)  # seed 64: a removed node was not readmitted
+    "seed", [*sample_points(range(20), 2), 64, 755]
+)  # 64: a removed node was not readmitted; 755: an empty node voted under a removed voter's name
 def test_membership_changes_lose_no_acknowledged_write(seed: int) -> None:
     report = run_cached(seed, membership=True)
     assert report.acked > 0, f"seed {seed} proved nothing"
