@@ -37,7 +37,8 @@ ENTRIES = [journal.recover_journal_contents(data, "x").entries for data in FILES
 @example((0, FILES[0].replace(journal.encode_entry(83, make_entry(1)), b"")))
 def test_mutated_journal_is_rejected_or_yields_original_prefix(case: tuple[int, bytes]) -> None:
     """Each file is mutated with its own bytes only: a whole record of another journal is valid."""
-    original, data = ENTRIES[case[0]], case[1]
+    file_number, data = case
+    original = ENTRIES[file_number]
     with contextlib.suppress(LogCorruptError):
         entries = journal.recover_journal_contents(data, "x").entries
         skipped = original.index(entries[0]) if entries else 0

@@ -159,7 +159,10 @@ def run_batch(batch: SeedBatch) -> list[int]:
 
 
 def next_batches(soak: SoakHistory, goal: int) -> list[SeedBatch]:
-    """Return the batches, of each simulation in turn, that the current code lacks for the goal."""
+    """Return the batches that remain until `goal` seeds have run with the current code.
+
+    The simulations take turns.
+    """
     batches: list[SeedBatch] = []
     remaining = goal - soak.count(current_code=True)
     next_seeds = [soak.next_seed(kind.name) for kind in SIMULATIONS]
@@ -174,7 +177,7 @@ def next_batches(soak: SoakHistory, goal: int) -> list[SeedBatch]:
 
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--goal", type=int, default=10_000, help="seeds with the current code")
+    parser.add_argument("--goal", type=int, default=10_000, help="how many seeds to run in total")
     parser.add_argument(
         "--minutes", type=float, default=float("inf"), help="no more turns after so long"
     )

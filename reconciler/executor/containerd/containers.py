@@ -245,9 +245,10 @@ async def start_container(
 
 
 def _is_bundle_conflict(error: ContainerRuntimeError) -> bool:
-    """Return True if the daemon's cleanup of an interrupted Create may have caused this failure.
+    """Return True if creating a task may have failed because an earlier attempt was interrupted.
 
-    Both use the same bundle directory. It either still existed, or was removed under the new shim.
+    Both attempts use the same bundle directory. containerd either has not removed it yet, or
+    removed it while the new shim was starting.
     """
     return "file exists" in error.what or (
         "failed to start shim" in error.what and "no such file or directory" in error.what
