@@ -189,26 +189,23 @@ class NodeContainerRuntime:
         """Prepare the image, network and logs and start the container, stopping any earlier
         incarnation.
         """
+        network: asyncio.Task[str] | None = None
         try:
             if request.restarts:
                 await containers.stop_container(
                     self._client, request.alloc, request.stop_timeout_ms / 1000
                 )
             folder_binds = await self._folders.build_bind_mounts(request.host_mounts)
-            image, netns, fifos = await asyncio.gather(
+            # Only runc needs the network, so it is set up while containerd prepares the container.
+            network = asyncio.create_task(self._ensure_network(request))
+            image, fifos = await asyncio.gather(
                 self._images.ensure_pulled(
                     request.image, request.digest, self._decrypt_auth(request.auth), lambda *_: None
                 ),
-                self._ensure_network(request),
-                self._logs.start_capturing_output(request.alloc),
+                self._start_logging(request),
             )
             self._oom_killed.discard(request.alloc)
             self._exited.discard(request.alloc)
-            if request.leased:
-                self._logs.kill_alloc_on_lease_expiry(
-                    request.alloc, self._lease_path, f"{self._cgroup_prefix}/{request.alloc}"
-                )
-            await self._logs.mark_container_restart(request.alloc)
             volume_label = await self.volumes.reserve_for_container(request.alloc, request.mounts)
             await self._start_container(
                 request,
@@ -236,7 +233,7 @@ class NodeContainerRuntime:
                         *folder_binds,
                     ),
                     scratch=ephemeral_volume_mount_paths(request.mounts),
-                    netns=netns,
+                    netns=self._layout.container_netns_path(request.alloc),
                     labels={"mill.service": request.service, VOLUMES_LABEL: volume_label},
                     # Not for task runs, which are meant to exit, or backup checks, which have no
                     # address.
@@ -254,6 +251,7 @@ class NodeContainerRuntime:
                     confined=request.seccomp == "default",
                     **copy_shared_fields(request, ContainerSpec, *_EXPLICIT_SPEC_FIELDS),
                 ),
+                network,
             )
             if request.memory_max_bytes > request.memory_bytes:
                 self._limit_total_memory()
@@ -274,6 +272,19 @@ class NodeContainerRuntime:
                 format_start_error(error, (mount.path for mount in request.mounts)),
                 node_fault=is_node_fault,
             ) from error
+        finally:
+            if network is not None:  # the cleanup after a failure must not overtake the setup
+                await asyncio.gather(network, return_exceptions=True)
+
+    async def _start_logging(self, request: StartRequest) -> tuple[str, str]:
+        """Start capturing a container's output, and return its stdout and stderr FIFOs."""
+        fifos = await self._logs.start_capturing_output(request.alloc)
+        if request.leased:
+            self._logs.kill_alloc_on_lease_expiry(
+                request.alloc, self._lease_path, f"{self._cgroup_prefix}/{request.alloc}"
+            )
+        await self._logs.mark_container_restart(request.alloc)
+        return fifos
 
     def _limit_total_memory(self) -> None:
         """Keep containers that exceed their reservations from taking all of the machine's memory.
@@ -286,14 +297,16 @@ class NodeContainerRuntime:
         except OSError as error:  # the OOM scores still protect mill's own processes
             log.warning("total_memory_limit_failed", cgroup=self._cgroup_prefix, reason=str(error))
 
-    async def _start_container(self, request: StartRequest, spec: ContainerSpec) -> None:
-        """Create and start the container.
+    async def _start_container(
+        self, request: StartRequest, spec: ContainerSpec, network: Awaitable[str]
+    ) -> None:
+        """Create the container, and start it once `network` is set up.
 
         With a terminal, output goes only to the client. With pipes, it goes to the client and the
         log.
         """
         if not (request.terminal or request.piped):
-            await containers.create_and_start(self._client, spec)
+            await containers.create_and_start(self._client, spec, network)
             return
         fifos = self._exec_sessions.create_fifos(request.alloc, terminal=request.terminal)
         spec, flush = replace(spec, stdin=str(fifos.stdin)), None
@@ -303,7 +316,7 @@ class NodeContainerRuntime:
             else:
                 await self._logs.copy_output_to_fifos(request.alloc, fifos.stdout, fifos.stderr)
                 flush = partial(self._logs.flush_output_to_attached_client, request.alloc)
-            pid = await containers.create_and_start(self._client, spec)
+            pid = await containers.create_and_start(self._client, spec, network)
             await self._exec_sessions.make_container_attachable(request.alloc, fifos, pid, flush)
         except BaseException:
             fifos.close()

@@ -94,14 +94,21 @@ class ContainerState(msgspec.Struct, frozen=True):
     has_record: bool = True
 
 
-async def create_and_start(client: ContainerdClient, spec: ContainerSpec) -> int:
+async def create_and_start(
+    client: ContainerdClient, spec: ContainerSpec, ready: Awaitable[object] | None = None
+) -> int:
     """Ensure that the container is running, and return its host pid. A stopped container is
     restarted in place.
+
+    `ready` is awaited between preparing the container and starting it. Until then, its network
+    namespace need not exist.
 
     Raises `ContainerRuntimeError` with runc's reason, such as a missing program or mount. The
     caller should then call `remove_container`.
     """
     prepared = await client.await_ignoring_cancellation(prepare_container(client, spec))
+    if ready is not None:
+        await ready
     pid = await client.await_ignoring_cancellation(start_container(client, spec.id, prepared))
     if spec.cpu_max_milli:
         limit_cpu(spec.cgroup, cpu_quota_us(spec.cpu_max_milli))
