@@ -37,26 +37,39 @@ class ImagePullStage(msgspec.Struct, frozen=True):
             set(self.ctx.current_deploy_record.pulled),
             self._find_retained_digests(),
         )
-        async with asyncio.TaskGroup() as group:
-            for (image, node, digest), alloc in sorted(pulls.items()):
-                if (image, node) not in pulled:
-                    group.create_task(self._pull(alloc, is_retained=digest in retained_digests))
+        remaining = [alloc for key, alloc in sorted(pulls.items()) if key[:2] not in pulled]
+        commands: list[c.AnyCommand] = []
+        if all(self._is_cached(alloc, retained_digests) for alloc in remaining):
+            commands += map(self._cached_pull_command, remaining)
+        else:
+            async with asyncio.TaskGroup() as group:
+                for alloc in remaining:
+                    group.create_task(self._pull(alloc, retained_digests))
         if not self.ctx.current_deploy_record.pulls_done:
-            await self.ctx.try_propose_command(c.FinishPulls(self.ctx.deploy_id))
+            commands.append(c.FinishPulls(self.ctx.deploy_id))
+        await self.ctx.try_propose_commands(*commands)
 
     async def pull_for_alloc(self, alloc: Allocation) -> None:
         """Pull an allocation's image onto its node, retrying unless the registry rejects the
         request.
         """
-        await self._pull(alloc, is_retained=alloc.digest in self._find_retained_digests())
+        await self._pull(alloc, self._find_retained_digests())
 
-    async def _pull(self, alloc: Allocation, *, is_retained: bool) -> None:
-        key = (alloc.image, alloc.digest)
+    def _is_cached(self, alloc: Allocation, retained_digests: set[str]) -> bool:
+        """Return True if the allocation's node is known to have its image."""
         agent = self.ctx.agents.get_if_connected(alloc.node)
-        if agent is not None and key in agent.images and is_retained:
-            await self.ctx.try_propose_command(
-                c.RecordPull(self.ctx.deploy_id, alloc.image, alloc.node, cached=True)
-            )
+        return (
+            agent is not None
+            and (alloc.image, alloc.digest) in agent.images
+            and alloc.digest in retained_digests
+        )
+
+    def _cached_pull_command(self, alloc: Allocation) -> c.RecordPull:
+        return c.RecordPull(self.ctx.deploy_id, alloc.image, alloc.node, cached=True)
+
+    async def _pull(self, alloc: Allocation, retained_digests: set[str]) -> None:
+        if self._is_cached(alloc, retained_digests):
+            await self.ctx.try_propose_command(self._cached_pull_command(alloc))
             return
         for attempt in range(MAX_PULL_ATTEMPTS):
             report = await self._request_pull(alloc)

@@ -229,6 +229,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             await asyncio.gather(forward, stopped, return_exceptions=True)
 
     async def _after_commit(self) -> None:
+        finish = c.FinishDeploy(self.ctx.deploy_id)
         if count_deploy_changes(self.ctx.current_deploy_record):
             if not self.ctx.current_deploy_record.routed:
                 for node in await self._wait_for_edges():
@@ -239,10 +240,21 @@ class DeployPipeline(msgspec.Struct, frozen=True):
                             "alarms",
                         )
                     )
-                await self.ctx.try_propose_command(c.ConfirmDeployRoutes(self.ctx.deploy_id))
+                confirm_routes = c.ConfirmDeployRoutes(self.ctx.deploy_id)
+                if self._only_creates_services():
+                    await self.ctx.try_propose_commands(confirm_routes, finish)
+                    return
+                await self.ctx.try_propose_command(confirm_routes)
             await self._run_post_deploy_tasks()
             await self._wait_for_old_allocs()
-        await self.ctx.try_propose_command(c.FinishDeploy(self.ctx.deploy_id))
+        await self.ctx.try_propose_command(finish)
+
+    def _only_creates_services(self) -> bool:
+        """Return True if the deploy has no tasks to run and no old allocations to stop."""
+        deploy = self.ctx.current_deploy_record
+        return not deploy.tasks and all(
+            change.action in ("create", "unchanged") for change in deploy.changes
+        )
 
     async def _run_post_deploy_tasks(self) -> None:
         """Run the `after` tasks. Meanwhile the retire loop stops the old allocations."""
