@@ -50,8 +50,8 @@ from reconciler.edge.routing_table import (
 )
 from reconciler.edge.service_nat_controller import ServiceNatController, build_service_nat
 from reconciler.edge.update_batching import (
-    BATCH_DELAY_S,
     adds_only_services_that_are_starting,
+    batch_delay_s,
     has_last_container_started,
     is_change_only_starting_new_services,
 )
@@ -242,11 +242,11 @@ class EdgeController:
                 served = await self._publish(state, self._publish_envoy(state))
 
     async def _batch_new_replicas(self, ledger: Ledger, published: State, state: State) -> State:
-        """Wait up to BATCH_DELAY_S while the only unpublished changes are replicas of new services,
-        and return the newest state.
+        """Wait briefly while the only unpublished changes are replicas of new services, and
+        return the newest state.
         """
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(BATCH_DELAY_S):
+            async with asyncio.timeout(batch_delay_s(state)):
                 while (
                     not self._republish.is_set()
                     and published.allocations is not state.allocations

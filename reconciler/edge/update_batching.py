@@ -8,10 +8,23 @@ from reconciler.edge.routing_table import EdgeRoutingTable
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 
+_STATUSES_BEFORE_START = ("pending", "pulling", "starting")
+
 BATCH_DELAY_S = 0.1
 """The longest delay, which is about as long as a container takes to start. The commit of a small
 deploy usually follows within it, so that each node updates Envoy once and not for each replica.
 """
+LARGE_BATCH_DELAY_S = 1.0
+"""The longest delay while at least LARGE_BATCH_PENDING_STARTS containers have yet to start."""
+LARGE_BATCH_PENDING_STARTS = 16
+
+
+def batch_delay_s(state: State) -> float:
+    """Return how long the edge may delay the replicas of new services."""
+    pending_starts = sum(
+        alloc.status in _STATUSES_BEFORE_START for alloc in state.allocations.values()
+    )
+    return LARGE_BATCH_DELAY_S if pending_starts >= LARGE_BATCH_PENDING_STARTS else BATCH_DELAY_S
 
 
 def is_change_only_starting_new_services(before: State, after: State) -> bool:
@@ -74,7 +87,7 @@ def has_last_container_started(before: State, after: State) -> bool:
 
 def _is_starting_containers(state: State, deploy: Deploy) -> bool:
     statuses = {alloc.status for alloc in state.allocations.values() if alloc.deploy == deploy.id}
-    return not statuses or not statuses.isdisjoint(("pending", "pulling", "starting"))
+    return not statuses or not statuses.isdisjoint(_STATUSES_BEFORE_START)
 
 
 def _has_no_waiters(state: State, deploy: Deploy) -> bool:

@@ -7,7 +7,10 @@ from msgspec.structs import replace
 
 from reconciler.edge.routing_table import build_edge_routing_table
 from reconciler.edge.update_batching import (
+    BATCH_DELAY_S,
+    LARGE_BATCH_PENDING_STARTS,
     adds_only_services_that_are_starting,
+    batch_delay_s,
     has_last_container_started,
     is_change_only_starting_new_services,
 )
@@ -86,3 +89,14 @@ def test_envoy_gets_a_live_service_without_endpoints_at_once() -> None:
 def test_new_service_does_not_delay_the_endpoints_of_others() -> None:
     state = with_db_replica(with_new_db(), "starting")
     assert not is_envoy_update_skipped(with_alloc(state, "web-2", "web", "10.77.1.4"))
+
+
+def test_delay_is_longer_only_while_many_containers_have_yet_to_start() -> None:
+    state = with_new_db()
+    for number in range(2, 2 + LARGE_BATCH_PENDING_STARTS):
+        assert batch_delay_s(state) == BATCH_DELAY_S
+        address = f"10.77.2.{number}"
+        state = with_alloc(
+            state, f"db-{number}", "db", address, status="starting", live=False, deploy="d1"
+        )
+    assert batch_delay_s(state) > BATCH_DELAY_S

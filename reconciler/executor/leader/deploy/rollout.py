@@ -20,6 +20,7 @@ from reconciler.executor.leader.alloc_status import (
 )
 from reconciler.executor.leader.container_start_request import alloc_start_request
 from reconciler.executor.leader.deploy.image_pull_stage import ImagePullStage
+from reconciler.executor.leader.deploy.progress_batching import ProgressBatcher
 from reconciler.executor.leader.deploy.stage_context import (
     DeployContext,
     DeployFailedError,
@@ -44,6 +45,7 @@ from reconciler.plan.volumes import (
     find_volume_transfers_between_services,
     unpersisted_data_warnings,
 )
+from reconciler.util.asyncio_helpers import wait_for_first_completed
 
 START_TIMEOUT_S = 60.0
 """A node has failed a waiting allocation if it starts no container at all for this long."""
@@ -69,6 +71,9 @@ class ContainerStartStage(msgspec.Struct):
     _warned: set[str] = msgspec.field(default_factory=set)
     _passed_count: int = 0
     _passed_count_at_start: dict[str, int] = msgspec.field(default_factory=dict)
+    _batcher: ProgressBatcher = msgspec.field(default_factory=ProgressBatcher)
+    _first_start_ms: dict[str, int] = msgspec.field(default_factory=dict)
+    """When each service's progress first waited for a batch, which delays its `started_ms`."""
 
     async def run(self) -> None:
         """Start each service once its dependencies are healthy, and monitor all new allocations
@@ -201,6 +206,8 @@ class ContainerStartStage(msgspec.Struct):
             for a in self.ctx.ledger.state.allocs_of_deploy(self.ctx.deploy_id, service)
             if a.started_ms
         ]
+        if service in self._first_start_ms:
+            starts.append(self._first_start_ms[service])
         return max(0, self.ctx.ledger.clock.wall_ms() - min(starts)) if starts else 0
 
     async def _fill_slot(
@@ -217,6 +224,7 @@ class ContainerStartStage(msgspec.Struct):
                 return
             except NodeFaultError as fault:
                 replicas.mark_failed(number)
+                self._batcher.record_condition(alloc.id, "ended")
                 alloc = await self._reschedule(change, fault)
 
     async def _reschedule(self, change: ServiceChange, fault: NodeFaultError) -> Allocation:
@@ -281,6 +289,7 @@ class ContainerStartStage(msgspec.Struct):
             self.ctx, self.ctx.get_service_spec(change).health.deadline_ms / 1000
         )
         while True:
+            await self._wait_for_progress_batch(first.id)
             next_report = self.ctx.agents.event_for_next_report_about(first.id)
             alloc = self.ctx.get_allocation(first.id)
             if alloc.status in ENDED_STATUSES:
@@ -338,6 +347,27 @@ class ContainerStartStage(msgspec.Struct):
             if alloc.status == "healthy":
                 deadline.mark_healthy()
             await self._wait_for_report(next_report, alloc, report, deadline)
+
+    async def _wait_for_progress_batch(self, alloc_id: str) -> None:
+        """If an allocation has made progress, wait until that of others can be recorded with it.
+
+        A failure ends the wait.
+        """
+        batch: asyncio.Event | None = None
+        while True:
+            alloc = self.ctx.get_allocation(alloc_id)
+            agent = self.ctx.agents.get_if_connected(alloc.node)
+            report = agent.allocs.get(alloc_id) if agent else None
+            condition = alloc_condition_from_report(alloc, report)
+            self._batcher.record_condition(alloc_id, condition)
+            if condition == "sick" or next_alloc_status(alloc.status, condition) is None:
+                return
+            batch = batch or self._batcher.join_batch()
+            if batch is None or batch.is_set():
+                return
+            self._first_start_ms.setdefault(alloc.service, self.ctx.ledger.clock.wall_ms())
+            next_report = self.ctx.agents.event_for_next_report_about(alloc_id)
+            await wait_for_first_completed(batch.wait(), next_report.wait())
 
     async def _warn_about_unpersisted_data(
         self, change: ServiceChange, report: AllocReport
