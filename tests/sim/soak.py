@@ -21,8 +21,8 @@ from pathlib import Path
 
 import msgspec
 
-from tests.sim import run as of_the_log
-from tests.sim.whole import run as of_the_whole
+from tests.sim import run as raft_simulation
+from tests.sim.whole import run as cluster_simulation
 
 ROOT = Path(__file__).parents[2]
 STATE_FILE = ROOT / ".soak" / "seeds.json"
@@ -39,22 +39,22 @@ class SimulationKind:
     replay: str
 
 
-def _raft_simulation(flag: str = "") -> SimulationKind:
+def _raft_scenario(flag: str = "") -> SimulationKind:
     """Return the Raft simulation with the given scenario flag, if any."""
     kinds = {flag.replace("-", "_"): True} if flag else {}
     option = f" --{flag}" if flag else ""
     return SimulationKind(
         f"log {flag}".strip(),
-        lambda seed: of_the_log.run_seed(seed, **kinds),
+        lambda seed: raft_simulation.run_seed(seed, **kinds),
         f"tests.sim.run{option} --seeds",
     )
 
 
 SIMULATIONS = (
-    _raft_simulation(),
-    SimulationKind("whole", of_the_whole.run, "tests.sim.whole.run --seeds"),
+    _raft_scenario(),
+    SimulationKind("whole", cluster_simulation.run, "tests.sim.whole.run --seeds"),
     *map(
-        _raft_simulation,
+        _raft_scenario,
         (
             "bad-disks",
             "lost-disks",
@@ -129,7 +129,7 @@ def code_hash(root: Path) -> str:
     files = {
         Path(module.__file__)
         for name, module in sys.modules.items()
-        if name not in ("__main__", __name__) and getattr(module, "__file__", None)
+        if name not in ("__main__", "__mp_main__", __name__) and getattr(module, "__file__", None)
     }
     digest = hashlib.sha256()
     for path in sorted(files):
@@ -179,7 +179,7 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--goal", type=int, default=10_000, help="how many seeds to run in total")
     parser.add_argument(
-        "--minutes", type=float, default=float("inf"), help="no more turns after so long"
+        "--minutes", type=float, default=float("inf"), help="stop after this many minutes"
     )
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="processes")
     parser.add_argument("--state", type=Path, default=STATE_FILE)
@@ -206,13 +206,13 @@ def _print_summary(soak: SoakHistory) -> None:
     for kind in SIMULATIONS:
         print(
             f"{kind.name}: {soak.count(kind=kind.name)} seeds, "
-            f"{soak.count(current_code=True, kind=kind.name)} of them with the present code"
+            f"{soak.count(current_code=True, kind=kind.name)} of them with the current code"
         )
-    states = len({r.code for r in soak.ranges})
+    version_count = len({r.code for r in soak.ranges})
     print(
-        f"{soak.count()} seeds, {soak.count(current_code=True)} of them with the present code "
-        f"({soak.code}); {states} states of the code in all; failed: "
-        f"{len(soak.failures())}, with the present code {len(soak.failures(current_code=True))}"
+        f"{soak.count()} seeds, {soak.count(current_code=True)} of them with the current code "
+        f"({soak.code}); {version_count} versions of the code in total; failed: "
+        f"{len(soak.failures())}, with the current code {len(soak.failures(current_code=True))}"
     )
 
 

@@ -71,7 +71,7 @@ def test_failing_seed_prints_replay_command_and_exits_with_1(
     assert code == 1
     assert "log seed 1 FAILED: AssertionError: broken" in output
     assert "replay: python -m there --seeds 1" in output
-    assert "4 seeds, 4 of them with the present code" in output
+    assert "4 seeds, 4 of them with the current code" in output
 
 
 def test_code_hash_covers_both_simulations() -> None:
