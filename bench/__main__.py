@@ -89,12 +89,12 @@ def main() -> int:
     if not resume:
         shutil.rmtree(results, ignore_errors=True)
     results.mkdir(parents=True, exist_ok=True)
-    unsuccessful = []
+    nonzero_exits = set()
     for number, name in enumerate(BENCHMARKS, start=1):
         if not (results / f"{name}.jsonl").exists():
             print(f"\n== {name} ({number} of {len(BENCHMARKS)})", flush=True)
             if run_benchmark(name, results):
-                unsuccessful.append(name)
+                nonzero_exits.add(name)
     figures = {name: load_figures(results / f"{name}.jsonl") for name in BENCHMARKS}
     if failed := [name for name, published in figures.items() if not published]:
         print(
@@ -106,6 +106,11 @@ def main() -> int:
     conditions = f"Commit `{code}`, on {time.strftime('%Y-%m-%d')}.\nMachine: {describe_machine()}."
     write_tables(ROOT, conditions, figures)
     print("\nwrote docs/benchmarks.md and README.md")
+    unsuccessful = [
+        name
+        for name, published in figures.items()
+        if name in nonzero_exits or any(figure.misses_target for figure in published)
+    ]
     if unsuccessful:
         print(f"missed their targets: {', '.join(unsuccessful)}", file=sys.stderr)
     return 1 if unsuccessful else 0

@@ -6,7 +6,9 @@ by itself only prints its results.
 
 from __future__ import annotations
 
+import math
 import os
+import re
 import statistics
 from collections.abc import Iterable
 from pathlib import Path
@@ -14,6 +16,7 @@ from pathlib import Path
 import msgspec
 
 FIGURES_FILE_ENV = "MILL_BENCH_FIGURES"
+_QUANTITY_RE = re.compile(r"(\d[\d,]*(?:\.\d+)?)(?: (ms|s)\b)?")
 
 
 class Figure(msgspec.Struct, frozen=True):
@@ -25,6 +28,30 @@ class Figure(msgspec.Struct, frozen=True):
     ratio: str = ""
     target: str = ""
     in_readme: bool = False
+
+    @property
+    def misses_target(self) -> bool:
+        """True if the figure, as printed, is beyond one of its targets.
+
+        A target such as `1.15, and 2 s` limits the ratio and then the measured value.
+        """
+        values = filter(None, (self.ratio, self.measured))
+        return any(
+            _parse_quantity(value) < _parse_quantity(target)
+            if target.startswith("at least")
+            else _parse_quantity(value) > _parse_quantity(target)
+            for value, target in zip(
+                values, filter(None, self.target.split(", and ")), strict=False
+            )
+        )
+
+
+def _parse_quantity(text: str) -> float:
+    """Return the first number in `text`, in seconds if it is a duration, or NaN if it has none."""
+    match = _QUANTITY_RE.search(text)
+    if match is None:
+        return math.nan
+    return float(match[1].replace(",", "")) / (1000 if match[2] == "ms" else 1)
 
 
 def publish(figure: Figure) -> None:

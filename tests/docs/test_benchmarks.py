@@ -83,3 +83,24 @@ def test_stopped_benchmark_leaves_no_daemon_and_no_directory(victim, stop_signal
     assert not Path("/proc", benchmark).exists()
     assert not Path("/proc", daemon).exists()
     assert not Path(directory).parent.exists()
+
+
+@pytest.mark.parametrize(
+    ("measured", "ratio", "target", "is_missed"),
+    [
+        ("5.70 s", "1.38 (1.28 to 1.41)", "1.3", True),
+        ("428 ms", "1.30 (1.13 to 1.49)", "1.3", False),
+        ("5.70 s", "9.99", "", False),
+        ("132 MiB/s", "0.45", "at least 0.5", True),
+        ("162 MiB/s", "0.58", "at least 0.5", False),
+        ("1.64 s", "1.10", "1.15, and 2 s", False),
+        ("2.01 s", "1.10", "1.15, and 2 s", True),
+        ("326 ms", "", "2 s", False),
+        ("1.20 s", "", "100 ms", True),
+        ("5.3 % of a core", "", "5 %", True),
+        ("0 of 5,586", "", "0", False),
+        ("1,001 of 5,586", "", "0", True),
+    ],
+)
+def test_figure_knows_whether_it_misses_its_target(measured, ratio, target, is_missed):
+    assert Figure("what", measured, ratio=ratio, target=target).misses_target == is_missed
