@@ -125,6 +125,7 @@ class EdgeController:
         )
         self._table = EdgeRoutingTable()
         self._avoided_networks: frozenset[str] = frozenset()
+        self._exclusions_published = asyncio.Event()
         self._zone: control_messages.DnsZone | None = None
         self._confirmed_index = 0
         self._delayed_report: asyncio.TimerHandle | None = None
@@ -185,7 +186,12 @@ class EdgeController:
         no others.
         """
         self._avoided_networks = networks
+        self._exclusions_published.clear()
         self._republish.set()
+
+    async def wait_until_exclusions_published(self) -> None:
+        """Wait until Envoy has responded to a routing table without the unreachable networks."""
+        await self._exclusions_published.wait()
 
     async def run(self, ledger: Ledger) -> None:
         """Keep Envoy and DNS in sync with the replicated cluster state until cancelled.
@@ -254,7 +260,10 @@ class EdgeController:
                     and is_change_only_starting_new_services(published, state)
                     and not has_last_container_started(published, state)
                 ):
-                    state = await ledger.wait_for_change(state)
+                    await wait_for_first_completed(
+                        ledger.wait_for_change(state), self._republish.wait()
+                    )
+                    state = ledger.state
         return state
 
     def _promotion_delay_s(self) -> float | None:
@@ -269,8 +278,11 @@ class EdgeController:
 
     async def _publish_all(self, state: State) -> bool:
         """Publish to Envoy and DNS even if nothing changed, as on start-up or after a rejection."""
-        self._table = self._desired_table(state)
-        return await self._publish(state, self._publish_envoy(state))
+        self._table, excluded = self._desired_table(state), self._avoided_networks
+        served = await self._publish(state, self._publish_envoy(state))
+        if excluded == self._avoided_networks:
+            self._exclusions_published.set()
+        return served
 
     async def _publish_changes(self, state: State) -> bool:
         """Publish the cluster state to DNS, and also to Envoy if its routing table changed. Returns

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from time import monotonic
 from typing import NamedTuple
@@ -15,6 +15,7 @@ import structlog
 from reconciler.edge.envoy.upstreams import HTTP_SOCKET_MARK
 from reconciler.net.netns import run_in_namespace
 from reconciler.util.aligned_timers import EARLY_WAKE_UP_S, time_to_next_tick_s
+from reconciler.util.asyncio_helpers import completes_within
 
 log = structlog.get_logger()
 
@@ -45,6 +46,10 @@ this process is reading, because an unread reply is still a reply.
 """
 MAX_INITIAL_MISSED_PINGS = 60
 """The larger allowance for a peer that has never replied, whose tunnel may still be starting."""
+REROUTE_TIMEOUT_S = 1.0
+"""How long aborting requests waits for Envoy to drop the dead peers. A GET is retried only once,
+and would otherwise fail if that retry went to another dead peer.
+"""
 KILL_COMMAND_TIMEOUT_S = 5.0
 """The timeout for `ss`, which normally takes 20 ms."""
 KILL_REPEAT_DELAY_S = 1.0
@@ -67,7 +72,8 @@ class PeerReachabilityMonitor:
     `make_socket` creates a raw ICMP socket in the namespace at `netns_path`. `on_change` receives
     the networks of the unresponsive peers. `pings_since_contact` is updated in place: for each peer
     that is up, the pings sent since its last reply or ping. `has_connections` returns True if the
-    node may be waiting for a response from a peer.
+    node may be waiting for a response from a peer. `wait_until_rerouted` returns once no new
+    request goes to the networks that `on_change` last received.
     """
 
     def __init__(
@@ -77,7 +83,9 @@ class PeerReachabilityMonitor:
         on_change: Callable[[frozenset[str]], None],
         pings_since_contact: dict[str, int] | None = None,
         has_connections: Callable[[], bool] = lambda: True,
+        wait_until_rerouted: Callable[[], Awaitable[object]] | None = None,
     ) -> None:
+        self._wait_until_rerouted = wait_until_rerouted
         self._has_connections = has_connections
         self._next_round_at = 0.0  # when to ping the peers that have replied
         self._netns_path = netns_path
@@ -190,6 +198,8 @@ class PeerReachabilityMonitor:
         """Close the connections to these networks that have socket mark `mark`, or all if it is
         None.
         """
+        if self._wait_until_rerouted is not None:
+            await completes_within(REROUTE_TIMEOUT_S, self._wait_until_rerouted())
         for pause_s in (0.0, KILL_REPEAT_DELAY_S):
             await asyncio.sleep(pause_s)
             for network in sorted(networks):

@@ -188,6 +188,7 @@ async def watch_peer_reachability(
                     edge.exclude_unreachable_networks,
                     missed_pings,
                     lambda: counter.count_established() > 0,
+                    edge.wait_until_exclusions_published,
                 ).ping_peers_until_cancelled(peers)
         except (MillError, OSError) as error:
             log.warning("peers_not_watched", reason=str(error))

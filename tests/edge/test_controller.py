@@ -248,3 +248,19 @@ async def test_replica_swap_under_load_fails_no_request_and_drains_old_replicas(
     assert results[200] > 100, results
     for backend in live:
         await backend.kill_node()
+
+
+async def test_unreachable_network_gets_no_request_once_its_exclusion_is_published(
+    node: EdgeNode,
+) -> None:
+    web = await start_web_service(next_loopback_address())
+    lost = await EchoBackend("web-bbbbbb").start()
+    node.start(FakeLedger(with_alloc(web.state, "web-bbbbbb", "web", lost.address, lost.port)))
+    await node.wait_until_confirmed()
+    assert lost.address in await node.envoy.admin_request("/clusters")
+    node.edge.exclude_unreachable_networks(frozenset({f"{lost.address}/32"}))
+    assert await completes_within(60, node.edge.wait_until_exclusions_published())
+    assert f"{lost.address}:" not in await node.envoy.admin_request("/clusters")
+    assert await node.client().request() == (200, "web-aaaaaa")
+    await lost.kill_node()
+    await web.backend.kill_node()

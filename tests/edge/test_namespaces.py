@@ -17,9 +17,11 @@ import pytest_asyncio
 
 from reconciler.edge.envoy.listeners import IngressConfig
 from reconciler.edge.envoy.process import EnvoyProcess
+from reconciler.edge.envoy.upstreams import HTTP_SOCKET_MARK
 from reconciler.edge.envoy.xds import AdsServer
 from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
 from reconciler.edge.peer_reachability import (
+    MAX_MISSED_PINGS,
     MonitoredPeer,
     PeerReachabilityMonitor,
     TcpConnectionCounter,
@@ -466,3 +468,41 @@ async def test_vip_connection_survives_outage_and_closes_when_node_is_down(
         down.add("10.77.1.2")
         assert await reader.read() == b""
         writer.close()
+
+
+async def test_requests_are_aborted_only_after_the_edge_avoids_the_dead_peers(
+    net: NamespacePair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A GET is retried only once, so that retry must not go to another dead peer."""
+    monkeypatch.setattr("reconciler.edge.peer_reachability.REROUTE_TIMEOUT_S", 1e9)
+    failing = "10.77.9.9"
+    run_ip("-n", net.node, "address", "add", failing, "dev", "lo")
+    rerouted = asyncio.Event()
+    monitor = PeerReachabilityMonitor(
+        net.node_path,
+        lambda: create_socket_in_namespace(
+            net.node_path, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP
+        ),
+        lambda _: None,
+        wait_until_rerouted=rerouted.wait,
+    )
+    peers = [MonitoredPeer(failing, f"{failing}/32")]
+    with (
+        create_socket_in_namespace(net.node_path, socket.AF_INET, socket.SOCK_STREAM) as server,
+        create_socket_in_namespace(net.node_path, socket.AF_INET, socket.SOCK_STREAM) as client,
+    ):
+        server.bind((failing, 0))
+        server.listen()
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, HTTP_SOCKET_MARK)
+        client.connect(server.getsockname())
+        watching = asyncio.create_task(monitor.ping_peers_until_cancelled(lambda: peers))
+        try:
+            await wait_until(lambda: monitor._missed_pings.get(failing) in (0, 1), "a reply")
+            run_ip("-n", net.node, "address", "del", failing, "dev", "lo")
+            await wait_until(lambda: monitor._missed_pings[failing] > MAX_MISSED_PINGS + 3)
+            assert client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == 0
+            rerouted.set()
+            await wait_until(lambda: client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
+        finally:
+            watching.cancel()
+            await asyncio.wait({watching})
