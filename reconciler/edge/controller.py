@@ -33,7 +33,7 @@ from reconciler.edge.envoy.tcp_udp_ports import (
     TcpUdpPortTracker,
     raw_port_resource_name,
 )
-from reconciler.edge.envoy.xds import AdsServer
+from reconciler.edge.envoy.xds import AdsServer, XdsResources
 from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
@@ -45,6 +45,7 @@ from reconciler.edge.routing_table import (
     can_receive_traffic_on_any_port,
     exclude_endpoints_in_networks,
     routable_endpoints,
+    service_spec_used_for_routing,
     services_whose_requests_wait_for_a_backend,
     with_basic_auth_users,
 )
@@ -200,7 +201,7 @@ class EdgeController:
         """
         state = await self._wait_for_initial_state(ledger)
         self._table = self._desired_table(state)
-        await self._supervisor.start(state.index, self._builder.build(self._table))
+        await self._supervisor.start(state.index, self._build_resources(state))
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._supervisor.run())
@@ -334,13 +335,18 @@ class EdgeController:
 
     async def _publish_envoy(self, state: State) -> None:
         publication = await self._supervisor.publish_xds_resources(
-            state.index, self._builder.build(self._table)
+            state.index, self._build_resources(state)
         )
         self._builder.certificate_slots.record_envoy_response(acked=publication.acked)
         self._published_at = monotonic()
         self._envoy_error = publication.error
         if publication.nacks:
             self._ports.clear_open_ports_cache()
+
+    def _build_resources(self, state: State) -> XdsResources:
+        new_services = (service for service in state.services.values() if not service.live)
+        specs = (service_spec_used_for_routing(state, service) for service in new_services)
+        return self._builder.build(self._table, filter(None, specs))
 
     async def _publish_dns(self, state: State) -> None:
         try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import json
 import os
 import re
 import signal
@@ -60,6 +61,36 @@ async def test_new_replica_is_served_and_reported_without_a_further_entry(node: 
     await node.apply_state(state)
     assert await node.resolve("db.mill") == [vip]
     await node.wait_until(lambda _: node.reported_index == state.index)
+
+
+async def test_new_service_gets_the_clusters_of_its_routes_before_the_routes(
+    node: EdgeNode,
+) -> None:
+    async def list_clusters() -> set[str]:
+        report = json.loads(await node.envoy.admin_request("/clusters?format=json"))
+        return {cluster["name"] for cluster in report["cluster_statuses"]}
+
+    backend, vip = EchoBackend("web-1"), next_loopback_address()
+    await backend.start()
+    routes = Route(host=HOST), Route(host=HOST, path="/rpc", protocol="grpc", port=9000)
+    spec = service_spec("web", backend.port, *routes)
+    starting = with_pending_service(State(), spec, vip, "d1")
+    node.start(
+        FakeLedger(
+            with_alloc(
+                starting, "web-1", "web", backend.address, backend.port, live=False, deploy="d1"
+            )
+        )
+    )
+    await node.wait_until_confirmed()
+    prepared = await list_clusters()
+    assert (await node.client().request())[0] == 404
+
+    committed = with_live_service(State(index=node.log.state.index), spec, vip)
+    await node.apply_state(with_alloc(committed, "web-1", "web", backend.address, backend.port))
+    assert await node.client().request() == (200, "web-1")
+    assert await list_clusters() == prepared
+    await backend.kill_node()
 
 
 async def test_web_ui_host_change_alone_triggers_publish(node: EdgeNode) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable
 from typing import Any, NamedTuple
 
 from google.protobuf import any_pb2
@@ -70,6 +70,7 @@ from reconciler.edge.routing_table import (
     VirtualAddress,
 )
 from reconciler.fsm.certificate_hosts import wildcard_name_covering_host
+from reconciler.language.spec import Route, ServiceSpec
 from reconciler.ledger.certificate_cache import CertificateWithHosts
 from reconciler.pki.certificates import TlsIdentity, certificate_dns_names
 
@@ -86,6 +87,10 @@ class _TlsConfig(NamedTuple):
     default_secret: str
     chains: ChainAssignments
     secrets: dict[str, SerializedXdsResource]
+
+
+def _route_target(route: Route) -> _RouteTarget:
+    return "http" if route.protocol == "http" else "h2c", route.port
 
 
 class XdsResourceBuilder:
@@ -123,8 +128,13 @@ class XdsResourceBuilder:
         """
         return {port for _, port in self._route_targets.get(service, ()) if port}
 
-    def build(self, table: EdgeRoutingTable) -> XdsResources:
+    def build(
+        self, table: EdgeRoutingTable, new_services: Iterable[ServiceSpec] = ()
+    ) -> XdsResources:
         """Build an immutable set of all Envoy xDS resources for a routing table.
+
+        `new_services` have no routes until their deploy commits. They get the clusters for those
+        routes in advance, because Envoy takes much longer to add a cluster than a route.
 
         Report Envoy's response to `certificate_slots` afterwards.
         """
@@ -137,7 +147,7 @@ class XdsResourceBuilder:
             LDS: self._listeners(table, tls),
             RDS: {},
         }
-        self._add_upstreams(table, resources)
+        self._add_upstreams(table, new_services, resources)
         if self._api_socket:
             resources[CDS][API_CLUSTER] = self._pack_cached(
                 CDS, self._api_socket, build_node_api_cluster
@@ -155,14 +165,17 @@ class XdsResourceBuilder:
         return resources
 
     def _add_upstreams(
-        self, table: EdgeRoutingTable, resources: dict[str, dict[str, SerializedXdsResource]]
+        self,
+        table: EdgeRoutingTable,
+        new_services: Iterable[ServiceSpec],
+        resources: dict[str, dict[str, SerializedXdsResource]],
     ) -> None:
         """Add each service's Envoy clusters and endpoints to `resources`.
 
         A service has one cluster for its virtual address, and one for each protocol and port that
         its routes use.
         """
-        targets: dict[str, set[_RouteTarget]] = {}
+        targets = {spec.name: set(map(_route_target, spec.routes)) for spec in new_services}
         for host in table.hosts:
             for path in host.paths:
                 targets.setdefault(path.service, set()).add((path.protocol, path.port))
