@@ -189,21 +189,21 @@ class NodeContainerRuntime:
         """Prepare the image, network and logs and start the container, stopping any earlier
         incarnation.
         """
-        network: asyncio.Task[str] | None = None
+        setup: list[asyncio.Task[object]] = []
         try:
             if request.restarts:
                 await containers.stop_container(
                     self._client, request.alloc, request.stop_timeout_ms / 1000
                 )
             folder_binds = await self._folders.build_bind_mounts(request.host_mounts)
-            # Only runc needs the network, so it is set up while containerd prepares the container.
+            # Only the shim and runc need these, so containerd prepares the container meanwhile.
             network = asyncio.create_task(self._ensure_network(request))
-            image, fifos = await asyncio.gather(
-                self._images.ensure_pulled(
-                    request.image, request.digest, self._decrypt_auth(request.auth), lambda *_: None
-                ),
-                self._start_logging(request),
+            logging = asyncio.create_task(self._start_logging(request))
+            setup += network, logging
+            image = await self._images.ensure_pulled(
+                request.image, request.digest, self._decrypt_auth(request.auth), lambda *_: None
             )
+            fifos = self._logs.output_fifo_paths(request.alloc)
             self._oom_killed.discard(request.alloc)
             self._exited.discard(request.alloc)
             volume_label = await self.volumes.reserve_for_container(request.alloc, request.mounts)
@@ -251,7 +251,7 @@ class NodeContainerRuntime:
                     confined=request.seccomp == "default",
                     **copy_shared_fields(request, ContainerSpec, *_EXPLICIT_SPEC_FIELDS),
                 ),
-                network,
+                setup,
             )
             if request.memory_max_bytes > request.memory_bytes:
                 self._limit_total_memory()
@@ -273,18 +273,17 @@ class NodeContainerRuntime:
                 node_fault=is_node_fault,
             ) from error
         finally:
-            if network is not None:  # the cleanup after a failure must not overtake the setup
-                await asyncio.gather(network, return_exceptions=True)
+            # The cleanup after a failure must not overtake the setup.
+            await asyncio.gather(*setup, return_exceptions=True)
 
-    async def _start_logging(self, request: StartRequest) -> tuple[str, str]:
-        """Start capturing a container's output, and return its stdout and stderr FIFOs."""
-        fifos = await self._logs.start_capturing_output(request.alloc)
+    async def _start_logging(self, request: StartRequest) -> None:
+        """Start capturing a container's output."""
+        await self._logs.start_capturing_output(request.alloc)
         if request.leased:
             self._logs.kill_alloc_on_lease_expiry(
                 request.alloc, self._lease_path, f"{self._cgroup_prefix}/{request.alloc}"
             )
         await self._logs.mark_container_restart(request.alloc)
-        return fifos
 
     def _limit_total_memory(self) -> None:
         """Keep containers that exceed their reservations from taking all of the machine's memory.
@@ -298,16 +297,18 @@ class NodeContainerRuntime:
             log.warning("total_memory_limit_failed", cgroup=self._cgroup_prefix, reason=str(error))
 
     async def _start_container(
-        self, request: StartRequest, spec: ContainerSpec, network: Awaitable[str]
+        self, request: StartRequest, spec: ContainerSpec, setup: Sequence[Awaitable[object]]
     ) -> None:
-        """Create the container, and start it once `network` is set up.
+        """Create the container, and start it once each step of `setup` has finished.
 
         With a terminal, output goes only to the client. With pipes, it goes to the client and the
         log.
         """
         if not (request.terminal or request.piped):
-            await containers.create_and_start(self._client, spec, network)
+            await containers.create_and_start(self._client, spec, setup)
             return
+        for step in setup:
+            await step
         fifos = self._exec_sessions.create_fifos(request.alloc, terminal=request.terminal)
         spec, flush = replace(spec, stdin=str(fifos.stdin)), None
         try:
@@ -316,7 +317,7 @@ class NodeContainerRuntime:
             else:
                 await self._logs.copy_output_to_fifos(request.alloc, fifos.stdout, fifos.stderr)
                 flush = partial(self._logs.flush_output_to_attached_client, request.alloc)
-            pid = await containers.create_and_start(self._client, spec, network)
+            pid = await containers.create_and_start(self._client, spec)
             await self._exec_sessions.make_container_attachable(request.alloc, fifos, pid, flush)
         except BaseException:
             fifos.close()

@@ -138,14 +138,19 @@ class LogStore:
         Idempotent. Restarting the container in place needs no new call.
         """
         await self._request(logwriter.StartCapturingOutputRequest(_validate_alloc_id(alloc)))
-        paths = [
-            logwriter.output_fifo_path(self._directory, alloc, stream)
-            for stream in logwriter.STREAMS
-        ]
+        paths = self.output_fifo_paths(alloc)
         if alloc not in self._fifo_fds:
             flags = os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC
             self._fifo_fds[alloc] = [os.open(path, flags) for path in paths]
-        return str(paths[0]), str(paths[1])
+        return paths
+
+    def output_fifo_paths(self, alloc: str) -> tuple[str, str]:
+        """Return the paths of an allocation's stdout and stderr FIFOs, which may not exist yet."""
+        stdout, stderr = (
+            logwriter.output_fifo_path(self._directory, _validate_alloc_id(alloc), stream)
+            for stream in logwriter.STREAMS
+        )
+        return str(stdout), str(stderr)
 
     async def mark_container_restart(self, alloc: str) -> None:
         """Record in an allocation's log that its container is starting again. Call this before each

@@ -14,7 +14,7 @@ import os
 import re
 import signal
 import stat
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
@@ -95,20 +95,20 @@ class ContainerState(msgspec.Struct, frozen=True):
 
 
 async def create_and_start(
-    client: ContainerdClient, spec: ContainerSpec, ready: Awaitable[object] | None = None
+    client: ContainerdClient, spec: ContainerSpec, setup: Iterable[Awaitable[object]] = ()
 ) -> int:
     """Ensure that the container is running, and return its host pid. A stopped container is
     restarted in place.
 
-    `ready` is awaited between preparing the container and starting it. Until then, its network
-    namespace need not exist.
+    The steps of `setup` are awaited between preparing the container and starting it. Until then,
+    its network namespace and the directory of its FIFOs need not exist.
 
     Raises `ContainerRuntimeError` with runc's reason, such as a missing program or mount. The
     caller should then call `remove_container`.
     """
     prepared = await client.await_ignoring_cancellation(prepare_container(client, spec))
-    if ready is not None:
-        await ready
+    for step in setup:
+        await step
     pid = await client.await_ignoring_cancellation(start_container(client, spec.id, prepared))
     if spec.cpu_max_milli:
         limit_cpu(spec.cgroup, cpu_quota_us(spec.cpu_max_milli))
@@ -210,11 +210,9 @@ async def clean_up_after_crash(client: ContainerdClient) -> list[str]:
 async def prepare_container(
     client: ContainerdClient, spec: ContainerSpec
 ) -> PreparedContainer | None:
-    """Create the FIFOs, snapshot and record that `start_container` needs. An existing record is
-    left unchanged, and None is returned.
+    """Create the snapshot and record that `start_container` needs. An existing record is left
+    unchanged, and None is returned.
     """
-    for fifo in filter(None, (spec.stdin, spec.stdout, spec.stderr)):
-        _ensure_fifo(fifo)
     async with _container_lock(client, spec.id):
         return await ensure_container_record(client, spec)
 
@@ -334,6 +332,8 @@ async def _create_task(
     check_volume_dirs_not_replaced(record, rootfs)
     stdout, stderr = record.labels.get(STDOUT_LABEL, ""), record.labels.get(STDERR_LABEL, "")
     stdin = record.labels.get(STDIN_LABEL, "")
+    for fifo in filter(None, (stdin, stdout, stderr)):
+        _ensure_fifo(fifo)
     request = pb.CreateTaskRequest(
         container_id=container_id,
         rootfs=rootfs,
