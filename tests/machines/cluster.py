@@ -35,7 +35,7 @@ from tests.images.build import publish_demo_images
 from tests.images.compile import HOST_ARCH
 from tests.images.registry import local_registry
 from tests.machines.lab import Lab
-from tests.support.wait import poll_interval_s, raise_priority
+from tests.support.wait import NICE, poll_interval_s, raise_priority
 
 ROOT = Path(__file__).resolve().parents[2]
 WAIT_TIMEOUT_S = 90.0
@@ -58,6 +58,8 @@ class LabCluster:
     """If set, commands run through `ip netns exec`, which hides the cgroups, and share one home."""
     trees: dict[int, Path] = field(default_factory=dict)
     """The mill source tree of each machine that does not run this checkout."""
+    agent_nice: int = NICE
+    """The nice value of the agents that start from now on."""
 
     def data_dir(self, number: int) -> Path:
         """Return a node's data directory."""
@@ -169,7 +171,7 @@ class LabCluster:
         args = self.argv("agent", "--data", str(self.data_dir(number)), *extra_args)
         log = self.directory / f"agent-{number}.log"
         self.agents[number] = self.lab.spawn(number, [*self.env_prefix(number), *args], log)
-        raise_priority(self.agents[number].pid)
+        raise_priority(self.agents[number].pid, self.agent_nice)
 
     def kill_agent(self, number: int) -> None:
         """Kill the agent with SIGKILL. The processes that it started keep running."""

@@ -48,6 +48,10 @@ service "web" {{
 WAIT_TIMEOUT_S = 300.0
 MIN_REQUESTS_PER_MACHINE = 4
 """Each phase lasts until every ingress has had a request of each kind."""
+UPGRADED_AGENT_NICE = -20
+"""With the same share of two cores as nineteen busy nodes of the old release, an agent takes about
+20 s to start. The leader then marks its node down, and replaces its replica.
+"""
 
 
 def report(message: str) -> None:
@@ -302,6 +306,7 @@ def prove_upgrade(proof: ClusterProof, release_tree: Path) -> None:
     """Form a cluster of an old release, and upgrade it under load, the leader last."""
     proof.machines.trees = dict.fromkeys(proof.numbers, release_tree)
     proof.join_all()
+    proof.machines.agent_nice = UPGRADED_AGENT_NICE
     order = upgrade_order(proof.machines, len(proof.numbers))
     half = len(order) // 2
     with proof.load.running():

@@ -16,17 +16,16 @@ NICE = -10
 """Gives nine times the CPU share of a normal process (sched(7))."""
 
 
-def raise_priority(pid: int) -> None:
+def raise_priority(pid: int, nice: int = NICE) -> None:
     """Raise the CPU priority of a node that runs in its own session.
 
     A real node has its own machine. On a shared one it could start so slowly that it misses
     heartbeats and is considered down.
     """
     with contextlib.suppress(OSError):
-        os.setpriority(os.PRIO_PROCESS, pid, NICE)
-        Path(f"/proc/{pid}/autogroup").write_text(
-            str(NICE)
-        )  # this is what counts if autogroups are enabled
+        os.setpriority(os.PRIO_PROCESS, pid, nice)
+        # This is what counts if autogroups are enabled.
+        Path(f"/proc/{pid}/autogroup").write_text(str(nice))
 
 
 def poll_interval_s(waited_s: float) -> float:
