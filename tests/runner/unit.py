@@ -34,11 +34,13 @@ SLOW_TESTS = (
     "node/test_diagnostics.py",
     "raft/test_failing_disk.py",
     "raft/test_processes.py",
+    # Waits for certificates to expire.
+    "pki/test_renewal.py",
 )
 LANE_DIRECTORIES = (
     ("executor",),
-    ("api", "cli", "ui"),
-    ("git", "upgrade"),
+    ("api", "cli"),
+    ("git", "upgrade", "ui"),
     ("raft", "pki"),
 )
 """Tests that mostly wait. One more lane has all other directories."""
