@@ -38,6 +38,8 @@ TARGET_RATIO = 1.3
 MILESTONES = ("healthy", "routed", "done")
 LARGE_DEPLOY_SERVICES = 20
 """Deploys with at least this many services are repeated less often."""
+FIRST_DEPLOYS_PER_ROUND = 5
+"""A round counts the median. One pair is so short that its ratio varies from 1.0 to 1.5."""
 TEARDOWN_PAUSE_S = 6.0
 """Time for the kernel and the daemons to finish removing the previous round's containers."""
 
@@ -191,18 +193,17 @@ async def run_round(
     """Run every scenario once, alternating between the systems."""
     # Otherwise the first system alone would pay for the previous round's cleanup and cold caches.
     await asyncio.sleep(TEARDOWN_PAUSE_S)
-    await mill.deploy(BASE_WORKLOADS)
-    await mill.remove_services()
-    await ctr.time_until_ready(registry, BASE_WORKLOADS)
+    await _time_first_deploy(mill, ctr, registry)
 
-    _add_samples(samples["mill seed"], await mill.deploy(BASE_WORKLOADS))
+    pairs = [await _time_first_deploy(mill, ctr, registry) for _ in range(FIRST_DEPLOYS_PER_ROUND)]
+    for name, runs in zip(("mill seed", "floor seed"), zip(*pairs, strict=True), strict=True):
+        medians = {row: statistics.median(run[row] for run in runs) for row in runs[0]}
+        _add_samples(samples[name], medians)
+    await mill.deploy(BASE_WORKLOADS)
     _add_samples(samples["mill update"], await mill.deploy(BASE_WORKLOADS))
     migrated = await mill.deploy(BASE_WORKLOADS, migrating=True)
     _add_samples(samples["mill update behind a task"], {"done": migrated["done"]})
     await mill.remove_services()
-    _add_samples(
-        samples["floor seed"], {"done": await ctr.time_until_ready(registry, BASE_WORKLOADS)}
-    )
     if peer is not None:
         for interval_s in (1.0, 0.1):
             name = f"swarm {interval_s:g} s"
@@ -228,6 +229,15 @@ async def run_round(
             )
             await peer.remove(small_workloads(size))
     print(f"round {number + 1} done", flush=True)
+
+
+async def _time_first_deploy(
+    mill: DeployTimer, ctr: CtrClient, registry: str
+) -> tuple[dict[str, float], dict[str, float]]:
+    """Start and remove the same containers with mill and then with `ctr`. Return both timings."""
+    phases = await mill.deploy(BASE_WORKLOADS)
+    await mill.remove_services()
+    return phases, {"done": await ctr.time_until_ready(registry, BASE_WORKLOADS)}
 
 
 def _add_samples(samples: PhaseSamples, measured: dict[str, float]) -> None:
