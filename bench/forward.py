@@ -119,7 +119,7 @@ async def run_ssh_tunnel(directory: Path, command: str) -> AsyncIterator[int]:
             yield local
         finally:
             with contextlib.suppress(ProcessLookupError):
-                ssh.terminate()
+                ssh.kill()
             await ssh.wait()
 
 
