@@ -16,7 +16,7 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from datetime import datetime
 from pathlib import Path
 
@@ -47,7 +47,9 @@ PhaseSamples = dict[str, list[float]]
 
 
 class DeployTimer:
-    """Runs deploys on a cluster and times them at the client."""
+    """Runs deploys on a cluster and times them: the total at the client, and the phases by the
+    times in the log.
+    """
 
     def __init__(self, client: Client, registry: str) -> None:
         self._client = client
@@ -71,20 +73,37 @@ class DeployTimer:
                 f'command = ["exit", "0"]; run = "before"; cpu = 0.1; memory = "64M"\n'
                 f'env {{ ROUND = "{self._round}" }}\n}}'
             )
-        started_at, events = time.time(), []
+        started_at, received = time.time(), []
         async for event in self._client.deploy({"app.mill": text}):
-            events.append((time.time() - started_at, event))
-        assert events[-1][1].step.outcome == "deployed", events[-1][1].data
-        return phase_durations(events, await self._last_container_start(events) - started_at)
+            received.append((time.time() - started_at, event))
+        *progress, done = received
+        assert done[1].step.outcome == "deployed", done[1].data
+        events = [event for _, event in progress if event.id is not None]
+        last_start = await self._last_container_start(events) - started_at
+        times = await self._log_entry_times(events)
+        timeline = [(times[event.id] - started_at, event) for event in events]
+        return phase_durations([*timeline, done], last_start)
 
-    async def _last_container_start(self, events: Sequence[tuple[float, DeployEvent]]) -> float:
+    async def _log_entry_times(self, events: Sequence[DeployEvent]) -> dict[int | None, float]:
+        """Return the Unix time of each event's log entry. Progress events arrive in batches, so
+        their arrival times would not show the phases.
+        """
+        times: dict[int | None, float] = {}
+        async with aclosing(self._client.follow_events((events[0].id or 1) - 1)) as rows:
+            async for row in rows:
+                times[row.index] = datetime.fromisoformat(row.at).timestamp()
+                if row.index == events[-1].id:
+                    break
+        return times
+
+    async def _last_container_start(self, events: Sequence[DeployEvent]) -> float:
         """Return the Unix time at which the last container's process started.
 
         The process logs its first line immediately, before the 100 ms that it needs to become
         ready.
         """
         starts = []
-        for alloc in {event.step.alloc for _, event in events if event.step.phase == "starting"}:
+        for alloc in {event.step.alloc for event in events if event.step.phase == "starting"}:
             async for row in self._client.logs(alloc):
                 starts.append(datetime.fromisoformat(row.ts).timestamp())
                 break
@@ -113,7 +132,7 @@ def _service_block(workload: Workload, registry: str, round_: int) -> str:
 def phase_durations(
     events: Sequence[tuple[float, DeployEvent]], last_start: float
 ) -> dict[str, float]:
-    """Compute the duration of each deploy phase from the arrival times of its events.
+    """Compute the duration of each deploy phase from the times of its events.
 
     A phase ends with its last event; `start` ends with the last container's first log line.
     `health` includes the containers' READY_AFTER_MS, and `settle` is set by the manifest, so both

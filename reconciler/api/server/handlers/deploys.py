@@ -28,6 +28,7 @@ from reconciler.api.server.endpoint_definitions import (
     deploy_idempotency_key,
 )
 from reconciler.api.server.error_responses import ForbiddenError, error_to_problem_details
+from reconciler.api.server.frame_batching import batch_frames
 from reconciler.api.server.handlers.logs_and_events import (
     encode_deploy_event,
     follow_deploy_with_build_output,
@@ -612,7 +613,13 @@ async def _started_deploy_response(ctx: RequestContext, deploy_id: str) -> Respo
     return responses.event_stream_response(ctx, _stream_deploy_events(ctx, deploy_id, 0), headers)
 
 
-async def _stream_deploy_events(
+def _stream_deploy_events(
+    ctx: RequestContext, deploy_id: str, after: int
+) -> AsyncGenerator[bytes, None]:
+    return batch_frames(_encode_deploy_events(ctx, deploy_id, after))
+
+
+async def _encode_deploy_events(
     ctx: RequestContext, deploy_id: str, after: int
 ) -> AsyncGenerator[bytes, None]:
     ledger = ctx.server_dependencies.ledger
