@@ -108,10 +108,18 @@ async def _issue_across_failover(
             writer.close()
             return True
 
+        async def get_over_http(node: str) -> httpx.Response:
+            return await http_client.get(f"http://127.0.0.1:{cluster.http_port(node)}/")
+
+        async def redirects(node: str) -> bool:
+            return (await get_over_http(node)).is_redirect
+
         survivors = [name for name in cluster.dev.node_names if name != leader]
         for node in survivors:
             await eventually(lambda node=node: serves_certificate(node))
-            response = await http_client.get(f"http://127.0.0.1:{cluster.http_port(node)}/")
+            # Envoy gets the certificate before the route that redirects to HTTPS.
+            await eventually(lambda node=node: redirects(node))
+            response = await get_over_http(node)
             assert (response.status_code, response.headers["location"]) == (
                 308,
                 f"https://{HOST}:{cluster.http_port(node) + 1}/",
