@@ -22,7 +22,7 @@ from reconciler.api.client.connection import NoResponseError, RequestRejectedErr
 from reconciler.api.client.join import fetch_cluster_ca, request_join
 from reconciler.api.sse import ProgressEventData
 from reconciler.api.token_formats import JoinToken, derive_root_token, parse_join_token
-from reconciler.errors import Conflict, MillError, Unavailable
+from reconciler.errors import Conflict, MillError, NotFound, Unavailable
 from reconciler.executor.agent.container_runtime import remove_runtime_dirs
 from reconciler.executor.containerd.cgroups import remove_cgroup
 from reconciler.executor.containerd.daemon import purge_daemon
@@ -39,11 +39,12 @@ from reconciler.machine.installation import (
     node_certificate_ips,
     write_node_config,
 )
-from reconciler.machine.teardown import stop_companion_processes, wipe_data_dir
+from reconciler.machine.teardown import iter_node_files, stop_companion_processes, wipe_data_dir
 from reconciler.net import network_namespace_setup
 from reconciler.net.addresses import ClusterAddressPlan
 from reconciler.node.config import NodeConfig, RaftMemberConfig
 from reconciler.node.membership_tracking import (
+    REMOVED_MARKER_FILE,
     create_cluster_client,
     fetch_nodes_from_peers,
     is_node_marked_removed,
@@ -210,8 +211,8 @@ async def leave_cluster(
             f"This deletes the state of {config.name} and stops all its containers. If "
             f"{config.cluster} still exists, run mill remove {config.name} on another node."
         )
-    elif is_node_marked_removed(installation.data_dir):
-        print_message(f"{config.cluster} has already removed {config.name}")
+    elif _needs_only_cleanup(installation):
+        print_message(f"{config.name} no longer takes part in {config.cluster}")
     elif (names := await _list_node_names(config)) == {config.name}:
         confirm(
             f"{config.name} is the last node of {config.cluster}: leaving deletes all "
@@ -232,15 +233,38 @@ async def purge_node(installation: NodeInstallation, config: NodeConfig) -> list
     data is kept; return its directories.
 
     The agent must have exited. Safe to repeat after a crash at any point, because the node's
-    configuration is deleted last.
+    configuration is deleted last. Until then, the node is marked as removed, so that neither a
+    retry nor a new agent uses its partly deleted state.
     """
+    with contextlib.suppress(OSError):  # a full disk must not prevent the cleanup
+        (installation.data_dir / REMOVED_MARKER_FILE).touch(mode=0o600)
     await stop_companion_processes(config)
     purge_daemon(installation.containerd_dir)
     remove_cgroup(f"/mill-{config.tag}")
     await network_namespace_setup.remove_node_network(config.network_layout)
     await network_namespace_setup.remove_all_namespaces(config.tag)
     remove_runtime_dirs(config.tag)
-    return wipe_data_dir(installation.data_dir, installation.config_path.name)
+    # The marker must not outlive the configuration: it would stop the machine's next node.
+    return wipe_data_dir(installation.data_dir, REMOVED_MARKER_FILE, installation.config_path.name)
+
+
+def load_config_for_leave(installation: NodeInstallation) -> NodeConfig:
+    """Load the node's configuration. Raises NotFound if the machine is not a node, after removing
+    the empty data directory that an interrupted cleanup can leave behind.
+    """
+    try:
+        return installation.load_config()
+    except NotFound:
+        with contextlib.suppress(OSError):
+            installation.data_dir.rmdir()
+        raise
+
+
+def _needs_only_cleanup(installation: NodeInstallation) -> bool:
+    """Return True if the node was removed, or an earlier cleanup was interrupted."""
+    return is_node_marked_removed(installation.data_dir) or all(
+        path == installation.config_path for path in iter_node_files(installation.data_dir)
+    )
 
 
 async def _list_node_names(config: NodeConfig) -> set[str]:

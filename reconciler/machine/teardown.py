@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import shutil
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import structlog
@@ -84,9 +85,12 @@ async def remove_containers(config: NodeConfig) -> None:
         await network_namespace_setup.remove_container_network(config.network_layout, alloc)
 
 
-def wipe_data_dir(data_dir: Path, last_file: str) -> list[Path]:
-    """Delete the contents of a node's data directory, `last_file` last. Volume data is kept for the
-    user to delete; return its directories.
+def wipe_data_dir(data_dir: Path, *last_files: str) -> list[Path]:
+    """Delete the contents of a node's data directory, ending with `last_files` in their order.
+    Volume data is kept for the user to delete; return its directories.
+
+    Raises MillError, and keeps `last_files`, if another file cannot be deleted. Empty directories
+    may remain, because they can be mount points.
     """
     volumes = data_dir / "volumes"
     volume_dirs = (
@@ -101,12 +105,29 @@ def wipe_data_dir(data_dir: Path, last_file: str) -> list[Path]:
         if volumes.is_dir()
         else []
     )
-    for entry in sorted(data_dir.iterdir(), key=lambda path: path.name == last_file):
-        if entry != volumes or not volume_dirs:
-            shutil.rmtree(entry, ignore_errors=True) if entry.is_dir() else entry.unlink()
+    last_paths = [data_dir / name for name in last_files]
+    for entry in data_dir.iterdir():
+        if entry.is_dir() and (entry != volumes or not volume_dirs):
+            shutil.rmtree(entry, ignore_errors=True)
+    for path in [*(set(iter_node_files(data_dir)) - set(last_paths)), *last_paths]:
+        try:
+            path.unlink(missing_ok=True)
+        except OSError as error:
+            raise MillError(
+                f"cannot delete {path}: {error.strerror}",
+                hint="delete the file or unmount its file system, then run the command again",
+            ) from error
     with contextlib.suppress(OSError):
         data_dir.rmdir()
     return volume_dirs
+
+
+def iter_node_files(data_dir: Path) -> Iterator[Path]:
+    """Yield the files in a node's data directory, except for volume data."""
+    for directory, subdirectories, names in os.walk(data_dir):
+        if Path(directory) == data_dir and "volumes" in subdirectories:
+            subdirectories.remove("volumes")
+        yield from (Path(directory, name) for name in names)
 
 
 def create_containerd_client(config: NodeConfig) -> ContainerdClient:

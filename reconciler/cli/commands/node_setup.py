@@ -326,7 +326,7 @@ def leave_current_cluster(
 
     check_prerequisites()
     installation = NodeInstallation(data)
-    config = installation.load_config()
+    config = leaving.load_config_for_leave(installation)
     _leave_private_mounts()
     hinted: list[str] = []
 
