@@ -41,7 +41,7 @@ ADMIN_SOCKET = "admin.sock"
 
 HTTP1_FIXUP_MODULE = Path(__file__).with_name(f"http1_fixup.{os.uname().machine}.so")
 """The module that corrects responses which Envoy would reject: `http1_fixup.c`, compiled by `make
-answers`. All HTTP/1 services use it, since it costs less than can be measured. A filter in an
+envoy-module`. All HTTP/1 services use it, since it costs less than can be measured. A filter in an
 internal listener would cost a tenth, and hide whether a container can be reached."""
 
 MAX_CONNECTIONS = 50_000
