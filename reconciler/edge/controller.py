@@ -9,23 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import structlog
 
 from reconciler.edge.dns import control_messages
-from reconciler.edge.dns.zone_builder import (
-    allocation_dns_record,
-    build_dns_zone,
-    build_dns_zone_with_previews,
-    has_dns_aliases,
-    service_dns_records,
-)
 from reconciler.edge.envoy.process import EnvoyError, EnvoyProcess
 from reconciler.edge.envoy.supervisor import EnvoySupervisor
 from reconciler.edge.envoy.tcp_udp_ports import (
@@ -35,18 +27,12 @@ from reconciler.edge.envoy.tcp_udp_ports import (
 )
 from reconciler.edge.envoy.xds import AdsServer, XdsResources
 from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.incremental_config import IncrementalEdgeConfig, has_same_node_support
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
-    UpstreamCluster,
-    UpstreamEndpoint,
     acme_challenge_responses,
-    allocation_endpoint,
-    build_edge_routing_table,
-    can_receive_traffic_on_any_port,
     exclude_endpoints_in_networks,
-    routable_endpoints,
     service_spec_used_for_routing,
-    services_whose_requests_wait_for_a_backend,
     with_basic_auth_users,
 )
 from reconciler.edge.service_nat_controller import ServiceNatController, build_service_nat
@@ -58,7 +44,6 @@ from reconciler.edge.update_batching import (
 )
 from reconciler.errors import MillError
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Allocation, TaskRun
 from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
 from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.ledger.replicated_state import Ledger
@@ -89,8 +74,6 @@ STARTING_REPORT_DELAY_S = 0.5
 """The longest delay in reporting the served index while deploys are only starting containers. They
 write several entries per container, and wait for the edges only after their commit.
 """
-
-T = TypeVar("T")
 
 
 class EdgeController:
@@ -483,140 +466,5 @@ def _has_same_inputs_except_allocations(a: State, b: State) -> bool:
         and a.certificates is b.certificates
         and a.pages == b.pages
         and a.previews is b.previews
-        and _has_same_node_support(a, b)
-    )
-
-
-def _has_same_node_support(a: State, b: State) -> bool:
-    return a.nodes is b.nodes or can_receive_traffic_on_any_port(
-        a
-    ) == can_receive_traffic_on_any_port(b)
-
-
-class IncrementalEdgeConfig:
-    """Envoy's routing table and the DNS zone for the latest cluster state, updated incrementally.
-
-    The result equals what `routing_table.py` computes from scratch. Without this, every step of a
-    deploy made each node process all allocations, which was costly with 400 of them.
-    """
-
-    def __init__(self) -> None:
-        self._state: State | None = None
-        self.table = EdgeRoutingTable()
-        self.zone = control_messages.DnsZone({}, {})
-        self._endpoints: dict[str, dict[str, UpstreamEndpoint]] = {}
-
-    def update(self, state: State) -> None:
-        """Update the routing table and the DNS zone to match the cluster state `state`."""
-        before, self._state = self._state, state
-        if before is None or not _has_same_service_config(before, state):
-            self._rebuild(state)
-        else:
-            if before.allocations is not state.allocations:
-                self._update_allocations(before.allocations, state)
-            if before.runs is not state.runs:
-                self._update_runs(before.runs, state)
-
-    def _rebuild(self, state: State) -> None:
-        self.table, self.zone = build_edge_routing_table(state), build_dns_zone(state)
-        self._endpoints = defaultdict(dict)
-        for alloc in state.allocations.values():
-            endpoint = allocation_endpoint(state, alloc)
-            if endpoint is not None:
-                self._endpoints[alloc.service][alloc.id] = endpoint
-
-    def _update_allocations(self, before: dict[str, Allocation], state: State) -> None:
-        """Update endpoints and DNS names, given that services, specs and deploys are unchanged."""
-        after = state.allocations
-        changed = [alloc for key, alloc in after.items() if before.get(key) is not alloc]
-        removed = [alloc for key, alloc in before.items() if key not in after]
-        touched, names, names_changed = set(), dict(self.zone.allocations), False
-        for alloc in (*removed, *changed):
-            exists = alloc.id in after
-            if _set_or_remove(
-                self._endpoints[alloc.service],
-                alloc.id,
-                allocation_endpoint(state, alloc) if exists else None,
-            ):
-                touched.add(alloc.service)
-            names_changed |= _set_or_remove(
-                names, alloc.id, allocation_dns_record(alloc) if exists else None
-            )
-        if touched:
-            self._update_clusters(touched)
-        services = self.zone.services
-        if any(not _is_live(state, alloc.service) for alloc in (*removed, *changed)):
-            services = service_dns_records(
-                state
-            )  # a new service is named after its first healthy replica
-        if names_changed or services != self.zone.services or has_dns_aliases(state):
-            self._update_zone(state, services, names)
-
-    def _update_zone(
-        self,
-        state: State,
-        services: dict[str, control_messages.DnsServiceRecord],
-        names: dict[str, control_messages.DnsAllocationRecord],
-    ) -> None:
-        new_zone = build_dns_zone_with_previews(state, services, names)
-        if new_zone != self.zone:
-            self.zone = new_zone
-
-    def _update_runs(self, before: dict[str, TaskRun], state: State) -> None:
-        """Update the DNS names of task runs, which affect nothing else in the edge."""
-        after, names, names_changed = state.runs, dict(self.zone.allocations), False
-        for key in before.keys() - after.keys():
-            names_changed |= _set_or_remove(names, key, None)
-        for key, run in after.items():
-            if before.get(key) is not run:
-                names_changed |= _set_or_remove(names, key, allocation_dns_record(run))
-        if names_changed or has_dns_aliases(state):
-            self._update_zone(state, self.zone.services, names)
-
-    def _update_clusters(self, touched: set[str]) -> None:
-        clusters = {cluster.service: cluster for cluster in self.table.clusters}
-        # An existing service with a port keeps its cluster even without healthy endpoints.
-        addressed = {address.service for address in self.table.addresses}
-        for name in touched:
-            endpoints = routable_endpoints(self._endpoints[name].values())
-            if endpoints or name in addressed:
-                held = name in clusters and clusters[name].held
-                clusters[name] = UpstreamCluster(name, endpoints, held)
-            else:
-                clusters.pop(name, None)
-        self.table = msgspec.structs.replace(
-            self.table, clusters=tuple(clusters[name] for name in sorted(clusters))
-        )
-
-
-def _set_or_remove(mapping: dict[str, T], key: str, value: T | None) -> bool:
-    """Set `key`, or remove it if `value` is None. Return True if the mapping changed."""
-    if mapping.get(key) == value:
-        return False
-    if value is None:
-        del mapping[key]
-    else:
-        mapping[key] = value
-    return True
-
-
-def _is_live(state: State, service: str) -> bool:
-    record = state.services.get(service)
-    return record is not None and record.live > 0
-
-
-def _has_same_service_config(a: State, b: State) -> bool:
-    return (
-        a.services is b.services
-        and a.specs is b.specs
-        and a.pages == b.pages
-        and a.previews is b.previews
-        and a.active_deploy == b.active_deploy
-        and a.beside == b.beside
-        and _has_same_node_support(a, b)
-        and (
-            a.deploys is b.deploys
-            or services_whose_requests_wait_for_a_backend(a)
-            == services_whose_requests_wait_for_a_backend(b)
-        )
+        and has_same_node_support(a, b)
     )

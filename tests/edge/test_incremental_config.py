@@ -7,23 +7,25 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from reconciler.edge.controller import IncrementalEdgeConfig
 from reconciler.edge.dns.zone_builder import build_dns_zone
+from reconciler.edge.incremental_config import IncrementalEdgeConfig
 from reconciler.edge.routing_table import allocation_endpoint, build_edge_routing_table
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation
-from tests.edge.states import service_spec, with_live_service
+from tests.edge.states import service_spec, with_alloc, with_live_service, with_pending_service
+from tests.sim.scale.meter import CostMeter
 
 STATUSES = ("pending", "starting", "running", "healthy", "stopping", "stopped", "failed", "lost")
-SERVICE_NAMES = ("web", "api", "worker")
+LIVE_SERVICE_NAMES = ("web", "api", "worker")
+SERVICE_NAMES = (*LIVE_SERVICE_NAMES, "new")
 
 
 def _initial_state() -> State:
     state = State()
-    for number, name in enumerate(SERVICE_NAMES, 1):
+    for number, name in enumerate(LIVE_SERVICE_NAMES, 1):
         port = None if name == "worker" else 80
         state = with_live_service(state, service_spec(name, port), f"10.97.0.{number}")
-    return state
+    return with_pending_service(state, service_spec("new"), "10.97.0.9", "d-1")
 
 
 def _random_change(rng: random.Random, state: State, number: int) -> State:
@@ -34,7 +36,7 @@ def _random_change(rng: random.Random, state: State, number: int) -> State:
         case 0 if alloc_ids:
             del allocations[rng.choice(alloc_ids)]
         case 1:
-            name = rng.choice(SERVICE_NAMES)
+            name = rng.choice(LIVE_SERVICE_NAMES)
             service = state.services[name]
             services = {**state.services, name: replace(service, live=0 if service.live else 1)}
             return replace(state, services=services)
@@ -81,6 +83,37 @@ def test_incremental_updates_match_full_rebuild(seed: int) -> None:
             config.update(state)
             assert config.table == build_edge_routing_table(state)
             assert config.zone == build_dns_zone(state)
+
+
+def test_new_service_has_a_dns_name_while_any_replica_is_healthy() -> None:
+    state, config = _initial_state(), IncrementalEdgeConfig()
+    for number, status, has_name in (
+        (1, "running", False),
+        (1, "healthy", True),
+        (2, "healthy", True),
+        (1, "failed", True),
+        (2, "failed", False),
+    ):
+        alloc = (f"new-{number}", "new", f"10.77.1.{number}", 80, status)
+        state = with_alloc(state, *alloc, live=False, routed=False, deploy="d-1")
+        config.update(state)
+        assert ("new" in config.zone.services) is has_name
+
+
+@pytest.mark.parametrize("service", ["web", "new"])
+def test_work_for_a_healthy_replica_does_not_grow_with_other_allocations(service: str) -> None:
+    def count_executed_lines(other_allocations: int) -> int:
+        state, config = _initial_state(), IncrementalEdgeConfig()
+        for number in range(other_allocations):
+            state = with_alloc(state, f"api-{number}", "api", f"10.77.2.{number}")
+        config.update(state)
+        state = with_alloc(state, "one", service, "10.77.1.2", live=service == "web", deploy="d-1")
+        meter = CostMeter(count_lines=True)
+        meter.charge("edge", lambda: config.update(state))
+        assert config.zone == build_dns_zone(state)
+        return meter.totals["edge"]
+
+    assert count_executed_lines(200) == count_executed_lines(20)
 
 
 def test_unchanged_service_is_not_recomputed() -> None:

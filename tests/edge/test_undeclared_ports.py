@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.edge.controller import IncrementalEdgeConfig
+from reconciler.edge.incremental_config import IncrementalEdgeConfig
 from reconciler.edge.routing_table import build_edge_routing_table
 from reconciler.edge.service_nat_controller import build_service_nat
 from reconciler.fsm.state import State

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from reconciler.edge.dns import control_messages as dns
 from reconciler.edge.routing_table import (
     can_receive_traffic_on_any_port,
@@ -10,7 +12,7 @@ from reconciler.edge.routing_table import (
 )
 from reconciler.fsm.apply_volumes import spec_of_container
 from reconciler.fsm.state import AllocOrRun, State
-from reconciler.fsm.state_records import TaskRun
+from reconciler.fsm.state_records import Allocation, Service, TaskRun
 from reconciler.language.spec import Workload
 
 _STARTED_STATUSES = frozenset({"starting", "running", "healthy", "stopping"})
@@ -85,18 +87,33 @@ def allocation_dns_record(alloc: AllocOrRun) -> dns.DnsAllocationRecord | None:
 
 def service_dns_records(state: State) -> dict[str, dns.DnsServiceRecord]:
     """Return the DNS records of the services that are live or have had a healthy replica."""
-    ready = {
+    named = new_services_with_dns_name(state, state.allocations.values())
+    return dns_records_of_services(
+        state,
+        (service for service in state.services.values() if service.live or service.name in named),
+    )
+
+
+def new_services_with_dns_name(state: State, allocs: Iterable[Allocation]) -> set[str]:
+    """Return the services in their first deploy that have had a healthy replica among `allocs`."""
+    return {
         alloc.service
-        for alloc in state.allocations.values()
+        for alloc in allocs
         if (alloc.status == "healthy" or alloc.routed) and is_service_in_first_deploy(state, alloc)
     }
-    services = {}
+
+
+def dns_records_of_services(
+    state: State, services: Iterable[Service]
+) -> dict[str, dns.DnsServiceRecord]:
+    """Return the DNS record of each of these services that has a spec."""
+    records = {}
     workers_have_addresses = can_receive_traffic_on_any_port(state)
-    for service in state.services.values():
+    for service in services:
         spec = service_spec_used_for_routing(state, service)
-        if spec is not None and (service.live or service.name in ready):
+        if spec is not None:
             has_address = spec.port is not None or workers_have_addresses
-            services[service.name] = dns.DnsServiceRecord(
+            records[service.name] = dns.DnsServiceRecord(
                 service.vip if has_address else "", spec.port
             )
-    return services
+    return records

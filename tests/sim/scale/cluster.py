@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from reconciler.edge.controller import IncrementalEdgeConfig
+from reconciler.edge.incremental_config import IncrementalEdgeConfig
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
 from reconciler.executor.leader.admission.deploy_operations import DeployOperations, ignore_progress
