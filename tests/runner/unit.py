@@ -15,6 +15,7 @@ SLOW_TESTS = (
     "growth",
     "language/test_fuzz.py",
     "proof",
+    "raft/test_fuzz.py",
     "sim",
     # Clusters of machines, and runs of mypy and pytest.
     "end_to_end",
@@ -23,25 +24,39 @@ SLOW_TESTS = (
     "vm",
     # Tests that start other servers or many processes, such as Envoy, Pebble, restic or git.
     "api/test_any_node.py",
+    "cli/test_mcp.py",
+    "cli/test_unreachable.py",
     "edge",
+    "executor/agent/logs/test_logs.py",
     "executor/agent/test_backup_jobs.py",
     "executor/leader/test_certificates.py",
     "executor/leader/test_handover.py",
     "executor/leader/test_rehearsal.py",
+    "git/test_poll.py",
     "git/test_pushes.py",
+    "git/test_ssh.py",
     "importers/test_coverage.py",
+    "language/test_parser_pool.py",
     "language/test_postgres_restore.py",
     "node/test_diagnostics.py",
     "raft/test_failing_disk.py",
     "raft/test_processes.py",
+    "upgrade/test_data.py",
+    # Tests that add, restart or kill nodes, and wait for the cluster to recover.
+    "executor/leader/test_leader_dies.py",
+    "executor/leader/test_membership.py",
+    "executor/leader/test_volume_moves.py",
+    "raft/test_archive.py",
+    "raft/test_membership.py",
+    "raft/test_rejoin.py",
     # Waits for certificates to expire.
     "pki/test_renewal.py",
 )
 LANE_DIRECTORIES = (
     ("executor",),
     ("api", "cli"),
-    ("git", "upgrade", "ui"),
-    ("raft", "pki"),
+    ("git", "upgrade", "docs"),
+    ("raft", "pki", "ui"),
 )
 """Tests that mostly wait. One more lane has all other directories."""
 
