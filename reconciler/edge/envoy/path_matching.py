@@ -32,198 +32,205 @@ ACME_CHALLENGE_PATH = "/.well-known/acme-challenge/"
 
 FIND_ROUTE_LUA = (
     r"""
--- What may stand in a segment as it is means the same in both spellings, as do digits of an escape
--- in both cases (RFC 3986, 6.2.2; services undo the escapes of all of these).
-local function plain(text)
+-- Decode the escapes of characters that are valid in a segment, and write all others in upper case.
+-- Services treat these spellings as equal (RFC 3986, 6.2.2).
+local function normalize_escapes(text)
   return (text:gsub("%%(%x%x)", function(hex)
     local char = string.char(tonumber(hex, 16))
     return char:find("[%w%-._~!$&'()*+,=:@]") and char or "%" .. hex:upper()
   end))
 end
 
--- Calls `take` with each separator and the segment behind it, both as sent.
-local function each(path, take)
-  local from, separator, at = 1, "", 1
+-- Call `visit` with each separator and the segment that follows it, both as the client sent them.
+local function for_each_segment(path, visit)
+  local start, separator, search_from = 1, "", 1
   while true do
-    local found = path:find("[/\\%%]", at)
-    if not found then return take(separator, path:sub(from)) end
+    local index = path:find("[/\\%%]", search_from)
+    if not index then return visit(separator, path:sub(start)) end
     local width = 1
-    if path:byte(found) == 37 then
-      local hex = path:sub(found + 1, found + 2):lower()
+    if path:byte(index) == 37 then
+      local hex = path:sub(index + 1, index + 2):lower()
       width = (hex == "2f" or hex == "5c") and 3 or 0
     end
-    at = found + 1
+    search_from = index + 1
     if width > 0 then
-      if found > 1 then take(separator, path:sub(from, found - 1)) end
-      separator, from = path:sub(found, found + width - 1), found + width
-      at = from
+      if index > 1 then visit(separator, path:sub(start, index - 1)) end
+      separator, start = path:sub(index, index + width - 1), index + width
+      search_from = start
     end
   end
 end
 
--- A segment without its parameters (RFC 3986, 3.3), which some servers cut off first.
-local function name(segment)
+-- Return a segment without its parameters (RFC 3986, 3.3), which some servers ignore.
+local function segment_name(segment)
   if not segment:find("[%%;]") then return segment end
-  return plain((segment:gsub(";.*", "")))
+  return normalize_escapes((segment:gsub(";.*", "")))
 end
 
-local function without_dots(path)
-  local kept, found, last = {}, false, false
-  each(path, function(separator, segment)
-    local here = name(segment)
-    last = here == "." or here == ".."
-    if last then
-      found = true
-      if here == ".." then kept[#kept] = nil end
+-- Resolve `.` and `..` segments in any encoding (RFC 3986, 5.2.4).
+local function remove_dot_segments(path)
+  local kept, has_dots, ends_in_dots = {}, false, false
+  for_each_segment(path, function(separator, segment)
+    local name = segment_name(segment)
+    ends_in_dots = name == "." or name == ".."
+    if ends_in_dots then
+      has_dots = true
+      if name == ".." then kept[#kept] = nil end
     else
       kept[#kept + 1] = {separator, segment}
     end
   end)
-  if not found then return path end
-  local out = {}
-  for number, pair in ipairs(kept) do
-    out[#out + 1] = (number == 1 and "/" or pair[1]) .. pair[2]
+  if not has_dots then return path end
+  local parts = {}
+  for index, pair in ipairs(kept) do
+    parts[#parts + 1] = (index == 1 and "/" or pair[1]) .. pair[2]
   end
-  if last then out[#out + 1] = "/" end
-  return table.concat(out)
+  if ends_in_dots then parts[#parts + 1] = "/" end
+  return table.concat(parts)
 end
 
--- Without spaces and control characters at its ends: Spring before 4.3 reads `admin%20` as `admin`.
-local function trimmed(here)
-  local from, to = 1, #here
-  while here:find("^%%[01]%x", from) or here:find("^%%20", from) do from = from + 3 end
-  while to - 2 >= from and (here:find("^%%[01]%x", to - 2) or here:find("^%%20", to - 2)) do
+-- Trim escaped spaces and control characters: Spring before 4.3 reads `admin%20` as `admin`.
+local function trim_segment(name)
+  local from, to = 1, #name
+  while name:find("^%%[01]%x", from) or name:find("^%%20", from) do from = from + 3 end
+  while to - 2 >= from and (name:find("^%%[01]%x", to - 2) or name:find("^%%20", to - 2)) do
     to = to - 3
   end
-  return here:sub(from, to)
+  return name:sub(from, to)
 end
 
-local function as_routed(path, loosely)
-  local out = {}
-  local ended = false
-  each(path, function(_, segment)
-    local here = name(segment)
-    if loosely then here = trimmed(here) end
-    ended = here == ""
-    if not ended then out[#out + 1] = "/" .. here end
+-- Return the path that routes are matched against. With `trim`, also trim each segment.
+local function normalize_path(path, trim)
+  local parts = {}
+  local is_empty = false
+  for_each_segment(path, function(_, segment)
+    local name = segment_name(segment)
+    if trim then name = trim_segment(name) end
+    is_empty = name == ""
+    if not is_empty then parts[#parts + 1] = "/" .. name end
   end)
-  return table.concat(out) .. (ended and "/" or "")
+  return table.concat(parts) .. (is_empty and "/" or "")
 end
 
--- As a service reads it that undoes escapes twice, cuts a path at a sign that was escaped, or trims
--- its segments.
-local function loosely(path)
+-- Return the path as a lenient service reads it, or nil if it has no escape that could matter. Such
+-- a service decodes twice, ends the path at an escaped delimiter, or trims segments.
+local function parse_leniently(path)
   if not path:find("%%[0-3]%x") then return nil end
   path = path:gsub("%%([25]+)", function(run)
-    local at = 1
-    while run:sub(at, at + 1) == "25" do at = at + 2 end
-    return "%" .. run:sub(at)
+    local index = 1
+    while run:sub(index, index + 1) == "25" do index = index + 2 end
+    return "%" .. run:sub(index)
   end)
   path = path:gsub("%%3[Bb]", ";"):gsub("%%00.*", ""):gsub("%%3[Ff].*", ""):gsub("%%23.*", "")
-  return as_routed(without_dots(path), true)
+  return normalize_path(remove_dot_segments(path), true)
 end
 
--- As a service reads it that takes `//NAME/PATH` for a host and a path (RFC 3986, 4.2).
-local function behind_host(path)
+-- Return PATH of `//NAME/PATH`, which some services read as a host and a path (RFC 3986, 4.2).
+local function strip_authority(path)
   local rest = path:match("^[/\\][/\\]+[^/\\]*(.*)$")
-  return rest and as_routed(without_dots(rest == "" and "/" or rest), true)
+  return rest and normalize_path(remove_dot_segments(rest == "" and "/" or rest), true)
 end
 
--- A path whose first segments are plainly spelled, as `route` has them.
-local function respelled(path, route)
+-- Normalize as many leading segments of `path` as `route` has, and leave the others unchanged.
+local function normalize_prefix(path, route)
   local _, depth = route:gsub("/[^/]+", "")
-  local out, first = {}, true
-  each(path, function(separator, segment)
+  local parts, first = {}, true
+  for_each_segment(path, function(separator, segment)
     if depth > 0 then
-      local here = name(segment)
-      if here ~= "" then out[#out + 1], depth = "/" .. here, depth - 1 end
+      local name = segment_name(segment)
+      if name ~= "" then parts[#parts + 1], depth = "/" .. name, depth - 1 end
     else
-      out[#out + 1], first = (first and "/" or separator) .. segment, false
+      parts[#parts + 1], first = (first and "/" or separator) .. segment, false
     end
   end)
-  -- Never `//NAME`, which would lead to another host.
-  return (("/" .. table.concat(out)):gsub("^[/\\]+", "/"))
+  -- Never return `//NAME`, which would redirect the client to another host.
+  return (("/" .. table.concat(parts)):gsub("^[/\\]+", "/"))
 end
 
--- The route of a path among those of a host, longest first, as Envoy finds it: see `_match`.
-local function route_of(path, routes)
+-- Return the first of a host's routes (longest first) that matches `path`. This must agree with
+-- `_set_path_match` in routes.py.
+local function match_route(path, routes)
   for _, route in ipairs(routes) do
     local prefix = route.path == "/" and "" or route.path
-    local begins, after = path:sub(1, #prefix), path:sub(#prefix + 1)
+    local head, tail = path:sub(1, #prefix), path:sub(#prefix + 1)
     if route.guarded then
-      prefix, begins = prefix:lower(), begins:lower()
-      after = after:gsub("^%.+%a[^/]*", ""):gsub("^%.+$", ""):gsub("^%.+/", "/")
+      prefix, head = prefix:lower(), head:lower()
+      tail = tail:gsub("^%.+%a[^/]*", ""):gsub("^%.+$", ""):gsub("^%.+/", "/")
     end
-    if begins == prefix and (after == "" or after:sub(1, 1) == "/") then return route end
+    if head == prefix and (tail == "" or tail:sub(1, 1) == "/") then return route end
   end
   return {path = ""}
 end
 
--- Envoy has chosen the filters by the path as it was sent. Where another reading of it has others,
--- the visitor is sent to the plain spelling, and meets them there. Else the path to pass on.
-local function judged(path, forwarded, routes)
-  local sent, plain = route_of(path, routes), route_of(as_routed(forwarded), routes)
-  local loose, behind = loosely(forwarded), behind_host(forwarded)
-  local other = loose and route_of(loose, routes) or plain
-  if other.filters and other ~= sent and other ~= plain then
-    return nil, respelled(loose, other.path)
+-- Envoy chose the filters by the original path. If another interpretation of that path needs other
+-- filters, return nil and a normalized path to redirect to. Otherwise return the path to forward.
+local function resolve_ambiguity(path, forwarded, routes)
+  local original_route = match_route(path, routes)
+  local normal_route = match_route(normalize_path(forwarded), routes)
+  local lenient, after_authority = parse_leniently(forwarded), strip_authority(forwarded)
+  local other = lenient and match_route(lenient, routes) or normal_route
+  if other.filters and other ~= original_route and other ~= normal_route then
+    return nil, normalize_prefix(lenient, other.path)
   end
-  if plain ~= sent and (plain.filters or sent.filters) then
-    return nil, respelled(forwarded, plain.path)
+  if normal_route ~= original_route and (normal_route.filters or original_route.filters) then
+    return nil, normalize_prefix(forwarded, normal_route.path)
   end
-  other = behind and route_of(behind, routes) or sent
-  if other.filters and other ~= sent then return (forwarded:gsub("^[/\\]+", "/")) end
+  other = after_authority and match_route(after_authority, routes) or original_route
+  if other.filters and other ~= original_route then return (forwarded:gsub("^[/\\]+", "/")) end
   return forwarded
 end
 
-local function find_route(handle, headers, sent)
-  local query = sent:find("?", 1, true) or #sent + 1
-  local path, rest = sent:sub(1, query - 1), sent:sub(query)
-  local forwarded = without_dots(path)
-  local routed = as_routed(forwarded)
+-- Select the route by the normalized path, and then restore the path that the service receives.
+local function find_route(handle, headers, target)
+  local query_start = target:find("?", 1, true) or #target + 1
+  local path, query = target:sub(1, query_start - 1), target:sub(query_start)
+  local forwarded = remove_dot_segments(path)
+  local routed = normalize_path(forwarded)
   local routes = handle:virtualHost():metadata():get("routes")
   if routes then
-    local kept, led = judged(path, forwarded, routes)
-    if led == path then return handle:respond({[":status"] = "400"}, "ambiguous path\n") end
-    if led then return handle:respond({[":status"] = "307", ["location"] = led .. rest}, "") end
-    forwarded = kept
+    local resolved, redirect = resolve_ambiguity(path, forwarded, routes)
+    if redirect == path then return handle:respond({[":status"] = "400"}, "ambiguous path\n") end
+    if redirect then
+      return handle:respond({[":status"] = "307", ["location"] = redirect .. query}, "")
+    end
+    forwarded = resolved
   end
-  local hook = routed:sub(1, #"HOOKS_PATH") == "HOOKS_PATH"
-  if routed == path and forwarded == path and not hook then return end
+  local is_hook = routed:sub(1, #"HOOKS_PATH") == "HOOKS_PATH"
+  if routed == path and forwarded == path and not is_hook then return end
   local host = headers:get(":authority")
-  if hook then headers:replace(":authority", "HOOKS_HOST") end
-  headers:replace(":path", routed .. rest)
+  if is_hook then headers:replace(":authority", "HOOKS_HOST") end
+  headers:replace(":path", routed .. query)
   handle:clearRouteCache()
-  handle:metadata()  -- finds the route, which then stays
-  headers:replace(":path", forwarded .. rest)
-  if hook then headers:replace(":authority", host) end
+  handle:metadata()  -- makes Envoy select and cache the route
+  headers:replace(":path", forwarded .. query)
+  if is_hook then headers:replace(":authority", host) end
 end
 
 function envoy_on_request(handle)
   local headers = handle:headers()
-  -- May be sent twice (RFC 9110, 9.2.1), so also where a service broke off with it in its hands.
+  -- Safe methods (RFC 9110, 9.2.1) are retried even if the service had received the request.
   local method = headers:get(":method")
   if method == "GET" or method == "HEAD" or method == "OPTIONS" then
     headers:replace("x-envoy-retry-on", "reset")
-    -- Once more, not again and again: what ends one replica would end each of them.
+    -- Retry only once: a request that crashes one replica would crash them all.
     headers:replace("x-envoy-max-retries", "1")
   end
-  local sent = headers:get(":path")
-  if not sent or sent:sub(1, 1) ~= "/" then return end
-  if not sent:find("[%%;\\]") and not sent:find("//", 1, true) and not sent:find("/.", 1, true) then
+  local target = headers:get(":path")
+  if not target or target:sub(1, 1) ~= "/" then return end
+  if not (target:find("[%%;\\]") or target:find("//", 1, true) or target:find("/.", 1, true)) then
     return
   end
-  if sent:match("^[^?]*") == "HEALTH_PATH" then
+  if target:match("^[^?]*") == "HEALTH_PATH" then
     return handle:respond({[":status"] = "200", ["content-type"] = "text/plain"}, "serving\n")
   end
-  -- All other requests of this worker wait meanwhile.
-  if (sent:find("?", 1, true) or #sent) > 32000 then
+  -- Limit the work, because this script blocks all other requests of the Envoy worker.
+  if (target:find("?", 1, true) or #target) > 32000 then
     return handle:respond({[":status"] = "414"}, "URI Too Long\n")
   end
-  -- After a mistake in here Envoy would go on with the path as sent, past any guard.
-  local found, why = pcall(find_route, handle, headers, sent)
-  if not found then
-    handle:logErr(why)
+  -- After an uncaught Lua error, Envoy would forward the original path and bypass access rules.
+  local ok, message = pcall(find_route, handle, headers, target)
+  if not ok then
+    handle:logErr(message)
     handle:respond({[":status"] = "400"}, "the path cannot be read\n")
   end
 end
