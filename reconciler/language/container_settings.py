@@ -43,6 +43,7 @@ from reconciler.language.symbol_table import ManifestReadCursor
 from reconciler.language.syntax_tree import (
     Block,
     InterpolationRef,
+    ListLiteral,
     NumberLiteral,
     SyntaxValue,
     UnsupportedExpression,
@@ -59,10 +60,47 @@ from reconciler.language.value_parsers import (
     read_string_template,
 )
 
+USER_OR_GROUP_RE = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
+MAX_GROUP_ID = 2**31 - 1
+MAX_GROUPS = 64
+"""Their IDs are stored in a containerd label, which holds at most 4 KiB."""
+
 read_user = make_pattern_parser(
-    r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,63})?",
+    f"{USER_OR_GROUP_RE.pattern}(:{USER_OR_GROUP_RE.pattern})?",
     'a user such as "1000:1000" or "web"',
 )
+
+
+def read_groups(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[str, ...]:
+    """Read a list of group names and IDs, and return them sorted. IDs need no quotes."""
+    if isinstance(value, ListLiteral):
+        entries = [
+            (item.text if isinstance(item, NumberLiteral) else read_string(cursor, item), item)
+            for item in value.items
+        ]
+    else:
+        entries = read_string_list(cursor, value)
+    groups: set[str] = set()
+    for group, item in entries:
+        is_id = group.isdecimal()
+        if (
+            not USER_OR_GROUP_RE.fullmatch(group)
+            or (isinstance(item, NumberLiteral) and not is_id)
+            or (is_id and int(group) > MAX_GROUP_ID)
+        ):
+            raise InvalidValueError(
+                item.start,
+                f"must contain group names or IDs up to {MAX_GROUP_ID}, "
+                f"not {quote_for_message(group)}",
+                'for example: ["video", 4242]',
+            )
+        groups.add(str(int(group)) if is_id else group)
+    if len(groups) > MAX_GROUPS:
+        raise InvalidValueError(
+            value.start, f"has {len(groups)} groups; the maximum is {MAX_GROUPS}", "remove some"
+        )
+    return tuple(sorted(groups))
+
 
 ALL_CAPABILITIES = "ALL"
 CAPABILITIES = (

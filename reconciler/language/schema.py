@@ -365,6 +365,7 @@ SERVICE_MIGRATION_HINTS = {
     "environment": _ENV_HINT,
     "expose": _PORT_HINT,
     "extra_hosts": MigrationHint('hosts { "db.internal" = "10.0.0.5" }'),
+    "group_add": MigrationHint('groups = ["4242"]'),
     "healthcheck": _HEALTH_HINT,
     "labels": MigrationHint(_ROUTE_HINT.replacement, "routes replace proxy labels"),
     "links": _NETWORK_HINT,

@@ -120,6 +120,9 @@ _COMMON_ATTRIBUTES = {
         "entrypoint", _read_entrypoint, '["/bin/web"]', value_formatting.format_list
     ),
     "user": AttributeSchema("user", container_settings.read_user, '"1000:1000"'),
+    "groups": AttributeSchema(
+        "groups", container_settings.read_groups, '["4242"]', value_formatting.format_nonempty_list
+    ),
     "workdir": AttributeSchema("workdir", read_container_path, '"/srv"'),
     "read_only": AttributeSchema("read_only", read_bool, "true", value_formatting.format_bool),
     "tmpfs": AttributeSchema(

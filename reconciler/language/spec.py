@@ -400,6 +400,7 @@ class Workload(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only
     sysctls: tuple[Sysctl, ...] = added_in_format(6, ())
     environment: EnvironmentAlias | None = added_in_format(7, None)
     """Set for the workloads of an environment such as staging, never by a manifest."""
+    groups: tuple[str, ...] = added_in_format(8, ())
 
     @property
     def name_in_manifest(self) -> str:

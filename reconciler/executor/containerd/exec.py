@@ -40,6 +40,7 @@ from reconciler.executor.containerd.generated import tasks_pb2 as pb
 from reconciler.executor.containerd.oci_runtime_spec import ContainerUser
 from reconciler.executor.containerd.rootfs import (
     CGROUP_LABEL,
+    GROUPS_LABEL,
     SnapshotLayers,
     get_container_record,
     get_snapshot_mounts,
@@ -309,7 +310,7 @@ async def start_exec(
     if options.user:
         user = resolve_user(
             options.user, SnapshotLayers(await get_snapshot_mounts(client, container_id))
-        )
+        ).with_groups(map(int, record.labels.get(GROUPS_LABEL, "").split()))
     process = build_process_spec(msgspec.json.decode(record.spec.value)["process"], options, user)
     fifos = ExecFifos.create(base_dir, container_id, terminal=options.size is not None)
     try:

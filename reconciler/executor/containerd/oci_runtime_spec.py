@@ -112,13 +112,17 @@ class ContainerUser(msgspec.Struct, frozen=True):
     gid: int = 0
     groups: tuple[int, ...] = ()
 
+    def with_groups(self, group_ids: Iterable[int]) -> ContainerUser:
+        """Return this user with further supplementary groups."""
+        return ContainerUser(self.uid, self.gid, tuple(sorted({*self.groups, *group_ids})))
+
 
 class ContainerSpec(msgspec.Struct, frozen=True):
     """The complete description of a container that the agent wants to run.
 
     `entrypoint` and `command` replace the image's unless they are None. `env` holds `KEY=VALUE`
     pairs that override the image's. `user` is 'UID', 'UID:GID' or a name in the image; None means
-    the image's user.
+    the image's user. `groups` are further supplementary groups, by GID or by name in the image.
 
     `cpu_milli` is the CPU share under contention. `cpu_max_milli` and `memory_bytes` are limits; 0
     means unlimited. `cgroup` is the full path, such as /mill-ab12/web-k3x9q1. `netns` is the path
@@ -169,6 +173,7 @@ class ContainerSpec(msgspec.Struct, frozen=True):
     confined: bool = True
     memory_max_bytes: int = 0
     sysctls: tuple[Sysctl, ...] = ()
+    groups: tuple[str, ...] = ()
 
 
 def resolve_container_argv(

@@ -49,6 +49,8 @@ STDIN_LABEL, STDOUT_LABEL, STDERR_LABEL = "mill.stdin", "mill.stdout", "mill.std
 STOP_SIGNAL_LABEL = "mill.stop-signal"
 CGROUP_LABEL, CPU_MAX_LABEL = "mill.cgroup", "mill.cpu-max"
 ANONYMOUS_VOLUMES_LABEL = "mill.leaves"
+GROUPS_LABEL = "mill.groups"
+"""The IDs of the manifest's `groups`, which also apply to a command that runs as another user."""
 """These labels on a container record hold the settings needed after its creation, possibly by a
 restarted agent.
 """
@@ -116,6 +118,8 @@ async def ensure_container_record(
             await _refresh_cdi_devices(client, spec.id, cdi_names)
         return None
     user = resolve_user(spec.image.config.user if spec.user is None else spec.user, layers)
+    group_ids = resolve_groups(spec.groups, layers)
+    user = user.with_groups(group_ids)
     spec = msgspec.structs.replace(
         spec,
         binds=(*spec.binds, *write_mounted_files(spec.files, user, layers)),
@@ -146,6 +150,7 @@ async def ensure_container_record(
         labels=spec.labels
         | {STDOUT_LABEL: spec.stdout, STDERR_LABEL: spec.stderr}
         | ({STDIN_LABEL: spec.stdin} if spec.stdin else {})
+        | ({GROUPS_LABEL: " ".join(map(str, group_ids))} if group_ids else {})
         | {STOP_SIGNAL_LABEL: spec.image.config.stop_signal}
         | {CGROUP_LABEL: spec.cgroup, CPU_MAX_LABEL: str(spec.cpu_max_milli)}
         | {ANONYMOUS_VOLUMES_LABEL: msgspec.json.encode(preserved_paths).decode()},
@@ -498,6 +503,12 @@ def resolve_user(text: str, layers: SnapshotLayers) -> ContainerUser:
     return ContainerUser(uid=uid, gid=gid, groups=tuple(sorted({gid, *member_of})))
 
 
+def resolve_groups(names: Sequence[str], layers: SnapshotLayers) -> tuple[int, ...]:
+    """Resolve group names and numeric ids. Raises `Unprocessable` if a name is not in the image."""
+    rows = _read_etc_rows(layers, "group", 3) if names else []
+    return tuple(_look_up_group(name, rows, attribute="groups") for name in names)
+
+
 def _look_up_user(user: str, users: list[list[str]]) -> tuple[str, int, int]:
     """Return a user's name, uid and gid. A numeric id or root without a passwd entry gets no name
     and group 0.
@@ -512,14 +523,14 @@ def _look_up_user(user: str, users: list[list[str]]) -> tuple[str, int, int]:
     raise Unprocessable(f"the image has no user {user!r}", at="user", hint=hint)
 
 
-def _look_up_group(group: str, groups: list[list[str]]) -> int:
+def _look_up_group(group: str, groups: list[list[str]], attribute: str = "user") -> int:
     if _is_number(group):
         return _parse_id(group)
     for row in groups:
         if row[0] == group:
             return int(row[2])
     hint = "use a name from the image's /etc/group, or a numeric GID"
-    raise Unprocessable(f"the image has no group {group!r}", at="user", hint=hint)
+    raise Unprocessable(f"the image has no group {group!r}", at=attribute, hint=hint)
 
 
 def _is_number(text: str) -> bool:

@@ -191,6 +191,7 @@ class StartRequest(VersionedStruct, frozen=True, tag="start", kw_only=True):
     cpu_max_milli: int = added_in_format(1, 0)
     memory_max_bytes: int = added_in_format(6, 0)
     sysctls: tuple[Sysctl, ...] = added_in_format(6, ())
+    groups: tuple[str, ...] = added_in_format(8, ())
 
 
 class StopRequest(VersionedStruct, frozen=True, tag="stop", kw_only=True):

@@ -115,6 +115,7 @@ def minimal_shell_image() -> BuiltTestImage:
                     LayerFile("bin/busybox", program, mode=0o755),
                     LayerFile("etc", is_directory=True, mode=0o755),
                     LayerFile("etc/passwd", b"app:x:1000:1000::/:/bin/sh\n"),
+                    LayerFile("etc/group", b"wheel:x:10:\n"),
                 ]
             )
         ],
