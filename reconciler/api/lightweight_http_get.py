@@ -23,16 +23,22 @@ _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 def build_path_and_query(path: Sequence[str], params: QueryParams = ()) -> str:
     """Build the path below /v1 from its segments, and append the query string."""
-    if all(map(_URL_SAFE_RE.fullmatch, (*path, *(text for pair in params for text in pair)))):
-        query = "&".join(f"{name}={value}" for name, value in params)
-        return "/v1/" + "/".join(path) + (f"?{query}" if query else "")
-    from urllib.parse import quote, urlencode
+    return append_query("/v1/" + "/".join(map(escape_path_segment, path)), params)
 
-    return (
-        "/v1/"
-        + "/".join(quote(segment, safe="") for segment in path)
-        + (f"?{urlencode(params)}" if params else "")
-    )
+
+def escape_path_segment(text: str) -> str:
+    """Percent-encode text, and import urllib only if that is necessary."""
+    if _URL_SAFE_RE.fullmatch(text):
+        return text
+    from urllib.parse import quote
+
+    return quote(text, safe="")
+
+
+def append_query(path: str, params: QueryParams) -> str:
+    """Return the path followed by the encoded query string, if there are parameters."""
+    pairs = ("=".join(map(escape_path_segment, pair)) for pair in params)
+    return f"{path}?{'&'.join(pairs)}" if params else path
 
 
 def try_get_without_http_library(

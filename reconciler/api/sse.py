@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from reconciler.api.types.answers import Problem
+from reconciler.api.types.progress import ProgressEventData as ProgressEventData  # noqa: PLC0414
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -36,39 +36,6 @@ class SseMessage(msgspec.Struct, frozen=True):
     id: str | None
     event: str
     data: str
-
-
-class ProgressEventData(msgspec.Struct, frozen=True, kw_only=True):
-    """The decoded `data:` of an event in a deploy, drain or backup stream.
-
-    It has the fields of all phases: absent fields get defaults, and fields from newer versions are
-    ignored. Times are in seconds and sizes in bytes.
-    """
-
-    phase: str = ""
-    deploy: str = ""
-    services: int | None = None
-    service: str = ""
-    alloc: str = ""
-    node: str = ""
-    image: str = ""
-    bytes: int | None = None
-    total: int | None = None
-    cached: bool | None = None
-    elapsed: float | None = None
-    reason: str = ""
-    message: str = ""
-    success: bool | None = None
-    outcome: str = ""
-    changed: int | None = None
-    logs: tuple[str, ...] = ()
-    left: int | None = None
-    volume: str = ""
-    snapshot: str = ""
-    task: str = ""
-    run: str = ""
-    waits_for: str = msgspec.field(name="for", default="")
-    problem: Problem | None = None
 
 
 class DeployEvent(msgspec.Struct, frozen=True):

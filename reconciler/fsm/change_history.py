@@ -7,19 +7,14 @@ derived from deploy records and events, and reaches back as far as those are kep
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Literal
 
 import msgspec
 
 from reconciler.fsm.events import ClusterEventData, Event
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger, persistent_volumes
+from reconciler.fsm.statuses import ChangeKind, ChangeStatus, DeployedCommit
 from reconciler.util.clock import format_rfc3339
-
-ChangeKind = Literal[
-    "deploy", "rollback", "restart", "scale", "removal", "restore", "secret", "drain", "node"
-]
-ChangeStatus = Literal["running", "done", "failed"]
 
 MAX_SUMMARY_NAMES = 3
 """The maximum number of names in a summary; the rest are only counted."""
@@ -37,17 +32,6 @@ _CHANGES_BY_NOTE_KIND: dict[str, tuple[ChangeKind, ChangeStatus, str]] = {
     "node_removed": ("node", "done", "Removed node {}"),
 }
 """The change kind, status and summary template for each kind of note that counts as a change."""
-
-
-class DeployedCommit(msgspec.Struct, frozen=True, kw_only=True):
-    """A commit, and the id and start time of the deploy that brought it."""
-
-    source: str
-    commit: str
-    subject: str
-    author: str
-    deploy: str
-    at: str
 
 
 class ClusterChange(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,6 +9,14 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Literal
 
 from reconciler.fsm.deploy_changes_by_service import find_service_change
+from reconciler.fsm.statuses import AllocStatus as AllocStatus  # noqa: PLC0414
+from reconciler.fsm.statuses import ChangeAction as ChangeAction  # noqa: PLC0414
+from reconciler.fsm.statuses import DeployOutcome as DeployOutcome  # noqa: PLC0414
+from reconciler.fsm.statuses import GateKind as GateKind  # noqa: PLC0414
+from reconciler.fsm.statuses import NodeStatus as NodeStatus  # noqa: PLC0414
+from reconciler.fsm.statuses import OriginKind as OriginKind  # noqa: PLC0414
+from reconciler.fsm.statuses import RunCause as RunCause  # noqa: PLC0414
+from reconciler.fsm.statuses import SourceStatus as SourceStatus  # noqa: PLC0414
 from reconciler.language.spec import AlarmSpec, Volume, Workload
 from reconciler.versioned_structs import (
     VersionedStruct,
@@ -20,15 +28,6 @@ if TYPE_CHECKING:
     from reconciler.fsm.state import State
 
 
-NodeStatus = Literal["ready", "draining", "down"]
-AllocStatus = Literal[
-    "pending", "pulling", "starting", "running", "healthy", "stopping", "stopped", "failed", "lost"
-]
-DeployOutcome = Literal[
-    "running", "rolling_back", "deployed", "rolled_back", "rollback_failed", "cancelled"
-]
-ChangeAction = Literal["create", "update", "remove", "unchanged"]
-OriginKind = Literal["git", "manual", "rollback", "scale", "restart", "watch"]
 register_added_literal_values(OriginKind, 3, "watch")
 
 ENDED_STATUSES: frozenset[str] = frozenset({"stopped", "failed", "lost"})
@@ -371,9 +370,6 @@ class Task(ImmutableRecord, frozen=True, kw_only=True):
     missed_reason: str = ""
 
 
-RunCause = Literal["manual", "schedule", "deploy"]
-
-
 class TaskRun(ImmutableRecord, frozen=True, kw_only=True):
     """A container that runs to completion: a task's run, or a one-off command in a service's image.
 
@@ -676,11 +672,7 @@ class EncryptedClusterCa(ImmutableRecord, frozen=True):
 
 
 ForgeKind = Literal["", "github", "gitlab", "gitea"]
-SourceStatus = Literal[
-    "synced", "deploying", "failing", "unreachable", "waiting", "held", "suspended", "gated"
-]
 register_added_literal_values(SourceStatus, 7, "gated")
-GateKind = Literal["checks", "after", "window", "approval"]
 
 
 class ReleaseGates(ImmutableRecord, frozen=True, kw_only=True, since=7):

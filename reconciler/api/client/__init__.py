@@ -15,6 +15,9 @@ import msgspec
 from msgspec import UNSET
 
 from reconciler.api.address import QueryParams
+from reconciler.api.calls import BaseCall, Call, Stream
+from reconciler.api.calls.deploys import DeployCall
+from reconciler.api.calls.exec_sessions import OpenExecSession
 from reconciler.api.client.connection import (
     STREAM_RECONNECT_TIMEOUT_S,
     WAIT_PARAM,
@@ -27,6 +30,7 @@ from reconciler.api.client.connection import (
     decode_deploy_event,
     iter_sse_batches,
     iter_sse_messages,
+    read_response_body,
 )
 from reconciler.api.client.image_push import ImagePush
 from reconciler.api.sse import DeployEvent, ProgressEventData
@@ -264,6 +268,54 @@ class Client:
         none.
         """
         return self._connection.response_wait_seconds
+
+    async def call(self, call: Call[A], *, stale: bool = False) -> A:
+        """Send a call and return its response. `stale` accepts a node's local state."""
+        return call.decode(await self.download(call, stale=stale))
+
+    async def download(self, call: BaseCall, *, stale: bool = False) -> bytes:
+        """Send a call and return the body of its response, without decoding it."""
+        return await read_response_body(await self._api.open_call(call, stale=stale))
+
+    def stream(self, call: Stream[A]) -> AsyncGenerator[A, None]:
+        """Send a call and yield the data of its events. Raises NoResponseError if it breaks."""
+        return _flatten_batches(self.stream_batches(call))
+
+    async def stream_batches(self, call: Stream[A]) -> AsyncGenerator[list[A], None]:
+        """Yield events like `stream`, but in batches, which takes far less CPU time."""
+        async with aclosing(iter_sse_batches(await self._api.open_call(call))) as batches:
+            async for batch in batches:
+                yield call.decode_events([message.data for message in batch])
+
+    def start_deploy(self, call: DeployCall, key: str = "") -> AsyncGenerator[DeployEvent, None]:
+        """Start a deploy and yield its events until the terminal one, reconnecting after a
+        failover.
+
+        `key` is the idempotency key; by default a random one is used.
+        """
+        request = call.to_http()
+        body: msgspec.Struct | None = getattr(call, "body", None)
+        return self._api.start_deploy_and_stream_events(
+            request.path, body, request.query, key, request.method
+        )
+
+    def follow_job(
+        self, call: Stream[ProgressEventData]
+    ) -> AsyncGenerator[ProgressEventData, None]:
+        """Start a drain, a volume move or a backup job, and yield its progress steps, reconnecting
+        after a failover.
+
+        The last step's phase is `done` or `failed`.
+        """
+        key = secrets.token_hex(16)  # retries reuse the key, so they attach to the same job
+        return self._api.follow_job_progress(
+            lambda: self._api.open_call(call, key=key, retry_timeout_s=STREAM_RECONNECT_TIMEOUT_S)
+        )
+
+    def open_session(self, call: OpenExecSession) -> AbstractAsyncContextManager[ExecClientSession]:
+        """Open an exec session, to run a command, copy files or forward a port."""
+        request = call.to_http()
+        return self._connection.open_exec_session(request.path, request.query)
 
     async def get_raw_response(self, *path: str, params: QueryParams = ()) -> bytes:
         """Send a GET request and return the raw response body. `path` is the segments after /v1."""
@@ -650,8 +702,8 @@ def _passphrase_header(passphrase: str) -> dict[str, str]:
 
 
 async def _flatten_batches(
-    blocks: AsyncGenerator[list[LogRow], None],
-) -> AsyncGenerator[LogRow, None]:
+    blocks: AsyncGenerator[list[A], None],
+) -> AsyncGenerator[A, None]:
     async with aclosing(blocks):
         async for rows in blocks:
             for row in rows:

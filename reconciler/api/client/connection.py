@@ -24,6 +24,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import aclosing, suppress
+from functools import partial
 from http import HTTPStatus
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -32,6 +33,8 @@ from urllib.parse import quote
 import msgspec
 
 from reconciler.api.address import API_PORT, QueryParams, address_to_base_url
+from reconciler.api.calls import BaseCall
+from reconciler.api.decoding import decode_response
 from reconciler.api.lightweight_http_get import build_path_and_query
 from reconciler.api.sse import (
     DeployEvent,
@@ -117,7 +120,7 @@ class NoResponseError(Unavailable):
 
 
 def exit_code_for_error(error: MillError) -> int:
-    """Return the CLI's exit code for an error (contracts: CLI)."""
+    """Return the CLI's exit code for an error."""
     match error.status:
         case 400 | 405 | 413 | 415 | 422:
             return 2
@@ -203,15 +206,7 @@ class ApiConnection:
         response = await self.send_streaming_request(
             method, path, params=params, body=body, headers=headers
         )
-        try:
-            return await response.aread()
-        except httpx.HTTPError as error:
-            raise NoResponseError(
-                f"the connection to {_format_origin(response.url)} was lost during the response",
-                hint="check whether the request took effect before you retry it",
-            ) from error
-        finally:
-            await response.aclose()
+        return await read_response_body(response)
 
     async def send_streaming_request(
         self,
@@ -416,6 +411,19 @@ async def iter_sse_batches(response: httpx.Response) -> AsyncGenerator[list[SseM
         await response.aclose()
 
 
+async def read_response_body(response: httpx.Response) -> bytes:
+    """Read and close a response. Raises NoResponseError if the connection breaks."""
+    try:
+        return await response.aread()
+    except httpx.HTTPError as error:
+        raise NoResponseError(
+            f"the connection to {_format_origin(response.url)} was lost during the response",
+            hint="check whether the request took effect before you retry it",
+        ) from error
+    finally:
+        await response.aclose()
+
+
 async def read_response_as_error(response: httpx.Response) -> RequestRejectedError:
     """Read and close a non-2xx response, and return it as an error."""
     body = bytearray()
@@ -584,6 +592,30 @@ class JsonApiConnection:
     def __init__(self, connection: ApiConnection) -> None:
         self._connection = connection
 
+    async def open_call(
+        self, call: BaseCall, *, stale: bool = False, key: str = "", retry_timeout_s: float = 0.0
+    ) -> httpx.Response:
+        """Send a call and return its response with the body unread.
+
+        An idempotent call is sent with `key`, by default a random one, and is retried across a
+        failover. Any other call is retried only for `retry_timeout_s`.
+        """
+        request = call.to_http(stale=stale)
+        headers = request.headers
+        if call.route.idempotent:
+            headers = {**headers, "idempotency-key": key or secrets.token_hex(16)}
+            retry_timeout_s = ELECTION_RETRY_TIMEOUT_S
+        send = (
+            partial(
+                self._connection.send_streaming_request_with_retry, retry_timeout_s=retry_timeout_s
+            )
+            if retry_timeout_s
+            else self._connection.send_streaming_request
+        )
+        return await send(
+            request.method, request.path, params=request.query, body=request.body, headers=headers
+        )
+
     async def send(
         self,
         method: str,
@@ -600,7 +632,7 @@ class JsonApiConnection:
         response = await self._connection.request(
             method, path, params=params, body=content, headers=headers
         )
-        return msgspec.json.decode(response, type=response_type)
+        return decode_response(response, response_type)
 
     async def send_idempotent(
         self,
@@ -615,7 +647,7 @@ class JsonApiConnection:
         """
         response = await self.send_idempotent_streaming_request(path, body, params, method=method)
         try:
-            return msgspec.json.decode(await response.aread(), type=response_type)
+            return decode_response(await response.aread(), response_type)
         finally:
             await response.aclose()
 
@@ -763,7 +795,7 @@ class JsonApiConnection:
             with suppress(NoResponseError):  # reconnect and resume after the last event
                 async with aclosing(iter_sse_messages(response)) as stream:
                     async for message in stream:
-                        row = msgspec.json.decode(message.data, type=EventRow)
+                        row = decode_response(message.data, EventRow)
                         after = row.index
                         yield row
             await asyncio.sleep(RETRY_DELAYS_S[0])
@@ -791,7 +823,7 @@ def decode_deploy_event(message: SseMessage) -> DeployEvent:
     return DeployEvent(
         int(message.id) if message.id else None,
         message.event,
-        msgspec.json.decode(message.data, type=ProgressEventData),
+        decode_response(message.data, ProgressEventData),
         message.data,
     )
 

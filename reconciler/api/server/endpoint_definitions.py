@@ -17,8 +17,9 @@ import msgspec
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
+from reconciler.api.calls import MAX_BODY_BYTES, Method, Role, ServedBy
 from reconciler.api.server.auth_rate_limit import AuthFailureLimiter
-from reconciler.api.server.request_bodies import MAX_BODY_BYTES, decode_json
+from reconciler.api.server.request_bodies import decode_json
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.errors import Malformed, MillError, NotFound, Unavailable, Unprocessable
 from reconciler.executor.requests import (
@@ -33,16 +34,10 @@ from reconciler.language.shared_limits_and_parsers import MAX_DURATION_MS, parse
 from reconciler.versioned_structs import DECODE_ERRORS
 
 T = TypeVar("T")
-Role = Literal["read", "deploy", "admin"]
-ServedBy = Literal["lead", "read", "here"]
-"""Which node handles an endpoint. `lead`: the leader (writes). `read`: the leader after a read
-barrier, or any node with `?stale=ok`. `here`: the node that received the request.
-"""
+QueryKind = Literal["flag", "text", "integer", "duration", "list"]
 
 STREAM_KEEPALIVE_INTERVAL_S = 15.0
-"""How often an idle stream gets a comment line (contracts: The deploy stream)."""
-MAX_INDEX = 10**18
-"""An upper bound for log indexes."""
+"""How often an idle stream gets a comment line."""
 ACTOR_SINCE = 6
 """The first Raft log format version in which commands record who requested them."""
 
@@ -67,7 +62,7 @@ class QueryParam(msgspec.Struct, frozen=True):
 
     name: str
     description: str
-    kind: Literal["flag", "text", "integer", "duration", "list"] = "text"
+    kind: QueryKind = "text"
     values: tuple[str, ...] = ()
     minimum: int = 0
     maximum: int = 0
@@ -250,7 +245,7 @@ class Endpoint(msgspec.Struct, frozen=True):
     headers, each with a description.
     """
 
-    method: Literal["GET", "POST", "PUT", "DELETE"]
+    method: Method
     path: str
     handler: Handler
     summary: str

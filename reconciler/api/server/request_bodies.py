@@ -12,6 +12,7 @@ from starlette.datastructures import Headers, UploadFile
 from starlette.formparsers import MultiPartException, MultiPartParser
 from starlette.requests import Request
 
+from reconciler.api.calls import MAX_BODY_BYTES
 from reconciler.api.server.error_responses import BodyTooLargeError, UnsupportedMediaTypeError
 from reconciler.api.types.rows import ManifestFilesRequest
 from reconciler.errors import Malformed, Unprocessable
@@ -19,10 +20,6 @@ from reconciler.errors import Malformed, Unprocessable
 T = TypeVar("T")
 
 
-MAX_BODY_BYTES = 2 * 1024 * 1024
-"""The size limit for all files of a manifest (mill-language.md, rule 8), also used for most other
-bodies.
-"""
 MAX_FILES = 1_000
 MAX_FILE_NAME_CHARS = 255
 BODY_TIMEOUT_S, MIN_BODY_BYTES_PER_S = 60.0, 10_000

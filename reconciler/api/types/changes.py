@@ -6,7 +6,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from reconciler.api.types.answers import ApiResponse
-from reconciler.fsm.change_history import ChangeKind, ChangeStatus, DeployedCommit
+from reconciler.fsm.statuses import ChangeKind, ChangeStatus, DeployedCommit
 
 
 class ChangeRow(msgspec.Struct, frozen=True, kw_only=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from reconciler.fsm.state_records import GateKind
+from reconciler.fsm.statuses import GateKind
 
 
 class SetReleaseGatesRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

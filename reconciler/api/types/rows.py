@@ -4,16 +4,17 @@ and certificates.
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from reconciler.api.types import forward_moved_names
 from reconciler.api.types.alarms import AlarmRow
 from reconciler.api.types.answers import ApiResponse, Problem
 from reconciler.api.types.changes import ChangeRow
 from reconciler.api.types.sources import SourceRow
-from reconciler.fsm.state_records import (
+from reconciler.fsm.statuses import (
     AllocStatus,
     ChangeAction,
     DeployOutcome,
@@ -21,8 +22,6 @@ from reconciler.fsm.state_records import (
     OriginKind,
     RunCause,
 )
-from reconciler.language.spec import ListenProtocol
-from reconciler.plan.plan_json import AlarmPlan, SecretPlan, ServicePlan, TaskPlan
 
 # Manifests, plans and deploys.
 
@@ -38,16 +37,6 @@ class ManifestFilesRequest(
 
     files: dict[str, str]
     binary: dict[str, bytes] = {}
-
-
-class DeployPlanResponse(ApiResponse, frozen=True, kw_only=True):
-    """The response of `POST /v1/plan`: the changes that a deploy would make."""
-
-    services: tuple[ServicePlan, ...]
-    warnings: tuple[str, ...]
-    tasks: tuple[TaskPlan, ...] = ()
-    alarms: tuple[AlarmPlan, ...] | UnsetType = UNSET
-    secrets: tuple[SecretPlan, ...] | UnsetType = UNSET
 
 
 class DetachedDeployResponse(ApiResponse, frozen=True, kw_only=True):
@@ -285,7 +274,7 @@ class PublishedPortRow(msgspec.Struct, frozen=True, kw_only=True):
     """A TCP or UDP port that every node listens on. `to` is the container port, and `address` the
     address on one node."""
 
-    protocol: ListenProtocol
+    protocol: Literal["tcp", "udp"]
     port: int
     service: str
     to: int
@@ -721,7 +710,6 @@ class CertificatesResponse(ApiResponse, frozen=True, kw_only=True):
 
 # Earlier names, which scripts may import.
 Files = ManifestFilesRequest
-PlanAnswer = DeployPlanResponse
 Detached = DetachedDeployResponse
 NotBegun = QueuedDeployRejectedEvent
 DeployService = DeployServiceChangeRow
@@ -751,3 +739,9 @@ Health = LivenessResponse
 Ready = ReadinessResponse
 CertifiedRow = HostCertificateRow
 CertificatesAnswer = CertificatesResponse
+
+if TYPE_CHECKING:
+    from reconciler.api.types.plans import DeployPlanResponse as DeployPlanResponse  # noqa: PLC0414
+    from reconciler.api.types.plans import PlanAnswer as PlanAnswer  # noqa: PLC0414
+else:
+    __getattr__ = forward_moved_names(__name__, "plans", ("DeployPlanResponse", "PlanAnswer"))

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from reconciler.api.types import forward_moved_names
 from reconciler.api.types.answers import ApiResponse
 from reconciler.api.types.release_gates import GatedCommitRow, ReleaseGatesRow
-from reconciler.fsm.state_records import FieldChange, SourceStatus
+from reconciler.fsm.statuses import SourceStatus
 
 
 class CommitStatusSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -242,29 +243,6 @@ class WebhookAcceptedResponse(msgspec.Struct, frozen=True, kw_only=True):
     looks: bool
 
 
-class HotfixRow(msgspec.Struct, frozen=True, kw_only=True):
-    """A hotfix: a service or task that was deployed manually and now differs from its git source.
-
-    `by` is the user who deployed it, if still known. `changes` lists the differences from the
-    source to the running version.
-    """
-
-    service: str
-    source: str
-    since: str | None
-    by: str
-    deploy: str
-    changes: tuple[FieldChange, ...]
-
-
-class HotfixList(ApiResponse, frozen=True, kw_only=True):
-    """The API response that lists the hotfixes (manual changes that override a git source), sorted
-    by service.
-    """
-
-    hotfixes: tuple[HotfixRow, ...]
-
-
 # Earlier names, which scripts may import.
 ForgeBody = CommitStatusSettings
 SourceBody = AddSourceRequest
@@ -275,3 +253,9 @@ HoldRow = SourceDeployHoldRow
 SourceAnswer = GitSourceResponse
 HookMade = WebhookSecretResponse
 Taken = WebhookAcceptedResponse
+
+if TYPE_CHECKING:
+    from reconciler.api.types.hotfixes import HotfixList as HotfixList  # noqa: PLC0414
+    from reconciler.api.types.hotfixes import HotfixRow as HotfixRow  # noqa: PLC0414
+else:
+    __getattr__ = forward_moved_names(__name__, "hotfixes", ("HotfixList", "HotfixRow"))

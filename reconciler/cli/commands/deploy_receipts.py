@@ -15,7 +15,7 @@ from reconciler.cli.output import abbreviate_digests, print_result, print_succes
 from reconciler.cli.release_gate_output import format_gate_decisions
 
 if TYPE_CHECKING:
-    from reconciler.api.server.handlers.deploy_history import DeployReceiptsResponse
+    from reconciler.api.types.receipts import DeployReceiptsResponse
     from reconciler.fsm.deploy_receipts import DeployReceipt
 from reconciler.cli.commands.deploy_history import format_deploy_origin
 

@@ -13,13 +13,9 @@ from starlette.responses import Response
 
 from reconciler.alarms.alarm import Alarm
 from reconciler.alarms.rules import AlarmEvaluationInputs, evaluate_alarms
+from reconciler.api.calls import MAX_INDEX
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint_definitions import (
-    MAX_INDEX,
-    Endpoint,
-    QueryParam,
-    RequestContext,
-)
+from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
 from reconciler.api.server.handlers.alarms import (
     build_alarm_rows,
     compute_active_alarms,

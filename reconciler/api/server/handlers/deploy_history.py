@@ -19,20 +19,15 @@ from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
 from reconciler.api.server.handlers.cluster_changes import build_change_row
 from reconciler.api.server.handlers.deploys import deploy_trigger_to_response
-from reconciler.api.types.answers import ApiResponse
 from reconciler.api.types.changes import ChangeRow
+from reconciler.api.types.receipts import DeployReceiptsResponse
 from reconciler.api.types.rows import SettingHistoryResponse, SettingHistoryRow
 from reconciler.errors import MillError, NotFound
 from reconciler.fsm.change_history import list_cluster_changes
-from reconciler.fsm.deploy_receipts import (
-    DeployReceipt,
-    export_signed_receipts,
-    query_receipts,
-    revision_history,
-)
+from reconciler.fsm.deploy_receipts import export_signed_receipts, query_receipts, revision_history
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import ManualAction, PinnedSecretVersion, Task
+from reconciler.fsm.state_records import PinnedSecretVersion, Task
 from reconciler.language.read import ManifestReadResult, SourcePosition
 from reconciler.language.service_and_task_blocks import render_spec_fields
 from reconciler.language.spec import HealthCheckSpec, ServiceSpec, TaskSpec
@@ -386,21 +381,6 @@ def _find_setting_position(reading: ManifestReadResult, service: str, field: str
 # -- receipts: what ran when, who deployed it and who changed it manually --------------------------
 
 JSON_LINES_MEDIA_TYPE = "application/jsonl"
-
-
-class DeployReceiptsResponse(ApiResponse, frozen=True, kw_only=True):
-    """The API response with the receipts (lasting deploy records) for a deploy ID or a time, oldest
-    first.
-
-    Returned by `GET /v1/receipts/{id}`. `by_hand` lists the manual changes other than deploys.
-    """
-
-    receipts: tuple[DeployReceipt, ...]
-    by_hand: tuple[ManualAction, ...]
-    running: dict[str, str] | None = None
-    """For `now` only: the deploy that made the running revision of each service and task."""
-    restores: tuple[ChangeRow, ...] = ()
-    """For `now` only: the last restore of each volume in use."""
 
 
 async def show_deploy_receipt(ctx: RequestContext) -> Response:

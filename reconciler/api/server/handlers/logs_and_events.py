@@ -16,10 +16,10 @@ import structlog
 from msgspec.structs import replace
 from starlette.responses import Response
 
+from reconciler.api.calls import MAX_INDEX
 from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import (
     LOCAL_STALE_PARAM,
-    MAX_INDEX,
     Endpoint,
     InvalidQueryError,
     QueryParam,

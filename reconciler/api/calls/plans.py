@@ -1,0 +1,40 @@
+"""The API calls for plans."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from reconciler.api.calls import Call, Query, Route
+from reconciler.api.calls.deploys import (
+    EnvironmentParam,
+    NoCacheParam,
+    PruneParam,
+    PullTimeoutParam,
+    StrategyParam,
+    VariablesParam,
+)
+from reconciler.api.types.plans import DeployPlanResponse
+from reconciler.api.types.rows import ManifestFilesRequest
+
+
+class PlanSourceCommit(Call[DeployPlanResponse], frozen=True):
+    """Plan the deploy of a commit of a source."""
+
+    route = Route("POST", "/v1/sources/{name}/plan", role="read", audit_exempt=True)
+    name: str
+    branch: Annotated[str, Query("Branch to plan instead of the source's branch")] = ""
+    commit: Annotated[str, Query("Commit to plan instead of the head of the branch")] = ""
+    post: Annotated[bool, Query("Post the result to the forge as a commit status")] = False
+
+
+class PlanDeploy(Call[DeployPlanResponse], frozen=True):
+    """Plan the deploy of a manifest."""
+
+    route = Route("POST", "/v1/plan", role="read", audit_exempt=True, accepts_manifest=True)
+    body: ManifestFilesRequest
+    prune: PruneParam = False
+    strategy: StrategyParam = ""
+    timeout: PullTimeoutParam = ""
+    var: VariablesParam = ()
+    no_cache: NoCacheParam = False
+    environment: EnvironmentParam = None

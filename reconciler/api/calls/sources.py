@@ -1,0 +1,168 @@
+"""The API calls for git sources, with their gates, previews and webhooks."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from reconciler.api.calls import Call, Query, Route
+from reconciler.api.types.answers import DeletedResourceResponse
+from reconciler.api.types.declared_secrets import SourceAgeKey
+from reconciler.api.types.edit_source_settings import UpdateSourceRequest
+from reconciler.api.types.release_gates import SetReleaseGatesRequest
+from reconciler.api.types.sources import (
+    AddSourceRequest,
+    ConfigurePreviewsRequest,
+    GitSourceResponse,
+    SourceList,
+    WebhookAcceptedResponse,
+    WebhookSecretResponse,
+)
+
+MAX_WEBHOOK_BODY_BYTES = 4 * 1024 * 1024
+"""Large enough for a push of 2,000 commits, the most that a forge lists."""
+
+
+class ShowSourceAgeKey(Call[SourceAgeKey], frozen=True):
+    """Read the public age key of a source."""
+
+    route = Route("GET", "/v1/sources/{name}/key", role="read", served_by="lead")
+    name: str
+
+
+class ReceiveWebhook(Call[WebhookAcceptedResponse], frozen=True):
+    """Receive a push webhook from a forge (signed; needs no token)."""
+
+    route = Route(
+        "POST",
+        "/v1/hooks/{name}",
+        role="read",
+        status=202,
+        error_statuses=(401,),
+        public=True,
+        upload_media_type="application/json",
+        max_body_bytes=MAX_WEBHOOK_BODY_BYTES,
+    )
+    name: str
+    body: bytes
+
+
+class RotateWebhookSecret(Call[WebhookSecretResponse], frozen=True):
+    """Create a new webhook secret for a source."""
+
+    route = Route("POST", "/v1/sources/{name}/webhook", role="admin", status=201)
+    name: str
+
+
+class ListSources(Call[SourceList], frozen=True):
+    """List sources."""
+
+    route = Route("GET", "/v1/sources", role="read")
+
+
+class AddSource(Call[GitSourceResponse], frozen=True):
+    """Add a source."""
+
+    route = Route("POST", "/v1/sources", role="admin", status=201)
+    body: AddSourceRequest
+
+
+class ShowSource(Call[GitSourceResponse], frozen=True):
+    """Get a source."""
+
+    route = Route("GET", "/v1/sources/{name}", role="read")
+    name: str
+
+
+class RemoveSource(Call[DeletedResourceResponse], frozen=True):
+    """Remove a source."""
+
+    route = Route("DELETE", "/v1/sources/{name}", role="admin")
+    name: str
+    prune: Annotated[bool, Query("Also remove its services")] = False
+
+
+class SyncSource(Call[GitSourceResponse], frozen=True):
+    """Sync a source now."""
+
+    route = Route("POST", "/v1/sources/{name}/sync", role="deploy", status=202)
+    name: str
+    allow_empty: Annotated[
+        bool, Query("Deploy even if that removes all of the source's services")
+    ] = False
+    retry: Annotated[bool, Query("Deploy even a version that was rolled back")] = False
+    discard_hotfix: Annotated[bool, Query("Discard manual changes (hotfixes)")] = False
+    no_cache: Annotated[bool, Query("Rebuild every image without the build cache")] = False
+    now: Annotated[bool, Query("Bypass the release gates once (role admin)", is_audited=True)] = (
+        False
+    )
+
+
+class SuspendSource(Call[GitSourceResponse], frozen=True):
+    """Suspend a source; its services keep running."""
+
+    route = Route("POST", "/v1/sources/{name}/suspend", role="admin")
+    name: str
+
+
+class ResumeSource(Call[GitSourceResponse], frozen=True):
+    """Resume a source."""
+
+    route = Route("POST", "/v1/sources/{name}/resume", role="deploy", checks_service_scope=True)
+    name: str
+
+
+class ChangeSource(Call[GitSourceResponse], frozen=True):
+    """Change a source."""
+
+    route = Route("PUT", "/v1/sources/{name}", role="admin")
+    name: str
+    body: UpdateSourceRequest
+
+
+class SetGates(Call[GitSourceResponse], frozen=True):
+    """Set release gates of a source."""
+
+    route = Route("PUT", "/v1/sources/{name}/gates", role="admin")
+    name: str
+    body: SetReleaseGatesRequest
+
+
+class RemoveGates(Call[GitSourceResponse], frozen=True):
+    """Turn off all release gates of a source."""
+
+    route = Route("DELETE", "/v1/sources/{name}/gates", role="admin")
+    name: str
+
+
+class ApproveCommit(Call[GitSourceResponse], frozen=True):
+    """Approve a commit for deployment."""
+
+    route = Route("POST", "/v1/sources/{name}/approve", role="deploy")
+    name: str
+    commit: Annotated[
+        str, Query("Commit to approve; by default, the one that is waiting", is_audited=True)
+    ] = ""
+
+
+class SetPreviews(Call[GitSourceResponse], frozen=True):
+    """Enable or configure branch previews."""
+
+    route = Route("PUT", "/v1/sources/{name}/previews", role="admin")
+    name: str
+    body: ConfigurePreviewsRequest
+
+
+class DisablePreviews(Call[GitSourceResponse], frozen=True):
+    """Turn off previews and delete them with their data."""
+
+    route = Route("DELETE", "/v1/sources/{name}/previews", role="admin")
+    name: str
+
+
+class AllowPreview(Call[GitSourceResponse], frozen=True):
+    """Allow a preview of the current commit of a pull request."""
+
+    route = Route("POST", "/v1/sources/{name}/allow", role="deploy")
+    name: str
+    ref: Annotated[str, Query("Pull request number or branch name")] = ""
+    commit: Annotated[str, Query("Reject the request unless the ref is still at this commit")] = ""

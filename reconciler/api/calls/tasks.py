@@ -1,0 +1,22 @@
+"""The API calls for reading tasks and their runs."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from reconciler.api.calls import Call, Query, Route
+from reconciler.api.types.rows import TaskList, TaskResponse, TaskRunResponse
+
+
+class ListTasks(Call[TaskList], frozen=True):
+    """List tasks with their schedules and runs."""
+
+    route = Route("GET", "/v1/tasks", role="read")
+
+
+class ShowTaskOrRun(Call[TaskResponse | TaskRunResponse], frozen=True):
+    """Get a task with its runs, or a run by its ID."""
+
+    route = Route("GET", "/v1/tasks/{id}", role="read")
+    id: str
+    wait: Annotated[str, Query("Wait up to this long for the run to finish", is_duration=True)] = ""

@@ -1,0 +1,53 @@
+"""The API calls for tokens and login links."""
+
+from __future__ import annotations
+
+from reconciler.api.calls import Call, Route
+from reconciler.api.types.answers import DeletedResourceResponse
+from reconciler.api.types.tokens import (
+    CallerTokenResponse,
+    CreateTokenRequest,
+    CreateTokenResponse,
+    LoginLinkResponse,
+    TokenList,
+)
+
+
+class ShowCallerToken(Call[CallerTokenResponse], frozen=True):
+    """Get the name and permissions of the caller's token."""
+
+    route = Route("GET", "/v1/token", role="read", served_by="here")
+
+
+class CreateLoginLink(Call[LoginLinkResponse], frozen=True):
+    """Create a login link for the web UI, valid for one minute."""
+
+    route = Route(
+        "POST",
+        "/v1/session",
+        role="read",
+        served_by="here",
+        status=201,
+        checks_service_scope=True,
+        audit_exempt=True,
+    )
+
+
+class ListTokens(Call[TokenList], frozen=True):
+    """List tokens, without their secret values."""
+
+    route = Route("GET", "/v1/tokens", role="admin", audit_exempt=True)
+
+
+class CreateToken(Call[CreateTokenResponse], frozen=True):
+    """Create an API token or a join token."""
+
+    route = Route("POST", "/v1/tokens", role="admin", status=201)
+    body: CreateTokenRequest
+
+
+class RevokeToken(Call[DeletedResourceResponse], frozen=True):
+    """Revoke a token."""
+
+    route = Route("DELETE", "/v1/tokens/{id}", role="admin")
+    id: str

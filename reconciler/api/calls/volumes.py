@@ -1,0 +1,53 @@
+"""The API calls for volumes."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from reconciler.api.calls import Call, Query, Route, Stream
+from reconciler.api.types.answers import DeletedResourceResponse
+from reconciler.api.types.progress import ProgressEventData
+from reconciler.api.types.volumes import AdoptedVolumeResponse, VolumeList, VolumeResponse
+
+
+class ListVolumes(Call[VolumeList], frozen=True):
+    """List volumes with their nodes and usage."""
+
+    route = Route("GET", "/v1/volumes", role="read", served_by="lead")
+
+
+class ShowVolume(Call[VolumeResponse], frozen=True):
+    """Get a volume with its copies and backups."""
+
+    route = Route("GET", "/v1/volumes/{name}", role="read", served_by="lead")
+    name: str
+
+
+class DeleteVolume(Call[DeletedResourceResponse], frozen=True):
+    """Delete a volume's data, or an old copy by its directory name."""
+
+    route = Route("DELETE", "/v1/volumes/{name}", role="admin", idempotent=True)
+    name: str
+    lost: Annotated[
+        bool,
+        Query(
+            "Mark the data on a lost node as lost; services that use the volume start with an "
+            "empty one"
+        ),
+    ] = False
+
+
+class KeepOrphanedData(Call[AdoptedVolumeResponse], frozen=True):
+    """Create a volume from data that a container wrote outside any volume."""
+
+    route = Route("POST", "/v1/volumes/{name}/keep", role="admin")
+    name: str
+    as_: Annotated[str, Query("Name of the volume (default: the service's own volume)")] = ""
+
+
+class MoveVolume(Stream[ProgressEventData], frozen=True):
+    """Move a volume to another node."""
+
+    route = Route("POST", "/v1/volumes/{name}/move", role="admin", streams="move")
+    name: str
+    to: Annotated[str, Query("Target node (default: any node with enough capacity)")] = ""

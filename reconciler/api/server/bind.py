@@ -1,0 +1,124 @@
+"""Derive an `Endpoint` from a call's declaration and its handler."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Any, get_args, get_origin
+from urllib.parse import unquote
+
+import msgspec
+from starlette.responses import Response
+
+from reconciler.api.calls import BaseCall, Binding, Call, Header, Query
+from reconciler.api.server.endpoint_definitions import (
+    LOCAL_STALE_PARAM,
+    Endpoint,
+    QueryKind,
+    QueryParam,
+    RequestContext,
+)
+from reconciler.api.server.request_bodies import decode_json, read_manifest_files
+from reconciler.api.server.responses import json_response
+from reconciler.api.types.rows import ManifestFilesRequest
+from reconciler.errors import Unprocessable
+
+_QUERY_KINDS: dict[object, QueryKind] = {
+    bool: "flag",
+    int | None: "integer",
+    str: "text",
+    str | None: "text",
+    tuple[str, ...]: "list",
+}
+
+
+def bind(*bindings: Binding[RequestContext]) -> tuple[Endpoint, ...]:
+    """Return the endpoints that serve the calls."""
+    return tuple(map(_build_endpoint, bindings))
+
+
+def _build_endpoint(binding: Binding[RequestContext]) -> Endpoint:
+    call, route = binding.call, binding.call.route
+    types = {field.name: field.type for field in msgspec.structs.fields(call)}
+    query = {
+        name: _describe_query_param(name, kind)
+        for name, kind in types.items()
+        if get_origin(kind) is Annotated
+    }
+    declared = {*re.findall(r"{(\w+)}", route.path), *(header.field for header in route.headers)}
+    if declared != types.keys() - query.keys() - {"body"}:
+        raise TypeError(f"the fields of {call.__name__} do not match its route {route.path}")
+    body_type = None if route.accepts_manifest or route.upload_media_type else types.get("body")
+
+    async def handle(ctx: RequestContext) -> Response:
+        request = ctx.request
+        fields = {**request.path_params}
+        for name, param in query.items():
+            if param.name in ctx.query:
+                # A duration stays text, as the client wrote it. It has been validated.
+                values = request.query_params if param.kind == "duration" else ctx.query
+                fields[name] = values[param.name]
+        for header in route.headers:
+            fields[header.field] = _read_header(ctx, header)
+        if route.accepts_manifest:
+            files = await read_manifest_files(request.headers, ctx.body)
+            fields["body"] = ManifestFilesRequest({}, binary=files)
+        elif route.upload_media_type:
+            fields["body"] = ctx.body
+        elif body_type is not None:
+            fields["body"] = decode_json(request.headers, ctx.body, body_type)
+        result = await binding.handler(ctx, call(**fields))
+        return result if isinstance(result, Response) else json_response(result, route.status)
+
+    return Endpoint(
+        route.method,
+        route.path,
+        handle,
+        summarize_call(call),
+        role=route.role,
+        served_by=route.server,
+        response_type=call.response_type() if issubclass(call, Call) else None,
+        status=route.status,
+        streams=route.streams or "",
+        body_type=body_type,
+        accepts_manifest=route.accepts_manifest,
+        query=(*query.values(), *([LOCAL_STALE_PARAM] if route.allows_local_stale else [])),
+        public=route.public,
+        download_media_type=route.download_media_type,
+        upload_media_type=route.upload_media_type,
+        headers=tuple((header.name, header.description) for header in route.headers),
+        max_body_bytes=route.max_body_bytes,
+        checks_service_scope=route.checks_service_scope,
+        audit_exempt=route.audit_exempt,
+        right=route.right,
+        admits_secret_setters=route.admits_secret_setters,
+        error_statuses=route.error_statuses,
+    )
+
+
+def summarize_call(call: type[BaseCall]) -> str:
+    """Return the first paragraph of a call's docstring, on one line and without its period."""
+    return " ".join((call.__doc__ or "").partition("\n\n")[0].split()).removesuffix(".")
+
+
+def _describe_query_param(field: str, annotation: Any) -> QueryParam:
+    kind, query = get_args(annotation)
+    assert isinstance(query, Query), f"{field} is not marked as a query parameter"
+    return QueryParam(
+        field.removesuffix("_"),
+        query.description,
+        "duration" if query.is_duration else _QUERY_KINDS[kind],
+        query.values,
+        query.minimum,
+        query.maximum,
+        query.is_audited,
+    )
+
+
+def _read_header(ctx: RequestContext, header: Header) -> str:
+    try:
+        return unquote(ctx.request.headers.get(header.name, ""), errors="strict")
+    except UnicodeDecodeError:
+        raise Unprocessable(
+            f"invalid {header.subject}: the header {header.name} is not percent-encoded UTF-8",
+            hint=f"percent-encode the UTF-8 bytes of the {header.field}, as in a URL",
+        ) from None
