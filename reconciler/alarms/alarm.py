@@ -7,11 +7,9 @@ from typing import Literal
 
 import msgspec
 
-Severity = Literal["now", "failed", "soon"]
-MACHINE_ALARM_KINDS = frozenset(
-    {"log", "runtime", "machine", "disk", "memory", "versions", "encryption"}
-)
+from reconciler.language.alarm_kinds import AlarmKind
 
+Severity = Literal["now", "failed", "soon"]
 SEVERITY_RANK: dict[Severity, int] = {"now": 0, "failed": 1, "soon": 2}
 
 
@@ -24,7 +22,7 @@ class Alarm(msgspec.Struct, frozen=True, kw_only=True):
     covers it. `part`: distinguishes alarms of the same kind and subject.
     """
 
-    kind: str
+    kind: AlarmKind
     subject: str
     severity: Severity
     what: str
@@ -43,7 +41,7 @@ class Alarm(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def make_alarm(
-    kind: str,
+    kind: AlarmKind,
     subject: str,
     severity: Severity,
     what: str,

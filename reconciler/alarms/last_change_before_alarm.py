@@ -16,12 +16,9 @@ from reconciler.fsm.change_history import (
     list_cluster_changes,
 )
 from reconciler.fsm.state import State
+from reconciler.language.alarm_kinds import get_alarm_traits
 from reconciler.util.clock import format_rfc3339
 
-CHANGE_ALARM_KINDS = frozenset({"deploy", "source", "hotfix", "secret"})
-"""Kinds of alarms that are about a change, or name it already."""
-NODE_FAILURE_KINDS = frozenset({"node", "runtime"})
-"""Kinds of alarms about a failed node. Deploys and changes to other nodes do not explain them."""
 MAX_ANNOTATED_ALARMS = 50
 """Bounds the work in a large outage: only the first alarms get a last change."""
 
@@ -39,7 +36,7 @@ def find_last_change_before_each_alarm(
         if alarm.since_ms
         and not alarm.cause
         and alarm.severity != "soon"
-        and alarm.kind not in CHANGE_ALARM_KINDS
+        and not get_alarm_traits(alarm.kind).names_change
     ][:MAX_ANNOTATED_ALARMS]
     changes = list_cluster_changes(state) if causes else []
     return {
@@ -50,7 +47,7 @@ def find_last_change_before_each_alarm(
 def _find_last_change(
     state: State, changes: Sequence[ClusterChange], alarm: Alarm
 ) -> ClusterChange | None:
-    if alarm.kind in NODE_FAILURE_KINDS:
+    if get_alarm_traits(alarm.kind).is_node_failure:
         changes = [
             change
             for change in changes

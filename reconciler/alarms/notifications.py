@@ -11,11 +11,10 @@ from msgspec.structs import replace
 
 from reconciler.alarms.alarm import SEVERITY_RANK, Alarm, group_by_root_cause
 from reconciler.fsm.state_records import SentNotification
+from reconciler.language.alarm_kinds import get_alarm_traits
 from reconciler.language.spec import AlarmSpec
 from reconciler.util.clock import format_rfc3339
 
-NON_NOTIFYING_KINDS = frozenset({"data", "hotfix", "secret", "versions", "encryption"})
-"""Alarm kinds that are intentional or not urgent, and send no notification by default."""
 WEBHOOK_LEVELS: dict[str, str] = {"now": "critical", "failed": "error", "soon": "warning"}
 """The `level` of each severity in webhooks."""
 
@@ -170,9 +169,9 @@ def is_alarm_silenced(alarm: Alarm, silences: frozenset[str]) -> bool:
 
 def _is_subscribed(root: Alarm, spec: AlarmSpec) -> bool:
     if not spec.only:
-        return root.kind not in NON_NOTIFYING_KINDS
+        return get_alarm_traits(root.kind).notifies
     return root.kind in spec.only or (
-        root.severity in spec.only and root.kind not in NON_NOTIFYING_KINDS
+        root.severity in spec.only and get_alarm_traits(root.kind).notifies
     )
 
 

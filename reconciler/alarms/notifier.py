@@ -37,6 +37,7 @@ from reconciler.fsm.commands import RecordSentNotifications
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import SentNotification
 from reconciler.language.alarm_block import NOTIFICATION_CHANNELS
+from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import AlarmSpec
 from reconciler.ledger.replicated_state import Ledger
 
@@ -326,7 +327,7 @@ class AlarmNotifier(msgspec.Struct):
     async def _send_test_notification(self, channel: str, spec: AlarmSpec) -> str:
         receiver = NotificationTarget(spec.name, channel)
         alarm = Alarm(
-            kind="message",
+            kind=AlarmKind.MESSAGE,
             subject="test",
             severity="soon",
             told=(),

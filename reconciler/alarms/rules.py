@@ -41,6 +41,7 @@ from reconciler.fsm.state_records import (
     Deploy,
     Service,
 )
+from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import ServiceSpec
 from reconciler.language.value_formatting import (
     format_approximate_duration,
@@ -163,7 +164,7 @@ def _machine_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[A
         report = observed.nodes[name]
         if report.log_error:
             yield make_alarm(
-                "log",
+                AlarmKind.LOG,
                 name,
                 "failed",
                 f"{name}: cannot write its Raft log: {report.log_error}",
@@ -171,7 +172,7 @@ def _machine_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[A
             )
         if report.runtime_error:
             yield make_alarm(
-                "runtime",
+                AlarmKind.RUNTIME,
                 name,
                 "failed",
                 f"{name}: containerd is down, so no container can start: {report.runtime_error}",
@@ -180,7 +181,9 @@ def _machine_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[A
             )
         if report.faults:
             lines = tuple(f"{name}: {fault}" for fault in report.faults)
-            yield Alarm(kind="machine", subject=name, severity="failed", what=lines[0], told=lines)
+            yield Alarm(
+                kind=AlarmKind.MACHINE, subject=name, severity="failed", what=lines[0], told=lines
+            )
         yield from (
             _host_check_alarm(name, fault)
             for fault in report.failed_checks
@@ -205,14 +208,14 @@ def _machine_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[A
             yield from evaluate_resource_usage_alarms(name, report.usage)
     for receiver, reason in sorted(observed.delivery_errors.items()):
         yield make_alarm(
-            "message",
+            AlarmKind.MESSAGE,
             receiver,
             "failed",
             f"cannot send alarm notifications to {receiver}: {reason}",
             line=f"mill alarms test {receiver.partition(' ')[0]}",
         )
     for text in version_skew_warnings(state):
-        yield make_alarm("versions", state.cluster, "soon", text)
+        yield make_alarm(AlarmKind.VERSIONS, state.cluster, "soon", text)
     if (
         observed.separate_machines
         and len(state.nodes) > 1
@@ -220,7 +223,7 @@ def _machine_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[A
         and not (state.keys or state.next_keys or state.clear)
     ):
         yield make_alarm(
-            "encryption",
+            AlarmKind.ENCRYPTION,
             state.cluster,
             "soon",
             "container traffic between nodes is not "
@@ -251,7 +254,7 @@ def _host_check_alarm(name: str, fault: MachineFault) -> Alarm:
     """Create the alarm for a failed host check, with the command to run on that machine."""
     summary = f"{name}: {fault.what}"
     return Alarm(
-        kind="machine",
+        kind=AlarmKind.MACHINE,
         subject=name,
         part=fault.name,
         severity="failed",
@@ -268,7 +271,7 @@ def evaluate_resource_usage_alarms(name: str, usage: MachineUsage) -> Iterator[A
     )
     if full or usage.disk_free_bytes < MIN_DISK_FREE_BYTES:
         yield make_alarm(
-            "disk",
+            AlarmKind.DISK,
             name,
             "soon",
             f"{name}: its disk is "
@@ -284,7 +287,7 @@ def evaluate_resource_usage_alarms(name: str, usage: MachineUsage) -> Iterator[A
             f"{format_approximate_size(usage.memory_bytes)}"
         )
         yield make_alarm(
-            "memory",
+            AlarmKind.MEMORY,
             name,
             "soon",
             f"{name}: memory is low: {available} available",
@@ -317,7 +320,7 @@ def _node_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alar
             )
             status_line = f"{name} is down since {format_rfc3339(node.since_ms)}"
             yield Alarm(
-                kind="node",
+                kind=AlarmKind.NODE,
                 subject=name,
                 severity="failed",
                 since_ms=node.since_ms,
@@ -336,7 +339,7 @@ def _node_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alar
                 if fault.name.startswith("port-")
             ]
             yield make_alarm(
-                "edge",
+                AlarmKind.EDGE,
                 name,
                 "failed",
                 f"the edge of {name} cannot apply the routes: {error}",
@@ -350,7 +353,7 @@ def _node_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alar
     lost = sorted(node.name for node in voters if node.status == "down")
     if lost and len(voters) - len(lost) == len(voters) // 2 + 1:
         yield make_alarm(
-            "majority",
+            AlarmKind.MAJORITY,
             state.cluster,
             "soon",
             f"only {len(voters) - len(lost)} of "
@@ -399,7 +402,7 @@ def _rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             reason = deploy.failure.reason if deploy.failure else ""
             text = f"{deploy.id} reverted {deploy.reverts} after the traffic switch: {reason}"
             yield make_alarm(
-                "deploy",
+                AlarmKind.DEPLOY,
                 deploy.reverts,
                 "failed",
                 text,
@@ -410,7 +413,7 @@ def _rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
         elif not changed_names & superseded and _is_recent_rollback(deploy, now_ms):
             reason = deploy.failure.reason if deploy.failure else "it did not become healthy"
             yield make_alarm(
-                "deploy",
+                AlarmKind.DEPLOY,
                 deploy.id,
                 "failed",
                 f"{deploy.id} was rolled back: {reason}",
@@ -456,7 +459,7 @@ def _is_recent_rollback(deploy: Deploy, now_ms: int) -> bool:
 
 def _secret_alarms(state: State) -> Iterator[Alarm]:
     for name, text in outdated_secret_warnings(state):
-        yield make_alarm("secret", name, "soon", text, line=f"mill restart {name}")
+        yield make_alarm(AlarmKind.SECRET, name, "soon", text, line=f"mill restart {name}")
 
 
 def _backup_alarms(state: State, observed: AlarmEvaluationInputs, now_ms: int) -> Iterator[Alarm]:
@@ -470,7 +473,7 @@ def _backup_alarms(state: State, observed: AlarmEvaluationInputs, now_ms: int) -
             else f"mill volume backup {overdue.volume}"
         )
         yield make_alarm(
-            "backup",
+            AlarmKind.BACKUP,
             subjects.get(overdue.volume, overdue.volume),
             "failed" if overdue.failed else "soon",
             overdue.text,
@@ -485,7 +488,7 @@ def _backup_alarms(state: State, observed: AlarmEvaluationInputs, now_ms: int) -
     )
     if images_without_backup:
         yield make_alarm(
-            "backup",
+            AlarmKind.BACKUP,
             "images",
             "soon",
             f"the images of {format_name_list(images_without_backup)} exist only in "
@@ -516,7 +519,7 @@ def _volume_alarms(state: State, observed: AlarmEvaluationInputs, now_ms: int) -
             warnings.append(f"volume {name} could not be moved: {record.fault}")
         if warnings:
             yield Alarm(
-                kind="volume",
+                kind=AlarmKind.VOLUME,
                 subject=name,
                 severity="soon",
                 what=warnings[0],
@@ -551,7 +554,9 @@ def _ephemeral_data_alarms(state: State, observed: AlarmEvaluationInputs) -> Ite
         spec = state.live_spec(name)
         warnings = tuple(unpersisted_data_warnings(spec, service_dirs, state)) if spec else ()
         if warnings:
-            yield Alarm(kind="data", subject=name, severity="soon", what=warnings[0], told=warnings)
+            yield Alarm(
+                kind=AlarmKind.DATA, subject=name, severity="soon", what=warnings[0], told=warnings
+            )
 
 
 def _certificate_alarms(
@@ -562,7 +567,7 @@ def _certificate_alarms(
         if lines:
             is_expired = site.certificate is None or site.certificate.not_after_ms <= now_ms
             yield Alarm(
-                kind="certificate",
+                kind=AlarmKind.CERTIFICATE,
                 subject=site.name,
                 severity="now" if is_expired else "soon",
                 what=lines[0],
@@ -572,7 +577,7 @@ def _certificate_alarms(
             )
     if observed.login_errors:
         yield Alarm(
-            kind="login",
+            kind=AlarmKind.LOGIN,
             subject="routes",
             severity="failed",
             what=observed.login_errors[0],
@@ -583,7 +588,7 @@ def _certificate_alarms(
     acme_error = errors_by_host.pop(ACME_SERVER_ENTRY, "")
     if acme_error and _needs_acme(state, now_ms):
         yield make_alarm(
-            "certificate",
+            AlarmKind.CERTIFICATE,
             "authority",
             "soon",
             acme_error,
@@ -598,7 +603,7 @@ def _certificate_alarms(
         record = state.certificates[host]
         is_expired = record.pair is not None and record.ends_ms <= now_ms
         yield Alarm(
-            kind="certificate",
+            kind=AlarmKind.CERTIFICATE,
             subject=host,
             what=text,
             since_ms=record.failed_ms,
@@ -674,7 +679,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             continue  # Previews raise no alarms.
         if service.diverged:
             yield make_alarm(
-                "hotfix",
+                AlarmKind.HOTFIX,
                 name,
                 "soon",
                 f"{name} diverged from source {service.owner}",
@@ -696,7 +701,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
         if history.oom_kills:
             victim = f"a process of {name}" if history.oom_survivor else name
             yield make_alarm(
-                "oom",
+                AlarmKind.OOM,
                 name,
                 "failed",
                 f"{victim} was killed: {OUT_OF_MEMORY}",
@@ -709,7 +714,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             cause = f"oom:{name}"
         if history.process_limit_alloc:
             yield make_alarm(
-                "processes",
+                AlarmKind.PROCESSES,
                 name,
                 "failed",
                 f"{name} reached its limit of processes and threads",
@@ -720,7 +725,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             cause = cause or f"processes:{name}"
         if history.restarts >= CRASH_LOOP_RESTARTS:
             yield make_alarm(
-                "restarts",
+                AlarmKind.RESTARTS,
                 name,
                 "failed",
                 f"{name} keeps restarting: {history.restart_reason}",
@@ -763,7 +768,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             shortage = _find_capacity_shortage(state, service, spec)
             if shortage is not None:
                 yield make_alarm(
-                    "room",
+                    AlarmKind.ROOM,
                     name,
                     "failed",
                     f"cannot place another replica of {name}: "
@@ -849,7 +854,7 @@ def _missing_replicas_alarm(
     summary = f"{name} is down" if not healthy else f"{name} has {healthy} of {desired} replicas"
     detail = reason or unhealthy_reason
     return Alarm(
-        kind="service",
+        kind=AlarmKind.SERVICE,
         subject=name,
         severity="failed" if healthy else "now",
         what=f"{summary}: {detail}" if detail else summary,

@@ -13,6 +13,7 @@ from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.source_deploy_holds import describe_source_hold
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source, hosted_repository_name
+from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.util.clock import format_rfc3339
 
 BLOCKED_GRACE_MS = 90_000
@@ -65,7 +66,7 @@ def evaluate_git_source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
         if source.hold is not None and source.status == "held":
             if now_ms - source.hold.at_ms >= HOLD_REMINDER_MS:
                 yield make_alarm(
-                    "source",
+                    AlarmKind.SOURCE,
                     name,
                     "soon",
                     f"source {name} is still {describe_source_hold(source.hold)}",
@@ -85,7 +86,7 @@ def evaluate_git_source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
         if source.status == "deploying":
             reason = f"{reason} is retrying after an earlier problem"
         yield Alarm(
-            kind="source",
+            kind=AlarmKind.SOURCE,
             subject=name,
             severity="failed",
             since_ms=since_ms,
@@ -109,7 +110,7 @@ def _forge_alarms(source: Source, now_ms: int) -> Iterator[Alarm]:
     if now_ms - verdict.forge_error_since_ms >= FORGE_GRACE_MS:
         detail = next(state.detail for state in verdict.states if state.gate == "checks")
         yield make_alarm(
-            "source",
+            AlarmKind.SOURCE,
             source.name,
             "failed",
             f"source {source.name} is gated: {detail}",

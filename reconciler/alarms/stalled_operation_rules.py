@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
 from reconciler.fsm.state import State
+from reconciler.language.alarm_kinds import AlarmKind
 
 STALL_THRESHOLD_MS = 30 * 60_000
 """Long enough for a slow image pull or a volume move."""
@@ -31,7 +32,7 @@ def _stalled_drain_alarms(state: State, cutoff_ms: int) -> Iterator[Alarm]:
                 f"the drain of {name} has not finished: it still runs {format_name_list(remaining)}"
             )
             yield Alarm(
-                kind="node",
+                kind=AlarmKind.NODE,
                 subject=name,
                 part="drain",
                 severity="soon",
@@ -53,7 +54,7 @@ def _stalled_deploy_alarms(state: State, cutoff_ms: int) -> Iterator[Alarm]:
             for run in state.runs.values()
         ):
             yield make_alarm(
-                "deploy",
+                AlarmKind.DEPLOY,
                 deploy.id,
                 "failed",
                 f"{deploy.id} is still {deploy.outcome.replace('_', ' ')} long after its deadline",
@@ -78,7 +79,7 @@ def _stalled_run_alarms(state: State, cutoff_ms: int) -> Iterator[Alarm]:
             problem = "has not stopped after its timeout" if run.started_ms else "has not started"
             summary = f"run {run.id} of task {run.name} {problem} on {run.node}"
             yield Alarm(
-                kind="task",
+                kind=AlarmKind.TASK,
                 subject=run.name,
                 part="stuck",
                 severity="failed",

@@ -8,6 +8,7 @@ from reconciler.alarms.alarm import Alarm, make_alarm
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Task, TaskRun
+from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.util.clock import format_rfc3339
 
 _OVERLAP_SUFFIXES = (" was still running", " still ran")
@@ -27,7 +28,7 @@ def evaluate_task_alarms(state: State, failed_deploys: Collection[str]) -> Itera
             continue
         if failed := _find_failure(state, task, runs.get(name, []), failed_deploys):
             yield Alarm(
-                kind="task",
+                kind=AlarmKind.TASK,
                 subject=name,
                 severity="failed",
                 since_ms=failed.ended_ms,
@@ -40,7 +41,7 @@ def evaluate_task_alarms(state: State, failed_deploys: Collection[str]) -> Itera
             spec = state.task_specs.get(suspect.spec_hash)
             task_limit = spec.memory_limit_attribute if spec else "memory"
             yield make_alarm(
-                "task",
+                AlarmKind.TASK,
                 name,
                 "failed",
                 f"task {name} {suspect.reason}",
@@ -50,7 +51,7 @@ def evaluate_task_alarms(state: State, failed_deploys: Collection[str]) -> Itera
             )
         if _has_missed_schedule(state, task, runs.get(name, [])):
             yield make_alarm(
-                "schedule",
+                AlarmKind.SCHEDULE,
                 name,
                 "failed",
                 f"task {name} was not started when it was due: "

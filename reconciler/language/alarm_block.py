@@ -7,6 +7,7 @@ import re
 import msgspec
 
 from reconciler.language import value_formatting
+from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.schema import AttributeSchema, BlockSchema, read_block
 from reconciler.language.source_text_and_errors import DiagnosticError, quote_for_message
 from reconciler.language.spec import AlarmSpec
@@ -24,38 +25,6 @@ from reconciler.language.value_parsers import (
 # Every URL is stored in a secret, because anyone who knows the URL can post to the channel.
 
 
-ALARM_KINDS: dict[str, str] = {
-    "node": "a node is down, or its drain does not finish",
-    "runtime": "containerd is down on a node: running containers continue, but new ones cannot "
-    "start",
-    "log": "a node cannot write its Raft log, usually because of a disk problem",
-    "machine": "a node's machine has another problem",
-    "disk": "a node's disk is nearly full",
-    "memory": "a node is nearly out of memory",
-    "majority": "the cluster loses quorum if one more node fails",
-    "edge": "a node's edge proxy cannot apply the routes",
-    "service": "a service has too few healthy replicas, or none",
-    "restarts": "a service keeps restarting",
-    "oom": "a service, or one of its processes, was killed for exceeding its memory limit",
-    "processes": "a service reached its limit of processes and threads",
-    "room": "no node has enough capacity for a replica",
-    "deploy": "a deploy was rolled back and no later one has fixed it, or a deploy is stuck",
-    "source": "a source is failing, unreachable or held, or has been waiting for too long; "
-    "or its checks have been unreadable for an hour",
-    "task": "the last run of a task failed, or a run cannot start",
-    "schedule": "a task missed its scheduled start",
-    "backup": "a backup failed or is overdue, or no backup location is set",
-    "volume": "a volume is nearly full, or could not be moved",
-    "data": "an image stores data outside any volume, so a new container starts without that data",
-    "certificate": "a certificate is about to expire, or cannot be obtained",
-    "login": "the secret for a route's `auth` cannot be read",
-    "message": "a notification of an `alarm` block cannot be delivered",
-    "hotfix": "a service was changed manually and differs from its source",
-    "secret": "a service is running with an outdated version of a secret",
-    "versions": "the nodes run different versions of mill",
-    "encryption": "container traffic between nodes is not encrypted",
-}
-"""All alarm kinds and their descriptions. This is a public contract, listed in docs/api.md."""
 SEVERITIES = ("now", "failed", "soon")
 NOTIFICATION_CHANNELS = ("slack", "discord", "ntfy", "webhook", "smtp")
 MAX_RECIPIENTS = 20
@@ -91,7 +60,7 @@ def _read_recipients(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[st
 
 
 def _read_alarm_filter(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[str, ...]:
-    valid_filters = (*SEVERITIES, *ALARM_KINDS)
+    valid_filters = (*SEVERITIES, *(kind.value for kind in AlarmKind))
     for name, item in read_string_list(cursor, value):
         if name not in valid_filters:
             raise InvalidValueError(

@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import msgspec
 
+from reconciler.language.alarm_kinds import AlarmKind, get_alarm_traits
 from reconciler.ui.change_list import (
     add_running_commit_to_deploy_row,
     changes_for_display,
@@ -550,49 +551,7 @@ def _describe_source(source: Json) -> str:
 
 RANK_OUTAGE, RANK_FAILURE, RANK_WARNING, RANK_INTENTIONAL = range(4)
 """Display order: clients are affected; something failed; it can wait; a user intended it."""
-INTENTIONAL_ALARM_KINDS = frozenset({"hotfix", "secret", "versions", "encryption"})
 MAX_SYMPTOMS = 3
-DETAIL_LINK_BY_KIND = {
-    "service": "/services/{}",
-    "restarts": "/services/{}",
-    "oom": "/services/{}",
-    "processes": "/services/{}",
-    "room": "/services/{}",
-    "hotfix": "/services/{}",
-    "secret": "/services/{}",
-    "deploy": "/deploys/{}",
-    "source": "/sources#{}",
-    "task": "/tasks#{}",
-    "schedule": "/tasks#{}",
-    "backup": "/volumes#{}",
-    "volume": "/volumes#{}",
-    "certificate": "/routes#{}",
-    "login": "/routes#{}",
-    "majority": "/nodes",
-    "versions": "/nodes",
-    "encryption": "/nodes",
-}
-"""The page with details for each alarm kind. All other kinds link to a node."""
-SUGGESTED_COMMANDS = {
-    "node": (
-        "If the node is permanently lost:",
-        "",
-        "Remove the node and reschedule its workloads",
-    ),
-    "commit": (
-        "If the failure was transient:",
-        "mill git sync {} --retry",
-        "Retry the same commit",
-    ),
-    "hotfix": ("To sync with git again:", "", "Discard the hotfix"),
-    "task": ("Logs:", "", ""),
-    "service": ("Logs:", "", ""),
-    "restarts": ("Logs:", "", ""),
-    "oom": ("Logs:", "", ""),
-}
-"""By alarm kind: the text that introduces the command, a better command if there is one, and its
-description. The key `commit` stands for a source whose commit failed to deploy.
-"""
 
 
 class AlarmCard(msgspec.Struct, frozen=True, kw_only=True):
@@ -637,20 +596,21 @@ def build_alarm_cards(state: Json) -> list[AlarmCard]:
 
 def _build_alarm_card(state: Json, root: Json, symptoms: list[Json]) -> AlarmCard:
     kind, subject = root["kind"], root["subject"]
-    is_intentional = kind in INTENTIONAL_ALARM_KINDS
+    traits = get_alarm_traits(kind)
+    is_intentional = traits.is_intentional
     icon = "meant" if is_intentional else "warn" if root["severity"] == "soon" else "bad"
     deploy = _find_related_deploy(state, kind, subject)
     last_change = None if deploy and deploy["failed"] else describe_change_before_alarm(root)
     effects = " ".join(_alarm_sentence(alarm) for alarm in symptoms[:MAX_SYMPTOMS])
     if len(symptoms) > MAX_SYMPTOMS:
         effects += f" And {len(symptoms) - MAX_SYMPTOMS} more."
-    link_path = DETAIL_LINK_BY_KIND.get(kind, "/nodes#{}").format(subject)
+    link_path = traits.page.format(subject)
     summary = _alarm_sentence(root)
     failed = deploy is not None and deploy["failed"]
-    intro, command, description = SUGGESTED_COMMANDS.get(
-        "commit" if kind == "source" and failed else kind, ("Suggested command:", "", "")
-    )
-    command = command.format(subject) or root["line"]
+    intro, command, description = traits.command_intro, root["line"], traits.command_description
+    if kind == AlarmKind.SOURCE and failed:
+        intro, description = "If the failure was transient:", "Retry the same commit"
+        command = f"mill git sync {subject} --retry"
     if deploy and deploy["failed"]:
         target = deploy["culprit"] or join_names(deploy["names"])
         summary, effects = (
@@ -710,7 +670,7 @@ def _find_related_deploy(state: Json, kind: str, subject: str) -> Json | None:
             ),
             None,
         )
-    if kind in ("service", "restarts", "oom"):
+    if get_alarm_traits(kind).concerns_revision:
         revision = next(
             (item["revision"] for item in state["services"] if item["name"] == subject), 0
         )

@@ -17,6 +17,7 @@ from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import print_result, sanitize_line, warn
 from reconciler.cli.platform_check import can_run_node
 from reconciler.errors import MillError, Unavailable
+from reconciler.language.alarm_kinds import get_alarm_traits
 
 if TYPE_CHECKING:
     from reconciler.api.types.alarms import AlarmList
@@ -53,10 +54,6 @@ def _last_agent_failure(installation: NodeInstallation, *, is_restarting: bool) 
         at=str(installation.data_dir),
         hint=f"{hint}for details, see its log: {log}",
     )
-
-
-MACHINE_ALARM_KINDS = frozenset({"node", "log", "runtime", "machine", "disk", "memory", "edge"})
-"""The kinds of alarm that a machine's administrator can act on."""
 
 
 class DiagnosedNodeProblem(NamedTuple):
@@ -221,7 +218,7 @@ def _diagnose_cluster(settings: CliSettings) -> list[DiagnosedNodeProblem]:
     response: AlarmList = fetch_api_resource(settings, "alarms")
     findings = []
     for row in response.alarms:
-        if row.kind in MACHINE_ALARM_KINDS:
+        if get_alarm_traits(row.kind).in_doctor:
             for message in (row.what, *(row.also or ())):
                 description = message.removeprefix(f"{row.subject}: ").removeprefix(
                     f"{row.subject} "

@@ -7,7 +7,6 @@ from msgspec import UNSET, UnsetType
 from starlette.datastructures import Headers
 from starlette.responses import Response
 
-from reconciler.alarms.alarm import MACHINE_ALARM_KINDS
 from reconciler.api.client.join import FORMAT, VERSION
 from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
@@ -37,6 +36,7 @@ from reconciler.executor.rpc.messages import MachineUsage
 from reconciler.fsm.node_versions import NodeSoftwareVersion, node_mill_version
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import Allocation, Node
+from reconciler.language.alarm_kinds import get_alarm_traits
 
 
 async def list_nodes(ctx: RequestContext) -> Response:
@@ -49,7 +49,7 @@ async def list_nodes(ctx: RequestContext) -> Response:
             warnings=format_alarm_lines(
                 alarm
                 for alarm in compute_active_alarms(state, ctx.server_dependencies)
-                if alarm.kind in MACHINE_ALARM_KINDS
+                if get_alarm_traits(alarm.kind).in_node_list
             )
             or UNSET,
             stale=responses.stale_read_response_field(ctx),

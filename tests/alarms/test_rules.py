@@ -17,7 +17,7 @@ from reconciler.alarms.rules import (
 from reconciler.executor.rpc.messages import MachineFault, MachineUsage
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, Source
-from reconciler.language.alarm_block import ALARM_KINDS
+from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import ImageBuildSpec, ServiceSpec, encode_canonical_spec, spec_hash
 from tests.docs.pages import ROOT
 from tests.plan.cluster import (
@@ -309,10 +309,10 @@ def test_every_alarm_kind_is_documented() -> None:
     page = (ROOT / "docs" / "api.md").read_text()
     table = page.partition("## Alarms")[2].partition("\n## ")[0]
     rows = dict(re.findall(r"^\| `(\w+)` \| (.+) \|$", table, re.MULTILINE))
-    assert rows == ALARM_KINDS
+    assert rows == {kind.value: kind.traits.description for kind in AlarmKind}
     kinds_in_code = {
         kind
         for file in (ROOT / "reconciler" / "alarms").glob("*.py")
-        for kind in re.findall(r'(?:make_alarm\(\s*|kind=)"(\w+)"', file.read_text())
+        for kind in re.findall(r"AlarmKind\.([A-Z_]+)", file.read_text())
     }
-    assert kinds_in_code == set(ALARM_KINDS)
+    assert kinds_in_code == {kind.name for kind in AlarmKind}, "each kind needs a rule"

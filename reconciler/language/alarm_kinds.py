@@ -1,0 +1,173 @@
+"""The kinds of alarms: one row for each, with everything that depends on the kind.
+
+The names are a public contract: manifests filter by them, and docs/api.md lists them. The table is
+in this package because the manifest reader is the lowest layer that needs it.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import NamedTuple, Self
+
+
+class AlarmTraits(NamedTuple):
+    """How alarms of one kind are described, delivered and displayed."""
+
+    description: str
+    page: str
+    """The page of the web UI with the details. `{}` stands for the alarm's subject."""
+    notifies: bool = True
+    """If false, only a receiver whose `only` names the kind is notified."""
+    is_intentional: bool = False
+    """A user chose this state, so it is shown as a notice."""
+    names_change: bool = False
+    """The alarm is about a change, so no earlier change is suggested as its cause."""
+    is_node_failure: bool = False
+    """Only a drain of that node can be the change that caused it."""
+    concerns_revision: bool = False
+    """The subject is a service, and the deploy of its live revision is shown with the alarm."""
+    in_node_list: bool = False
+    """`mill nodes` prints it below its table, which does not show it otherwise."""
+    in_doctor: bool = False
+    """The administrator of a machine can act on it, so `mill doctor` reports it."""
+    command_intro: str = "Suggested command:"
+    command_description: str = ""
+
+
+_NODE, _SERVICE = "/nodes#{}", "/services/{}"
+
+
+class AlarmKind(StrEnum):
+    """The kind of an alarm. API responses carry it as plain text; see `get_alarm_traits`."""
+
+    traits: AlarmTraits
+
+    def __new__(cls, name: str, traits: AlarmTraits) -> Self:
+        kind = str.__new__(cls, name)
+        kind._value_, kind.traits = name, traits
+        return kind
+
+    # fmt: off
+    NODE = "node", AlarmTraits(
+        "a node is down, or its drain does not finish",
+        _NODE,
+        is_node_failure=True,
+        in_doctor=True,
+        command_intro="If the node is permanently lost:",
+        command_description="Remove the node and reschedule its workloads",
+    )
+    RUNTIME = "runtime", AlarmTraits(
+        "containerd is down on a node: running containers continue, but new ones cannot start",
+        _NODE,
+        is_node_failure=True,
+        in_node_list=True,
+        in_doctor=True,
+    )
+    LOG = "log", AlarmTraits(
+        "a node cannot write its Raft log, usually because of a disk problem",
+        _NODE,
+        in_node_list=True,
+        in_doctor=True,
+    )
+    MACHINE = "machine", AlarmTraits(
+        "a node's machine has another problem", _NODE, in_node_list=True, in_doctor=True
+    )
+    DISK = "disk", AlarmTraits(
+        "a node's disk is nearly full", _NODE, in_node_list=True, in_doctor=True
+    )
+    MEMORY = "memory", AlarmTraits(
+        "a node is nearly out of memory", _NODE, in_node_list=True, in_doctor=True
+    )
+    MAJORITY = "majority", AlarmTraits("the cluster loses quorum if one more node fails", "/nodes")
+    EDGE = "edge", AlarmTraits("a node's edge proxy cannot apply the routes", _NODE, in_doctor=True)
+    SERVICE = "service", AlarmTraits(
+        "a service has too few healthy replicas, or none",
+        _SERVICE,
+        concerns_revision=True,
+        command_intro="Logs:",
+    )
+    RESTARTS = "restarts", AlarmTraits(
+        "a service keeps restarting", _SERVICE, concerns_revision=True, command_intro="Logs:"
+    )
+    OOM = "oom", AlarmTraits(
+        "a service, or one of its processes, was killed for exceeding its memory limit",
+        _SERVICE,
+        concerns_revision=True,
+        command_intro="Logs:",
+    )
+    PROCESSES = "processes", AlarmTraits(
+        "a service reached its limit of processes and threads", _SERVICE
+    )
+    ROOM = "room", AlarmTraits("no node has enough capacity for a replica", _SERVICE)
+    DEPLOY = "deploy", AlarmTraits(
+        "a deploy was rolled back and no later one has fixed it, or a deploy is stuck",
+        "/deploys/{}",
+        names_change=True,
+    )
+    SOURCE = "source", AlarmTraits(
+        "a source is failing, unreachable or held, or has been waiting for too long; or its "
+        "checks have been unreadable for an hour",
+        "/sources#{}",
+        names_change=True,
+    )
+    TASK = "task", AlarmTraits(
+        "the last run of a task failed, or a run cannot start", "/tasks#{}", command_intro="Logs:"
+    )
+    SCHEDULE = "schedule", AlarmTraits("a task missed its scheduled start", "/tasks#{}")
+    BACKUP = "backup", AlarmTraits(
+        "a backup failed or is overdue, or no backup location is set", "/volumes#{}"
+    )
+    VOLUME = "volume", AlarmTraits("a volume is nearly full, or could not be moved", "/volumes#{}")
+    DATA = "data", AlarmTraits(
+        "an image stores data outside any volume, so a new container starts without that "
+        "data",
+        _NODE,
+        notifies=False,
+    )
+    CERTIFICATE = "certificate", AlarmTraits(
+        "a certificate is about to expire, or cannot be obtained", "/routes#{}"
+    )
+    LOGIN = "login", AlarmTraits("the secret for a route's `auth` cannot be read", "/routes#{}")
+    MESSAGE = "message", AlarmTraits(
+        "a notification of an `alarm` block cannot be delivered", _NODE
+    )
+    HOTFIX = "hotfix", AlarmTraits(
+        "a service was changed manually and differs from its source",
+        _SERVICE,
+        notifies=False,
+        is_intentional=True,
+        names_change=True,
+        command_intro="To sync with git again:",
+        command_description="Discard the hotfix",
+    )
+    SECRET = "secret", AlarmTraits(
+        "a service is running with an outdated version of a secret",
+        _SERVICE,
+        notifies=False,
+        is_intentional=True,
+        names_change=True,
+    )
+    VERSIONS = "versions", AlarmTraits(
+        "the nodes run different versions of mill",
+        "/nodes",
+        notifies=False,
+        is_intentional=True,
+        in_node_list=True,
+    )
+    ENCRYPTION = "encryption", AlarmTraits(
+        "container traffic between nodes is not encrypted",
+        "/nodes",
+        notifies=False,
+        is_intentional=True,
+        in_node_list=True,
+    )
+    # fmt: on
+
+
+_TRAITS_BY_NAME = {kind.value: kind.traits for kind in AlarmKind}
+_UNKNOWN_KIND = AlarmTraits("an alarm of a newer version of mill", "/settings/notifications")
+
+
+def get_alarm_traits(kind: str) -> AlarmTraits:
+    """Return the traits of a kind, or neutral ones for a kind that only a newer server knows."""
+    return _TRAITS_BY_NAME.get(kind, _UNKNOWN_KIND)
