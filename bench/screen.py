@@ -130,7 +130,7 @@ def measure_pages(
         time.sleep(SETTLE_S)
         before = browser_ms(page)
         asyncio.run_coroutine_threadsafe(flap_allocations(cluster), loop).result()
-        page.wait_until("updates && !document.querySelector('.tree .sign.bad')")
+        page.wait_until("updates && !document.querySelector('.tree .icon.bad')")
         return UiTimings(
             statistics.median(spent_ms),
             statistics.median(busy_ms),

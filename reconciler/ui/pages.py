@@ -281,7 +281,7 @@ def _service_context(state: Json, name: str, problems: list[AlarmCard], time_ran
             item["id"]: view_models.add_deploy_display_fields(item) for item in state["deploys"]
         },
         "related_alarms": [
-            item for item in problems if name in item.subjects and item.icon != "meant"
+            item for item in problems if name in item.subjects and item.icon != "intentional"
         ],
         "service_routes": [
             item for item in view_models.build_route_rows(state) if item["service"] == name

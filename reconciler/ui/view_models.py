@@ -274,7 +274,7 @@ SOURCE_STATUS_DISPLAY = {
         "Review the reason, then approve or revert.",
     ),
     "gated": ("busy", "Gated: the latest commit is waiting at a release gate.", ""),
-    "suspended": ("meant", "Suspended: new commits are not deployed.", ""),
+    "suspended": ("intentional", "Suspended: new commits are not deployed.", ""),
 }
 """The icon, summary and advice for each status of a source."""
 
@@ -560,7 +560,7 @@ class AlarmCard(msgspec.Struct, frozen=True, kw_only=True):
     `effects`: the symptoms. `author`: who made the last change. `evidence`: the container's last
     log line. `commands`: commands with their descriptions, introduced by `commands_intro`.
     `subjects`: the subjects of all alarms in the group. `icon`: `bad` (failed), `warn` (will fail)
-    or `meant` (intentional).
+    or `intentional`.
     """
 
     rank: int
@@ -598,7 +598,7 @@ def _build_alarm_card(state: Json, root: Json, symptoms: list[Json]) -> AlarmCar
     kind, subject = root["kind"], root["subject"]
     traits = get_alarm_traits(kind)
     is_intentional = traits.is_intentional
-    icon = "meant" if is_intentional else "warn" if root["severity"] == "soon" else "bad"
+    icon = "intentional" if is_intentional else "warn" if root["severity"] == "soon" else "bad"
     deploy = _find_related_deploy(state, kind, subject)
     last_change = None if deploy and deploy["failed"] else describe_change_before_alarm(root)
     effects = " ".join(_alarm_sentence(alarm) for alarm in symptoms[:MAX_SYMPTOMS])

@@ -97,7 +97,7 @@ async def test_live_update_preserves_typed_input(cluster: ApiTestCluster, page: 
         asyncio.run_coroutine_threadsafe(record_failed_deploy(cluster, "later"), loop).result(60)
         page.wait_until(
             "document.querySelector('#pages').textContent.includes('needs attention') "
-            "|| document.querySelector('#pages .sign')"
+            "|| document.querySelector('#pages .icon')"
         )
         assert page.evaluate("document.getElementById('q').value") == "we"
 
@@ -278,9 +278,10 @@ async def test_log_flood_keeps_only_the_newest_lines(
             page.wait_until("true")
         asyncio.run_coroutine_threadsafe(flood(), loop).result(60)
         page.wait_until(
-            f"document.querySelector('.lines li:last-child b').textContent === 'line {numbers[-1]}'"
+            f"document.querySelector('.log-tail li:last-child b').textContent "
+            f"=== 'line {numbers[-1]}'"
         )
-        return int(page.evaluate("document.querySelectorAll('.lines li').length"))
+        return int(page.evaluate("document.querySelectorAll('.log-tail li').length"))
 
     assert await asyncio.to_thread(inspect_pages) == 500
 

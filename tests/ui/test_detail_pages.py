@@ -334,7 +334,7 @@ async def test_log_search_results_survive_a_live_update(sample: SampleCluster) -
             page.navigate(url + entry)
             page.navigate(f"{url}/logs?name=site")
             asyncio.run_coroutine_threadsafe(sample.fail_node("node-3"), loop).result()
-            page.wait_until("""document.querySelector('#pages [href="/nodes"] .sign')""")
+            page.wait_until("""document.querySelector('#pages [href="/nodes"] .icon')""")
             return page.evaluate("""[document.querySelector("[name=name]").value,
                                 document.querySelector("li:last-child > samp").innerText]""")
 

@@ -182,11 +182,13 @@ async def test_deploy_timeline_stays_complete_after_many_later_events(
 ) -> None:
     client, ledger = await sign_in(cluster), cluster.nodes[0].ledger
     (deploy,) = ledger.state.deploys
-    timeline = (await client.get(f"/deploys/{deploy}")).text.partition('class="fall"')[2]
+    timeline = (await client.get(f"/deploys/{deploy}")).text.partition('class="deploy-timeline"')[2]
     assert timeline
     for number in range(api_client.MAX_RECENT_EVENTS + 1):
         await ledger.propose_command(c.SetSecret(f"s{number % 3}", b"n" * 12, b"x"))
-    later_timeline = (await client.get(f"/deploys/{deploy}")).text.partition('class="fall"')[2]
+    later_timeline = (await client.get(f"/deploys/{deploy}")).text.partition(
+        'class="deploy-timeline"'
+    )[2]
     assert later_timeline.partition("</table>")[0] == timeline.partition("</table>")[0]
 
 
@@ -303,7 +305,7 @@ async def test_read_only_user_sees_no_action_buttons(cluster: ApiTestCluster) ->
     paths_with_buttons = []
     for path in (*PAGE_PATHS, f"/deploys/{running}"):
         main = (await reader.get(path)).text.partition("<main")[2]
-        paths_with_buttons += [path] if 'class="act"' in (await admin.get(path)).text else []
+        paths_with_buttons += [path] if 'class="action"' in (await admin.get(path)).text else []
         assert not re.search(r'method="post"|data-shell|<dialog', main), path
     assert {"/services/web", "/nodes", f"/deploys/{running}"} <= set(paths_with_buttons)
 

@@ -111,19 +111,19 @@ document.addEventListener("keydown", event => {
 
 // Logs have their own stream, because the page is only sent again when the cluster changes.
 const MAX_LINES = 500;
-const log = document.querySelector(".lines");
+const log = document.querySelector(".log-tail");
 if (log) {
   const nodes = JSON.parse(log.dataset.nodes);
   const lines = new EventSource(`/follow?name=${encodeURIComponent(log.dataset.of)}`);
   let pending = [];
   const show = () => {
-    const list = document.querySelector(".lines"), batch = pending.slice(-MAX_LINES).map(item => JSON.parse(item));
+    const list = document.querySelector(".log-tail"), batch = pending.slice(-MAX_LINES).map(item => JSON.parse(item));
     pending = [];
     if (!list) return;
     const atEnd = list.scrollTop + list.clientHeight > list.scrollHeight - 40;
     for (const data of batch) {
       const line = list.appendChild(document.createElement("li"));
-      line.className = data.stream === "stderr" ? "err" : "";
+      line.className = data.stream === "stderr" ? "stderr" : "";
       for (const [tag, text] of [["time", data.ts.slice(11, 19)], ["span", nodes[data.alloc] ?? data.alloc], ["b", data.line]])
         line.appendChild(document.createElement(tag)).textContent = text;
     }

@@ -210,7 +210,7 @@ function renderLine(cells, cursor) {
     if (cellStyle !== attributes || x === cursor || x === cursor + 1) {
       span = line.appendChild(document.createElement("span"));
       attributes = cellStyle;
-      const [front, back] = cellStyle.inverse ? [cellStyle.background ?? "var(--paper)", cellStyle.foreground ?? "var(--ink)"] : [cellStyle.foreground, cellStyle.background];
+      const [front, back] = cellStyle.inverse ? [cellStyle.background ?? "var(--background)", cellStyle.foreground ?? "var(--foreground)"] : [cellStyle.foreground, cellStyle.background];
       span.style.color = (back && (FOREGROUND_ON_COLOUR[front] ?? front ?? DEFAULT_FOREGROUND[back])) ?? front ?? "";
       span.style.background = back?.replace("--t", "--b") ?? ""; // mid-tone backgrounds suit both light and dark text
       span.className = ["bold", "faint", "italic", "underline", "strikethrough"].filter(value => cellStyle[value]).join(" ") + (x === cursor ? " cursor" : "");
