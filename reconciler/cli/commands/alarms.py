@@ -12,7 +12,7 @@ from reconciler.cli.api_requests import (
     send_write_request_and_print_result,
 )
 from reconciler.cli.commands.cluster_changes import format_cluster_change
-from reconciler.cli.options import CliSettings, MillGroup, pass_settings
+from reconciler.cli.options import CliSettings, MillGroup, pass_settings, reject_options
 from reconciler.cli.output import format_age, print_result, sanitize_line
 
 if TYPE_CHECKING:
@@ -72,6 +72,9 @@ def silence_alarm(settings: CliSettings, name: str, lasts: str, off: bool) -> No
       mill alarms silence service:web --off
     """
     from reconciler.api.types.alarms import SilenceAlarmRequest
+
+    if off:
+        reject_options("lasts", beside="--off")
 
     def format_result(response: SilenceAlarmResponse) -> str:
         if response.until is None:

@@ -226,10 +226,16 @@ def _read_passphrase(file: Path | None, settings: CliSettings, *, new: bool) -> 
             assert isinstance(entered, str)
         return entered or _load_backup_key(settings, new=new)
     data = (
-        sys.stdin.buffer.read(MAX_PASSPHRASE_BYTES + 1)
+        sys.stdin.buffer.read(MAX_PASSPHRASE_BYTES + 2)
         if str(file) == "-"
         else _read_limited_file(file, MAX_PASSPHRASE_BYTES)
     )
+    if new and len(data.removesuffix(b"\n")) > MAX_PASSPHRASE_BYTES:
+        # A restore still reads only the start: existing backups may be encrypted with just that.
+        raise Malformed(
+            f"the backup passphrase exceeds the limit of {MAX_PASSPHRASE_BYTES} bytes",
+            hint="check that standard input holds only the passphrase",
+        )
     try:
         return data[:MAX_PASSPHRASE_BYTES].decode().removesuffix("\n")
     except UnicodeDecodeError:

@@ -142,6 +142,10 @@ def configure_certificate_authority(
     """
     from reconciler.executor.requests import ConfigureAcmeRequest
 
+    if "none" in addresses and set(addresses) != {"none"}:
+        raise click.UsageError("--public-ip none cannot be combined with other addresses")
+    if str(root) == str(key_file) == "-":
+        raise click.UsageError("only one of --ca-file and --eab-key-file can read standard input")
     body = ConfigureAcmeRequest(
         authority=authority,
         contact=contact or None,

@@ -16,7 +16,14 @@ from reconciler.api.deploy_progress_text import DeployProgressFormatter
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.commands import manifests
 from reconciler.cli.commands.completion import complete_service_names
-from reconciler.cli.options import EXIT_INTERRUPTED, CliSettings, F, MillCommand, pass_settings
+from reconciler.cli.options import (
+    EXIT_INTERRUPTED,
+    CliSettings,
+    F,
+    MillCommand,
+    pass_settings,
+    warn_of_unused_options,
+)
 from reconciler.cli.output import (
     attach_manifest_excerpts_to_errors,
     format_plan,
@@ -117,6 +124,8 @@ def deploy_manifests(
       docs/deploys.md#concurrent-deploys
       docs/images.md#when-an-image-is-rebuilt
     """
+    if not prune:
+        warn_of_unused_options("allow_empty", condition="without --prune")
     texts, options = _build_deploy_request(
         settings,
         (*given, *paths),

@@ -28,8 +28,15 @@ from reconciler.cli.options import (
     RenamedOption,
     pass_settings,
     trusted_proxies_option,
+    warn_of_unused_options,
 )
-from reconciler.cli.output import SHORT_COMMIT_CHARS, format_count, log_only_warnings, sanitize_line
+from reconciler.cli.output import (
+    SHORT_COMMIT_CHARS,
+    format_count,
+    log_only_warnings,
+    sanitize_line,
+    warn,
+)
 from reconciler.cli.platform_check import require_linux
 from reconciler.errors import Conflict, Malformed, MillError
 
@@ -161,7 +168,12 @@ def run_dev_cluster(
     )
     echo = _create_printer(settings)
     if reset:
+        warn_of_unused_options(
+            *context.params.keys() - {"reset", "data", "volumes"}, condition="with --reset"
+        )
         return _reset_cluster(options, echo, volumes=volumes)
+    if cpu and options.cpu_milli / 1000 != cpu:
+        warn(f"--cpu {cpu} is rounded to {options.cpu_milli / 1000}", settings)
     if volumes:
         raise Malformed("--volumes requires --reset", hint="list volumes with: mill volume list")
     if repo is not None and folder is not None:

@@ -146,8 +146,9 @@ def exec_in_container(
             ("terminal", "true"),
             ("columns", str(columns)),
             ("rows", str(rows)),
-            ("env", f"TERM={os.environ.get('TERM') or 'xterm'}"),
         ]
+        if not any(pair.startswith("TERM=") for pair in env):
+            params.append(("env", f"TERM={os.environ.get('TERM') or 'xterm'}"))
 
     async def work(client: Client) -> int:
         alloc_id = await resolve_allocation_id(settings, client, name, alloc=alloc, node=node)

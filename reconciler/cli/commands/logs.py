@@ -11,7 +11,13 @@ import click
 
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.commands.completion import complete_service_names
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import (
+    CliSettings,
+    MillCommand,
+    pass_settings,
+    reject_options,
+    warn_of_unused_options,
+)
 from reconciler.cli.output import (
     format_json,
     print_hint,
@@ -150,6 +156,10 @@ def show_logs(
     See also:
       docs/monitoring.md#access-log
     """
+    if everything:
+        reject_options("since", beside="--all")
+    if not grep:
+        warn_of_unused_options("ignore_case", condition="without --grep")
     since = since or (EPOCH_TIMESTAMP if everything else "")
     tail_lines = tail if tail is not None else MAX_TAIL if since else DEFAULT_TAIL
     grep = f"(?i){grep}" if grep and ignore_case else grep

@@ -242,10 +242,6 @@ def parse_manifest_variables(pairs: Sequence[str]) -> dict[str, str]:
         name, equals, value = pair.partition("=")
         if not name or not equals:
             raise Malformed(f"invalid --var value {pair[:40]!r}", hint="use --var NAME=VALUE")
-        if name in result:
-            raise Malformed(
-                f"the variable {name[:40]} is given twice", hint="pass each --var only once"
-            )
         result[name] = value
     return result
 

@@ -24,7 +24,9 @@ from reconciler.cli.options import (
     MillCommand,
     RenamedOption,
     pass_settings,
+    reject_options,
     trusted_proxies_option,
+    warn_of_unused_options,
 )
 from reconciler.cli.output import log_only_warnings, print_json, print_notice
 from reconciler.cli.platform_check import can_run_node, require_linux
@@ -264,6 +266,8 @@ def run_node_agent(
         from reconciler.machine.installation import NodeInstallation, check_prerequisites
 
     if unit:
+        reject_options("recover", "rejoin", beside="--unit")
+        reject_options("trusted", beside="--unit; set MILL_TRUSTED_PROXIES in the unit instead")
         from reconciler.machine.installation import build_agent_command_line, render_systemd_unit
 
         click.echo(
@@ -321,6 +325,8 @@ def leave_current_cluster(
       sudo mill leave --force
     """
     require_linux("leave")
+    if force:
+        warn_of_unused_options("timeout", condition="with --force")
     from reconciler.machine import join_and_leave as leaving
     from reconciler.machine.installation import NodeInstallation, check_prerequisites
 

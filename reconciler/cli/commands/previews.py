@@ -11,7 +11,13 @@ from reconciler.cli.api_requests import (
     run_with_client,
     send_write_request_and_print_result,
 )
-from reconciler.cli.options import CliSettings, MillCommand, RenamedOption, pass_settings
+from reconciler.cli.options import (
+    CliSettings,
+    CommaListOption,
+    MillCommand,
+    RenamedOption,
+    pass_settings,
+)
 from reconciler.cli.output import format_table, print_json, print_lines, print_notice, sanitize_line
 from reconciler.cli.source_sync_status import format_sync_status
 
@@ -44,7 +50,10 @@ _PREVIEW_SETTING_NAMES = (
     "--host", metavar="HOST", help="Wildcard host of the previews, such as *.preview.example.com"
 )
 @click.option(
-    "--branches", metavar="PATTERNS", help="Branch patterns, such as feature/*,fix/* (default: all)"
+    "--branches",
+    cls=CommaListOption,
+    metavar="PATTERNS",
+    help="Branch patterns, such as feature/*,fix/* (default: all)",
 )
 @click.option(
     "--max", "most", type=int, metavar="N", help="Maximum number of previews at a time (default: 5)"
@@ -56,6 +65,7 @@ _PREVIEW_SETTING_NAMES = (
 )
 @click.option(
     "--secrets",
+    cls=CommaListOption,
     metavar="NAMES",
     help="Secrets that previews may use, such as db.url,preview.* (default: none)",
 )
@@ -139,12 +149,13 @@ def configure_previews(
 @click.argument("pull_request")
 @click.option(
     "--commit",
-    default="",
     metavar="ID",
     help="Commit that you reviewed; the approval fails if the branch has newer commits",
 )
 @pass_settings
-def approve_preview(settings: CliSettings, name: str, pull_request: str, commit: str) -> None:
+def approve_preview(
+    settings: CliSettings, name: str, pull_request: str, commit: str | None
+) -> None:
     """Approve the preview of a pull request.
 
     The approval covers the pull request's current commit. Also restarts a branch's expired preview.
@@ -156,6 +167,8 @@ def approve_preview(settings: CliSettings, name: str, pull_request: str, commit:
     Examples:
       mill git allow shop 17 --commit 9ec33af
     """
+    if commit == "":  # an unset shell variable must not approve whichever commit is there
+        raise click.UsageError("--commit is empty; name a commit, or omit the option")
     send_write_request_and_print_result(
         settings,
         lambda client: client.allow_preview(name, ref=pull_request, commit=commit),

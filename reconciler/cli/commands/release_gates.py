@@ -11,7 +11,7 @@ from reconciler.cli.api_requests import (
     run_with_client,
     send_write_request_and_print_result,
 )
-from reconciler.cli.options import CliSettings, pass_settings
+from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import print_result, print_success, sanitize_line
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from reconciler.api.types.sources import GitSourceResponse, SourceRow
 
 
-@click.command("gate")
+@click.command("gate", cls=MillCommand)
 @click.argument("name")
 @click.option(
     "--checks",
@@ -105,8 +105,10 @@ def _split_check_names(values: tuple[str, ...]) -> tuple[str, ...]:
     """Split comma-separated names. Commas in parentheses belong to a name: `test (3.12, arm)`."""
     import re
 
-    names = (name for value in values for name in re.split(r",(?![^()]*\))", value))
-    return tuple(filter(None, map(str.strip, names)))
+    names = [name.strip() for value in values for name in re.split(r",(?![^()]*\))", value)]
+    if any(names) and not all(names):  # an unset shell variable must not drop a required check
+        raise click.UsageError("--checks contains an empty name; list names as in: test,lint")
+    return tuple(filter(None, names))
 
 
 def _build_gates_body(changes: dict[str, object]) -> SetReleaseGatesRequest:
@@ -148,7 +150,7 @@ def format_gates(source: SourceRow) -> list[str]:
     return output
 
 
-@click.command("approve")
+@click.command("approve", cls=MillCommand)
 @click.argument("name")
 @click.option(
     "--commit",

@@ -35,7 +35,14 @@ from reconciler.cli.git_source_setup import (
     read_optional_file,
     resolve_local_path,
 )
-from reconciler.cli.options import CliSettings, MillGroup, RenamedOption, pass_settings
+from reconciler.cli.options import (
+    CliSettings,
+    CommaListOption,
+    MillGroup,
+    RenamedOption,
+    pass_settings,
+    reject_options,
+)
 from reconciler.cli.output import (
     format_age,
     print_json,
@@ -179,6 +186,7 @@ git_command_group.add_command(run_git_credential_helper)
 @click.option(
     "--secrets",
     "shared_secrets",
+    cls=CommaListOption,
     default="",
     metavar="NAMES",
     help="With --environment: production secrets that it may use, such as registry,smtp.* "
@@ -236,6 +244,8 @@ def add_git_source(
 
     if environment == "":  # an unset shell variable must not deploy to production
         raise click.UsageError("--environment requires a name, such as staging")
+    if tags:  # the server cannot tell `--branch main` from the default
+        reject_options("branch", beside="--tags: a source follows either a branch or tags")
     body = AddSourceRequest(
         name=name,
         url=resolve_local_path(url) if url else HOSTED_URL_SCHEME + name,

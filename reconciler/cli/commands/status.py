@@ -17,7 +17,13 @@ from reconciler.cli.branch_and_tag_formatting import format_commit_with_tag
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.commands.deploy_history import describe_deploy_state, format_deploy_origin
 from reconciler.cli.commands.logs import since_option
-from reconciler.cli.options import CliSettings, MillCommand, RenamedOption, pass_settings
+from reconciler.cli.options import (
+    CliSettings,
+    MillCommand,
+    RenamedOption,
+    pass_settings,
+    warn_of_unused_options,
+)
 from reconciler.cli.output import (
     SHORT_COMMIT_CHARS,
     format_age,
@@ -189,6 +195,7 @@ def list_cluster_events(settings: CliSettings, follow: bool, limit: int, after: 
       mill events -f
     """
     if follow:
+        warn_of_unused_options("limit", condition="with --follow")
         run_with_client(settings, lambda client: _follow_events(settings, client, after))
         return
 

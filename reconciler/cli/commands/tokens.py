@@ -29,6 +29,7 @@ from reconciler.cli.output import (
     print_success,
     print_table,
     sanitize_line,
+    warn,
 )
 from reconciler.errors import Conflict, MillError, NotFound
 
@@ -311,6 +312,8 @@ def log_in(settings: CliSettings, line: tuple[str, ...]) -> None:
     """
     from reconciler.api.token_formats import parse_login_code
 
+    if settings.context:
+        warn("--context has no effect on a login: the context is named after the cluster", settings)
     credentials = parse_login_code(" ".join(line) or _read_login_line())
     cluster = ClusterContext(
         credentials.addresses, credentials.token, _fetch_cluster_ca(credentials)

@@ -17,7 +17,14 @@ import click
 from reconciler.api.address import address_to_base_url
 from reconciler.cli.api_requests import fetch_api_resource, run_with_client
 from reconciler.cli.contexts import ClusterContext, resolve_cluster_context
-from reconciler.cli.options import CliSettings, MillCommand, MillGroup, RenamedOption, pass_settings
+from reconciler.cli.options import (
+    CliSettings,
+    MillCommand,
+    MillGroup,
+    RenamedOption,
+    pass_settings,
+    reject_options,
+)
 from reconciler.cli.output import print_notice, print_result, sanitize_line
 from reconciler.errors import Unavailable
 
@@ -221,6 +228,10 @@ def configure_web_ui(
       docs/screen.md#custom-domain
       docs/screen.md#single-sign-on
     """
+    if issuer == "":
+        reject_options(
+            "client", "secret", "claim", "admin", "deploy", "reads", "scopes", beside="--issuer ''"
+        )
     updates: dict[str, Any] = {
         name: value
         for name, value in (

@@ -16,7 +16,13 @@ from reconciler.cli.api_requests import (
     send_write_request_and_print_result,
 )
 from reconciler.cli.commands.completion import complete_node_names
-from reconciler.cli.options import CliSettings, MillGroup, RenamedOption, pass_settings
+from reconciler.cli.options import (
+    CliSettings,
+    MillGroup,
+    RenamedOption,
+    pass_settings,
+    reject_options,
+)
 from reconciler.cli.output import (
     confirm_by_typing_name,
     format_age,
@@ -434,7 +440,10 @@ def configure_backup_store(
             "password file",
             hint="omit them: the cluster has only one backup store",
         )
+    if location is None and (key_file or password_file):
+        raise click.UsageError("--key-file and --password-file require a LOCATION")
     if password:
+        reject_options("forget", beside="--show-password")
         response = run_with_client(settings, lambda client: client.store_password())
         print_result(settings, response, lambda: [response.password])
     elif forget:
