@@ -132,7 +132,8 @@ def wait_until(condition: Callable[[], bool], message: str) -> None:
     """Poll a condition on other processes, for which there is no event to wait on."""
     deadline = time.monotonic() + TIMEOUT_S
     while not condition():
-        assert time.monotonic() < deadline, message
+        if time.monotonic() > deadline:
+            raise TimeoutError(message)
         time.sleep(0.05)
 
 

@@ -117,7 +117,7 @@ class AdmittingLeader:
                 return await self.ledger.wait_until(lambda state: bool(condition(state)))
         except TimeoutError:
             sources = [(s.name, s.status, s.reason) for s in self.state.sources.values()]
-            raise AssertionError(f"timed out; the sources are {sources}") from None
+            raise TimeoutError(f"the sources are {sources}") from None
 
     def identity_of(self, service: str) -> object:
         """Return what a move must keep: the address, revisions and containers of a service."""

@@ -83,7 +83,8 @@ SetEnv GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=safe.directory GIT_CONFIG_VALUE_0=* P
             deadline = time.monotonic() + 60
             while "listening" not in (directory / "log").read_text():
                 assert process.poll() is None, (directory / "log").read_text()
-                assert time.monotonic() < deadline
+                if time.monotonic() > deadline:
+                    raise TimeoutError("sshd does not listen")
                 time.sleep(0.02)
             yield ssh_server
         finally:

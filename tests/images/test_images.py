@@ -61,7 +61,8 @@ def wait_for_first_response(client: httpx.Client) -> httpx.Response:
         try:
             return client.get("/health")
         except httpx.ConnectError:
-            assert time.monotonic() < deadline, "the server does not listen"
+            if time.monotonic() > deadline:
+                raise TimeoutError("the server does not listen") from None
 
 
 def test_server_responds_to_probes_and_identifies_itself(program: Path) -> None:

@@ -41,7 +41,7 @@ ROOT = Path(__file__).resolve().parents[2]
 WAIT_TIMEOUT_S = 90.0
 
 
-class MachineCommandError(AssertionError):
+class MachineCommandError(Exception):
     """A command or API request on a lab machine failed unexpectedly."""
 
 
@@ -359,19 +359,19 @@ class LabCluster:
     def wait_until(self, predicate: Callable[[], bool], timeout_s: float = WAIT_TIMEOUT_S) -> None:
         """Wait until `predicate` is true. A failed command or assertion counts as false."""
         started_at = time.monotonic()
-        last = ""
         while True:
+            last, cause = "the condition is false", None
             try:
                 if predicate():
                     return
-                last = "the condition is false"
             except (MachineCommandError, AssertionError) as error:
-                last = str(error)
+                last, cause = str(error), error
             if time.monotonic() - started_at > timeout_s:
                 logs = "\n".join(
                     f"--- {n}\n{self.agent_log(n)[-1500:]}" for n in sorted(self.initialized)
                 )
-                raise TimeoutError(f"not within {timeout_s:.0f} s; {last}\n{logs}")
+                # With an assertion as its cause, the timeout is not retried.
+                raise TimeoutError(f"not within {timeout_s:.0f} s; {last}\n{logs}") from cause
             time.sleep(poll_interval_s(time.monotonic() - started_at))
 
     def tear_down(self) -> None:

@@ -9,7 +9,13 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.conftest import container_skip_reason
-from tests.machines.cluster import LabCluster, LabClusterFactory, create_demo_registry, lab_cluster
+from tests.machines.cluster import (
+    LabCluster,
+    LabClusterFactory,
+    MachineCommandError,
+    create_demo_registry,
+    lab_cluster,
+)
 
 
 @pytest.fixture(scope="session")
@@ -98,7 +104,7 @@ def machines(shared_cluster: SharedCluster, request: pytest.FixtureRequest) -> I
     try:
         yield shared_cluster.acquire()
         if request.session.testsfailed == failed:
-            with suppress(AssertionError, TimeoutError):
+            with suppress(AssertionError, MachineCommandError, TimeoutError):
                 restored = shared_cluster.try_restore()
     finally:
         if not restored:

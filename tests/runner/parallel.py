@@ -2,10 +2,10 @@
 CPU.
 
 `python -m tests.runner.parallel [PYTEST OPTIONS]` prints each lane's output when it finishes, then
-the durations, the reasons for failures and the overall result. After all lanes finish, a failed
-test is retried in isolation; if it passes, it is reported as flaky and does not fail the run.
-Nothing is retried if a failed test guards stored data, if more than two tests failed, or if a lane
-aborted.
+the durations, the reasons for failures and the overall result. After all lanes finish, a test
+that timed out or could not be set up is retried in isolation; if it passes, it is reported as flaky
+and does not fail the run. Nothing is retried after any other failure (`retry_policy.py`), if more
+than two tests failed, or if a lane aborted.
 """
 
 from __future__ import annotations
@@ -89,11 +89,11 @@ PROGRESS_INTERVAL_S = 30.0
 
 class FailedTest(NamedTuple):
     """A test failure. `reason` gives the location and message in one line; the lane's output has
-    the rest.
+    the rest. `no_retry` says why the test must not be retried, and is empty if it may be.
     """
 
     reason: str
-    guards_data: bool
+    no_retry: str
 
 
 @dataclass
@@ -118,8 +118,11 @@ class Lane:
                 match json.loads(line):
                     case {"collected": count}:
                         self.collected = count
-                    case {"failed": test, "why": reason, "guards_data": guards}:
-                        self.failed.setdefault(test, FailedTest(reason, guards))
+                    case {"failed": test, "why": reason, "no_retry": no_retry}:
+                        # A test can time out and then fail a check in its teardown.
+                        earlier = self.failed.get(test)
+                        if earlier is None or (no_retry and not earlier.no_retry):
+                            self.failed[test] = FailedTest(reason, no_retry)
                     case {"skipped": test}:
                         self.skipped.add(test)
                     case {"ended": test}:
@@ -192,20 +195,19 @@ def run(
     if (
         passed
         and len(failed) <= MAX_RETRIED_FAILURES
-        and not any(failure.guards_data for failure in failed.values())
+        and not any(failure.no_retry for failure in failed.values())
     ):
         for test in failed:
             retry = Lane(f"retry in isolation: {test}", [test])
             _run_lanes([retry], options, root, timeout_s)
-            if retry.abort_reason or retry.failed:
+            if retry.abort_reason or retry.failed or retry.skipped:
                 break
             flaky.append(test)
     print("\n" + "\n".join(map(str, lanes)))
-    for test, (reason, guards) in failed.items():
+    for test, (reason, no_retry) in failed.items():
         status = "flaky, passed in isolation" if test in flaky else "failed"
-        print(
-            f"{status}: {test}{' (guards stored data: not retried)' if guards else ''}\n  {reason}"
-        )
+        remark = f" ({no_retry}: not retried)" if no_retry else ""
+        print(f"{status}: {test}{remark}\n  {reason}")
     passed = passed and len(flaky) == len(failed)
     count = sum(len(lane.finished) for lane in lanes)
     busy, total = (now - before for now, before in zip(_cpu_ticks(), ticks_before, strict=True))

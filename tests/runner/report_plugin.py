@@ -9,13 +9,14 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
 
+from tests.runner.retry_policy import explain_refused_retry
+
 RECORD_FILE_ENV = "MILL_TEST_RECORD"
-STORED_DATA_MARKER = "stored_data"
-"""The marker of tests that guard users' stored data."""
 MAX_REASON_CHARS = 400
 
 
@@ -44,14 +45,19 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     _write_event(collected=len(session.items))
 
 
-def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
     if report.failed:
         _write_event(
             failed=report.nodeid,
             why=_summarize_failure(report),
-            guards_data=STORED_DATA_MARKER in report.keywords,
+            no_retry=explain_refused_retry(item, call),
         )
-    if report.when == "setup" and report.skipped:
+    if report.skipped:
         _write_event(skipped=report.nodeid)
     if report.when == "teardown":
         _write_event(ended=report.nodeid)
+    return report

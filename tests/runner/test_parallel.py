@@ -33,7 +33,8 @@ def test_once(name):
     """Fails the first time."""
     with Path(name).open("a") as runs:
         runs.write("x")
-    assert Path(name).read_text() != "x"
+    if Path(name).read_text() == "x":
+        raise TimeoutError("no response")
 '''
 
 
@@ -89,7 +90,67 @@ def test_failure_that_passes_in_isolation_is_reported_as_flaky(
     assert lines[-5:-1:2] == [
         f"flaky, passed in isolation: test_other.py::test_once[{name}]" for name in "ab"
     ]
-    assert lines[-2].startswith("  test_other.py:11: AssertionError: assert 'x' != 'x'")
+    assert lines[-2].startswith("  test_other.py:12: TimeoutError: no response")
+
+
+FAILS_ONCE_TEMPLATE = """
+import subprocess
+from pathlib import Path
+import pytest
+
+def first_run():
+    return Path("runs").read_text() == "x"
+
+def fail_and_time_out_in_cleanup():
+    try:
+        raise AssertionError("a write was lost")
+    finally:
+        raise TimeoutError
+
+def throw(error):
+    raise error
+
+@pytest.fixture
+def cluster():
+    with Path("runs").open("a") as runs:
+        runs.write("x")
+    if first_run():
+        {setup}
+    yield
+    if first_run():
+        {teardown}
+
+def test_once(cluster):
+    if first_run():
+        {call}
+"""
+
+
+@pytest.mark.parametrize(
+    ("directory", "steps", "is_retried"),
+    [
+        ("api", {"call": "throw(subprocess.TimeoutExpired('mill', 1))"}, True),
+        ("raft", {"setup": "throw(OSError('address in use'))"}, True),
+        ("api", {"call": "assert 200 == 403"}, False),
+        ("api", {"call": "pytest.fail('DID NOT RAISE')"}, False),
+        ("api", {"call": "throw(KeyError('the secret is gone'))"}, False),
+        ("api", {"call": "fail_and_time_out_in_cleanup()"}, False),
+        ("api", {"call": "throw(ExceptionGroup('', [TimeoutError(), KeyError()]))"}, False),
+        ("api", {"call": "throw(TimeoutError())", "teardown": "assert not 'lost'"}, False),
+        ("api", {"setup": "assert not 'lost'"}, False),
+        ("raft", {"call": "throw(TimeoutError('the write never appeared'))"}, False),
+    ],
+)
+def test_only_timeouts_and_setup_errors_are_retried(
+    directory: str, steps: dict[str, str], is_retried: bool, root: Path
+) -> None:
+    path = root / "tests" / directory / "test_once.py"
+    path.parent.mkdir(parents=True)
+    steps = {"setup": "pass", "call": "pass", "teardown": "pass"} | steps
+    path.write_text(FAILS_ONCE_TEMPLATE.format(**steps))
+    lane = Lane("other", [str(path.relative_to(root))])
+    code = run([lane], ["-p", "no:cacheprovider"], root=root)
+    assert (code, (root / "runs").read_text()) == ((0, "xx") if is_retried else (1, "x"))
 
 
 @pytest.mark.parametrize(

@@ -168,4 +168,5 @@ def _wait_until_healthy(server: subprocess.Popen[bytes], url: str, log: Path) ->
         with contextlib.suppress(subprocess.TimeoutExpired):
             server.wait(0.1)
         assert server.returncode is None, log.read_text()
-        assert time.monotonic() < deadline, log.read_text()
+        if time.monotonic() > deadline:
+            raise TimeoutError(log.read_text())

@@ -148,7 +148,8 @@ class Pebble:
             with contextlib.suppress(OSError):
                 if predicate():
                     return
-            assert time.monotonic() < deadline, self.log()
+            if time.monotonic() > deadline:
+                raise TimeoutError(self.log())
             time.sleep(0.05)
 
     def _run(self, program: str, *arguments: str) -> None:

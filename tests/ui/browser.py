@@ -77,7 +77,8 @@ class BrowserTab:
         probe_script = f"new Promise(told => setTimeout(() => told(!!({condition})), 20))"
         deadline, is_true = time.monotonic() + BROWSER_TIMEOUT_S, False
         while not is_true:
-            assert time.monotonic() < deadline, condition
+            if time.monotonic() > deadline:
+                raise TimeoutError(condition)
             with suppress(TimeoutError):
                 is_true = self.call(
                     "Runtime.evaluate",

@@ -40,7 +40,8 @@ def sshd_port(tmp_path: Path) -> Iterator[int]:
             deadline = time.monotonic() + 60
             while "listening" not in (tmp_path / "log").read_text():
                 assert server.poll() is None, (tmp_path / "log").read_text()
-                assert time.monotonic() < deadline
+                if time.monotonic() > deadline:
+                    raise TimeoutError("sshd does not listen")
                 time.sleep(0.02)
             yield port
         finally:

@@ -34,7 +34,8 @@ class WriterProcess:
     def wait_for_next_write(self) -> None:
         before, deadline = self.bytes_written(), time.monotonic() + TIMEOUT_S
         while self.bytes_written() == before:
-            assert time.monotonic() < deadline, "the writer did not resume"
+            if time.monotonic() > deadline:
+                raise TimeoutError("the writer did not resume")
             time.sleep(0.01)
 
 

@@ -107,7 +107,7 @@ class CertificateHarness:
                     lambda now: predicate(now.certificates.get(host, CertificateRecord()))
                 )
         except TimeoutError:
-            raise AssertionError(f"{ledger.state.certificates} {self.problem_text()}") from None
+            raise TimeoutError(f"{ledger.state.certificates} {self.problem_text()}") from None
         return state.certificates.get(host, CertificateRecord())
 
     def problem_text(self) -> str:
