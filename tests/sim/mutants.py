@@ -332,14 +332,17 @@ def apply_mutant(mutant: Callable[[PatchFunction], None]) -> Iterator[None]:
         yield
 
 
-def find_failing_seed(mutant: Mutant, seeds: range) -> tuple[int, Exception] | None:
-    """Return the first seed that fails with the mutant, and its error."""
+def find_failing_seed(mutant: Mutant, seeds: range) -> tuple[int, AssertionError] | None:
+    """Return the first seed in which a check detects the mutant, and its error.
+
+    Any other exception is raised, because it usually means that the mutant no longer fits the code.
+    """
     kind = SCENARIO_BY_MUTANT[mutant]
     with apply_mutant(mutant):
         for seed in seeds:
             try:
                 simulation.run(seed, **({kind: True} if kind else {}))
-            except Exception as error:  # noqa: BLE001  # any exception counts as detection
+            except AssertionError as error:
                 return seed, error
     return None
 
