@@ -8,6 +8,7 @@ arrival. The child exists only while a search is open. Plain text is matched wit
 from __future__ import annotations
 
 import asyncio
+import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -19,7 +20,9 @@ from reconciler.executor.agent.log_regex_worker import (
     REQUEST_HEADER,
     RESPONSE_HEADER,
     extract_log_message,
+    remove_styles,
 )
+from reconciler.util.terminal_styles import STYLE_PATTERN
 
 MAX_PATTERN_CHARS = 500
 MAX_BUDGET_S = 1.0
@@ -29,6 +32,7 @@ BUDGET_PER_BYTE_S, BUDGET_PER_BLOCK_S = 1e-6, 1e-3
 TOO_EXPENSIVE = "the pattern exceeds the time or memory limit of a search"
 """The API recognizes this text in an agent's error, and does not retry."""
 _METACHARACTERS = frozenset(".^$*+?{}[]\\|()")
+_STYLE_RE = re.compile(STYLE_PATTERN.encode())
 
 
 class PatternError(Unprocessable):
@@ -61,7 +65,7 @@ class _GrepProcess:
         if self._child is None or self._child.poll() is not None:
             self._stop()
             self._child = subprocess.Popen(
-                [sys.executable, "-I", "-S", log_regex_worker.__file__],
+                [sys.executable, "-I", "-S", log_regex_worker.__file__, STYLE_PATTERN],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL,
@@ -117,26 +121,31 @@ class LogLineFilter:
             _worker.thread.submit(_worker.acquire)
 
     async def select(self, block: bytes) -> bytes:
-        """Return the lines of a log file's block whose message matches. Raises PatternError."""
+        """Return the lines of a log file's block whose visible text matches.
+
+        Raises PatternError.
+        """
         if not self._pattern:
             return block
         if self._is_plain:
-            if self._pattern not in block:
+            visible_block = remove_styles(block, _STYLE_RE)
+            if self._pattern not in visible_block:
                 return b""
+            lines = zip(block.split(b"\n")[:-1], visible_block.split(b"\n"), strict=False)
             return b"".join(
                 [
                     line + b"\n"
-                    for line in block.split(b"\n")[:-1]
-                    if self._pattern in extract_log_message(line)
+                    for line, visible in lines
+                    if self._pattern in extract_log_message(visible)
                 ]
             )
         earned_s = BUDGET_PER_BLOCK_S + BUDGET_PER_BYTE_S * len(block)
         limit_s = min(MAX_BUDGET_S, max(self._budget_s, 0.0) + earned_s)
-        lines, used_s = await asyncio.wrap_future(
+        matches, used_s = await asyncio.wrap_future(
             _worker.thread.submit(_worker.match, self._pattern, block, limit_s)
         )
         self._budget_s = limit_s - used_s
-        return lines
+        return matches
 
     def close(self) -> None:
         """Tell the regular expression worker process that this filter no longer needs it."""

@@ -36,6 +36,22 @@ async def test_pattern_is_matched_against_the_message_only(pattern: str, matches
     assert bool(await select(pattern, "GET / 500 café ".encode() + b"\xff")) == matches
 
 
+@pytest.mark.parametrize(
+    "line",
+    [
+        b"\x1b[31mERROR\x1b[0m payment \x1b[38;2;0;9;9mstatus\x1b[m=502",
+        b"\x1b[01;31m\x1b[KERROR\x1b[m\x1b[K payment status=502",
+        b"\x1b[1mERROR\x1b(B\x1b[m payment status=502\r",
+        b"ERROR \x1b]8;;http://x.test/31m\x1b\\payment\x1b]8;;\x07 status=502\r\r",
+    ],
+)
+async def test_pattern_is_matched_against_the_visible_text(line: bytes) -> None:
+    for pattern in ("ERROR payment status=502", r"^ERROR\b.* status=5[0-9]+$"):
+        assert await select(pattern, line) == PREFIX + line + b"\n"
+    for pattern in ("31m", r"\d+m"):
+        assert not await select(pattern, line)
+
+
 @pytest.mark.parametrize("pattern", ["(", "a{99999999999999999999}", "(" * 499, "a" * 501])
 async def test_invalid_pattern_is_rejected(pattern: str) -> None:
     with pytest.raises(PatternError, match=r"invalid regular expression|500 characters"):
