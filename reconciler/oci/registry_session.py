@@ -7,11 +7,11 @@ Follows the OCI Distribution Specification 1.1 and Docker's token authentication
 from __future__ import annotations
 
 import asyncio
-import base64
 import contextlib
 import math
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from datetime import UTC, datetime
 from functools import partial
 
 import httpx
@@ -24,7 +24,13 @@ from reconciler.net.external_http import (
     parse_retry_after_s,
     proxy_url_for,
 )
-from reconciler.oci.image import DOCKER_HUB, ImageRef
+from reconciler.oci import ecr
+from reconciler.oci.image import ImageRef
+from reconciler.oci.registry_login import (
+    RegistryLogin,
+    hint_for_rejected_login,
+    parse_registry_login,
+)
 from reconciler.versioned_structs import DECODE_ERRORS
 
 CHUNK_BYTES = 1 << 20
@@ -99,10 +105,10 @@ class ImagePullError(MillError):
 class RegistrySession:
     """An authenticated HTTP session with a container registry, for one image's repository.
 
-    `auth` is `user:password`, a token, or a Google service account's JSON key. The first request
-    has no credentials. The session answers the registry's challenge, and reuses the result for
-    later requests. `retry_budget_s` limits the total Retry-After waiting, and `notify` is called
-    before each wait.
+    `auth` is `user:password`, a token, an AWS access key, or a Google service account's JSON key.
+    The first request has no credentials. The session answers the registry's challenge, and reuses
+    the result for later requests. `retry_budget_s` limits the total Retry-After waiting, and
+    `notify` is called before each wait.
     """
 
     def __init__(
@@ -291,6 +297,8 @@ class RegistrySession:
         if challenges is None:
             return []
         login = self._login
+        if login is not None and ecr.is_ecr_access_key(login, self._ref.registry):
+            return [("ecr", partial(self._fetch_ecr_token, login))]  # the key itself is never sent
         tokens = [challenge for challenge in challenges if challenge.scheme == "bearer"]
         methods: list[AuthMethod] = [
             (f"token {number}", partial(self._fetch_token, challenge))
@@ -339,6 +347,34 @@ class RegistrySession:
             )
         return f"Bearer {token}"
 
+    async def _fetch_ecr_token(self, key: RegistryLogin) -> str:
+        """Exchange an AWS access key for a registry token, and return the Authorization header."""
+        request = ecr.build_token_request(key, self._ref.registry, datetime.now(UTC))
+        response = await self._send(
+            self._http.build_request(
+                "POST", request.url, headers=request.headers, content=request.body
+            )
+        )
+        try:
+            body = await self.read_body(response, _MAX_TOKEN_BODY_BYTES)
+        finally:
+            await response.aclose()
+        if response.is_success and (login := ecr.parse_token_response(body)):
+            return login.basic_auth_header
+        error_type = str(parse_json_object(body).get("__type", ""))[:200].rpartition("#")[2]
+        is_final = (
+            response.status_code in _LOGIN_REJECTION_STATUSES and "Throttling" not in error_type
+        )
+        raise self.make_pull_error(
+            f"cannot get a registry token from {response.url.host}: "
+            f"{error_type or _describe_status(response.status_code)}",
+            final=is_final,
+            hint="check the AWS access key in the `registry_auth` secret, its permission "
+            "ecr:GetAuthorizationToken, and the node's clock"
+            if is_final
+            else "try again later",
+        )
+
     def _is_from_other_host(self, response: httpx.Response) -> bool:
         """Return True if the response came from a redirect to another host, which must not get
         credentials.
@@ -378,10 +414,7 @@ class RegistrySession:
         """Return a hint that tells the user what to do about an error status."""
         if status in (httpx.codes.UNAUTHORIZED, httpx.codes.FORBIDDEN, httpx.codes.BAD_REQUEST):
             return (
-                (
-                    "update the `registry_auth` secret: its credentials were rejected or cannot "
-                    "read this image"
-                )
+                hint_for_rejected_login(self._login)
                 if self._login
                 else "store credentials with `mill secret set NAME`, and set `registry_auth = "
                 '"NAME"`'
@@ -398,8 +431,7 @@ class RegistrySession:
                 if self._login
                 else (
                     "try again later, or authenticate with `registry_auth`, which usually raises "
-                    "the "
-                    "rate limit"
+                    "the rate limit"
                 )
             )
         return "try again later: the registry reported a server error"
@@ -503,65 +535,3 @@ def _parse_challenge_line(line: str) -> list[AuthChallenge]:
 
 def _match_end(match: re.Match[str] | None, default: int) -> int:
     return match.end() if match else default
-
-
-# logins
-#
-# Convert a `registry_auth` secret into a user and password. Pure.
-#
-# A token without a user is the password for a user name that depends on the registry.
-
-_TOKEN_USERS_BY_HOST = (
-    (r"(.+\.)?(amazonaws\.com(\.cn)?|ecr\.aws)", "AWS"),
-    (r"(.+\.)?gcr\.io|.+\.pkg\.dev", "oauth2accesstoken"),
-    (r"quay\.io|nvcr\.io", "$oauthtoken"),
-    (r".+\.azurecr\.(io|cn|us)", "00000000-0000-0000-0000-000000000000"),
-)
-_DEFAULT_TOKEN_USER = "token"  # noqa: S105
-"""GitHub, GitLab, Gitea and Forgejo check only the token and ignore the user name."""
-
-_GOOGLE_KEY_USER = "_json_key"
-
-
-class RegistryLogin(msgspec.Struct, frozen=True):
-    """Registry credentials, for HTTP Basic authentication or a token exchange.
-
-    `raw_token` is the secret itself if it names no user, because the registry may accept it
-    directly as a bearer token.
-    """
-
-    user: str
-    password: str
-    raw_token: str = ""
-
-    @property
-    def basic_auth_header(self) -> str:
-        """Return the Authorization header for HTTP Basic authentication (RFC 7617)."""
-        return "Basic " + base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
-
-    def __repr__(self) -> str:
-        return "Login(***)"
-
-
-def parse_registry_login(secret: str | None, ref: ImageRef) -> RegistryLogin | None:
-    """Parse a secret that is `user:password`, a token, or a Google service account's JSON key.
-    Return None if it is empty.
-    """
-    text = (secret or "").strip("\r\n")  # keep spaces, which may be part of a password
-    if not text.strip():
-        return None
-    if text.lstrip().startswith("{"):
-        return RegistryLogin(_GOOGLE_KEY_USER, text)
-    user, colon, password = text.partition(":")
-    if colon:
-        return RegistryLogin(user, password)
-    text = text.strip()
-    if ref.registry == DOCKER_HUB:
-        # Docker Hub needs the token's owner: the account or organisation in the image's name.
-        return RegistryLogin(ref.repository.partition("/")[0], text, raw_token=text)
-    host = ref.registry.partition(":")[0].lower()
-    token_user = next(
-        (name for hosts, name in _TOKEN_USERS_BY_HOST if re.fullmatch(hosts, host)),
-        _DEFAULT_TOKEN_USER,
-    )
-    return RegistryLogin(token_user, text, raw_token=text)

@@ -12,12 +12,8 @@ from reconciler.executor.containerd import pull
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.oci.image import ImageRef
 from reconciler.oci.registry import resolve_image_digest
-from reconciler.oci.registry_session import (
-    AuthChallenge,
-    ImagePullError,
-    parse_auth_challenges,
-    parse_registry_login,
-)
+from reconciler.oci.registry_login import parse_registry_login
+from reconciler.oci.registry_session import AuthChallenge, ImagePullError, parse_auth_challenges
 from tests.executor.containerd.conftest import ignore_progress
 from tests.images.build import BuiltTestImage
 from tests.images.fake_registry import serve_fake_registry

@@ -224,3 +224,11 @@ async def test_follow_is_rejected_for_a_source_that_follows_tags(harness: Admiss
     ((line, _, message),) = await harness.expect_problems(text, owner="release")
     assert line == 5
     assert "source release follows tags" in message
+
+
+async def test_deploy_warns_about_a_registry_token_that_expires(harness: AdmissionHarness):
+    harness.set_secret("reg", "ci:ghs_fromtheworkflow")
+    text = service_manifest("web", extra='registry_auth = "reg"')
+    [warning] = (await harness.admit(text, privileged=True)).start.warnings
+    assert "the secret reg holds a token of a GitHub workflow" in warning
+    assert "fromtheworkflow" not in warning

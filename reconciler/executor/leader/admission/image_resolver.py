@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -20,6 +20,8 @@ from reconciler.fsm.images import find_image, strip_cluster_registry_prefix
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Secret
 from reconciler.language.spec import ServiceSpec, Workload
+from reconciler.oci.image import ImageRef
+from reconciler.oci.registry_login import describe_login_expiry, parse_registry_login
 from reconciler.oci.registry_session import ImagePullError
 from reconciler.plan.diff import is_same_declared_spec
 from reconciler.util.asyncio_helpers import completes_within
@@ -102,7 +104,7 @@ async def resolve_images(
     resolver = _DigestResolver(state, resolve, unseal)
     results = await _resolve_all(resolver, list(queries.values()), timeout_s)
     unresolved: list[UnresolvedImage] = []
-    warnings: list[str] = []
+    warnings = list(_expiring_login_warnings(specs, state, unseal))
     last = last_resolved_digests(state) if any(not a.digest for a in results.values()) else {}
     for service, query in queries.items():
         result = results[query]
@@ -120,6 +122,19 @@ async def resolve_images(
         else:
             unresolved.append(UnresolvedImage(service, query.image, result.reason, result.hint))
     return ResolvedImages(digests, tuple(unresolved), tuple(dict.fromkeys(warnings)))
+
+
+def _expiring_login_warnings(
+    specs: Sequence[Workload], state: State, unseal: UnsealSecret | None
+) -> Iterator[str]:
+    """Warn about logins that work for this deploy, but not for a pull on the next day."""
+    for spec in specs:
+        if not spec.registry_auth or spec.build is not None:
+            continue
+        secret = _unseal_login(state, spec.registry_auth, unseal)
+        login = parse_registry_login(secret, ImageRef.parse(spec.image))
+        if expiry := describe_login_expiry(login):
+            yield f"later pulls may fail: the secret {spec.registry_auth} holds {expiry}"
 
 
 async def moved_tag_warnings(
