@@ -1192,7 +1192,7 @@ class HttpChallengeResponse(ImmutableRecord, frozen=True):
 
 class AcmeOrder(ImmutableRecord, frozen=True, kw_only=True):
     """A pending ACME order and the private key for its certificate. The ACME server validates
-    `answers` over HTTP, or `txt` in DNS.
+    `answers` over HTTP, or `txt` in DNS. `created_ms` is 0 if the time is unknown.
     """
 
     url: str
@@ -1200,6 +1200,7 @@ class AcmeOrder(ImmutableRecord, frozen=True, kw_only=True):
     key: EncryptedText
     answers: tuple[HttpChallengeResponse, ...] = ()
     txt: tuple[str, ...] = ()
+    created_ms: int = added_in_format(8, 0)
 
 
 class CertificateRecord(ImmutableRecord, frozen=True, kw_only=True):

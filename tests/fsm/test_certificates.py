@@ -7,7 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from reconciler.executor.leader.certificates.dns import HostDnsChecker
+from reconciler.executor.leader.certificates.dns import (
+    HostDnsChecker,
+    HostDoesNotResolveToClusterError,
+)
 from reconciler.executor.leader.certificates.renewal_loop import (
     HOUR_MS,
     acme_outage_retry_delay_ms,
@@ -229,3 +232,41 @@ async def test_validation_failure_reports_suspicious_dns_records(
     diagnosis = await HostDnsChecker(resolve_host).diagnose(HOST, machine.state)
     assert expected in diagnosis
     assert bool(expected) is bool(diagnosis)
+
+
+@pytest.mark.parametrize(
+    ("addresses", "error"),
+    [
+        (["127.0.1.1"], ""),
+        (["127.0.1.1", "::1"], ""),
+        (["127.0.1.1", "9.9.9.9"], "resolves to 9.9.9.9, which is not a node"),
+        ([], "has no address"),
+    ],
+)
+async def test_loopback_answer_from_etc_hosts_does_not_prevent_an_order(
+    machine: FsmDriver, addresses: list[str], error: str
+) -> None:
+    async def resolve_host(_: str) -> list[str]:
+        return addresses
+
+    nodes = {
+        name: replace(node, api="192.0.2.1:4400") for name, node in machine.state.nodes.items()
+    }
+    check = HostDnsChecker(resolve_host).check_resolves_to_cluster
+    if error:
+        with pytest.raises(HostDoesNotResolveToClusterError, match=error):
+            await check(HOST, replace(machine.state, nodes=nodes))
+    else:
+        await check(HOST, replace(machine.state, nodes=nodes))
+
+
+@pytest.mark.parametrize("is_renewal", [False, True])
+def test_order_that_stays_pending_is_reported(machine: FsmDriver, is_renewal: bool) -> None:
+    if is_renewal:
+        assert not machine.submit(c.BeginCertificateOrder(HOST, make_order()))
+        assert not machine.submit(make_keep_command(HOST, 0))
+    order = replace(make_order(2), created_ms=60 * DAY_MS)
+    assert not machine.submit(c.BeginCertificateOrder(HOST, order))
+    assert list_certificate_problems(machine.state, 60 * DAY_MS + 60_000) == {}
+    problems = list_certificate_problems(machine.state, 60 * DAY_MS + HOUR_MS)
+    assert "has not completed the order" in problems[HOST]

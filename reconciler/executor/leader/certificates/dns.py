@@ -64,6 +64,12 @@ class HostDnsChecker:
             _is_cluster_address(address, node_addresses, extra_networks) for address in resolved
         ):
             return
+        if resolved and not any(map(_is_loopback, node_addresses)):
+            # systemd-resolved answers from /etc/hosts first, where cloud-init maps the machine's
+            # own name to 127.0.1.1. Such an answer says nothing about public DNS.
+            resolved = [address for address in resolved if not _is_loopback(address)]
+            if not resolved:
+                return
         target = _format_addresses(node_addresses)
         if _uses_public_ca(state) and not any(map(_is_global, node_addresses)):
             target = f"the public address of your nodes (their private addresses are {target})"
@@ -94,6 +100,7 @@ class HostDnsChecker:
             address
             for address in resolved
             if ":" in address
+            and not _is_loopback(address)
             and not _is_cluster_address(address, _node_addresses(state), extra_networks)
         ]
         if foreign_ipv6 and ANY_ADDRESS not in extra_networks:
@@ -104,8 +111,7 @@ class HostDnsChecker:
         if resolved and _uses_public_ca(state) and not any(map(_is_global, resolved)):
             return (
                 f"from this cluster it resolves only to {_format_addresses(resolved)}, which is "
-                "not "
-                "publicly reachable: check its public DNS records"
+                "not publicly reachable: check its public DNS records"
             )
         return ""
 
@@ -121,6 +127,10 @@ def _uses_public_ca(state: State) -> bool:
 
 def _is_global(address: str) -> bool:
     return ipaddress.ip_address(address).is_global if address else False
+
+
+def _is_loopback(address: str) -> bool:
+    return ipaddress.ip_address(address).is_loopback if address else False
 
 
 def _node_addresses(state: State) -> list[str]:

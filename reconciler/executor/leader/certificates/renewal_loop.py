@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 import structlog
+from msgspec.structs import replace
 
 from reconciler.errors import MillError, Unavailable
 from reconciler.executor.leader.agent_connections import AgentPool
@@ -63,6 +64,10 @@ MAX_CONCURRENT_ORDERS = 4
 """Orders run concurrently, so that one slow order does not delay all other hosts."""
 EDGE_CONFIRM_TIMEOUT_S = 30.0
 """How long to wait for all edges to serve a challenge token before requesting validation anyway."""
+OVERDUE_ORDER_MS = 30 * 60_000
+"""An order that is pending for longer is reported. A DNS challenge alone may take 20 minutes."""
+ORDER_TIME_FORMAT = 8
+"""Older nodes cannot store an order's time, and orders must not wait for an upgrade to finish."""
 ORDER_TIMEOUT_S = 600.0
 ORDER_POLL_DELAYS_S = (0.3, 0.5, 0.5, 1.0, 2.0, 5.0)
 """The delays between polls of an order. The last one repeats."""
@@ -296,6 +301,8 @@ class CertificateRenewalLoop(msgspec.Struct):
             txt=new_order.txt,
             key=self._seal(f"order {host}", generate_key_pem()),
         )
+        if all(node.format >= ORDER_TIME_FORMAT for node in self.ledger.state.nodes.values()):
+            order = replace(order, created_ms=self.agents.cluster_time_ms() or 0)
         await self.ledger.propose_command(c.BeginCertificateOrder(host, order))
         return order
 
@@ -586,14 +593,20 @@ def describe_certificate_issue(
     """Describe why clients may get a certificate warning for the host, or return ""."""
     if record is None:
         return ""
+    created_ms = record.order.created_ms if record.order else 0
+    overdue = (
+        f"the certificate authority has not completed the order within "
+        f"{OVERDUE_ORDER_MS // 60_000} minutes"
+        if created_ms and now_ms - created_ms > OVERDUE_ORDER_MS
+        else ""
+    )
     if record.pair is None:
-        return (
-            f"{host} has no certificate yet: {format_last_order_error(host, record)}"
-            if record.error
-            else ""
-        )
+        cause = overdue or format_last_order_error(host, record)
+        return cause and f"{host} has no certificate yet: {cause}"
     remaining_ms = record.ends_ms - now_ms
     when = "has expired" if remaining_ms <= 0 else f"expires in {remaining_ms // DAY_MS} days"
+    if overdue:
+        return f"the certificate of {host} {when}, and {overdue}"
     if record.error:
         return (
             f"the certificate of {host} {when}, and renewal failed: "
