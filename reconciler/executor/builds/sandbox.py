@@ -408,6 +408,7 @@ class BuildCgroup:
                 self._ensure_v2(
                     {
                         "memory.max": memory,
+                        "memory.swap.max": 0,
                         "cpu.max": quota_us,
                         "cpu.weight": 25,
                         "cpu.max.burst": quota_us,
@@ -418,7 +419,7 @@ class BuildCgroup:
         return [
             self._ensure_v1(controller, values)
             for controller, values in {
-                "memory": {"memory.limit_in_bytes": memory},
+                "memory": {"memory.limit_in_bytes": memory, "memory.swappiness": 0},
                 "cpu": {
                     "cpu.cfs_period_us": _CPU_PERIOD_US,
                     "cpu.cfs_quota_us": quota_us,

@@ -1,7 +1,4 @@
-"""Read container resource usage and kernel counters, and freeze containers, on cgroup v1 and v2.
-
-The cgroup v2 code has never run on a real host: it is tested only with recorded files.
-"""
+"""Read container resource usage and kernel counters, and freeze containers, on cgroup v1 and v2."""
 
 from __future__ import annotations
 
