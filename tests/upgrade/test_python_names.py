@@ -1,4 +1,4 @@
-"""The public Python names of 0.6.0 can still be imported, under their released names."""
+"""The public Python names of every release can still be imported, under their released names."""
 
 import importlib
 import json
