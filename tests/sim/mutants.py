@@ -15,7 +15,7 @@ from reconciler.raft import settings_and_members as configuration
 from reconciler.raft import snapshot
 from reconciler.raft.consensus import RaftNode
 from reconciler.raft.disk_and_quorum_recovery import REJOIN_MARKER_FILE, RejoinProtocol
-from reconciler.raft.errors import NotLeaderError
+from reconciler.raft.errors import LogCorruptError, NotLeaderError
 from reconciler.raft.journal import JOURNAL_FILE, Journal, RaftEntry
 from reconciler.raft.membership import ChangeCallback, MembershipManager
 from reconciler.raft.messages import (
@@ -180,15 +180,13 @@ def retry_sync(replace: PatchFunction) -> None:
     """Retry a failed sync on the same open file, and trust the result."""
     sync = SimFile.sync
 
-    def sync_until_success(file: SimFile) -> None:
+    def sync_twice(file: SimFile) -> None:
         try:
             sync(file)
         except OSError:
-            if file._disk.failure_rate == 0.0:
-                raise
-            sync_until_success(file)
+            sync(file)
 
-    replace(SimFile, "sync", sync_until_success)
+    replace(SimFile, "sync", sync_twice)
 
 
 def trust_the_cache(replace: PatchFunction) -> None:
@@ -332,7 +330,7 @@ def apply_mutant(mutant: Callable[[PatchFunction], None]) -> Iterator[None]:
         yield
 
 
-def find_failing_seed(mutant: Mutant, seeds: range) -> tuple[int, AssertionError] | None:
+def find_failing_seed(mutant: Mutant, seeds: range) -> tuple[int, Exception] | None:
     """Return the first seed in which a check detects the mutant, and its error.
 
     Any other exception is raised, because it usually means that the mutant no longer fits the code.
@@ -342,7 +340,7 @@ def find_failing_seed(mutant: Mutant, seeds: range) -> tuple[int, AssertionError
         for seed in seeds:
             try:
                 simulation.run(seed, **({kind: True} if kind else {}))
-            except AssertionError as error:
+            except (AssertionError, LogCorruptError) as error:
                 return seed, error
     return None
 
