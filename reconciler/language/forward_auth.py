@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import Literal
 
 from reconciler.language.shared_limits_and_parsers import NAME_RE
 from reconciler.language.source_text_and_errors import quote_for_message
@@ -19,7 +20,23 @@ MAX_PREFIX_CHARS = 1_024
 MAX_AUTH_HEADERS = 32
 """Each header adds to the route's configuration, which every node's Envoy receives."""
 
-_URL_RE = re.compile(r"http://(?P<service>[^/.]+)(?:\.mill)?(?P<prefix>/.*)?", re.S)
+CheckStyle = Literal["fixed", "parameter", "path", "path_and_query"]
+"""What a check appends to the URL: nothing; the request's path and query as the value of the last
+parameter; only its path; or its path and query.
+"""
+
+_FIXED_ENDPOINT_RE = re.compile(
+    r"|.*/oauth2/auth"  # oauth2-proxy
+    r"|.*/api/(?:verify|authz/(?:forward-auth|auth-request))"  # Authelia
+    r"|.*/(?:api|outpost\.goauthentik\.io)/auth/(?:traefik|caddy|nginx)"  # tinyauth, authentik
+    r"|/validate"  # Vouch Proxy
+)
+"""Endpoints from guides for Traefik and nginx, which append nothing. The empty path is one of them:
+otherwise a client could choose any endpoint of the service, such as a `/ping` that is always 200.
+"""
+_EMPTY_LAST_PARAMETER_RE = re.compile(r"[?&][^=&]+=$")
+
+_URL_RE = re.compile(r"http://(?P<service>[^/.?]+)(?:\.mill)?(?P<prefix>[/?].*)?", re.S)
 _PREFIX_RE = re.compile(r"[A-Za-z0-9._~!$&'()*+,;=:@%/?-]*")
 _URL_HINT = 'write "http://${service.NAME.address}/PATH"; requests go to the `port` of that service'
 _HEADER_NAME_RE = re.compile(r"[a-z0-9][a-z0-9_-]{0,43}")
@@ -50,7 +67,7 @@ def read_forward_auth(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
             f"must be the URL of a service in this cluster, not {quote_for_message(url)}",
             _URL_HINT,
         )
-    prefix = (match["prefix"] or "").rstrip("/")
+    prefix = _normalize_prefix(match["prefix"] or "")
     if not _PREFIX_RE.fullmatch(prefix) or len(prefix) > MAX_PREFIX_CHARS:
         raise InvalidValueError(
             value.start,
@@ -60,6 +77,33 @@ def read_forward_auth(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
     if not any(isinstance(part, ServiceAddressRef) for part in template):
         cursor.symbols.addresses.append(cursor.create_name_reference(match["service"], value.start))
     return ForwardAuthTarget(match["service"], prefix).url
+
+
+def _normalize_prefix(prefix: str) -> str:
+    """Return the stored form of a URL's path and query. It contains `?` unless the request's path
+    is appended, which a final `/*` asks for.
+    """
+    if "?" in prefix:
+        return prefix if prefix.startswith("/") else f"/{prefix}"
+    if prefix.endswith("/*"):
+        return prefix.removesuffix("*").rstrip("/")
+    path = prefix.rstrip("/")
+    return f"{path or '/'}?" if _FIXED_ENDPOINT_RE.fullmatch(path) else path
+
+
+def check_style(target: ForwardAuthTarget) -> CheckStyle:
+    """Return how the checks of a route pass the request's path to its authentication service."""
+    _, separator, query = target.prefix.partition("?")
+    if separator:
+        return "parameter" if _EMPTY_LAST_PARAMETER_RE.search(f"?{query}") else "fixed"
+    # Authelia reads its own settings from the query, such as `authelia_url`, and nothing else.
+    return "path" if "/api/authz/" in target.prefix else "path_and_query"
+
+
+def check_url_path(target: ForwardAuthTarget) -> str:
+    """Return the path and query with which every check starts."""
+    path, _, query = target.prefix.partition("?")
+    return target.prefix if query else path
 
 
 def read_auth_headers(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[str, ...]:

@@ -10,11 +10,17 @@ from tests.edge.conftest import EnvoyHarness
 
 
 class RawResponse(NamedTuple):
-    """An HTTP response: its status line, lower-case headers and body."""
+    """An HTTP response: its status line, lower-case headers and body. `fields` also has repeated
+    headers.
+    """
 
     status_line: str
     headers: dict[str, str]
     body: bytes
+    fields: tuple[tuple[str, str], ...] = ()
+
+    def values(self, name: str) -> list[str]:
+        return [value for key, value in self.fields if key == name]
 
     @property
     def status(self) -> int:
@@ -42,7 +48,8 @@ async def read_response(reader: asyncio.StreamReader) -> RawResponse:
     """Read the next response from a connection."""
     head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
     line, *rows = head.strip().split("\r\n")
-    headers = {k.lower(): v.strip() for k, _, v in (row.partition(":") for row in rows)}
+    fields = tuple((k.lower(), v.strip()) for k, _, v in (row.partition(":") for row in rows))
+    headers = dict(fields)
     length = "0" if " 204 " in line else headers.get("content-length")
     if length is None and headers.get("transfer-encoding") == "chunked":
         body = b""
@@ -51,7 +58,7 @@ async def read_response(reader: asyncio.StreamReader) -> RawResponse:
         await reader.readline()
     else:
         body = await (reader.read() if length is None else reader.readexactly(int(length)))
-    return RawResponse(line, headers, body)
+    return RawResponse(line, headers, body, fields)
 
 
 async def raw_get(

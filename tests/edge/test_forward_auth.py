@@ -4,22 +4,38 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
 
+import pytest
 import pytest_asyncio
 from msgspec.structs import replace
 
-from reconciler.edge.routing_table import build_edge_routing_table
+from reconciler.edge.envoy import listeners
+from reconciler.edge.envoy.forward_auth import CHECK_FILTER
+from reconciler.edge.envoy.routes import HTTP_FILTERS
+from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
+from reconciler.edge.routing_table import EdgeRoutingTable, build_edge_routing_table
 from reconciler.fsm.state import State
 from reconciler.language.forward_auth import MAX_AUTH_HEADERS
 from tests.edge.backends import EchoBackend
-from tests.edge.conftest import EnvoyHarness
-from tests.edge.raw import raw_get, send_raw
+from tests.edge.conftest import EnvoyHarness, new_ingress, start_envoy_harness
+from tests.edge.raw import RawResponse, raw_get, send_raw
 from tests.edge.states import service_spec, with_alloc, with_live_service
+from tests.edge.test_hooks import FakeApiServer
 from tests.language.manifests import read_texts
 
 HOST = "app.example.com"
 GUARD = 'forward_auth = "http://${service.sso.address}/check"; auth_headers = ["Remote-User"]'
+COOKIES = ["a=1; Expires=Wed, 21 Oct 2099 07:28:00 GMT", f"b={'x' * 4000}", "c=\xe9"]
+SET_COOKIES = "".join(f"\r\nset-cookie: {cookie}" for cookie in COOKIES)
+TOKEN = "t" * 40_000
 RESPONSE_BY_COOKIE = {
+    **{str(status): f"{status} Approved\r\nremote-user: joe" for status in (201, 202, 204, 299)},
+    "many": "200 OK\r\nx-group: a\r\nx-group: b, c\r\nx-group: a\r\nx-empty:\r\nx-name: Zo\xc3\xab"
+    f"\r\nauthorization: Bearer {TOKEN}{SET_COOKIES}",
+    "expired": f"401 No\r\nwww-authenticate: Basic\r\nwww-authenticate: Bearer{SET_COOKIES}",
+    "garbage": "OK",
     "joe": "200 OK\r\nremote-user: joe\r\nx-internal: 1\r\nset-cookie: session=fresh",
     "anonymous": "200 OK",
     "page": "403 Forbidden\r\ncontent-type: text/html",
@@ -41,10 +57,27 @@ class AuthBackend(EchoBackend):
         line, *rows = (await reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
         headers = {name: value.strip() for name, _, value in (row.partition(":") for row in rows)}
         self.checks.append((line.removesuffix(" HTTP/1.1"), headers))
+        if self.response_gate:
+            await self.response_gate.wait()
         head = RESPONSE_BY_COOKIE.get(
             headers.get("cookie", ""), f"302 Found\r\nlocation: https://{self.name}.example.com/"
         )
-        writer.write(f"HTTP/1.1 {head}\r\ncontent-length: 7\r\n\r\nsign in".encode())
+        tail = "\r\n" if head.startswith("204") else "content-length: 7\r\n\r\nsign in"
+        tail = tail.removesuffix("sign in") if line.startswith("HEAD") else tail
+        writer.write(f"HTTP/1.1 {head}\r\n{tail}".encode("latin-1"))
+        return True
+
+
+class HeaderRecorder(EchoBackend):
+    """An application that records the header lines of its last request."""
+
+    rows: list[bytes]
+
+    async def _handle_request(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> bool:
+        self.rows = (await reader.readuntil(b"\r\n\r\n")).split(b"\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nset-cookie: own=1\r\ncontent-length: 0\r\n\r\n")
         return True
 
 
@@ -59,6 +92,10 @@ async def sso() -> AsyncIterator[AuthBackend]:
 async def publish_routes(
     harness: EnvoyHarness, routes: list[str], web: EchoBackend, *others: EchoBackend
 ) -> None:
+    assert (await harness.publish(build_table(routes, web, *others))).acked
+
+
+def build_table(routes: list[str], web: EchoBackend, *others: EchoBackend) -> EdgeRoutingTable:
     """Serve `web` with one route for each block body in `routes`, next to the other services."""
     blocks = "\n".join(f'route "{HOST}" {{ {body} }}' for body in routes)
     reading = read_texts(f'service "web" {{\nimage = "a:v1"\nport = 80\n{blocks}\n}}')
@@ -68,7 +105,7 @@ async def publish_routes(
         state = with_live_service(state, service_spec(backend.name), "127.77.0.2")
     for backend in (web, *others):
         state = with_alloc(state, backend.name, backend.name, backend.address, backend.port)
-    assert (await harness.publish(replace(build_edge_routing_table(state), addresses=()))).acked
+    return replace(build_edge_routing_table(state), addresses=())
 
 
 async def test_denial_reaches_client_unchanged_and_request_never_reaches_service(
@@ -162,14 +199,14 @@ async def test_failing_stopped_or_deleted_authentication_service_gives_503(
     harness: EnvoyHarness, web: EchoBackend, sso: AuthBackend
 ) -> None:
     await publish_routes(harness, [GUARD], web, sso)
-    responses = [await raw_get(harness, "/", HOST, "Cookie: crash")]
+    responses = [await raw_get(harness, "/", HOST, f"Cookie: {c}") for c in ("crash", "garbage")]
     await sso.kill_node()
     responses.append(await raw_get(harness, "/", HOST, "Cookie: joe"))
     await publish_routes(harness, [GUARD], web)
     responses.append(await raw_get(harness, "/", HOST, "Cookie: joe"))
     assert [(response.status, response.body) for response in responses] == [
         (503, b"The authentication service is unavailable\n")
-    ] * 3
+    ] * 4
     assert web.request_count == 0
 
 
@@ -187,3 +224,185 @@ async def test_each_route_uses_its_own_service_and_combines_with_allow(
     assert (api.request_count, sso.checks) == (1, [])
     assert (await raw_get(harness, "/", HOST)).status == 302
     assert (api.request_count, len(sso.checks)) == (1, 1)
+
+
+async def test_any_2xx_approves(harness: EnvoyHarness, web: EchoBackend, sso: AuthBackend) -> None:
+    await publish_routes(harness, [GUARD], web, sso)
+    for status in (201, 202, 204, 299):
+        response = await raw_get(harness, "/", HOST, f"Cookie: {status}")
+        assert (response.status, response.echoed["headers"]["remote-user"]) == (200, "joe")
+
+
+async def test_repeated_long_and_empty_headers_arrive_whole(
+    harness: EnvoyHarness, sso: AuthBackend
+) -> None:
+    web = HeaderRecorder("web")
+    await web.start()
+    try:
+        names = '"X-Group", "X-Empty", "X-Name", "Authorization", '
+        await publish_routes(harness, [GUARD.replace("[", f"[{names}")], web, sso)
+        approved = await raw_get(harness, "/", HOST, "Cookie: many", "X-Group: admin", "X-Empty: 1")
+        denied = await raw_get(harness, "/", HOST, "Cookie: expired")
+    finally:
+        await web.kill_node()
+    listed = (b"x-group", b"x-empty", b"x-name", b"authorization")
+    assert [row.decode() for row in web.rows if row.startswith(listed)] == [
+        f"authorization: Bearer {TOKEN}",
+        "x-empty: ",
+        "x-group: a",
+        "x-group: b, c",
+        "x-group: a",
+        "x-name: Zo\xeb",
+    ]
+    assert approved.values("set-cookie") == ["own=1", *COOKIES]
+    assert denied.values("set-cookie") == COOKIES
+    assert denied.values("www-authenticate") == ["Basic", "Bearer"]
+    assert (denied.values("content-length"), denied.body) == (["7"], b"sign in")
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"),
+    [
+        ("/check", "POST /check/page?a=1&groups=sales"),
+        ("/*", "POST /page?a=1&groups=sales"),
+        ("/api/authz/ext-authz/", "POST /api/authz/ext-authz/page"),
+        ("/api/auth/envoy?path=", "POST /api/auth/envoy?path=/page%3Fa%3D1%26groups%3Dsales"),
+        ("/check?groups=ops", "GET /check?groups=ops"),
+        ("/check?rd=https://a.example/&key=YQ==", "GET /check?rd=https://a.example/&key=YQ=="),
+        ("/verify/?", "GET /verify/"),
+        ("/oauth2/auth", "GET /oauth2/auth"),
+        ("", "GET /"),
+    ],
+)
+async def test_url_decides_what_check_appends(
+    harness: EnvoyHarness, web: EchoBackend, sso: AuthBackend, url: str, expected: str
+) -> None:
+    await publish_routes(harness, [f'forward_auth = "http://sso{url}"'], web, sso)
+    head = f"POST /p%61ge?a=1&groups=sales HTTP/1.1\r\nHost: {HOST}\r\nCookie: joe\r\n"
+    response = await send_raw(harness, f"{head}Content-Length: 2\r\n\r\nhi".encode())
+    assert response.echoed["path"] == "/p%61ge?a=1&groups=sales"
+    ((line, headers),) = sso.checks
+    assert line == expected
+    assert headers["x-forwarded-method"] == "POST"
+    assert headers["x-forwarded-uri"] == "/page?a=1&groups=sales"
+
+
+async def test_path_in_parameter_cannot_add_or_invalidate_parameters(
+    harness: EnvoyHarness, web: EchoBackend, sso: AuthBackend
+) -> None:
+    await publish_routes(harness, ['forward_auth = "http://sso/auth?g=ops&path="'], web, sso)
+    for path in ("/a&path=/public", "/a;b&g=x", "/a+b?path=/public&g=%26", "/a%zz%4", "/a%"):
+        await raw_get(harness, path, HOST)
+        query = urlsplit(sso.checks[-1][0].split()[1]).query
+        assert parse_qs(query) == {"g": ["ops"], "path": [path]}
+        assert ";" not in query
+
+
+FORGED_NAMES = """
+    X-Real-IP X_Real_IP X.Real.IP X_Forwarded_For X.Forwarded.For Forwarded True-Client-IP Client-IP
+    CF-Connecting-IP Fastly-Client-IP X-ProxyUser-IP X-Envoy-External-Address X-Original-URL
+    X_Original_URL X-Original-Forwarded-For X-Original-Method X-Rewrite-URL X-Forwarded-Host
+    X-Forwarded-Uri X-Forwarded-Prefix X-Forwarded-Port X-Forwarded-Method X-HTTP-Method-Override
+    X-Auth-Request-Redirect X-Authelia-URL
+""".split()  # noqa: SIM905
+FORGED_IDENTITIES = (
+    "Remote-User",
+    "Remote.User",
+    "Remote_Groups",
+    "X-Forwarded-User",
+    "X-Auth-Request-Groups",
+    "X-authentik-username",
+)
+
+
+async def send_forged_headers(harness: EnvoyHarness, sso: AuthBackend, address: str) -> None:
+    """Assert that plain and upgrade requests are checked with `address` and no forged value."""
+    forged = [f"{name}: 192.0.2.66" for name in (*FORGED_NAMES, *FORGED_IDENTITIES)]
+    forged += ["X-Forwarded-For: 192.0.2.66", "X-Forwarded-For: 192.0.2.66, 2001:db8::9"]
+    forged += ["X-Forwarded-Proto: https://192.0.2.66/?", "Authorization: Basic am9lOnB3"]
+    upgrade = ("Connection: Upgrade", "Upgrade: websocket")
+    assert (await raw_get(harness, "/", HOST, *forged, *upgrade)).status == 302
+    received = (await raw_get(harness, "/", HOST, *forged, "Cookie: anonymous")).echoed["headers"]
+    assert not {name.lower() for name in (*FORGED_IDENTITIES, "X-Original-URL")} & received.keys()
+    for _, headers in sso.checks[-2:]:
+        assert "192.0.2.66" not in str(headers)
+        assert (headers["x-forwarded-for"], headers["x-real-ip"]) == (address, address)
+
+
+async def test_client_cannot_forge_address_identity_or_request(
+    harness: EnvoyHarness, web: EchoBackend, sso: AuthBackend
+) -> None:
+    await publish_routes(harness, [GUARD], web, sso)
+    await send_forged_headers(harness, sso, "127.0.0.1")
+    for host in (f"{HOST}:1@public.example.com", f"{HOST}:x"):
+        assert (await raw_get(harness, "/", host, "Cookie: joe")).status in (400, 404)
+    await raw_get(harness, "/", "APP.example.com.:8080")
+    assert sso.checks[-1][1]["x-forwarded-host"] == f"{HOST}:8080"
+
+
+async def test_client_of_preview_behind_trusted_proxy_cannot_forge_either(
+    tmp_path: Path, web: EchoBackend, sso: AuthBackend
+) -> None:
+    table = build_table([GUARD], web, sso)
+    (host,) = table.hosts
+    login = "joe:{SHA}GpHWL3ymc5liWkNopqtdSjuqYHM="
+    path = replace(host.paths[0], preview_auth="team", users=(login,))
+    async with start_envoy_harness(tmp_path, new_ingress(("127.0.0.0/8",))) as harness:
+        assert (await harness.publish(replace(table, hosts=(replace(host, paths=(path,)),)))).acked
+        assert (await raw_get(harness, "/", HOST, "Cookie: joe")).status == 401
+        await send_forged_headers(harness, sso, "2001:db8::9")
+        await raw_get(
+            harness, "/", HOST, "X-Forwarded-Proto: https", "Authorization: Basic am9lOnB3"
+        )
+    assert sso.checks[-1][1]["x-original-url"] == f"https://{HOST}/"
+    assert "authorization" not in str(sso.checks)
+
+
+async def test_large_upload_waits_for_check(
+    harness: EnvoyHarness, web: EchoBackend, sso: AuthBackend
+) -> None:
+    await publish_routes(harness, [GUARD], web, sso)
+    sso.response_gate = asyncio.Event()
+    body = "x" * 3_000_000
+    head = f"PUT / HTTP/1.1\r\nHost: {HOST}\r\nCookie: joe\r\nContent-Length: {len(body)}\r\n\r\n"
+    upload = asyncio.create_task(send_raw(harness, (head + body).encode()))
+    for _ in range(50):  # gives Envoy time to read the body, if it wrongly buffers it
+        await raw_get(harness, "/.well-known/mill/health", HOST)
+    sso.response_gate.set()
+    assert (await upload).echoed["body"] == body
+
+
+@pytest.mark.parametrize("rule", [GUARD, 'auth = "team"'])
+async def test_webhook_needs_no_approval(
+    harness: EnvoyHarness, web: EchoBackend, sso: AuthBackend, tmp_path: Path, rule: str
+) -> None:
+    with FakeApiServer(tmp_path / "api.sock") as server:
+        server.timeout = 6
+        builder = XdsResourceBuilder(harness.ingress, api_socket=str(tmp_path / "api.sock"))
+        await publish_routes(harness._replace(builder=builder), [rule], web, sso)
+        head = f"POST /.well-known/mill/hooks/shop HTTP/1.1\r\nHost: {HOST}\r\nContent-Length: 0"
+        response, _ = await asyncio.gather(
+            send_raw(harness, f"{head}\r\n\r\n".encode()), asyncio.to_thread(server.handle_request)
+        )
+    assert (response.status, sso.checks) == (202, [])
+    for tail in ("../../../admin", "a/../../../../admin", "%2e%2e/x", ".."):
+        await raw_get(harness, f"/.well-known/mill/hooks/{tail}", HOST)
+    assert web.request_count == 0
+
+
+async def test_route_stays_closed_on_connection_without_check_script(
+    harness: EnvoyHarness, web: EchoBackend, sso: AuthBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A connection from before an upgrade has the new routes, but not the script."""
+    filters = [item for item in HTTP_FILTERS if item["name"] != CHECK_FILTER]
+    monkeypatch.setitem(listeners._CONNECTION_MANAGER_DEFAULTS, "http_filters", filters)
+    harness = harness._replace(builder=XdsResourceBuilder(harness.ingress))
+    fixed = 'path = "/fixed"; forward_auth = "http://sso/check?groups=ops"'
+    await publish_routes(harness, [GUARD, fixed], web, sso)
+
+    async def get(path: str, cookie: str) -> RawResponse:
+        return await raw_get(harness, path, HOST, f"Cookie: {cookie}", "Remote-User: root")
+
+    assert (await get("/", "joe")).echoed["headers"]["remote-user"] == "joe"
+    assert (await get("/", "none")).status == 302
+    assert (await get("/fixed", "joe")).status == 503

@@ -36,6 +36,25 @@ def test_url_and_headers_are_normalized_and_need_format_6(host: str) -> None:
 
 
 @pytest.mark.parametrize(
+    ("written", "stored"),
+    [
+        ("/", "/?"),
+        ("?a=b/", "/?a=b/"),
+        ("/*", ""),
+        ("/oauth2/auth/", "/oauth2/auth?"),
+        ("/oauth2/auth/*", "/oauth2/auth"),
+        ("/api/authz/forward-auth", "/api/authz/forward-auth?"),
+        ("/api/auth/nginx", "/api/auth/nginx?"),
+        ("/outpost.goauthentik.io/auth/traefik", "/outpost.goauthentik.io/auth/traefik?"),
+        ("/outpost.goauthentik.io/auth/envoy", "/outpost.goauthentik.io/auth/envoy"),
+    ],
+)
+def test_fixed_endpoint_is_stored_with_question_mark(written: str, stored: str) -> None:
+    (route,) = read_route(f'forward_auth = "http://sso{written}"').manifest.services[0].routes
+    assert route.forward_auth == f"http://sso.mill{stored}"
+
+
+@pytest.mark.parametrize(
     ("route_body", "message"),
     [
         ('forward_auth = ""', "a service in this cluster"),

@@ -1,4 +1,9 @@
-"""Configure the Envoy filters that ask an authentication service about each request of a route."""
+"""Configure the Envoy filters that ask an authentication service about each request of a route.
+
+The script in `forward_auth_script.py` sends the check. Behind it, Envoy's ext_authz filter checks
+any request that the script has not approved, so that a route is never open. That filter also serves
+connections that were opened before an upgrade: they get the new routes, but keep their old filters.
+"""
 
 from __future__ import annotations
 
@@ -7,27 +12,38 @@ from typing import Any
 
 from envoy.extensions.filters.http.ext_authz.v3 import ext_authz_pb2
 from envoy.extensions.filters.http.header_mutation.v3 import header_mutation_pb2
+from envoy.extensions.filters.http.lua.v3 import lua_pb2
 
+from reconciler.edge.envoy.forward_auth_script import (
+    CHECK_LUA,
+    CHECK_METADATA,
+    CHECK_TIMEOUT_MS,
+    UNAVAILABLE_MESSAGE,
+)
 from reconciler.edge.envoy.upstreams import http_cluster_name
+from reconciler.language.forward_auth import check_style, check_url_path
 from reconciler.language.spec import ForwardAuthTarget
 
-PROTO_MODULES = (ext_authz_pb2, header_mutation_pb2)
+PROTO_MODULES = (ext_authz_pb2, header_mutation_pb2, lua_pb2)
 """Protobuf modules that must be imported for the `@type` URLs below to resolve."""
 
-STRIP_HEADERS_FILTER, FORWARD_AUTH_FILTER = "mill.strip_headers", "mill.forward_auth"
+STRIP_HEADERS_FILTER, CHECK_FILTER, FALLBACK_FILTER = (
+    "mill.strip_headers",
+    "mill.auth_check",
+    "mill.forward_auth",
+)
 
 RESERVED_IDENTITY_HEADER = "x-mill-user"
 """A header that no client can send through a route with `forward_auth`."""
 
-CHECK_TIMEOUT = "10s"
-"""Long enough for the authentication service to refresh a token at its identity provider."""
-
+_LUA_TYPE = "type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua"
 _EXT_AUTHZ_TYPE = "type.googleapis.com/envoy.extensions.filters.http.ext_authz.v3.ExtAuthz"
 _HEADER_MUTATION_TYPE = (
     "type.googleapis.com/envoy.extensions.filters.http.header_mutation.v3.HeaderMutation"
 )
 
 _ORIGINAL_REQUEST_HEADERS = {
+    "x-forwarded-for": "%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%",
     "x-forwarded-host": "%REQ(:AUTHORITY)%",
     "x-forwarded-method": "%REQ(:METHOD)%",
     "x-forwarded-uri": "%REQ(:PATH)%",
@@ -47,6 +63,10 @@ def _match_names(names: Iterable[str]) -> dict[str, Any]:
     return {"patterns": [{"exact": name} for name in names]}
 
 
+def _match_decision(key: str) -> dict[str, Any]:
+    return {"filter": CHECK_METADATA, "path": [{"key": key}], "value": {"bool_match": True}}
+
+
 FORWARD_AUTH_FILTERS: list[dict[str, Any]] = [
     # A separate step, because the check replaces only the headers that its response contains.
     {
@@ -55,10 +75,20 @@ FORWARD_AUTH_FILTERS: list[dict[str, Any]] = [
         "typed_config": {"@type": _HEADER_MUTATION_TYPE},
     },
     {
-        "name": FORWARD_AUTH_FILTER,
+        "name": CHECK_FILTER,
+        "disabled": True,
+        "typed_config": {
+            "@type": _LUA_TYPE,
+            "default_source_code": {"inline_string": CHECK_LUA},
+            "clear_route_cache": False,
+        },
+    },
+    {
+        "name": FALLBACK_FILTER,
         "disabled": True,
         "typed_config": {
             "@type": _EXT_AUTHZ_TYPE,
+            "filter_enabled_metadata": {**_match_decision("approved"), "invert": True},
             # Envoy 1.40 needs a default service, although every route names its own.
             "http_service": {
                 "server_uri": {"uri": "http://none", "cluster": "mill:none", "timeout": "1s"}
@@ -80,12 +110,20 @@ _IS_UNAVAILABLE = {
 FORWARD_AUTH_REPLY_MAPPERS: list[dict[str, Any]] = [
     {
         "filter": {"and_filter": {"filters": [_DENIED_BY_CHECK, _IS_UNAVAILABLE]}},
-        "body": {"inline_string": "The authentication service is unavailable\n"},
+        "body": {"inline_string": f"{UNAVAILABLE_MESSAGE}\n"},
     },
     {"filter": _DENIED_BY_CHECK},
+    {
+        "filter": {
+            "metadata_filter": {
+                "matcher": _match_decision("denied"),
+                "match_if_key_not_found": False,
+            }
+        }
+    },
 ]
-"""Envoy treats a denial as its own reply, and applies the first mapper that matches. The second one
-changes nothing, so that the service's sign-in page or challenge reaches the client.
+"""Envoy treats a denial as its own reply, and applies the first mapper that matches. The last two
+change nothing, so that the service's sign-in page or challenge reaches the client.
 """
 
 
@@ -107,14 +145,35 @@ def build_strip_headers_filter_config(names: Iterable[str]) -> dict[str, Any]:
     }
 
 
-def build_forward_auth_filter_config(
+def build_forward_auth_filter_configs(
     target: ForwardAuthTarget, auth_headers: tuple[str, ...]
 ) -> dict[str, Any]:
-    """Build the per-route Envoy configuration that asks an authentication service to approve each
-    request.
+    """Build the per-route Envoy configurations, by filter name, that ask an authentication service
+    to approve each request.
 
     On approval, `auth_headers` are copied from the service's response to the request.
     """
+    arguments = {
+        "cluster": http_cluster_name(target.service, "http"),
+        "url": check_url_path(target),
+        "style": check_style(target),
+        "auth_headers": list(auth_headers),
+    }
+    return {
+        CHECK_FILTER: {"@type": f"{_LUA_TYPE}PerRoute", "filter_context": arguments},
+        FALLBACK_FILTER: {
+            "@type": f"{_EXT_AUTHZ_TYPE}PerRoute",
+            "check_settings": _fallback_check_settings(target, auth_headers),
+        },
+    }
+
+
+def _fallback_check_settings(
+    target: ForwardAuthTarget, auth_headers: tuple[str, ...]
+) -> dict[str, Any]:
+    """Configure ext_authz for a route. It cannot send a fixed path, so that gives 503."""
+    if check_style(target) == "fixed":
+        return {}
     # A refreshed session cookie must reach the client.
     response = {"allowed_client_headers_on_success": _match_names(["set-cookie"])}
     if auth_headers:
@@ -123,7 +182,7 @@ def build_forward_auth_filter_config(
         "server_uri": {
             "uri": target.url,
             "cluster": http_cluster_name(target.service, "http"),
-            "timeout": CHECK_TIMEOUT,
+            "timeout": f"{CHECK_TIMEOUT_MS // 1000}s",
         },
         "path_prefix": target.prefix,
         "authorization_request": {
@@ -133,4 +192,4 @@ def build_forward_auth_filter_config(
         },
         "authorization_response": response,
     }
-    return {"@type": f"{_EXT_AUTHZ_TYPE}PerRoute", "check_settings": {"http_service": service}}
+    return {"http_service": service}

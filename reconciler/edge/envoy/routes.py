@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable
 from typing import Any
 
@@ -24,12 +25,11 @@ from google.protobuf import json_format
 from xds.type.v3 import typed_struct_pb2  # type: ignore[import-untyped]  # made by protoc
 
 from reconciler.edge.envoy.forward_auth import (
-    FORWARD_AUTH_FILTER,
     FORWARD_AUTH_FILTERS,
     FORWARD_AUTH_REPLY_MAPPERS,
     RESERVED_IDENTITY_HEADER,
     STRIP_HEADERS_FILTER,
-    build_forward_auth_filter_config,
+    build_forward_auth_filter_configs,
     build_strip_headers_filter_config,
 )
 from reconciler.edge.envoy.path_matching import (
@@ -99,6 +99,13 @@ _HOOKS_ROUTE = {
     "match": {"prefix": HOOKS_PATH},
     "route": {"cluster": API_CLUSTER, "prefix_rewrite": "/v1/hooks/", "timeout": "30s"},
 }
+_UNFILTERED_HOOKS_ROUTE = json_format.ParseDict(
+    {**_HOOKS_ROUTE, "match": {"safe_regex": {"regex": f"{re.escape(HOOKS_PATH)}[a-z0-9-]+"}}},
+    route_components_pb2.Route(),
+)
+"""Keeps a host's access rules away from webhooks: Envoy chooses the filters before
+`path_matching.py` reroutes the request. A prefix would also match `hooks/../../../admin`.
+"""
 _FALLBACK_VIRTUAL_HOSTS = [
     json_format.ParseDict(
         {
@@ -176,6 +183,8 @@ def build_virtual_host(
     message.name = host.host
     message.domains.append(host.host)
     message.routes.extend(_acme_challenge_route(challenge) for challenge in challenges)
+    if any(path.preview_auth or is_route_access_restricted(path) for path in host.paths):
+        message.routes.append(_UNFILTERED_HOOKS_ROUTE)
     _add_route_metadata(message, host)
     for path in host.paths:
         if path.to_https and https_port:
@@ -606,7 +615,7 @@ def build_per_route_filter_configs(path: PathRoute) -> dict[str, Any]:
     stripped_headers = ["authorization"] if path.preview_auth else []
     if target := rules.forward_auth_target:
         stripped_headers += (RESERVED_IDENTITY_HEADER, *rules.auth_headers)
-        configs[FORWARD_AUTH_FILTER] = build_forward_auth_filter_config(target, rules.auth_headers)
+        configs |= build_forward_auth_filter_configs(target, rules.auth_headers)
     if stripped_headers:
         configs[STRIP_HEADERS_FILTER] = build_strip_headers_filter_config(stripped_headers)
     if rules.max_body_bytes:
