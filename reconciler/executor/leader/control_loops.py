@@ -14,6 +14,10 @@ import structlog
 
 from reconciler.errors import MillError
 from reconciler.executor.leader.agent_connections import AgentPool
+from reconciler.executor.leader.deploy.forward_auth_probe import (
+    ProbeForwardAuth,
+    skip_forward_auth_probe,
+)
 from reconciler.executor.leader.deploy.leader_health_probe import skip_leader_health_probe
 from reconciler.executor.leader.deploy.pipeline import DeployPipeline
 from reconciler.executor.leader.deploy.stage_context import (
@@ -62,6 +66,7 @@ class LeaderLoops(msgspec.Struct):
     transfer: TransferLeadership = fail_as_leadership_transfer_unsupported
     build: Callable[[DeployContext, int], Awaitable[None]] | None = None
     query_responses: QueryNode | None = None
+    probe_forward_auth: ProbeForwardAuth = skip_forward_auth_probe
 
     async def run(self, term: int) -> None:
         """Run all loops for `term` until cancelled."""
@@ -115,7 +120,15 @@ class LeaderLoops(msgspec.Struct):
                 await self.build(ctx, term)
 
         async def drive(deploy: str) -> None:
-            ctx = DeployContext(self.ledger, self.agents, deploy, self.new_id, self.confirm, build)
+            ctx = DeployContext(
+                self.ledger,
+                self.agents,
+                deploy,
+                self.new_id,
+                self.confirm,
+                build,
+                self.probe_forward_auth,
+            )
             while not self._is_deploy_finished(deploy):
                 await self._run_and_log_errors("deploys", lambda _: DeployPipeline(ctx).run(), term)
                 if not self._is_deploy_finished(deploy):

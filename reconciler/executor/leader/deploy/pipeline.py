@@ -230,6 +230,8 @@ class DeployPipeline(msgspec.Struct, frozen=True):
 
     async def _after_commit(self) -> None:
         finish = c.FinishDeploy(self.ctx.deploy_id)
+        if not self.ctx.current_deploy_record.routed:
+            await self._warn_about_forward_auth()
         if count_deploy_changes(self.ctx.current_deploy_record):
             if not self.ctx.current_deploy_record.routed:
                 for node in await self._wait_for_edges():
@@ -248,6 +250,19 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             await self._run_post_deploy_tasks()
             await self._wait_for_old_allocs()
         await self.ctx.try_propose_command(finish)
+
+    async def _warn_about_forward_auth(self) -> None:
+        """Probe the authentication services. This follows the commit, because they may be part of
+        the deploy.
+        """
+        state, deploy = self.ctx.ledger.state, self.ctx.current_deploy_record
+        await self.ctx.try_propose_commands(
+            *(
+                c.WarnDeploy(deploy.id, text, keep=state.all_nodes_support_format(8))
+                for text in await self.ctx.probe_forward_auth(state, deploy)
+                if text not in deploy.warnings  # a previous leader has recorded it
+            )
+        )
 
     def _only_creates_services(self) -> bool:
         """Return True if the deploy has no tasks to run and no old allocations to stop."""

@@ -9,6 +9,10 @@ import msgspec
 import structlog
 
 from reconciler.executor.leader.agent_connections import AgentPool
+from reconciler.executor.leader.deploy.forward_auth_probe import (
+    ProbeForwardAuth,
+    skip_forward_auth_probe,
+)
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -68,6 +72,7 @@ class DeployContext(msgspec.Struct, frozen=True):
     new_id: Callable[[str], str]
     confirm: ConfirmHealth
     build: Callable[[DeployContext], Awaitable[None]]
+    probe_forward_auth: ProbeForwardAuth = skip_forward_auth_probe
     _proposal_slots: asyncio.Semaphore = msgspec.field(
         default_factory=lambda: asyncio.Semaphore(MAX_CONCURRENT_PROPOSALS)
     )

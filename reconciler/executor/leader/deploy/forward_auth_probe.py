@@ -1,0 +1,191 @@
+"""Warn if a route's authentication service approves a request without credentials.
+
+Some services answer an unknown path with their sign-in page and 200, so a mistake in a
+`forward_auth` URL opens the route to everyone. The probe imitates the check that
+`edge/envoy/forward_auth_script.py` sends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Awaitable, Callable, Iterator
+from typing import NamedTuple, assert_never
+from urllib.parse import quote
+
+import h11
+
+from reconciler.errors import MillError
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Allocation, Deploy
+from reconciler.language.forward_auth import check_style, check_url_path
+from reconciler.language.spec import ForwardAuthTarget, Route
+from reconciler.net.netns import create_socket_in_namespace
+
+ProbeForwardAuth = Callable[[State, Deploy], Awaitable[list[str]]]
+"""Returns the warnings about the `forward_auth` routes that a committed deploy affects."""
+
+TIMEOUT_S = 5.0
+"""The limit for all of a deploy's probes together, because the deploy waits for them."""
+MAX_CONCURRENT_PROBES = 8
+MAX_WARNINGS = 20
+"""Each warning is a log entry, and one mistake may affect every route of a cluster."""
+PROBE_PAGE = "mill-probe"
+READ_BYTES = 64 * 1024
+CLIENT_ADDRESS = "203.0.113.1"
+"""A documentation address (RFC 5737), which no rule for an internal network exempts."""
+
+_SAFE_PATH_CHARS = "/%:@!$&'()*+,;=~"
+
+
+class _GuardedRoute(NamedTuple):
+    """A live route with `forward_auth`, and the service that has it."""
+
+    service: str
+    route: Route
+    target: ForwardAuthTarget
+
+    @property
+    def description(self) -> str:
+        return f"route {self.route.host}{self.route.path.rstrip('/')} of {self.service}"
+
+
+async def skip_forward_auth_probe(_state: State, _deploy: Deploy) -> list[str]:
+    """Return no warnings, for a leader whose containers are simulated."""
+    return []
+
+
+async def probe_forward_auth(netns_path: str, state: State, deploy: Deploy) -> list[str]:
+    """Send a check without credentials for each affected route, and return the warnings.
+
+    `netns_path` is the network namespace that can reach all allocations; "" is the caller's own.
+    """
+    slots = asyncio.Semaphore(MAX_CONCURRENT_PROBES)
+    deadline = asyncio.get_running_loop().time() + TIMEOUT_S
+
+    async def probe(guarded: _GuardedRoute) -> str:
+        allocs = state.active_allocs_of_service(guarded.target.service)
+        problem = "has no healthy replica"
+        for alloc in (alloc for alloc in allocs if alloc.live and alloc.status == "healthy"):
+            try:
+                async with asyncio.timeout_at(deadline), slots:
+                    return await _probe_route(netns_path, alloc, guarded)
+            except TimeoutError:
+                problem = f"did not respond within {TIMEOUT_S:g} s"
+                break
+            except MillError as error:
+                problem = f"cannot be reached: {error.what}"
+            except (OSError, h11.ProtocolError):
+                problem = "did not send an HTTP response"
+        return (
+            f"cannot tell whether {guarded.description} requires credentials: "
+            f"{guarded.target.service} {problem}; open the route in a private browser window"
+        )
+
+    warnings = list(
+        filter(None, await asyncio.gather(*map(probe, _affected_routes(state, deploy))))
+    )
+    if len(warnings) > MAX_WARNINGS:
+        more = len(warnings) - MAX_WARNINGS
+        warnings[MAX_WARNINGS:] = [f"{more} more routes have warnings about `forward_auth`"]
+    return warnings
+
+
+def _affected_routes(state: State, deploy: Deploy) -> Iterator[_GuardedRoute]:
+    """Yield the guarded routes whose own service or authentication service is in the deploy."""
+    deployed = {change.service for change in deploy.changes}
+    for name in sorted(state.services):
+        spec = state.live_spec(name)
+        for route in spec.routes if spec else ():
+            target = route.forward_auth_target
+            if target and (name in deployed or target.service in deployed):
+                yield _GuardedRoute(name, route, target)
+
+
+async def _probe_route(netns_path: str, alloc: Allocation, guarded: _GuardedRoute) -> str:
+    """Check the route's own path and a page below it, and return the most serious warning or "".
+
+    Both are needed: tinyauth answers `/check/` with 404, but `/check/page` with 200.
+    """
+    warning = ""
+    for path in (guarded.route.path, f"{guarded.route.path.rstrip('/')}/{PROBE_PAGE}"):
+        request = _build_check(guarded, quote(path, safe=_SAFE_PATH_CHARS))
+        status = await _send(netns_path, alloc, request)
+        if status < 300:
+            return _describe_status(guarded, request, status)
+        warning = warning or _describe_status(guarded, request, status)
+    return warning
+
+
+def _build_check(guarded: _GuardedRoute, path: str) -> h11.Request:
+    """Build the check for a browser's request for `path`."""
+    route = guarded.route
+    host = "example.com" if route.host == "*" else route.host.replace("*", "any")
+    url = check_url_path(guarded.target)
+    match style := check_style(guarded.target):
+        case "fixed":
+            pass
+        case "parameter":
+            url += quote(path, safe="/%")
+        case "path" | "path_and_query":
+            url += path
+        case _:
+            assert_never(style)
+    scheme = "https" if route.tls else "http"
+    headers = {
+        "host": host,
+        "accept": "text/html,*/*",
+        "connection": "close",
+        "user-agent": "mill-forward-auth-probe",
+        "x-forwarded-for": CLIENT_ADDRESS,
+        "x-forwarded-host": host,
+        "x-forwarded-method": "GET",
+        "x-forwarded-proto": scheme,
+        "x-forwarded-uri": path,
+        "x-original-method": "GET",
+        "x-original-uri": path,
+        "x-original-url": f"{scheme}://{host}{path}",
+        "x-real-ip": CLIENT_ADDRESS,
+    }
+    return h11.Request(method="GET", target=url, headers=list(headers.items()))
+
+
+async def _send(netns_path: str, alloc: Allocation, request: h11.Request) -> int:
+    """Send a request to an allocation, and return the status of its response."""
+    loop, connection = asyncio.get_running_loop(), h11.Connection(h11.CLIENT)
+    with (
+        await asyncio.to_thread(
+            create_socket_in_namespace, netns_path, socket.AF_INET, socket.SOCK_STREAM
+        )
+        if netns_path
+        else socket.socket()
+    ) as sock:
+        sock.setblocking(False)
+        await loop.sock_connect(sock, (alloc.address, alloc.port))
+        await loop.sock_sendall(sock, connection.send(request) or b"")
+        # h11 raises an error if the connection ends before the response.
+        while not isinstance(event := connection.next_event(), h11.Response):
+            if event is h11.NEED_DATA:
+                connection.receive_data(await loop.sock_recv(sock, READ_BYTES))
+        return event.status_code
+
+
+def _describe_status(guarded: _GuardedRoute, request: h11.Request, status: int) -> str:
+    """Return the warning for the status of a check without credentials, or "" if it is a denial."""
+    result = f"{guarded.target.service} answered GET {request.target.decode()} with {status}"
+    if status < 300:
+        return (
+            f"`forward_auth` of {guarded.description} approves a request without credentials: "
+            f"{result}; unless that page is public, correct the URL (see docs/forward-auth.md)"
+        )
+    if status == 404 and check_style(guarded.target) in ("path", "path_and_query"):
+        return (
+            f"`forward_auth` of {guarded.description} may reject everyone: {result}; if it expects "
+            "a fixed path, end the URL with `?`"
+        )
+    if status in (400, 404) or status >= 500:
+        return (
+            f"`forward_auth` of {guarded.description} may reject everyone: {result}; see: "
+            f"mill logs {guarded.target.service}"
+        )
+    return ""

@@ -1,0 +1,112 @@
+"""A deploy warns if a route's authentication service approves a request without credentials."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+import pytest_asyncio
+from msgspec.structs import replace
+
+from reconciler.executor.leader.deploy import forward_auth_probe
+from reconciler.fsm import commands as c
+from reconciler.fsm.apply_deploys import warn_deploy
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, DeployTrigger, ServiceChange
+from reconciler.language.spec import Route
+from tests.edge.backends import EchoBackend
+from tests.edge.states import service_spec, with_alloc, with_live_service
+
+
+class StatusBackend(EchoBackend):
+    """Responds with `status`, or never if that is None, and records each request's head."""
+
+    status: str | None = "401"
+    heads: tuple[str, ...] = ()
+
+    async def _handle_request(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> bool:
+        self.heads += ((await reader.readuntil(b"\r\n\r\n")).decode(),)
+        if self.status is None:
+            await reader.read()
+        elif self.status:
+            writer.write(f"HTTP/1.1 {self.status} X\r\n\r\n".encode())
+        return False
+
+
+@pytest_asyncio.fixture
+async def sso() -> AsyncIterator[StatusBackend]:
+    backend = StatusBackend("sso")
+    await backend.start()
+    yield backend
+    await backend.kill_node()
+
+
+def deploy_of(service: str) -> Deploy:
+    changes = (ServiceChange(service=service, action="update"),)
+    return Deploy(id="d-1", changes=changes, origin=DeployTrigger(), started_ms=0, deadline_ms=0)
+
+
+async def probe(sso: StatusBackend, prefix: str = "/check", deployed: str = "web") -> list[str]:
+    route = Route(host="*.a.test", path="/admin", tls=True, forward_auth=f"http://sso.mill{prefix}")
+    state = with_live_service(State(), service_spec("web", 80, route), "127.77.0.1")
+    state = with_live_service(state, service_spec("sso"), "127.77.0.2")
+    state = with_alloc(state, "sso-1", "sso", sso.address, sso.port)
+    return await forward_auth_probe.probe_forward_auth("", state, deploy_of(deployed))
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"),
+    [
+        ("200", "route *.a.test/admin of web approves a request without credentials"),
+        ("204", "sso answered GET /check/admin with 204"),
+        ("404", "end the URL with `?`"),
+        ("500", "may reject everyone"),
+        ("", "cannot tell whether"),
+    ],
+)
+async def test_approval_or_error_is_a_warning(
+    sso: StatusBackend, status: str, expected: str
+) -> None:
+    sso.status = status
+    (warning,) = await probe(sso)
+    assert expected in warning
+
+
+@pytest.mark.parametrize(
+    ("status", "prefix", "target"),
+    [("401", "/auth?", "/auth"), ("403", "/a?g=1", "/a?g=1"), ("302", "/a?p=", "/a?p=/admin")],
+)
+async def test_denial_is_no_warning(
+    sso: StatusBackend, status: str, prefix: str, target: str
+) -> None:
+    sso.status = status
+    assert await probe(sso, prefix) == []
+    assert sso.heads[0].startswith(f"GET {target} HTTP/1.1")
+    assert "x-original-url: https://any.a.test/admin/mill-probe" in sso.heads[1]
+
+
+async def test_deploy_of_authentication_service_probes_routes_that_use_it(
+    sso: StatusBackend,
+) -> None:
+    sso.status = "200"
+    assert len(await probe(sso, deployed="sso")) == 1
+    assert await probe(sso, deployed="other") == []
+
+
+async def test_silent_service_does_not_block_deploy(
+    sso: StatusBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sso.status = None
+    monkeypatch.setattr(forward_auth_probe, "TIMEOUT_S", 0.05)
+    (warning,) = await probe(sso)
+    assert "sso did not respond within 0.05 s" in warning
+
+
+def test_kept_warning_is_recorded_once_and_not_announced_again() -> None:
+    state = replace(State(), deploys={"d-1": deploy_of("web")})
+    for _ in range(2):
+        state = warn_deploy(state, c.WarnDeploy("d-1", "open", keep=True))
+    assert (state.deploys["d-1"].warnings, state.deploys["d-1"].warned) == (("open",), 1)
