@@ -10,7 +10,11 @@ from pathlib import Path
 
 import pytest
 
-CONDA_PACKAGES = {"sops": "go-sops=3.13.1", "gitea": "gitea=1.25.5"}
+CONDA_PACKAGES = {
+    "sops": "go-sops=3.13.1",
+    "gitea": "gitea=1.25.5",
+    "oauth2-proxy": "oauth2-proxy=7.15.1",
+}
 INSTALL_TIMEOUT_S = 300
 
 
