@@ -18,12 +18,12 @@ import structlog
 
 from reconciler.api.address import is_loopback
 from reconciler.api.server.app import ApiServer, listen_on_unix_socket
-from reconciler.api.server.audit import AUDIT_QUERY_RPC, AuditLog
+from reconciler.api.server.audit_log import AUDIT_QUERY_RPC, AuditLog
 from reconciler.api.server.cluster_log_reader import ClusterLogReader
 from reconciler.api.server.git_source_operations import GitSourceOperations
-from reconciler.api.server.handlers.alarms import compute_active_alarms
 from reconciler.api.server.node_health_view import NodeHealthView
 from reconciler.api.server.server_dependencies import ApiServerDependencies
+from reconciler.api.server.views.alarms import compute_active_alarms
 from reconciler.api.tls import create_server_tls_context
 from reconciler.edge.controller import EdgeController
 from reconciler.edge.dns.process_control import DnsListenAddress, DnsProcess

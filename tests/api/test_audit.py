@@ -14,7 +14,7 @@ from msgspec.structs import force_setattr
 
 from reconciler.api.client import Client
 from reconciler.api.server import audit
-from reconciler.api.server.audit import AuditLog, AuditQuery
+from reconciler.api.server.audit_log import AuditLog, AuditQuery
 from reconciler.api.types.tokens import AuditRow
 from reconciler.util.clock import FakeClock
 from reconciler.versioned_structs import FORMAT

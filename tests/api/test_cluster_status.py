@@ -5,7 +5,7 @@ from __future__ import annotations
 import httpx
 from cryptography import x509
 
-from reconciler.api.server.handlers.ingress_routes import build_listen_port_rows, build_route_rows
+from reconciler.api.server.views.routes import build_listen_port_rows, build_route_rows
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Revision, Service

@@ -15,7 +15,7 @@ from msgspec.structs import force_setattr
 from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.server.app import CALLS
-from reconciler.api.server.audit import AuditLog
+from reconciler.api.server.audit_log import AuditLog
 from reconciler.api.server.auth import PERMISSIONS, required_permission
 from reconciler.api.server.endpoint_definitions import Endpoint
 from reconciler.executor.containerd.client import ContainerdClient

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import force_setattr, replace
 
-from reconciler.api.server.audit import AuditLog
+from reconciler.api.server.audit_log import AuditLog
 from reconciler.executor.leader.admission.release_gate_validation import (
     find_image_updates_conflicting_with_check_gates,
 )

@@ -11,7 +11,15 @@ from importlib import metadata
 
 import pytest
 
-from reconciler.api.server import app, audit, auth, auth_rate_limit, request_bodies, uvicorn_server
+from reconciler.api.server import (
+    app,
+    audit,
+    audit_log,
+    auth,
+    auth_rate_limit,
+    request_bodies,
+    uvicorn_server,
+)
 from reconciler.api.server.handlers import secrets
 from reconciler.api.server.handlers.tokens_and_sign_in import DEFAULT_JOIN_TOKEN_TTL_MS
 from reconciler.cli.commands import dev
@@ -102,10 +110,11 @@ FIGURES = [
     (MACHINES, f"Ports {machine.HTTP_PORT} and {machine.HTTPS_PORT} of every machine"),
     (OPERATIONS, f"A node's directory is `{machine.DEFAULT_DATA_DIR}`"),
     (OPERATIONS, f"it is `{machine.NodeInstallation().run_dir}/`"),
-    (HISTORY, f"the newest {audit.MAX_FILES * audit.MAX_FILE_BYTES // _MIB} MiB"),
+    (HISTORY, f"the newest {audit_log.MAX_FILES * audit_log.MAX_FILE_BYTES // _MIB} MiB"),
     (
         HISTORY,
-        f"Files of {audit.MAX_FILE_BYTES // _MIB} MiB that are over {audit.RETENTION_DAYS} days",
+        f"Files of {audit_log.MAX_FILE_BYTES // _MIB} MiB "
+        f"that are over {audit_log.RETENTION_DAYS} days",
     ),
     (API, f"{audit.MAX_FIELD_CHARS} characters of it are kept"),
     (API, f"more than {auth_rate_limit.AUTH_FAILURE_BURST} wrong tokens at once from one address"),
@@ -200,21 +209,25 @@ def test_api_page_lists_exactly_the_served_endpoints() -> None:
     ), "the table in docs/api.md and the CALLS of api/ differ"
 
 
+HANDLER_MODULES = {
+    ".".join(file.relative_to(ROOT).with_suffix("").parts): file
+    for file in (ROOT / "reconciler/api/server/handlers").rglob("[a-z]*.py")
+}
+
+
 def test_endpoints_of_every_handler_module_are_served() -> None:
-    for file in (ROOT / "reconciler/api/server/handlers").glob("*.py"):
-        calls = getattr(
-            importlib.import_module(f"reconciler.api.server.handlers.{file.stem}"), "CALLS", ()
-        )
+    for module, file in HANDLER_MODULES.items():
+        calls = getattr(importlib.import_module(module), "CALLS", ())
         assert set(calls) <= set(app.CALLS), f"api/server/app.py lacks the CALLS of {file.name}"
 
 
 def test_every_handler_has_an_endpoint() -> None:
     served = {(call.handler.__module__, call.handler.__name__) for call in app.CALLS}
     handlers = {
-        (f"reconciler.api.server.handlers.{file.stem}", name)
-        for file in (ROOT / "reconciler/api/server/handlers").glob("*.py")
+        (module, name)
+        for module, file in HANDLER_MODULES.items()
         for name in re.findall(
-            r"^async def ([a-z]\w*)\(\s*_?ctx: RequestContext,?\s*\)",
+            r"^async def ([a-z]\w*)\(\s*_?ctx: RequestContext(?:,?\s*\)|, _?call: \w*calls\.)",
             file.read_text(),
             re.MULTILINE,
         )

@@ -9,7 +9,7 @@ import httpx
 import pytest
 from msgspec.structs import force_setattr
 
-from reconciler.api.server.audit import AuditLog
+from reconciler.api.server.audit_log import AuditLog
 from reconciler.api.server.browser_session import SESSION_TTL_MS
 from reconciler.api.types.tokens import AuditRow
 from reconciler.executor.requests import DeployRequest

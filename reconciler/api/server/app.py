@@ -18,7 +18,6 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Message, Receive, Scope, Send
 
-from reconciler.api.server import audit
 from reconciler.api.server.audit import AuditAction, write_audit_record_for_request
 from reconciler.api.server.auth import (
     TokenLookup,
@@ -47,6 +46,7 @@ from reconciler.api.server.error_responses import (
 )
 from reconciler.api.server.handlers import (
     alarms,
+    audit,
     cluster,
     cluster_changes,
     declared_secrets,
@@ -117,31 +117,31 @@ _AUTH_FAILURE_STATUSES = (401, 403)
 """Statuses that count as a failed authentication if the request had no known token."""
 
 _DOCUMENTED_ENDPOINTS = (
-    *cluster.CALLS,
-    *nodes.CALLS,
-    *node_labels_and_host_folders.CALLS,
-    *health.CALLS,
     *alarms.CALLS,
-    *deploys.CALLS,
-    *logs_and_events.CALLS,
-    *tasks_and_exec.CALLS,
-    *secrets.CALLS,
+    *audit.CALLS,
+    *cluster.CALLS,
+    *cluster_changes.CALLS,
     *declared_secrets.CALLS,
-    *webhooks.CALLS,
-    *sources.CALLS,
+    *deploy_history.CALLS,
+    *deploys.CALLS,
     *edit_source_settings.CALLS,
-    *release_gates.CALLS,
-    *previews.CALLS,
+    *health.CALLS,
     *hotfixes.CALLS,
+    *images.CALLS,
     *ingress_routes.CALLS,
+    *logs_and_events.CALLS,
+    *manifests.CALLS,
+    *metrics.CALLS,
+    *node_labels_and_host_folders.CALLS,
+    *nodes.CALLS,
+    *previews.CALLS,
+    *release_gates.CALLS,
+    *secrets.CALLS,
+    *sources.CALLS,
+    *tasks_and_exec.CALLS,
     *tokens_and_sign_in.CALLS,
     *volumes_and_backups.CALLS,
-    *metrics.CALLS,
-    *audit.CALLS,
-    *deploy_history.CALLS,
-    *cluster_changes.CALLS,
-    *images.CALLS,
-    *manifests.CALLS,
+    *webhooks.CALLS,
 )
 CALLS: tuple[Endpoint, ...] = (
     *_DOCUMENTED_ENDPOINTS,

@@ -7,11 +7,11 @@ first. They raise MillError subclasses, whose `status` becomes the response stat
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from reconciler.alarms.notifier import AlarmNotifier
+from reconciler.api.server.audit_log import AuditLog
 from reconciler.api.server.cluster_log_reader import ClusterLogReader
 from reconciler.api.server.git_source_operations import GitSourceOperations
 from reconciler.api.server.node_health_view import NodeHealthView
@@ -30,9 +30,6 @@ from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
 from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.ledger.replicated_state import Ledger, StateHistory
 from reconciler.util.clock import Clock
-
-if TYPE_CHECKING:
-    from reconciler.api.server.audit import AuditLog
 
 
 class ApiServerDependencies(msgspec.Struct, frozen=True):

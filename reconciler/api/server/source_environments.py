@@ -7,10 +7,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from reconciler.api.server.handlers.ingress_routes import live_route_rows
-from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.errors import Conflict, Unprocessable
-from reconciler.fsm.apply_sources import workloads_owned_by_source
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.language.routes import normalize_host
@@ -58,16 +55,6 @@ def with_validated_environment(
     )
     _check_environment_is_free(state, source)
     return source
-
-
-def list_source_urls(state: State, backend: ApiServerDependencies, source: str) -> tuple[str, ...]:
-    """Return one URL for each host that a source's services serve, sorted by host."""
-    urls = {
-        row.host: row.url
-        for workload in workloads_owned_by_source(state, source)
-        for row in reversed(live_route_rows(state, backend, workload.name))
-    }
-    return tuple(urls[host] for host in sorted(urls))
 
 
 def _normalize_environment_host(raw_host: str) -> str:

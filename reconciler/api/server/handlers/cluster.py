@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import Iterable, Mapping
-from types import MappingProxyType
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -16,30 +15,33 @@ from reconciler.alarms.rules import AlarmEvaluationInputs, evaluate_alarms
 from reconciler.api.calls import MAX_INDEX
 from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
-from reconciler.api.server.handlers.alarms import (
+from reconciler.api.server.server_dependencies import ApiServerDependencies
+from reconciler.api.server.views.alarms import (
     build_alarm_rows,
     compute_active_alarms,
     format_alarm_lines,
 )
-from reconciler.api.server.handlers.deploys import build_deploy_record
-from reconciler.api.server.handlers.ingress_routes import build_listen_port_rows, live_route_rows
-from reconciler.api.server.handlers.nodes import build_node_encryption_status, build_node_rows
-from reconciler.api.server.handlers.source_responses import build_source_row
-from reconciler.api.server.server_dependencies import ApiServerDependencies
+from reconciler.api.server.views.deploys import build_deploy_record
+from reconciler.api.server.views.nodes import build_node_encryption_status, build_node_rows
+from reconciler.api.server.views.routes import build_listen_port_rows, live_route_rows
+from reconciler.api.server.views.services import (
+    build_allocation_row,
+    build_service_row,
+    build_service_rows,
+    group_active_allocations_by_service,
+)
+from reconciler.api.server.views.sources import build_source_row
 from reconciler.api.types.rows import (
-    AllocationRow,
     ClusterStatusResponse,
     PostDeployWatchRow,
-    ReplicaCounts,
     RevisionRow,
     ServiceList,
     ServiceResponse,
-    ServiceRow,
 )
 from reconciler.errors import NotFound
 from reconciler.fsm.source_deploy_holds import find_commit_origin_of_revision
 from reconciler.fsm.state import State, sort_allocations_by_id
-from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Deploy, Revision, Service
+from reconciler.fsm.state_records import ENDED_STATUSES, Deploy, Revision, Service
 from reconciler.plan.placement_constraints import misplaced_service_warnings
 from reconciler.plan.volumes import start_blocked_reason
 
@@ -131,7 +133,7 @@ async def show_service(ctx: RequestContext) -> Response:
     service = state.services.get(name)
     if service is None:
         raise NotFound(f"service {name} not found", hint="list them with: mill services")
-    allocations = _allocations_by_service(state)
+    allocations = group_active_allocations_by_service(state)
     ended = [
         alloc
         for alloc in sort_allocations_by_id(state.allocations)
@@ -200,81 +202,6 @@ def _unhealthy_reasons(state: State, backend: ApiServerDependencies) -> Mapping[
     )
 
 
-def build_service_rows(
-    state: State, unhealthy_reasons: Mapping[str, str] = MappingProxyType({})
-) -> tuple[ServiceRow, ...]:
-    """Return the API description of each service, sorted by name.
-
-    Scans the allocations, possibly thousands, only once.
-    """
-    allocations = _allocations_by_service(state)
-    return tuple(
-        build_service_row(state, state.services[name], allocations.get(name, []), unhealthy_reasons)
-        for name in sorted(state.services)
-    )
-
-
-def build_service_row(
-    state: State,
-    service: Service,
-    allocations: list[Allocation],
-    unhealthy_reasons: Mapping[str, str],
-) -> ServiceRow:
-    """Build the API description of a service from its live revision.
-
-    During the service's first deploy, that deploy's spec is used instead.
-    """
-    revision = service.find_revision(service.live)
-    spec = state.live_spec(service.name)
-    deploy = state.running_deploy_for_workload(service.name)
-    change = deploy.find_service_change(service.name) if deploy else None
-    digest = revision.digest if revision else ""
-    if spec is None and change is not None:
-        spec, digest = state.specs.get(change.spec_hash), change.digest
-    live = [alloc for alloc in allocations if alloc.live] if revision else allocations
-    origin = find_commit_origin_of_revision(state, service, revision) if revision else None
-    return ServiceRow(
-        name=service.name,
-        image=spec.image if spec else "",
-        digest=digest,
-        revision=service.live,
-        replicas=ReplicaCounts(
-            desired=state.desired_replicas(spec) if spec else 0,
-            healthy=sum(alloc.status == "healthy" for alloc in live),
-        ),
-        owner=service.owner,
-        diverged=service.diverged,
-        commit=origin.commit if origin else UNSET,
-        subject=origin.subject if origin else UNSET,
-        allocations=tuple(
-            build_allocation_row(state, alloc, unhealthy_reasons.get(alloc.id, ""))
-            for alloc in allocations
-        ),
-    )
-
-
-def build_allocation_row(
-    state: State, alloc: Allocation, unhealthy_reason: str = ""
-) -> AllocationRow:
-    """Build the API description of an allocation. The address includes the service port, if there
-    is one.
-    """
-    memory_limit = state.memory_limit_of(alloc)
-    return AllocationRow(
-        id=alloc.id,
-        node=alloc.node,
-        status=alloc.status,
-        address=f"{alloc.address}:{alloc.port}" if alloc.port is not None else alloc.address,
-        cpu=alloc.cpu_milli / 1000,
-        memory=alloc.memory_bytes,
-        memory_max=memory_limit if memory_limit > alloc.memory_bytes else UNSET,
-        started_at=responses.format_optional_timestamp(alloc.started_ms),
-        restarts=alloc.restarts,
-        revision=alloc.revision,
-        reason="on standby" if alloc.standby else unhealthy_reason or alloc.reason,
-    )
-
-
 def _build_historical_status(
     state: State, backend: ApiServerDependencies, stale: bool | UnsetType
 ) -> ClusterStatusResponse:
@@ -294,14 +221,6 @@ def _build_historical_status(
         at=responses.format_rfc3339(state.time_ms),
         stale=stale,
     )
-
-
-def _allocations_by_service(state: State) -> dict[str, list[Allocation]]:
-    by_service: dict[str, list[Allocation]] = {}
-    for alloc in sort_allocations_by_id(state.allocations):
-        if alloc.status not in ENDED_STATUSES:
-            by_service.setdefault(alloc.service, []).append(alloc)
-    return by_service
 
 
 def _build_revision_row(state: State, service: Service, revision: Revision) -> RevisionRow:

@@ -2,35 +2,15 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET
 from starlette.responses import Response
 
 from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
-from reconciler.api.types.changes import ChangeList, ChangeRow
-from reconciler.fsm.change_history import ClusterChange, list_cluster_changes
+from reconciler.api.server.views.changes import build_change_row
+from reconciler.api.types.changes import ChangeList
+from reconciler.fsm.change_history import list_cluster_changes
 
 DEFAULT_CHANGES, MAX_CHANGES = 50, 1_000
-
-
-def build_change_row(change: ClusterChange) -> ChangeRow:
-    """Convert a change to the cluster, such as a deploy or a drain, to its API representation."""
-    return ChangeRow(
-        index=change.index,
-        at=responses.format_rfc3339(change.at_ms),
-        kind=change.kind,
-        status=change.status,
-        summary=change.summary,
-        subject=change.subject,
-        deploy=change.subject if change.is_deploy else "",
-        by=change.by,
-        services=change.services,
-        commits=change.commits,
-        preview=change.preview,
-        detail=change.detail,
-        approved_by=change.approved_by or UNSET,
-        gates_bypassed_by=change.gates_bypassed_by or UNSET,
-    )
 
 
 async def show_changes(ctx: RequestContext) -> Response:

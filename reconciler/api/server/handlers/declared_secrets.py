@@ -6,8 +6,7 @@ from starlette.responses import Response
 
 from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
-from reconciler.api.server.handlers.secrets import require_secret
-from reconciler.api.server.handlers.source_responses import require_source
+from reconciler.api.server.lookups import require_secret, require_source
 from reconciler.api.types.declared_secrets import (
     AssignSecretToSourceRequest,
     AssignSecretToSourceResponse,

@@ -17,8 +17,8 @@ from starlette.responses import Response
 
 from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
-from reconciler.api.server.handlers.cluster_changes import build_change_row
-from reconciler.api.server.handlers.deploys import deploy_trigger_to_response
+from reconciler.api.server.views.changes import build_change_row
+from reconciler.api.server.views.deploys import deploy_trigger_to_response
 from reconciler.api.types.changes import ChangeRow
 from reconciler.api.types.receipts import DeployReceiptsResponse
 from reconciler.api.types.rows import SettingHistoryResponse, SettingHistoryRow

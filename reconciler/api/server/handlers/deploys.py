@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import heapq
 import re
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
 
@@ -18,6 +18,13 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from reconciler.api.server import responses
+from reconciler.api.server.deploy_events import (
+    DEPLOY_HEADER,
+    deploy_start_log_index,
+    encode_deploy_event,
+    follow_deploy_with_build_output,
+    parse_last_event_id,
+)
 from reconciler.api.server.endpoint_definitions import (
     LOCAL_STALE_PARAM,
     Endpoint,
@@ -27,24 +34,23 @@ from reconciler.api.server.endpoint_definitions import (
     cancel_on_disconnect,
     deploy_idempotency_key,
 )
-from reconciler.api.server.error_responses import ForbiddenError, error_to_problem_details
+from reconciler.api.server.error_responses import error_to_problem_details
 from reconciler.api.server.frame_batching import batch_frames
-from reconciler.api.server.handlers.logs_and_events import (
-    encode_deploy_event,
-    follow_deploy_with_build_output,
-    parse_last_event_id,
-)
-from reconciler.api.server.handlers.source_responses import require_source
+from reconciler.api.server.lookups import require_source
 from reconciler.api.server.request_bodies import read_manifest_files
-from reconciler.api.server.source_permissions import check_source_in_token_scope
+from reconciler.api.server.scope import (
+    check_services_in_token_scope,
+    check_source_in_token_scope,
+    reject_service_scoped_token,
+    require_accessible_service,
+    services_allowed_for_token,
+)
+from reconciler.api.server.views.deploys import build_deploy_record
 from reconciler.api.sse import cancel_and_wait, encode_sse_event, interleave_streams
 from reconciler.api.types.rows import (
     DeployList,
-    DeployOrigin,
     DeployPlanResponse,
-    DeployRecord,
     DeployResponse,
-    DeployServiceChangeRow,
     DetachedDeployResponse,
     QueuedDeployRejectedEvent,
     RollbackServiceRequest,
@@ -75,12 +81,10 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Source
 from reconciler.git.commit_status_reporter import CommitStatus, send_status_once
 from reconciler.git.repository_url import validate_branch_name
-from reconciler.language.container_settings import attribute_granting_host_access
 from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
-from reconciler.language.spec import Strategy, Workload
+from reconciler.language.spec import Strategy
 from reconciler.plan.plan_json import AlarmPlan, PlanView, SecretPlan, ServicePlan, TaskPlan
 
-DEPLOY_HEADER = "mill-deploy"
 DEFAULT_DEPLOY_LIMIT, MAX_DEPLOY_LIMIT = 100, 1_000
 MAX_VARIABLES = 1_000
 MAX_HOLD_REASON_CHARS = 200
@@ -91,61 +95,6 @@ _STRATEGIES: dict[str, Strategy] = {
     "rolling": "rolling",
     "recreate": "recreate",
 }
-
-
-def build_deploy_record(deploy: Deploy, now_ms: int) -> DeployRecord:
-    """Convert a deploy to its API record. `now_ms` gives the elapsed time of a running deploy."""
-    end_ms = deploy.ended_ms if deploy.is_finished else max(now_ms, deploy.started_ms)
-    unbuilt = _unbuilt_workloads(deploy)
-    failed_service = deploy.failure.service if deploy.failure else ""
-    return DeployRecord(
-        id=deploy.id,
-        outcome=deploy.outcome,
-        started_at=responses.format_rfc3339(deploy.started_ms),
-        elapsed=(end_ms - deploy.started_ms) / 1000,
-        reason=deploy.failure.reason if deploy.failure else "",
-        services=tuple(
-            DeployServiceChangeRow(c.service, c.action, c.from_revision, c.to_revision)
-            for c in deploy.changes
-        ),
-        tasks=tuple(
-            DeployServiceChangeRow(t.task, t.action, t.from_revision, t.to_revision)
-            for t in deploy.tasks
-        ),
-        origin=deploy_trigger_to_response(deploy.origin),
-        reverted_by=deploy.reverted_by,
-        reverts=deploy.reverts,
-        logs=deploy.failure.logs if deploy.failure else (),
-        building=unbuilt if unbuilt and deploy.outcome == "running" else UNSET,
-        failed_for=failed_service or UNSET,
-        build_failed=failed_service in unbuilt or UNSET,
-        watched_requests=UNSET if deploy.watched_requests is None else deploy.watched_requests,
-        warnings=deploy.warnings or UNSET,
-        secrets=tuple(
-            DeployServiceChangeRow(s.name, s.action, s.previous_version, s.version)
-            for s in deploy.secrets
-            if s.changes_value
-        )
-        or UNSET,
-    )
-
-
-def _unbuilt_workloads(deploy: Deploy) -> tuple[str, ...]:
-    """Return the services and tasks of the deploy whose images have not been built."""
-    changes = (
-        *((change.service, change.action, change.digest) for change in deploy.changes),
-        *((change.task, change.action, change.digest) for change in deploy.tasks),
-    )
-    return tuple(
-        name for name, action, digest in changes if action in ("create", "update") and not digest
-    )
-
-
-def deploy_trigger_to_response(origin: DeployTrigger) -> DeployOrigin:
-    """Convert the record of who or what triggered a deploy to its API representation."""
-    fields = msgspec.structs.asdict(origin)
-    optional = ("no_cache", "approved_by", "gates_bypassed_by")
-    return DeployOrigin(**fields | {name: fields[name] or UNSET for name in optional})
 
 
 async def start_deploy(ctx: RequestContext) -> Response:
@@ -658,65 +607,6 @@ def _is_pulling_after(event: Event, was_pulling: bool) -> bool:
             return False
         case _:
             return was_pulling and event.kind == "progress"
-
-
-def deploy_start_log_index(deploy: Deploy) -> int:
-    """Return the log index at which a deploy started."""
-    return int(deploy.id.removeprefix("d-"))
-
-
-# -- authorization for `deploy` tokens that are limited to some services ---------------------------
-
-
-def check_services_in_token_scope(ctx: RequestContext, services: Iterable[str]) -> None:
-    """Raise a 403 error, naming the services, if any of them is outside the token's scope."""
-    allowed = services_allowed_for_token(ctx)
-    outside = sorted(set(services) - set(allowed)) if allowed else []
-    if outside:
-        more = f" and {len(outside) - 3} more" if len(outside) > 3 else ""
-        raise ForbiddenError(
-            f"this token has no access to {', '.join(outside[:3])}{more}",
-            hint=f"use another token; this one is limited to {', '.join(allowed)}",
-        )
-
-
-def reject_service_scoped_token(ctx: RequestContext, action: str) -> None:
-    """Raise a 403 error if the token is limited to some services, because `action` affects others
-    too.
-    """
-    allowed = services_allowed_for_token(ctx)
-    if allowed:
-        raise ForbiddenError(
-            f"this token may not {action}",
-            hint=f"use another token; this one is limited to {', '.join(allowed)}",
-        )
-
-
-def check_host_access_allowed(ctx: RequestContext, spec: Workload | None, name: str) -> None:
-    """Raise a 403 error if the spec has host access and the token is not an admin's.
-
-    Running a command in such a container amounts to root access to the machine.
-    """
-    field = attribute_granting_host_access(spec) if spec is not None else ""
-    if field and ctx.token and ctx.token.role != "admin":
-        raise ForbiddenError(
-            f"{name} has `{field}`, which gives it access to the host: a token of role "
-            f"{ctx.token.role} may not run commands in it",
-            hint="use a token of role admin",
-        )
-
-
-def services_allowed_for_token(ctx: RequestContext) -> tuple[str, ...]:
-    """Return the services that the token is limited to, or () if it is not limited."""
-    return ctx.token.services if ctx.token else ()
-
-
-def require_accessible_service(ctx: RequestContext, name: str) -> str:
-    """Check that a service exists and is within the token's scope, and return its name."""
-    check_services_in_token_scope(ctx, (name,))
-    if name not in ctx.local_cluster_state.services:
-        raise NotFound(f"service {name} not found", hint="list them with: mill services")
-    return name
 
 
 # -- planning and previewing a commit before it is merged ------------------------------------------

@@ -11,12 +11,10 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
-from reconciler.api.server.handlers.source_responses import (
-    build_git_source_response,
-    require_source,
-)
 from reconciler.api.server.handlers.webhooks import generate_webhook_secret
+from reconciler.api.server.lookups import require_source
 from reconciler.api.server.source_settings import prepare_repository, validate_source
+from reconciler.api.server.views.sources import build_git_source_response
 from reconciler.api.types.edit_source_settings import (
     CommitStatusSettingsUpdate,
     UpdateSourceRequest,

@@ -29,19 +29,21 @@ from starlette.responses import Response
 
 from reconciler.api.deploy_progress_text import DeployProgressFormatter, sanitize_line
 from reconciler.api.server.auth import has_permission, wait_until_token_invalid
+from reconciler.api.server.deploy_events import (
+    deploy_start_log_index,
+    follow_deploy_with_build_output,
+)
 from reconciler.api.server.endpoint_definitions import ServerContext
 from reconciler.api.server.error_responses import ForbiddenError, UnauthorizedError
-from reconciler.api.server.handlers.deploys import deploy_start_log_index
-from reconciler.api.server.handlers.image_registry import (
+from reconciler.api.server.push_requests import (
     BASIC_AUTH_CHALLENGE,
     BasicAuthenticator,
     iter_body_chunks,
     read_first_chunk_before_responding,
 )
-from reconciler.api.server.handlers.ingress_routes import build_listen_port_rows, live_route_rows
-from reconciler.api.server.handlers.logs_and_events import follow_deploy_with_build_output
 from reconciler.api.server.responses import ClosingStreamingResponse
 from reconciler.api.server.server_dependencies import ApiServerDependencies
+from reconciler.api.server.views.routes import build_listen_port_rows, live_route_rows
 from reconciler.api.sse import DeployEvent, ProgressEventData
 from reconciler.errors import Conflict, Malformed, MillError, NotFound, Unavailable, Unprocessable
 from reconciler.executor.storage.git_repository_store import (

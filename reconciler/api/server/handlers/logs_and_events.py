@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from bisect import bisect_right
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, closing, suppress
-from datetime import UTC, datetime
 from itertools import islice
 
 import msgspec
@@ -18,18 +16,19 @@ from starlette.responses import Response
 
 from reconciler.api.calls import MAX_INDEX
 from reconciler.api.server import responses
+from reconciler.api.server.deploy_events import parse_last_event_id
 from reconciler.api.server.endpoint_definitions import (
     LOCAL_STALE_PARAM,
     Endpoint,
     InvalidQueryError,
     QueryParam,
     RequestContext,
-    parse_bounded_duration_ms,
 )
 from reconciler.api.server.server_dependencies import ApiServerDependencies
-from reconciler.api.sse import encode_sse_event, interleave_streams
+from reconciler.api.server.time_params import format_log_timestamp, parse_time_param
+from reconciler.api.sse import encode_sse_event
 from reconciler.api.types.rows import AccessLogRow, EventList, EventRow, LogRow
-from reconciler.errors import Malformed, MillError, NotFound, Unavailable
+from reconciler.errors import MillError, NotFound, Unavailable
 from reconciler.executor.agent.logfile import (
     NOTICE_STREAM,
     parse_log_lines,
@@ -38,7 +37,7 @@ from reconciler.executor.agent.logfile import (
 from reconciler.executor.agent.logsearch import TOO_EXPENSIVE, LogLineFilter
 from reconciler.executor.rpc.messages import MAX_TAIL_LINES
 from reconciler.fsm.apply_cluster import MIN_RETAINED_EVENTS
-from reconciler.fsm.events import BuildOutputEvent, ClusterEventData, Event
+from reconciler.fsm.events import Event
 from reconciler.fsm.state import AllocOrRun, State, sort_allocations_by_id
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, TaskRun
 from reconciler.ledger.replicated_state import Ledger, StateHistory
@@ -142,7 +141,7 @@ async def _stream_logs(ctx: RequestContext, names: list[str]) -> Response:
         _read_container_log(backend, container, replace(query, previous=False))
         for container in past
     ]
-    starts = [_format_log_timestamp(container.scheduled_ms - CLOCK_SKEW_MS) for container in past]
+    starts = [format_log_timestamp(container.scheduled_ms - CLOCK_SKEW_MS) for container in past]
     if is_following:
         lines = _chain_readers(
             merge_log_streams_by_time(readers, starts),
@@ -170,13 +169,9 @@ def _containers_ended_in_period(state: State, name: str, query: LogQuery) -> lis
         container
         for container in ended
         if container.node in state.nodes  # the logs of a removed node are gone
-        and _format_log_timestamp(container.ended_ms + CLOCK_SKEW_MS) >= query.since
-        and _format_log_timestamp(container.scheduled_ms - CLOCK_SKEW_MS) <= (query.until or "~")
+        and format_log_timestamp(container.ended_ms + CLOCK_SKEW_MS) >= query.since
+        and format_log_timestamp(container.scheduled_ms - CLOCK_SKEW_MS) <= (query.until or "~")
     ]
-
-
-def _format_log_timestamp(time_ms: int) -> str:
-    return responses.format_rfc3339(max(time_ms, 0)).removesuffix("Z")
 
 
 async def _chain_readers(*readers: LogBatches) -> LogBatches:
@@ -195,27 +190,6 @@ def _parse_log_query(ctx: RequestContext) -> LogQuery:
         ctx.get_bool_query_param("previous"),
         parse_time_param(ctx.get_str_query_param("until"), now_ms, "until"),
         ctx.get_str_query_param("grep"),
-    )
-
-
-def parse_time_param(text: str, now_ms: int, parameter: str = "since") -> str:
-    """Convert a duration ago, such as `10m`, or an RFC 3339 time to a string that is comparable
-    with log timestamps. Return "" for empty input.
-    """
-    if not text:
-        return ""
-    ago_ms = parse_bounded_duration_ms(text)
-    if ago_ms is not None:
-        return _format_log_timestamp(now_ms - ago_ms)
-    try:
-        parsed = datetime.fromisoformat(text)
-        if parsed.tzinfo is not None:
-            return parsed.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")
-    except (ValueError, OverflowError):
-        pass
-    raise InvalidQueryError(
-        f"invalid value for {parameter}: {text[:40]!r}",
-        hint="use a duration such as 10m or 1h30m, or a time such as 2026-01-31T08:15:00Z",
     )
 
 
@@ -673,48 +647,6 @@ suffice.
 """
 
 
-async def follow_deploy_events(
-    ledger: Ledger, deploy_id: str, after: int
-) -> AsyncGenerator[Event, None]:
-    """Yield a deploy's events after log index `after`, as they occur, until the terminal one.
-
-    Event streams are level-triggered: they send whatever is new in the latest state and wait for
-    the next state, so a snapshot install or a slow reader loses nothing.
-    """
-    state = ledger.state
-    while True:
-        events = state.deploy_events.get(deploy_id, ())
-        for event in events[bisect_right(events, after, key=_event_index) :]:
-            after = event.index
-            if isinstance(event.data, ClusterEventData):
-                continue  # notes are not part of the deploy stream, only of `/v1/events`
-            yield event
-        # The entry that finishes a deploy also emits its last event, so no event is missed.
-        deploy = state.deploys.get(deploy_id)
-        if deploy is None or deploy.is_finished:
-            return
-        state = await ledger.wait_for_change(state)
-
-
-def follow_deploy_with_build_output(
-    backend: ApiServerDependencies, deploy_id: str, after: int
-) -> AsyncGenerator[Event | BuildOutputEvent, None]:
-    """Yield a deploy's events, interleaved with the output of its builds."""
-    events: AsyncGenerator[Event | BuildOutputEvent, None] = follow_deploy_events(
-        backend.ledger, deploy_id, after
-    )
-    return (
-        interleave_streams(events, backend.build_lines.follow(deploy_id))
-        if backend.build_lines
-        else events
-    )
-
-
-def encode_deploy_event(event: Event) -> bytes:
-    """Encode a deploy event as a server-sent event."""
-    return encode_sse_event(event.kind, event.to_wire_format(), event.index)
-
-
 def build_event_row(event: Event) -> EventRow:
     """Convert an event to a row of `/v1/events`."""
     return EventRow(
@@ -724,23 +656,6 @@ def build_event_row(event: Event) -> EventRow:
         deploy=event.deploy,
         data=event.to_wire_format(),
     )
-
-
-def parse_last_event_id(ctx: RequestContext) -> int | None:
-    """Return the log index in the `Last-Event-ID` header, or None if it is absent."""
-    text = ctx.request.headers.get("last-event-id", "")
-    if not text:
-        return None
-    if (
-        not (text.isascii() and text.isdigit())
-        or len(text) > len(str(MAX_INDEX))
-        or int(text) > MAX_INDEX
-    ):
-        raise Malformed(
-            f"invalid Last-Event-ID {text[:40]!r}: expected a log index",
-            hint="send the ID of the last event received, or omit the header",
-        )
-    return int(text)
 
 
 async def list_cluster_events(ctx: RequestContext) -> Response:
@@ -827,10 +742,6 @@ def _index_before_newest(state: State, limit: int) -> int:
             return chunk[len(chunk) - remaining - 1].index
         remaining -= len(chunk)
     return 0
-
-
-def _event_index(event: Event) -> int:
-    return event.index
 
 
 _FOLLOW_PARAM = QueryParam("follow", "Keep streaming new lines", "flag")

@@ -12,9 +12,9 @@ from starlette.responses import Response
 
 from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
-from reconciler.api.server.handlers.alarms import compute_active_alarms
-from reconciler.api.server.handlers.cluster import build_service_rows
-from reconciler.api.server.handlers.nodes import build_node_rows
+from reconciler.api.server.views.alarms import compute_active_alarms
+from reconciler.api.server.views.nodes import build_node_rows
+from reconciler.api.server.views.services import build_service_rows
 from reconciler.api.types.alarms import (
     AllocResourceUsage,
     HostTrafficStats,

@@ -7,7 +7,7 @@ from starlette.responses import Response
 
 from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
-from reconciler.api.server.handlers.nodes import build_node_row
+from reconciler.api.server.views.nodes import build_node_row
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.folders import (
     HostFolderList,

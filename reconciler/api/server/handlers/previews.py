@@ -13,11 +13,9 @@ from reconciler.api.server.endpoint_definitions import (
     RequestContext,
     parse_bounded_duration_ms,
 )
-from reconciler.api.server.handlers.source_responses import (
-    build_git_source_response,
-    require_source,
-)
+from reconciler.api.server.lookups import require_source
 from reconciler.api.server.source_environments import SECRET_PATTERN_RE
+from reconciler.api.server.views.sources import build_git_source_response
 from reconciler.api.types.sources import ConfigurePreviewsRequest, GitSourceResponse
 from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.fsm.apply_sources import (

@@ -7,11 +7,9 @@ import re
 from starlette.responses import Response
 
 from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
-from reconciler.api.server.handlers.source_responses import (
-    build_git_source_response,
-    require_source,
-)
+from reconciler.api.server.lookups import require_source
 from reconciler.api.server.release_gate_validation import merge_and_validate_gates
+from reconciler.api.server.views.sources import build_git_source_response
 from reconciler.api.types.release_gates import SetReleaseGatesRequest
 from reconciler.api.types.sources import GitSourceResponse
 from reconciler.errors import Conflict, Unprocessable

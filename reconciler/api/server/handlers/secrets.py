@@ -14,6 +14,7 @@ from reconciler.api.server.endpoint_definitions import (
     find_idempotent_request_result,
     idempotent_request_id,
 )
+from reconciler.api.server.lookups import require_secret
 from reconciler.api.server.secret_permissions import check_token_may_set_secret
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.rows import (
@@ -23,7 +24,7 @@ from reconciler.api.types.rows import (
     SetSecretRequest,
     SetSecretResponse,
 )
-from reconciler.errors import Conflict, Malformed, NotFound, Unprocessable
+from reconciler.errors import Conflict, Malformed, Unprocessable
 from reconciler.fsm.apply_secrets import non_container_secret_users
 from reconciler.fsm.commands import BindSecretToRegistries, DeleteSecret, SetSecret
 from reconciler.fsm.declared_secrets import is_declared_by_source
@@ -194,14 +195,6 @@ def _find_version_by_nonce(state: State, name: str, nonce: bytes) -> int:
     secret = state.secrets.get(name)
     versions = secret.versions if secret else ()
     return next((candidate.version for candidate in versions if candidate.nonce == nonce), 0)
-
-
-def require_secret(state: State, name: str) -> Secret:
-    """Return a secret, or raise NotFound. A source's private age key is never returned."""
-    secret = state.secrets.get(name)
-    if secret is None or is_age_key_secret_name(name):
-        raise NotFound(f"secret {name[:128]} not found", hint="list them with: mill secret list")
-    return secret
 
 
 def _encode_utf8(value: str) -> bytes:

@@ -7,15 +7,12 @@ from starlette.responses import Response
 
 from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
-from reconciler.api.server.handlers.source_responses import (
-    build_git_source_response,
-    build_source_row,
-    require_source,
-)
 from reconciler.api.server.handlers.webhooks import generate_webhook_secret
+from reconciler.api.server.lookups import require_source
 from reconciler.api.server.release_gate_bypass import bypass_release_gates_for_newest_commit
-from reconciler.api.server.source_permissions import check_token_may_resume_source
+from reconciler.api.server.scope import check_token_may_resume_source
 from reconciler.api.server.source_settings import prepare_repository, validate_source
+from reconciler.api.server.views.sources import build_git_source_response, build_source_row
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.sources import AddSourceRequest, GitSourceResponse, SourceList
 from reconciler.executor.leader.admission.rebuild_decisions import check_nodes_support_no_cache

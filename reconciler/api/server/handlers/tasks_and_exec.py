@@ -24,7 +24,7 @@ from reconciler.api.server.endpoint_definitions import (
     idempotent_request_id,
     read_idempotency_key,
 )
-from reconciler.api.server.handlers.deploys import (
+from reconciler.api.server.scope import (
     check_host_access_allowed,
     check_services_in_token_scope,
     reject_service_scoped_token,

@@ -31,6 +31,7 @@ from reconciler.api.server.endpoint_definitions import (
     parse_bounded_duration_ms,
 )
 from reconciler.api.server.error_responses import ForbiddenError
+from reconciler.api.server.lookups import require_node_join_support
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.token_formats import (
     MAX_LOGIN_ADDRESSES,
@@ -52,7 +53,6 @@ from reconciler.api.types.tokens import (
     WebUiSettingsResponse,
 )
 from reconciler.errors import Conflict, NotFound, Unavailable, Unprocessable
-from reconciler.executor.leader.nodes.join import NodeJoinOperations
 from reconciler.fsm.apply_tokens import MAX_JOIN_TOKEN_USES
 from reconciler.fsm.commands import ConfigureWebUi, CreateToken, RevokeToken
 from reconciler.fsm.state import State
@@ -226,17 +226,6 @@ async def revoke_token(ctx: RequestContext) -> Response:
         )
     index = await ctx.server_dependencies.ledger.propose_command(RevokeToken(name))
     return responses.json_response(DeletedResourceResponse(index=index, name=name))
-
-
-def require_node_join_support(ctx: RequestContext) -> NodeJoinOperations:
-    """Return the component that admits new nodes. Raises Unavailable if this node has none."""
-    operations = ctx.server_dependencies.joining
-    if operations is None:
-        raise Unavailable(
-            "machines cannot join through this node",
-            hint="join a cluster that was created with mill init",
-        )
-    return operations
 
 
 async def _store_token_and_respond(ctx: RequestContext, token: Token, text: str) -> Response:

@@ -6,7 +6,7 @@ from starlette.responses import Response
 
 from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
-from reconciler.api.server.handlers.source_responses import require_source
+from reconciler.api.server.lookups import require_source
 from reconciler.api.types.sources import WebhookAcceptedResponse, WebhookSecretResponse
 from reconciler.errors import MillError
 from reconciler.fsm.commands import SetSecret

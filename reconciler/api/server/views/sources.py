@@ -8,27 +8,27 @@ from starlette.responses import Response
 
 from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import RequestContext
-from reconciler.api.server.release_gate_responses import build_gates_row, build_waiting_commit_row
+from reconciler.api.server.lookups import require_source
 from reconciler.api.server.server_dependencies import ApiServerDependencies
-from reconciler.api.server.source_environments import list_source_urls
-from reconciler.api.server.source_sync_status import (
-    describe_source_deploy_hold,
-    list_out_of_sync_workloads,
-)
+from reconciler.api.server.views.routes import live_route_rows
+from reconciler.api.types.release_gates import GatedCommitRow, GateStateRow, ReleaseGatesRow
 from reconciler.api.types.sources import (
     GitSourceResponse,
+    OutOfSyncRow,
     PendingWorkloadMoveRow,
     PreviewRow,
     PreviewSettingsRow,
+    SourceDeployHoldRow,
     SourceRow,
 )
-from reconciler.errors import NotFound
-from reconciler.fsm.apply_sources import git_ref_display_name
+from reconciler.fsm.apply_release_gates import find_approval, find_gate_verdict_of_waiting_commit
+from reconciler.fsm.apply_sources import git_ref_display_name, workloads_owned_by_source
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version, deploy_key_secret_name
 from reconciler.fsm.service_handover_between_sources import list_pending_moves
+from reconciler.fsm.source_deploy_holds import origin_of_last_service_change
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Source, hosted_repository_name
+from reconciler.fsm.state_records import DeployTrigger, GateState, Source, hosted_repository_name
 from reconciler.git.ssh_keys import format_public_key
 from reconciler.git.tag_selection import find_deployed_tag, find_followed_tag
 from reconciler.language.value_formatting import format_duration
@@ -84,14 +84,6 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         gated=build_waiting_commit_row(source),
         out_of_sync=list_out_of_sync_workloads(state, source) or UNSET,
     )
-
-
-def require_source(state: State, name: str) -> Source:
-    """Return the source with this name. Raises NotFound if there is none."""
-    source = state.sources.get(name)
-    if source is None:
-        raise NotFound(f"source {name} not found", hint="list them with: mill git list")
-    return source
 
 
 def build_git_source_response(
@@ -163,4 +155,93 @@ def build_preview_row(
         of=preview.of,
         branch=git_ref_display_name(preview.ref),
         urls=list_source_urls(state, backend, source.name),
+    )
+
+
+def list_source_urls(state: State, backend: ApiServerDependencies, source: str) -> tuple[str, ...]:
+    """Return one URL for each host that a source's services serve, sorted by host."""
+    urls = {
+        row.host: row.url
+        for workload in workloads_owned_by_source(state, source)
+        for row in reversed(live_route_rows(state, backend, workload.name))
+    }
+    return tuple(urls[host] for host in sorted(urls))
+
+
+def build_gates_row(source: Source) -> ReleaseGatesRow | UnsetType:
+    """Return a source's gates, or UNSET if it has none."""
+    gates = source.gates
+    if gates is None:
+        return UNSET
+    return ReleaseGatesRow(
+        checks=gates.checks,
+        after=gates.after,
+        window=gates.window,
+        timezone=gates.timezone or "UTC",
+        approval=gates.approval,
+    )
+
+
+def build_waiting_commit_row(source: Source) -> GatedCommitRow | UnsetType:
+    """Return the commit that waits at a source's gates, or UNSET if none does."""
+    verdict = find_gate_verdict_of_waiting_commit(source)
+    if verdict is None:
+        return UNSET
+    approval = find_approval(source, verdict.commit)
+
+    def build_state_row(state: GateState) -> GateStateRow:
+        if state.gate == "approval" and approval:  # it may be newer than the verdict
+            return GateStateRow(gate="approval", open=True, detail=f"approved by {approval.by}")
+        return GateStateRow(gate=state.gate, open=state.is_open, detail=state.detail)
+
+    return GatedCommitRow(
+        commit=verdict.commit,
+        subject=verdict.subject,
+        author=verdict.author,
+        gates=tuple(map(build_state_row, verdict.states)),
+        approved_by=approval.by if approval else "",
+        forge_unreachable_since=responses.format_optional_timestamp(verdict.forge_error_since_ms),
+    )
+
+
+_REASONS = {"rollback": "rolled back", "scale": "scaled"}
+
+
+def list_out_of_sync_workloads(state: State, source: Source) -> tuple[OutOfSyncRow, ...]:
+    """Return the services and tasks that were changed outside git, by name."""
+    reasons = {
+        name: _describe_origin(origin_of_last_service_change(state, service))
+        for name, service in state.services.items()
+        if service.owner == source.name and service.diverged
+    }
+    for name, task in state.tasks.items():
+        if task.owner == source.name and task.diverged:
+            deploy = state.deploys.get(task.deploy)
+            reasons[name] = _describe_origin(deploy.origin if deploy else None)
+    for name in source.hold.services if source.hold else ():
+        if name not in state.services:
+            reasons[name] = "removed by the rollback"
+    return tuple(OutOfSyncRow(name=name, reason=reasons[name]) for name in sorted(reasons))
+
+
+def _describe_origin(origin: DeployTrigger | None) -> str:
+    if origin is None:
+        return "changed outside git"
+    author = origin.author or origin.token
+    return _REASONS.get(origin.kind, "hotfix") + (f" by {author}" if author else "")
+
+
+def describe_source_deploy_hold(source: Source) -> SourceDeployHoldRow | UnsetType:
+    """Return the API description of a source's hold (its deploys are paused after a rollback), or
+    UNSET.
+    """
+    hold = source.hold
+    if hold is None:
+        return UNSET
+    return SourceDeployHoldRow(
+        by=hold.by,
+        since=responses.format_rfc3339(hold.at_ms),
+        reason=hold.reason,
+        commit=hold.commit,
+        services=hold.services,
     )

@@ -1,0 +1,114 @@
+"""Check the scope of `deploy` tokens that are limited to some services."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.error_responses import ForbiddenError
+from reconciler.errors import NotFound
+from reconciler.fsm.apply_sources import workloads_owned_by_source
+from reconciler.language.container_settings import attribute_granting_host_access
+from reconciler.language.spec import Workload
+
+
+def check_services_in_token_scope(ctx: RequestContext, services: Iterable[str]) -> None:
+    """Raise a 403 error, naming the services, if any of them is outside the token's scope."""
+    allowed = services_allowed_for_token(ctx)
+    outside = sorted(set(services) - set(allowed)) if allowed else []
+    if outside:
+        more = f" and {len(outside) - 3} more" if len(outside) > 3 else ""
+        raise ForbiddenError(
+            f"this token has no access to {', '.join(outside[:3])}{more}",
+            hint=f"use another token; this one is limited to {', '.join(allowed)}",
+        )
+
+
+def reject_service_scoped_token(ctx: RequestContext, action: str) -> None:
+    """Raise a 403 error if the token is limited to some services, because `action` affects others
+    too.
+    """
+    allowed = services_allowed_for_token(ctx)
+    if allowed:
+        raise ForbiddenError(
+            f"this token may not {action}",
+            hint=f"use another token; this one is limited to {', '.join(allowed)}",
+        )
+
+
+def check_host_access_allowed(ctx: RequestContext, spec: Workload | None, name: str) -> None:
+    """Raise a 403 error if the spec has host access and the token is not an admin's.
+
+    Running a command in such a container amounts to root access to the machine.
+    """
+    field = attribute_granting_host_access(spec) if spec is not None else ""
+    if field and ctx.token and ctx.token.role != "admin":
+        raise ForbiddenError(
+            f"{name} has `{field}`, which gives it access to the host: a token of role "
+            f"{ctx.token.role} may not run commands in it",
+            hint="use a token of role admin",
+        )
+
+
+def services_allowed_for_token(ctx: RequestContext) -> tuple[str, ...]:
+    """Return the services that the token is limited to, or () if it is not limited."""
+    return ctx.token.services if ctx.token else ()
+
+
+def require_accessible_service(ctx: RequestContext, name: str) -> str:
+    """Check that a service exists and is within the token's scope, and return its name."""
+    check_services_in_token_scope(ctx, (name,))
+    if name not in ctx.local_cluster_state.services:
+        raise NotFound(f"service {name} not found", hint="list them with: mill services")
+    return name
+
+
+def check_source_in_token_scope(ctx: RequestContext, name: str) -> None:
+    """Raise ForbiddenError if the caller's token is limited to services and lacks any service of
+    the git source.
+
+    That includes the removed services that a rollback could restore. A source that does not exist
+    or owns nothing is outside the scope of every limited token.
+    """
+    allowed, state = ctx.token.services if ctx.token else (), ctx.local_cluster_state
+    if not allowed:
+        return
+    names = (
+        {record.name for record in workloads_owned_by_source(state, name)}
+        if name in state.sources
+        else set()
+    )
+    hint = f"it is limited to: {', '.join(allowed)}"
+    if not names:
+        raise ForbiddenError(
+            f"this token is limited to specific services, and has no service in source {name[:64]}",
+            hint=hint,
+        )
+    names |= {
+        service.name
+        for deploy in state.deploys.values()
+        if deploy.origin.source == name
+        for service in deploy.removed
+    }
+    if outside := sorted(names - set(allowed)):
+        raise ForbiddenError(
+            f"this token may not change source {name}, because that can affect "
+            f"{', '.join(outside[:3])}",
+            hint=hint,
+        )
+
+
+def check_token_may_resume_source(ctx: RequestContext, name: str) -> None:
+    """Raise ForbiddenError if the caller's token may not resume a paused git source.
+
+    A token may undo only the kind of pause that it could have caused: a token that may deploy can
+    hold a source (pause it after a rollback), but only an admin can suspend one.
+    """
+    check_source_in_token_scope(ctx, name)
+    source = ctx.local_cluster_state.sources.get(name)
+    if source and source.status == "suspended" and ctx.token and ctx.token.role != "admin":
+        raise ForbiddenError(
+            f"a token of role {ctx.token.role} may not resume source {name}, "
+            "because it is suspended",
+            hint="use a token of role admin",
+        )

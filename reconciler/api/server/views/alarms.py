@@ -1,0 +1,83 @@
+"""Compute the active alarms, and build their API rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec import UNSET
+
+from reconciler.alarms.alarm import Alarm, group_by_root_cause
+from reconciler.alarms.last_change_before_alarm import find_last_change_before_each_alarm
+from reconciler.alarms.rules import AlarmEvaluationInputs, evaluate_alarms
+from reconciler.api.address import is_loopback, parse_host
+from reconciler.api.server import responses
+from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.server_dependencies import ApiServerDependencies
+from reconciler.api.server.views.changes import build_change_row
+from reconciler.api.types.alarms import AlarmRow
+from reconciler.fsm.state import State
+
+
+def nodes_run_on_separate_machines(state: State) -> bool:
+    """Return whether the nodes run on separate machines, unlike those of `mill dev`."""
+    return not all(is_loopback(parse_host(node.api)) for node in state.nodes.values())
+
+
+def compute_active_alarms(state: State, backend: ApiServerDependencies) -> tuple[Alarm, ...]:
+    """Return the active alarms as this node sees them.
+
+    The local node is always included: if it cannot read its log, its state lists no nodes.
+    """
+    notifier = backend.notifier()
+    return evaluate_alarms(
+        state,
+        AlarmEvaluationInputs(
+            nodes={
+                name: backend.health.agent_reported_health(name)
+                for name in {backend.node, *state.nodes}
+            },
+            sites=backend.certificates.list_certificates_with_hosts(state)
+            if backend.certificates
+            else (),
+            login_errors=tuple(backend.logins.warnings(state)) if backend.logins else (),
+            separate_machines=nodes_run_on_separate_machines(state),
+            delivery_errors=notifier.delivery_errors if notifier else {},
+        ),
+        backend.clock.wall_ms(),
+    )
+
+
+def format_alarm_lines(active_alarms: Iterable[Alarm]) -> tuple[str, ...]:
+    """Format alarms as human-readable lines."""
+    return tuple(line for alarm in active_alarms for line in alarm.told)
+
+
+def build_alarm_rows(active_alarms: tuple[Alarm, ...], ctx: RequestContext) -> tuple[AlarmRow, ...]:
+    alarms = [alarm for group in group_by_root_cause(active_alarms) for alarm in group]
+    changes = find_last_change_before_each_alarm(ctx.local_cluster_state, alarms)
+    return tuple(
+        AlarmRow(
+            id=active.id,
+            kind=active.kind,
+            subject=active.subject,
+            cause=active.cause,
+            severity=active.severity,
+            since=responses.format_optional_timestamp(active.since_ms),
+            what=active.what,
+            who=active.who,
+            hint=active.hint,
+            line=active.line,
+            also=active.told[1:]
+            if active.told[:1] == (active.what,) and active.told[1:]
+            else UNSET,
+            last_change=build_change_row(changes[active.id]) if active.id in changes else UNSET,
+            silenced_until=_silenced_until(ctx, active.id, active.kind, active.subject) or UNSET,
+        )
+        for active in alarms
+    )
+
+
+def _silenced_until(ctx: RequestContext, *names: str) -> str:
+    now_ms = ctx.server_dependencies.clock.wall_ms()
+    until = max(ctx.local_cluster_state.silences.get(name, 0) for name in names)
+    return responses.format_rfc3339(until) if until > now_ms else ""

@@ -1,0 +1,65 @@
+"""Build the API records of deploys."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec import UNSET
+
+from reconciler.api.server import responses
+from reconciler.api.types.rows import DeployOrigin, DeployRecord, DeployServiceChangeRow
+from reconciler.fsm.state_records import Deploy, DeployTrigger
+
+
+def build_deploy_record(deploy: Deploy, now_ms: int) -> DeployRecord:
+    """Convert a deploy to its API record. `now_ms` gives the elapsed time of a running deploy."""
+    end_ms = deploy.ended_ms if deploy.is_finished else max(now_ms, deploy.started_ms)
+    unbuilt = _unbuilt_workloads(deploy)
+    failed_service = deploy.failure.service if deploy.failure else ""
+    return DeployRecord(
+        id=deploy.id,
+        outcome=deploy.outcome,
+        started_at=responses.format_rfc3339(deploy.started_ms),
+        elapsed=(end_ms - deploy.started_ms) / 1000,
+        reason=deploy.failure.reason if deploy.failure else "",
+        services=tuple(
+            DeployServiceChangeRow(c.service, c.action, c.from_revision, c.to_revision)
+            for c in deploy.changes
+        ),
+        tasks=tuple(
+            DeployServiceChangeRow(t.task, t.action, t.from_revision, t.to_revision)
+            for t in deploy.tasks
+        ),
+        origin=deploy_trigger_to_response(deploy.origin),
+        reverted_by=deploy.reverted_by,
+        reverts=deploy.reverts,
+        logs=deploy.failure.logs if deploy.failure else (),
+        building=unbuilt if unbuilt and deploy.outcome == "running" else UNSET,
+        failed_for=failed_service or UNSET,
+        build_failed=failed_service in unbuilt or UNSET,
+        watched_requests=UNSET if deploy.watched_requests is None else deploy.watched_requests,
+        warnings=deploy.warnings or UNSET,
+        secrets=tuple(
+            DeployServiceChangeRow(s.name, s.action, s.previous_version, s.version)
+            for s in deploy.secrets
+            if s.changes_value
+        )
+        or UNSET,
+    )
+
+
+def _unbuilt_workloads(deploy: Deploy) -> tuple[str, ...]:
+    """Return the services and tasks of the deploy whose images have not been built."""
+    changes = (
+        *((change.service, change.action, change.digest) for change in deploy.changes),
+        *((change.task, change.action, change.digest) for change in deploy.tasks),
+    )
+    return tuple(
+        name for name, action, digest in changes if action in ("create", "update") and not digest
+    )
+
+
+def deploy_trigger_to_response(origin: DeployTrigger) -> DeployOrigin:
+    """Convert the record of who or what triggered a deploy to its API representation."""
+    fields = msgspec.structs.asdict(origin)
+    optional = ("no_cache", "approved_by", "gates_bypassed_by")
+    return DeployOrigin(**fields | {name: fields[name] or UNSET for name in optional})

@@ -1,0 +1,75 @@
+"""Build the API rows for nodes."""
+
+from __future__ import annotations
+
+from msgspec import UNSET, UnsetType
+
+from reconciler.api.server import responses
+from reconciler.api.server.server_dependencies import ApiServerDependencies
+from reconciler.api.server.views.alarms import nodes_run_on_separate_machines
+from reconciler.api.types.rows import (
+    CpuUse,
+    DiskUse,
+    MemoryUse,
+    MissingNodeFeatureNotice,
+    NodeRow,
+    NodeTrafficEncryptionStatus,
+)
+from reconciler.executor.rpc.messages import MachineUsage
+from reconciler.fsm.node_versions import node_mill_version
+from reconciler.fsm.state import AllocOrRun, State
+from reconciler.fsm.state_records import Allocation, Node
+
+
+def build_node_encryption_status(state: State) -> NodeTrafficEncryptionStatus | UnsetType:
+    """Return the status of encryption between nodes, or UNSET if they all run on one machine."""
+    if not nodes_run_on_separate_machines(state):
+        return UNSET
+    return NodeTrafficEncryptionStatus(
+        encrypted=state.keys > 0, generation=state.keys, next_generation=state.next_keys
+    )
+
+
+def build_node_rows(state: State, backend: ApiServerDependencies) -> tuple[NodeRow, ...]:
+    """Return the API description of each node, sorted by name."""
+    containers_by_node: dict[str, list[AllocOrRun]] = {}
+    for container in state.active_allocs_and_runs():
+        containers_by_node.setdefault(container.node, []).append(container)
+    return tuple(
+        _build_row(state.nodes[name], containers_by_node.get(name, []), backend)
+        for name in sorted(state.nodes)
+    )
+
+
+def build_node_row(state: State, name: str, backend: ApiServerDependencies) -> NodeRow:
+    """Return the API description of one node, which must exist."""
+    return _build_row(state.nodes[name], list(state.active_allocs_and_runs(name)), backend)
+
+
+def _build_row(node: Node, containers: list[AllocOrRun], backend: ApiServerDependencies) -> NodeRow:
+    """Build a node's row. Task runs count towards its resource usage, but not its allocations."""
+    health = backend.health.agent_reported_health(node.name)
+    return NodeRow(
+        id=node.name,
+        name=node.name,
+        status=node.status,
+        voter=backend.health.is_voter(node.name),
+        leader=backend.ledger.leader == node.name,
+        address=node.api,
+        cpu=CpuUse(node.cpu_milli / 1000, sum(a.cpu_milli for a in containers) / 1000),
+        memory=MemoryUse(node.memory_bytes, sum(a.memory_bytes for a in containers)),
+        allocations=sum(isinstance(container, Allocation) for container in containers),
+        last_seen=responses.format_optional_timestamp(backend.health.last_seen(node.name)),
+        version=node_mill_version(node),
+        disk=_disk_usage(health.usage),
+        labels=node.labels or UNSET,
+        advisories=tuple(
+            MissingNodeFeatureNotice(fault.name, fault.what, fault.line)
+            for fault in health.advisories
+        )
+        or UNSET,
+    )
+
+
+def _disk_usage(use: MachineUsage | None) -> DiskUse | UnsetType:
+    return DiskUse(use.disk_bytes, use.disk_bytes - use.disk_free_bytes) if use else UNSET

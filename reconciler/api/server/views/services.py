@@ -1,0 +1,97 @@
+"""Build the API rows for services and their allocations."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+
+from msgspec import UNSET
+
+from reconciler.api.server import responses
+from reconciler.api.types.rows import AllocationRow, ReplicaCounts, ServiceRow
+from reconciler.fsm.source_deploy_holds import find_commit_origin_of_revision
+from reconciler.fsm.state import State, sort_allocations_by_id
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Service
+
+
+def build_service_rows(
+    state: State, unhealthy_reasons: Mapping[str, str] = MappingProxyType({})
+) -> tuple[ServiceRow, ...]:
+    """Return the API description of each service, sorted by name.
+
+    Scans the allocations, possibly thousands, only once.
+    """
+    allocations = group_active_allocations_by_service(state)
+    return tuple(
+        build_service_row(state, state.services[name], allocations.get(name, []), unhealthy_reasons)
+        for name in sorted(state.services)
+    )
+
+
+def build_service_row(
+    state: State,
+    service: Service,
+    allocations: list[Allocation],
+    unhealthy_reasons: Mapping[str, str],
+) -> ServiceRow:
+    """Build the API description of a service from its live revision.
+
+    During the service's first deploy, that deploy's spec is used instead.
+    """
+    revision = service.find_revision(service.live)
+    spec = state.live_spec(service.name)
+    deploy = state.running_deploy_for_workload(service.name)
+    change = deploy.find_service_change(service.name) if deploy else None
+    digest = revision.digest if revision else ""
+    if spec is None and change is not None:
+        spec, digest = state.specs.get(change.spec_hash), change.digest
+    live = [alloc for alloc in allocations if alloc.live] if revision else allocations
+    origin = find_commit_origin_of_revision(state, service, revision) if revision else None
+    return ServiceRow(
+        name=service.name,
+        image=spec.image if spec else "",
+        digest=digest,
+        revision=service.live,
+        replicas=ReplicaCounts(
+            desired=state.desired_replicas(spec) if spec else 0,
+            healthy=sum(alloc.status == "healthy" for alloc in live),
+        ),
+        owner=service.owner,
+        diverged=service.diverged,
+        commit=origin.commit if origin else UNSET,
+        subject=origin.subject if origin else UNSET,
+        allocations=tuple(
+            build_allocation_row(state, alloc, unhealthy_reasons.get(alloc.id, ""))
+            for alloc in allocations
+        ),
+    )
+
+
+def build_allocation_row(
+    state: State, alloc: Allocation, unhealthy_reason: str = ""
+) -> AllocationRow:
+    """Build the API description of an allocation. The address includes the service port, if there
+    is one.
+    """
+    memory_limit = state.memory_limit_of(alloc)
+    return AllocationRow(
+        id=alloc.id,
+        node=alloc.node,
+        status=alloc.status,
+        address=f"{alloc.address}:{alloc.port}" if alloc.port is not None else alloc.address,
+        cpu=alloc.cpu_milli / 1000,
+        memory=alloc.memory_bytes,
+        memory_max=memory_limit if memory_limit > alloc.memory_bytes else UNSET,
+        started_at=responses.format_optional_timestamp(alloc.started_ms),
+        restarts=alloc.restarts,
+        revision=alloc.revision,
+        reason="on standby" if alloc.standby else unhealthy_reason or alloc.reason,
+    )
+
+
+def group_active_allocations_by_service(state: State) -> dict[str, list[Allocation]]:
+    by_service: dict[str, list[Allocation]] = {}
+    for alloc in sort_allocations_by_id(state.allocations):
+        if alloc.status not in ENDED_STATUSES:
+            by_service.setdefault(alloc.service, []).append(alloc)
+    return by_service
