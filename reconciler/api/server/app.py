@@ -52,7 +52,6 @@ from reconciler.api.server.handlers import (
     declared_secrets,
     deploy_history,
     deploys,
-    edit_source_settings,
     health,
     hotfixes,
     images,
@@ -62,14 +61,11 @@ from reconciler.api.server.handlers import (
     metrics,
     node_labels_and_host_folders,
     nodes,
-    previews,
-    release_gates,
     secrets,
     sources,
     tasks_and_exec,
     tokens_and_sign_in,
     volumes_and_backups,
-    webhooks,
 )
 from reconciler.api.server.handlers.git_http import GIT_PATH_PREFIX as GIT_ROOT
 from reconciler.api.server.handlers.git_http import GitServer, describe_git_push_for_audit_log
@@ -124,7 +120,6 @@ _DOCUMENTED_ENDPOINTS = (
     *declared_secrets.CALLS,
     *deploy_history.CALLS,
     *deploys.CALLS,
-    *edit_source_settings.CALLS,
     *health.CALLS,
     *hotfixes.CALLS,
     *images.CALLS,
@@ -134,14 +129,11 @@ _DOCUMENTED_ENDPOINTS = (
     *metrics.CALLS,
     *node_labels_and_host_folders.CALLS,
     *nodes.CALLS,
-    *previews.CALLS,
-    *release_gates.CALLS,
     *secrets.CALLS,
     *sources.CALLS,
     *tasks_and_exec.CALLS,
     *tokens_and_sign_in.CALLS,
     *volumes_and_backups.CALLS,
-    *webhooks.CALLS,
 )
 CALLS: tuple[Endpoint, ...] = (
     *_DOCUMENTED_ENDPOINTS,

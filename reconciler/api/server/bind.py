@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import wraps
 from typing import Annotated, Any, get_args, get_origin
 from urllib.parse import unquote
 
@@ -20,7 +21,7 @@ from reconciler.api.server.endpoint_definitions import (
 from reconciler.api.server.request_bodies import decode_json, read_manifest_files
 from reconciler.api.server.responses import json_response
 from reconciler.api.types.rows import ManifestFilesRequest
-from reconciler.errors import Unprocessable
+from reconciler.errors import MillError, Unprocessable
 
 _QUERY_KINDS: dict[object, QueryKind] = {
     bool: "flag",
@@ -29,6 +30,22 @@ _QUERY_KINDS: dict[object, QueryKind] = {
     str | None: "text",
     tuple[str, ...]: "list",
 }
+
+
+class _CallWithInvalidBody:
+    """Stands for a call, and raises `error` when its body is read.
+
+    The checks that a handler makes first take precedence: a token that may not change a service
+    gets a 403 whatever it sends. A handler must therefore read the body before it writes.
+    """
+
+    def __init__(self, call: BaseCall, error: MillError) -> None:
+        self._call, self._error = call, error
+
+    def __getattr__(self, name: str) -> object:
+        if name == "body":
+            raise self._error
+        return getattr(self._call, name)
 
 
 def bind(*bindings: Binding[RequestContext]) -> tuple[Endpoint, ...]:
@@ -49,6 +66,7 @@ def _build_endpoint(binding: Binding[RequestContext]) -> Endpoint:
         raise TypeError(f"the fields of {call.__name__} do not match its route {route.path}")
     body_type = None if route.accepts_manifest or route.upload_media_type else types.get("body")
 
+    @wraps(binding.handler, assigned=("__module__", "__name__"))
     async def handle(ctx: RequestContext) -> Response:
         request = ctx.request
         fields = {**request.path_params}
@@ -65,7 +83,11 @@ def _build_endpoint(binding: Binding[RequestContext]) -> Endpoint:
         elif route.upload_media_type:
             fields["body"] = ctx.body
         elif body_type is not None:
-            fields["body"] = decode_json(request.headers, ctx.body, body_type)
+            try:
+                fields["body"] = decode_json(request.headers, ctx.body, body_type)
+            except MillError as error:
+                await binding.handler(ctx, _CallWithInvalidBody(call(**fields, body=None), error))
+                raise
         result = await binding.handler(ctx, call(**fields))
         return result if isinstance(result, Response) else json_response(result, route.status)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import msgspec
 from msgspec import UNSET, UnsetType
-from starlette.responses import Response
 
 from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import RequestContext
@@ -87,19 +86,16 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
 
 
 def build_git_source_response(
-    ctx: RequestContext, state: State, name: str, status: int = 200, secret: str = ""
-) -> Response:
+    ctx: RequestContext, state: State, name: str, secret: str = ""
+) -> GitSourceResponse:
     """Build the response that all endpoints for a single source return."""
     row = build_source_row(require_source(state, name), state, ctx.server_dependencies)
-    return responses.json_response(
-        GitSourceResponse(
-            **msgspec.structs.asdict(row),
-            index=state.index,
-            stale=responses.stale_read_response_field(ctx),
-            webhook_secret=secret or UNSET,
-            deploy_key=_public_deploy_key(ctx, name) or UNSET,
-        ),
-        status,
+    return GitSourceResponse(
+        **msgspec.structs.asdict(row),
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        webhook_secret=secret or UNSET,
+        deploy_key=_public_deploy_key(ctx, name) or UNSET,
     )
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from reconciler.api.server.endpoint_definitions import RequestContext, parse_bounded_duration_ms
-from reconciler.api.server.handlers.webhooks import store_generated_secret
-from reconciler.api.server.source_environments import with_validated_environment
+from reconciler.api.server.handlers.sources.environments import with_validated_environment
+from reconciler.api.server.handlers.sources.webhooks import store_generated_secret
 from reconciler.api.types.sources import AddSourceRequest
 from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.fsm.commands import CreateHostedRepository, DeleteHostedRepository

@@ -1,4 +1,4 @@
-"""Validate and describe the environment settings of a git source."""
+"""Validate the environment settings of a git source."""
 
 from __future__ import annotations
 

@@ -4,40 +4,38 @@ from __future__ import annotations
 
 import re
 
-from starlette.responses import Response
-
-from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
+from reconciler.api.calls import sources as calls
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.error_responses import ForbiddenError
+from reconciler.api.server.handlers.sources.gate_validation import merge_and_validate_gates
 from reconciler.api.server.lookups import require_source
-from reconciler.api.server.release_gate_validation import merge_and_validate_gates
 from reconciler.api.server.views.sources import build_git_source_response
-from reconciler.api.types.release_gates import SetReleaseGatesRequest
 from reconciler.api.types.sources import GitSourceResponse
 from reconciler.errors import Conflict, Unprocessable
 from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
-from reconciler.fsm.commands import ApproveCommit, SetReleaseGates
+from reconciler.fsm.commands import ApproveCommit, BypassReleaseGates, SetReleaseGates
 from reconciler.fsm.state_records import ReleaseGates, Source
 from reconciler.fsm.successfully_deployed_commits import find_successfully_deployed_commits
 
 _COMMIT_PREFIX_RE = re.compile(r"[0-9a-f]{7,64}")
 
 
-async def set_gates(ctx: RequestContext) -> Response:
+async def set_gates(ctx: RequestContext, call: calls.SetGates) -> GitSourceResponse:
     """Change the gates that the request names, and keep the others."""
-    source = require_source(ctx.local_cluster_state, ctx.path_param("name"))
-    gates = merge_and_validate_gates(
-        ctx.local_cluster_state, source, ctx.decode_body(SetReleaseGatesRequest)
-    )
+    source = require_source(ctx.local_cluster_state, call.name)
+    gates = merge_and_validate_gates(ctx.local_cluster_state, source, call.body)
     return await _store_gates(ctx, source, gates)
 
 
-async def remove_gates(ctx: RequestContext) -> Response:
+async def remove_gates(ctx: RequestContext, call: calls.RemoveGates) -> GitSourceResponse:
     """Turn off all gates of a source."""
-    return await _store_gates(
-        ctx, require_source(ctx.local_cluster_state, ctx.path_param("name")), None
-    )
+    return await _store_gates(ctx, require_source(ctx.local_cluster_state, call.name), None)
 
 
-async def _store_gates(ctx: RequestContext, source: Source, gates: ReleaseGates | None) -> Response:
+async def _store_gates(
+    ctx: RequestContext, source: Source, gates: ReleaseGates | None
+) -> GitSourceResponse:
     if gates != source.gates:
         await ctx.server_dependencies.ledger.propose_command(
             SetReleaseGates(source.name, gates, was=source.gates, by=ctx.caller_name)
@@ -45,17 +43,15 @@ async def _store_gates(ctx: RequestContext, source: Source, gates: ReleaseGates 
     return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
 
 
-async def approve_commit(ctx: RequestContext) -> Response:
+async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitSourceResponse:
     """Approve the commit that waits at a source's gates, or the one that the request names."""
-    source = require_source(ctx.local_cluster_state, ctx.path_param("name"))
+    source = require_source(ctx.local_cluster_state, call.name)
     if source.gates is None or not source.gates.approval:
         raise Conflict(
             f"cannot approve a commit: source {source.name} does not require approval",
             hint=f"to require it, run: mill git gate {source.name} --approval",
         )
-    commit = await _resolve_commit_to_approve(
-        ctx, source, ctx.get_str_query_param("commit").lower()
-    )
+    commit = await _resolve_commit_to_approve(ctx, source, call.commit.lower())
     await ctx.server_dependencies.ledger.propose_command(
         ApproveCommit(source.name, commit, ctx.caller_name)
     )
@@ -95,38 +91,43 @@ async def _resolve_commit_to_approve(ctx: RequestContext, source: Source, prefix
     )
 
 
-CALLS = (
-    Endpoint(
-        "PUT",
-        "/v1/sources/{name}/gates",
-        set_gates,
-        "Set release gates of a source",
-        role="admin",
-        served_by="lead",
-        response_type=GitSourceResponse,
-        body_type=SetReleaseGatesRequest,
-    ),
-    Endpoint(
-        "DELETE",
-        "/v1/sources/{name}/gates",
-        remove_gates,
-        "Turn off all release gates of a source",
-        role="admin",
-        served_by="lead",
-        response_type=GitSourceResponse,
-    ),
-    Endpoint(
-        "POST",
-        "/v1/sources/{name}/approve",
-        approve_commit,
-        "Approve a commit for deployment",
-        role="deploy",
-        served_by="lead",
-        response_type=GitSourceResponse,
-        query=(
-            QueryParam(
-                "commit", "Commit to approve; by default, the one that is waiting", is_audited=True
-            ),
-        ),
-    ),
+async def bypass_release_gates_for_newest_commit(ctx: RequestContext, source: Source) -> None:
+    """Let the current head of a source's branch pass the gates once.
+
+    The bypass names that commit, so a later push cannot use it. Raises ForbiddenError unless the
+    caller is an admin, and Conflict if the commit would not be deployed anyway.
+    """
+    name = source.name
+    if ctx.token and ctx.token.role != "admin":
+        raise ForbiddenError(
+            f"a token of role {ctx.token.role} may not bypass the release gates of {name}",
+            hint="use a token of role admin",
+        )
+    if source.gates is None:
+        return
+    if source.status == "suspended" or source.hold is not None:
+        raise Conflict(
+            f"cannot deploy now: source {name} is "
+            + ("suspended" if source.status == "suspended" else "held after a rollback"),
+            hint=f"resume it first with: mill git resume {name}",
+        )
+    head = (await ctx.server_dependencies.sources.read_commit(name, "", "")).sha
+    if head == source.applied:
+        return
+    if head in source.quarantined and not (
+        ctx.get_bool_query_param("retry") or ctx.get_bool_query_param("no_cache")
+    ):
+        raise Conflict(
+            f"cannot deploy {head[:7]} now: it was rolled back before",
+            hint=f"push a fix, or run: mill git sync {name} --now --retry",
+        )
+    await ctx.server_dependencies.ledger.propose_command(
+        BypassReleaseGates(name, head, ctx.caller_name)
+    )
+
+
+CALLS = bind(
+    calls.SetGates.handled_by(set_gates),
+    calls.RemoveGates.handled_by(remove_gates),
+    calls.ApproveCommit.handled_by(approve_commit),
 )

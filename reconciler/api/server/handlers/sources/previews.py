@@ -5,16 +5,12 @@ from __future__ import annotations
 import re
 
 from msgspec import UNSET
-from starlette.responses import Response
 
-from reconciler.api.server.endpoint_definitions import (
-    Endpoint,
-    QueryParam,
-    RequestContext,
-    parse_bounded_duration_ms,
-)
+from reconciler.api.calls import sources as calls
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import RequestContext, parse_bounded_duration_ms
+from reconciler.api.server.handlers.sources.environments import SECRET_PATTERN_RE
 from reconciler.api.server.lookups import require_source
-from reconciler.api.server.source_environments import SECRET_PATTERN_RE
 from reconciler.api.server.views.sources import build_git_source_response
 from reconciler.api.types.sources import ConfigurePreviewsRequest, GitSourceResponse
 from reconciler.errors import Conflict, NotFound, Unprocessable
@@ -43,13 +39,13 @@ _PULL_REQUEST_RE = re.compile(
 """Matches a pull request's number, such as `#12` or `!12`, or its URL."""
 
 
-async def set_previews(ctx: RequestContext) -> Response:
+async def set_previews(ctx: RequestContext, call: calls.SetPreviews) -> GitSourceResponse:
     """Enable branch previews for a source, or change their settings."""
     state, source = (
         ctx.local_cluster_state,
-        require_source(ctx.local_cluster_state, ctx.path_param("name")),
+        require_source(ctx.local_cluster_state, call.name),
     )
-    body = ctx.decode_body(ConfigurePreviewsRequest)
+    body = call.body
     if is_preview(state, source.name):
         raise Conflict(
             f"cannot configure previews for {source.name}: it is a preview itself",
@@ -76,25 +72,25 @@ async def set_previews(ctx: RequestContext) -> Response:
     return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
 
 
-async def disable_previews(ctx: RequestContext) -> Response:
+async def disable_previews(ctx: RequestContext, call: calls.DisablePreviews) -> GitSourceResponse:
     """Turn off a source's previews and delete the existing ones."""
-    source = require_source(ctx.local_cluster_state, ctx.path_param("name"))
+    source = require_source(ctx.local_cluster_state, call.name)
     if source.name in ctx.local_cluster_state.previews:
         await ctx.server_dependencies.ledger.propose_command(SetPreviews(source.name, None))
     return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
 
 
-async def allow_preview(ctx: RequestContext) -> Response:
+async def allow_preview(ctx: RequestContext, call: calls.AllowPreview) -> GitSourceResponse:
     """Allow a preview of a pull request at its current commit, or of a branch whose preview was
     removed.
     """
-    source = require_source(ctx.local_cluster_state, ctx.path_param("name"))
+    source = require_source(ctx.local_cluster_state, call.name)
     if source.name not in ctx.local_cluster_state.previews:
         raise Unprocessable(
             f"previews are not enabled for source {source.name}",
             hint=f"enable them with: mill git previews {source.name} --host HOST",
         )
-    ref_name, commit = ctx.get_str_query_param("ref"), ctx.get_str_query_param("commit").lower()
+    ref_name, commit = call.ref, call.commit.lower()
     if not ref_name:
         raise Unprocessable(
             "cannot allow a preview: no pull request or branch was given",
@@ -182,37 +178,8 @@ def _validate_preview_settings(body: ConfigurePreviewsRequest, auth: str) -> Pre
     )
 
 
-CALLS = (
-    Endpoint(
-        "PUT",
-        "/v1/sources/{name}/previews",
-        set_previews,
-        "Enable or configure branch previews",
-        role="admin",
-        served_by="lead",
-        response_type=GitSourceResponse,
-        body_type=ConfigurePreviewsRequest,
-    ),
-    Endpoint(
-        "DELETE",
-        "/v1/sources/{name}/previews",
-        disable_previews,
-        "Turn off previews and delete them with their data",
-        role="admin",
-        served_by="lead",
-        response_type=GitSourceResponse,
-    ),
-    Endpoint(
-        "POST",
-        "/v1/sources/{name}/allow",
-        allow_preview,
-        "Allow a preview of the current commit of a pull request",
-        role="deploy",
-        served_by="lead",
-        response_type=GitSourceResponse,
-        query=(
-            QueryParam("ref", "Pull request number or branch name"),
-            QueryParam("commit", "Reject the request unless the ref is still at this commit"),
-        ),
-    ),
+CALLS = bind(
+    calls.SetPreviews.handled_by(set_previews),
+    calls.DisablePreviews.handled_by(disable_previews),
+    calls.AllowPreview.handled_by(allow_preview),
 )

@@ -8,12 +8,13 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
-from starlette.responses import Response
 
-from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
-from reconciler.api.server.handlers.webhooks import generate_webhook_secret
+from reconciler.api.calls import sources as calls
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.handlers.sources.settings import prepare_repository, validate_source
+from reconciler.api.server.handlers.sources.webhooks import generate_webhook_secret
 from reconciler.api.server.lookups import require_source
-from reconciler.api.server.source_settings import prepare_repository, validate_source
 from reconciler.api.server.views.sources import build_git_source_response
 from reconciler.api.types.edit_source_settings import (
     CommitStatusSettingsUpdate,
@@ -48,10 +49,10 @@ _SETTING_LABELS = {
 """The option names of the settings that are stored under another name."""
 
 
-async def change_source(ctx: RequestContext) -> Response:
+async def change_source(ctx: RequestContext, call: calls.ChangeSource) -> GitSourceResponse:
     """Change some settings of a source, and keep its keys, gates, previews and history."""
-    state, change = ctx.local_cluster_state, ctx.decode_body(UpdateSourceRequest)
-    current = require_source(state, ctx.path_param("name"))
+    state, change = ctx.local_cluster_state, call.body
+    current = require_source(state, call.name)
     check_all_nodes_support_format(
         DataFormatRequirement(SOURCE_CHANGES_FORMAT, "changing a source"), state
     )
@@ -241,15 +242,4 @@ async def _cancel_outdated_builds(ledger: Ledger, source: str) -> None:
                 await ledger.propose_command(RollBackDeploy(deploy.id, failure))
 
 
-CALLS = (
-    Endpoint(
-        "PUT",
-        "/v1/sources/{name}",
-        change_source,
-        "Change a source",
-        role="admin",
-        served_by="lead",
-        response_type=GitSourceResponse,
-        body_type=UpdateSourceRequest,
-    ),
-)
+CALLS = bind(calls.ChangeSource.handled_by(change_source))

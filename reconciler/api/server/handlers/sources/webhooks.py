@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from starlette.responses import Response
-
-from reconciler.api.server import responses
-from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
+from reconciler.api.calls import sources as calls
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.lookups import require_source
 from reconciler.api.types.sources import WebhookAcceptedResponse, WebhookSecretResponse
 from reconciler.errors import MillError
@@ -23,8 +22,6 @@ from reconciler.git.webhooks import (
     parse_pushed_branch,
 )
 
-MAX_WEBHOOK_BODY_BYTES = 4 * 1024 * 1024
-"""Large enough for a push of 2,000 commits, the most that a forge lists."""
 WEBHOOK_SECRET_BYTES = 32
 
 
@@ -53,13 +50,15 @@ async def generate_webhook_secret(ctx: RequestContext, source: str) -> str:
     return secret
 
 
-async def receive_webhook(ctx: RequestContext) -> Response:
+async def receive_webhook(
+    ctx: RequestContext, call: calls.ReceiveWebhook
+) -> WebhookAcceptedResponse:
     """Verify a webhook's signature and trigger a poll of the source.
 
     Irrelevant events are also accepted, because forges disable a webhook after a few errors. An
     unknown source and a bad signature get the same response, so that source names do not leak.
     """
-    name = ctx.path_param("name")
+    name = call.name
     source, stored = (
         ctx.local_cluster_state.sources.get(name),
         ctx.local_cluster_state.secrets.get(webhook_secret_name(name)),
@@ -71,7 +70,7 @@ async def receive_webhook(ctx: RequestContext) -> Response:
         else make_webhook_secret(ctx.server_dependencies.random_bytes(WEBHOOK_SECRET_BYTES))
     )
     signed = is_webhook_authentic(
-        headers, ctx.body, secret, ctx.server_dependencies.clock.wall_ms() / 1000
+        headers, call.body, secret, ctx.server_dependencies.clock.wall_ms() / 1000
     )
     if source is None or not signed:
         raise WebhookSignatureError(
@@ -79,54 +78,31 @@ async def receive_webhook(ctx: RequestContext) -> Response:
             "source does not exist",
             hint=f"create a new secret with: mill git webhook {name[:64]}",
         )
-    branch = parse_pushed_branch(headers, ctx.body)
+    branch = parse_pushed_branch(headers, call.body)
     polls_on_any_push = source.branch == "HEAD" or source.name in ctx.local_cluster_state.previews
     triggers_poll = (
         polls_on_any_push
-        or is_push_of_followed_tag(source, headers, ctx.body)
+        or is_push_of_followed_tag(source, headers, call.body)
         or (not source.tags and branch in ("", source.branch))
     )
     if triggers_poll and source.status != "suspended":
         ctx.server_dependencies.sources.schedule_poll(source.name)
-    return responses.json_response(WebhookAcceptedResponse(looks=triggers_poll), 202)
+    return WebhookAcceptedResponse(looks=triggers_poll)
 
 
-async def rotate_webhook_secret(ctx: RequestContext) -> Response:
+async def rotate_webhook_secret(
+    ctx: RequestContext, call: calls.RotateWebhookSecret
+) -> WebhookSecretResponse:
     """Create a new webhook secret for a source, which invalidates the previous one."""
-    source = require_source(ctx.local_cluster_state, ctx.path_param("name"))
-    return responses.json_response(
-        WebhookSecretResponse(
-            name=source.name,
-            path=f"/v1/hooks/{source.name}",
-            webhook_secret=await generate_webhook_secret(ctx, source.name),
-        ),
-        201,
+    source = require_source(ctx.local_cluster_state, call.name)
+    return WebhookSecretResponse(
+        name=source.name,
+        path=f"/v1/hooks/{source.name}",
+        webhook_secret=await generate_webhook_secret(ctx, source.name),
     )
 
 
-CALLS = (
-    Endpoint(
-        "POST",
-        "/v1/hooks/{name}",
-        receive_webhook,
-        "Receive a push webhook from a forge (signed; needs no token)",
-        role="read",
-        served_by="lead",
-        response_type=WebhookAcceptedResponse,
-        status=202,
-        public=True,
-        upload_media_type="application/json",
-        max_body_bytes=MAX_WEBHOOK_BODY_BYTES,
-        error_statuses=(401,),
-    ),
-    Endpoint(
-        "POST",
-        "/v1/sources/{name}/webhook",
-        rotate_webhook_secret,
-        "Create a new webhook secret for a source",
-        role="admin",
-        served_by="lead",
-        response_type=WebhookSecretResponse,
-        status=201,
-    ),
+CALLS = bind(
+    calls.ReceiveWebhook.handled_by(receive_webhook),
+    calls.RotateWebhookSecret.handled_by(rotate_webhook_secret),
 )

@@ -1,0 +1,5 @@
+"""Handlers for git sources, with their gates, previews and webhooks."""
+
+from reconciler.api.server.handlers.sources import edit, gates, lifecycle, previews, webhooks
+
+CALLS = (*lifecycle.CALLS, *edit.CALLS, *gates.CALLS, *previews.CALLS, *webhooks.CALLS)

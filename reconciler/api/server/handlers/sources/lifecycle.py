@@ -1,0 +1,107 @@
+"""Handlers that list, add, sync, suspend, resume and remove git sources."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from reconciler.api.calls import sources as calls
+from reconciler.api.server import responses
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.handlers.sources.gates import bypass_release_gates_for_newest_commit
+from reconciler.api.server.handlers.sources.settings import prepare_repository, validate_source
+from reconciler.api.server.handlers.sources.webhooks import generate_webhook_secret
+from reconciler.api.server.lookups import require_source
+from reconciler.api.server.scope import check_token_may_resume_source
+from reconciler.api.server.views.sources import build_git_source_response, build_source_row
+from reconciler.api.types.answers import DeletedResourceResponse
+from reconciler.api.types.sources import GitSourceResponse, SourceList
+from reconciler.executor.leader.admission.rebuild_decisions import check_nodes_support_no_cache
+from reconciler.git.repository_url import parse_location
+from reconciler.git.sync_decisions import SyncOptions
+
+
+async def list_sources(ctx: RequestContext, _call: calls.ListSources) -> SourceList:
+    """List all sources, sorted by name."""
+    state = await ctx.read_cluster_state()
+    rows = tuple(
+        build_source_row(state.sources[name], state, ctx.server_dependencies)
+        for name in sorted(state.sources)
+    )
+    return SourceList(
+        index=state.index, sources=rows, stale=responses.stale_read_response_field(ctx)
+    )
+
+
+async def show_source(ctx: RequestContext, call: calls.ShowSource) -> GitSourceResponse:
+    """Return the settings and sync status of one git source."""
+    return build_git_source_response(ctx, await ctx.read_cluster_state(), call.name)
+
+
+async def add_source(ctx: RequestContext, call: calls.AddSource) -> GitSourceResponse:
+    """Add a git source to the cluster. Unless it is suspended, check it for commits immediately."""
+    body = call.body
+    source = validate_source(ctx.local_cluster_state, body)
+    if body.suspended:
+        source = replace(source, status="suspended")
+    if (
+        source.name not in ctx.local_cluster_state.sources
+    ):  # otherwise adding it fails, and must change nothing
+        await prepare_repository(ctx, source, body.object_format or None)
+    await ctx.server_dependencies.sources.add(source)
+    is_hosted = parse_location(source.url).kind == "own"
+    secret = "" if is_hosted else await generate_webhook_secret(ctx, source.name)
+    return build_git_source_response(ctx, ctx.local_cluster_state, source.name, secret=secret)
+
+
+async def sync_source(ctx: RequestContext, call: calls.SyncSource) -> GitSourceResponse:
+    """Check a git source for new commits now, without waiting for its next poll."""
+    name = require_source(ctx.local_cluster_state, call.name).name
+    no_cache = call.no_cache
+    if no_cache:
+        check_nodes_support_no_cache(ctx.local_cluster_state)
+    if call.now:
+        await bypass_release_gates_for_newest_commit(ctx, ctx.local_cluster_state.sources[name])
+    await ctx.server_dependencies.sources.sync(
+        name,
+        SyncOptions(
+            forced=call.retry or no_cache,
+            allow_empty=call.allow_empty,
+            discard_hotfix=call.discard_hotfix,
+            no_cache=no_cache,
+        ),
+    )
+    return build_git_source_response(ctx, ctx.local_cluster_state, name)
+
+
+async def suspend_source(ctx: RequestContext, call: calls.SuspendSource) -> GitSourceResponse:
+    """Stop polling a source until it is resumed. Its services keep running."""
+    name = require_source(ctx.local_cluster_state, call.name).name
+    await ctx.server_dependencies.sources.suspend(name)
+    return build_git_source_response(ctx, ctx.local_cluster_state, name)
+
+
+async def resume_source(ctx: RequestContext, call: calls.ResumeSource) -> GitSourceResponse:
+    """Resume the automatic deploys of a paused git source, and check it for new commits now."""
+    check_token_may_resume_source(ctx, call.name)
+    name = require_source(ctx.local_cluster_state, call.name).name
+    await ctx.server_dependencies.sources.resume(name)
+    return build_git_source_response(ctx, ctx.local_cluster_state, name)
+
+
+async def remove_source(ctx: RequestContext, call: calls.RemoveSource) -> DeletedResourceResponse:
+    """Remove a source and, with `prune`, its services."""
+    name = require_source(ctx.local_cluster_state, call.name).name
+    await ctx.server_dependencies.sources.remove(name, prune=call.prune)
+    return DeletedResourceResponse(index=ctx.local_cluster_state.index, name=name)
+
+
+CALLS = bind(
+    calls.ListSources.handled_by(list_sources),
+    calls.ShowSource.handled_by(show_source),
+    calls.AddSource.handled_by(add_source),
+    calls.SyncSource.handled_by(sync_source),
+    calls.SuspendSource.handled_by(suspend_source),
+    calls.ResumeSource.handled_by(resume_source),
+    calls.RemoveSource.handled_by(remove_source),
+)
