@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from starlette.responses import Response
-
+from reconciler.api.calls import hotfixes as calls
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.types.answers import DeletedResourceResponse
-from reconciler.api.types.sources import HotfixList, HotfixRow
+from reconciler.api.types.hotfixes import HotfixList, HotfixRow
 from reconciler.errors import Conflict, NotFound
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import FieldChange, Service, Task
@@ -16,7 +16,7 @@ from reconciler.plan.diff import WorkloadSpec, changed_fields
 from reconciler.plan.git_commit_annotations import describe_hotfix_commit_difference
 
 
-async def list_hotfixes(ctx: RequestContext) -> Response:
+async def list_hotfixes(ctx: RequestContext, _call: calls.ListHotfixes) -> HotfixList:
     """List the hotfixes (manual changes that override a git source), services before tasks."""
     state = await ctx.read_cluster_state()
     rows = tuple(
@@ -29,23 +29,21 @@ async def list_hotfixes(ctx: RequestContext) -> Response:
         for _, task in sorted(state.tasks.items())
         if task.diverged
     )
-    return responses.json_response(
-        HotfixList(index=state.index, hotfixes=rows, stale=responses.stale_read_response_field(ctx))
+    return HotfixList(
+        index=state.index, hotfixes=rows, stale=responses.stale_read_response_field(ctx)
     )
 
 
-async def discard_hotfix(ctx: RequestContext) -> Response:
+async def discard_hotfix(ctx: RequestContext, call: calls.DiscardHotfix) -> DeletedResourceResponse:
     """Redeploy one service or task from its git source, discarding its hotfix (manual change)."""
-    name = ctx.path_param("service")
+    name = call.service
     service = ctx.local_cluster_state.services.get(name) or ctx.local_cluster_state.tasks.get(name)
     if service is None:
         raise NotFound(f"service or task {name} not found", hint="list them with: mill services")
     if not service.diverged:
         raise Conflict(f"{name} has no hotfix", hint="list them with: mill hotfix list")
     await ctx.server_dependencies.sources.sync(service.owner, SyncOptions(discards=(name,)))
-    return responses.json_response(
-        DeletedResourceResponse(index=ctx.local_cluster_state.index, name=name), 202
-    )
+    return DeletedResourceResponse(index=ctx.local_cluster_state.index, name=name)
 
 
 def _build_service_hotfix_row(state: State, service: Service) -> HotfixRow:
@@ -89,24 +87,6 @@ def _diff_specs(
     return (*image, *changed_fields(desired, running))
 
 
-CALLS = (
-    Endpoint(
-        "GET",
-        "/v1/hotfixes",
-        list_hotfixes,
-        "List hotfixes: manual changes that differ from their source",
-        role="read",
-        served_by="read",
-        response_type=HotfixList,
-    ),
-    Endpoint(
-        "POST",
-        "/v1/hotfixes/{service}/discard",
-        discard_hotfix,
-        "Discard a hotfix and redeploy from the source",
-        role="deploy",
-        served_by="lead",
-        response_type=DeletedResourceResponse,
-        status=202,
-    ),
+CALLS = bind(
+    calls.ListHotfixes.handled_by(list_hotfixes), calls.DiscardHotfix.handled_by(discard_hotfix)
 )
