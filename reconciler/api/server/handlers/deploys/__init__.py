@@ -1,0 +1,5 @@
+"""Handlers that plan, start, follow, cancel and list deploys."""
+
+from reconciler.api.server.handlers.deploys import history, plans, start
+
+CALLS = (*start.CALLS, *history.CALLS, *plans.CALLS)

@@ -1,0 +1,125 @@
+"""Handlers that list, show, follow and cancel deploys."""
+
+from __future__ import annotations
+
+import heapq
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
+from starlette.responses import Response
+
+from reconciler.api.calls import deploys as calls
+from reconciler.api.server import responses
+from reconciler.api.server.bind import bind
+from reconciler.api.server.deploy_events import (
+    DEPLOY_HEADER,
+    deploy_start_log_index,
+    parse_last_event_id,
+)
+from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.handlers.deploys.stream import stream_deploy_events, stream_queued_deploy
+from reconciler.api.server.scope import check_services_in_token_scope
+from reconciler.api.server.views.deploys import build_deploy_record
+from reconciler.api.types.rows import DeployList, DeployResponse
+from reconciler.errors import Conflict, NotFound
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy
+
+DEFAULT_DEPLOY_LIMIT = 100
+
+
+async def list_deploys(ctx: RequestContext, call: calls.ListDeploys) -> DeployList:
+    """List deploys and builds, newest first."""
+    state = await ctx.read_cluster_state()
+    now_ms = ctx.server_dependencies.clock.wall_ms()
+    newest = sorted(state.deploys.values(), key=deploy_start_log_index, reverse=True)
+    builds = ctx.server_dependencies.deploys.builds
+    merged = heapq.merge(
+        newest, builds.list_as_deploy_records(), key=lambda row: row.started_ms, reverse=True
+    )
+    build_ids = builds.build_ids_by_deploy()
+    rows = tuple(
+        replace(build_deploy_record(deploy, now_ms), build=build_ids.get(deploy.id, UNSET))
+        for deploy in list(merged)[: call.limit or DEFAULT_DEPLOY_LIMIT]
+    )
+    return DeployList(
+        index=state.index, deploys=rows, stale=responses.stale_read_response_field(ctx)
+    )
+
+
+async def show_deploy(ctx: RequestContext, call: calls.ShowDeploy) -> DeployResponse:
+    """Return the record of one deploy."""
+    state = await ctx.read_cluster_state()
+    return _deploy_response(ctx, state, _find_deploy(ctx, state, call.id))
+
+
+async def follow_deploy(ctx: RequestContext, call: calls.FollowDeploy) -> Response:
+    """Stream a deploy's events from this node's state, from the start or after Last-Event-ID."""
+    deploy_id = call.id
+    after = parse_last_event_id(ctx) or 0
+    if deploy_id not in ctx.local_cluster_state.deploys and not ctx.allows_stale_read:
+        # A follower may not have replicated the deploy yet, so let the leader decide whether it
+        # exists.
+        await ctx.read_cluster_state()
+    deploy_id = _find_deploy(ctx, ctx.local_cluster_state, deploy_id).id
+    if (build := ctx.server_dependencies.deploys.builds.get(deploy_id)) is not None:
+        steps = build.stream_progress()
+        return responses.event_stream_response(
+            ctx,
+            stream_queued_deploy(ctx, None, steps),
+            {DEPLOY_HEADER: deploy_id},
+            release=steps.aclose,
+        )
+    return responses.event_stream_response(
+        ctx, stream_deploy_events(ctx, deploy_id, after), {DEPLOY_HEADER: deploy_id}
+    )
+
+
+async def cancel_deploy(ctx: RequestContext, call: calls.CancelDeploy) -> DeployResponse:
+    """Cancel a running deploy. Its event stream reports when the rollback is complete."""
+    deploy = _find_deploy(ctx, ctx.local_cluster_state, call.id)
+    check_services_in_token_scope(
+        ctx,
+        (
+            *(change.service for change in deploy.changes),
+            *(change.task for change in deploy.tasks),
+            *(change.alarm for change in deploy.alarms),
+        ),
+    )
+    if deploy.is_finished:
+        raise Conflict(
+            f"cannot cancel {deploy.id}: it has already finished ({deploy.outcome})",
+            hint="list the deploys with: mill deploys",
+        )
+    await ctx.server_dependencies.deploys.cancel(deploy.id)
+    state = ctx.local_cluster_state
+    return _deploy_response(ctx, state, _find_deploy(ctx, state, deploy.id))
+
+
+def _find_deploy(ctx: RequestContext, state: State, deploy_id: str) -> Deploy:
+    """Return the deploy or the build with this id; for a finished build, the deploy it became."""
+    build = ctx.server_dependencies.deploys.builds.get(deploy_id)
+    if build is not None and not build.deploy_id:
+        return build.record
+    deploy = state.deploys.get(build.deploy_id if build else deploy_id)
+    if deploy is None:
+        raise NotFound(f"deploy {deploy_id} not found", hint="list them with: mill deploys")
+    return deploy
+
+
+def _deploy_response(ctx: RequestContext, state: State, deploy: Deploy) -> DeployResponse:
+    row = build_deploy_record(deploy, ctx.server_dependencies.clock.wall_ms())
+    return DeployResponse(
+        **msgspec.structs.asdict(row),
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+    )
+
+
+CALLS = bind(
+    calls.ListDeploys.handled_by(list_deploys),
+    calls.ShowDeploy.handled_by(show_deploy),
+    calls.FollowDeploy.handled_by(follow_deploy),
+    calls.CancelDeploy.handled_by(cancel_deploy),
+)

@@ -1,0 +1,83 @@
+"""Convert the calls that carry a manifest to deploy requests."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from reconciler.api.calls.deploys import StartDeploy
+from reconciler.api.calls.plans import PlanDeploy
+from reconciler.api.calls.rehearsals import RehearseDeploy
+from reconciler.api.server.endpoint_definitions import (
+    InvalidQueryError,
+    RequestContext,
+    deploy_idempotency_key,
+    parse_bounded_duration_ms,
+)
+from reconciler.api.server.scope import services_allowed_for_token
+from reconciler.errors import Unprocessable
+from reconciler.executor.leader.admission.environments import find_environment_source
+from reconciler.executor.requests import DEFAULT_PULL_BUDGET_MS, DeployRequest
+from reconciler.fsm.state_records import Source
+from reconciler.language.spec import Strategy
+
+ManifestCall = StartDeploy | PlanDeploy | RehearseDeploy
+
+MAX_VARIABLES = 1_000
+
+_STRATEGIES: dict[str, Strategy] = {
+    "auto": "auto",
+    "surge": "surge",
+    "rolling": "rolling",
+    "recreate": "recreate",
+}
+
+
+def parse_deploy_request(ctx: RequestContext, call: ManifestCall) -> DeployRequest:
+    """Return the deploy that a manifest and its options describe."""
+    files = call.body.binary
+    source = _requested_environment_source(ctx, call)
+    return DeployRequest(
+        files=files,
+        variables=dict(source.variables if source else ()) | _parse_variables(call.var),
+        environment_source=source.name if source else "",
+        prune=call.prune,
+        strategy=_STRATEGIES[call.strategy] if call.strategy else None,
+        pull_budget_ms=parse_bounded_duration_ms(call.timeout) or DEFAULT_PULL_BUDGET_MS,
+        origin=replace(ctx.build_deploy_trigger("manual"), no_cache=call.no_cache),
+        key=deploy_idempotency_key(ctx, files),
+        privileged=ctx.token is not None and ctx.token.role == "admin",
+        allowed_services=services_allowed_for_token(ctx),
+    )
+
+
+def _requested_environment_source(ctx: RequestContext, call: ManifestCall) -> Source | None:
+    """Return the source of the environment that a manual deploy targets, or None for production."""
+    if call.environment is None:
+        return None
+    if call.prune:  # it would remove the manually deployed services of production
+        raise Unprocessable(
+            "cannot prune in a manual deploy to an environment",
+            hint="omit --prune, and remove the service from the environment's repository",
+        )
+    return find_environment_source(ctx.local_cluster_state, call.environment)
+
+
+def _parse_variables(pairs: tuple[str, ...]) -> dict[str, str]:
+    if len(pairs) > MAX_VARIABLES:
+        raise InvalidQueryError(
+            f"the request has {len(pairs)} variables, which exceeds the limit of {MAX_VARIABLES}",
+            hint="pass fewer --var options, or set defaults in the manifests",
+        )
+    variables: dict[str, str] = {}
+    for pair in pairs:
+        name, equals, value = pair.partition("=")
+        if not name or not equals:
+            raise InvalidQueryError(
+                f"invalid value for query parameter var: {pair[:40]!r}", hint="write var=NAME=VALUE"
+            )
+        if name in variables:
+            raise InvalidQueryError(
+                f"variable {name[:40]} is given twice", hint="pass it only once"
+            )
+        variables[name] = value
+    return variables

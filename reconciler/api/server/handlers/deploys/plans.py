@@ -1,0 +1,242 @@
+"""Handlers that plan, rehearse or preview a deploy, without changing what runs in production."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import AsyncGenerator, Awaitable
+from contextlib import aclosing
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+from starlette.responses import Response
+
+from reconciler.api.calls import deploys as calls
+from reconciler.api.calls import plans as plan_calls
+from reconciler.api.calls import rehearsals as rehearsal_calls
+from reconciler.api.server import responses
+from reconciler.api.server.bind import bind
+from reconciler.api.server.deploy_events import DEPLOY_HEADER, deploy_start_log_index
+from reconciler.api.server.endpoint_definitions import RequestContext, cancel_on_disconnect
+from reconciler.api.server.handlers.deploys.manifest_requests import (
+    ManifestCall,
+    parse_deploy_request,
+)
+from reconciler.api.server.handlers.deploys.stream import stream_deploy_events
+from reconciler.api.server.lookups import require_source
+from reconciler.api.sse import encode_sse_event
+from reconciler.api.types.plans import DeployPlanResponse
+from reconciler.errors import MillError, Unavailable, Unprocessable
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger, Source
+from reconciler.git.commit_status_reporter import CommitStatus, send_status_once
+from reconciler.git.repository_url import validate_branch_name
+from reconciler.plan.plan_json import AlarmPlan, PlanView, SecretPlan, ServicePlan, TaskPlan
+
+
+async def plan_deploy(ctx: RequestContext, call: plan_calls.PlanDeploy) -> DeployPlanResponse:
+    """Return the changes that deploying a manifest would make."""
+    request = _parse_dry_run_request(ctx, call)
+    view = await cancel_on_disconnect(ctx.request, ctx.server_dependencies.deploys.plan(request))
+    return DeployPlanResponse(index=ctx.local_cluster_state.index, **msgspec.structs.asdict(view))
+
+
+async def rehearse_deploy(ctx: RequestContext, call: rehearsal_calls.RehearseDeploy) -> Response:
+    """Simulate deploying a manifest, and stream the results after each scenario."""
+    return await _stream_rehearsal(
+        ctx, ctx.server_dependencies.deploys.rehearse(_parse_dry_run_request(ctx, call))
+    )
+
+
+async def rehearse_service(ctx: RequestContext, call: rehearsal_calls.RehearseService) -> Response:
+    """Simulate a restart, rollback or scale of a service, and stream the results."""
+    deploys, name = ctx.server_dependencies.deploys, call.name
+
+    def admit(state: State) -> Awaitable[AdmittedDeploy]:
+        match call.change:
+            case "scale":
+                return deploys.admission.admit_scale(
+                    state,
+                    name,
+                    (1 if call.replicas is None else call.replicas),
+                    ctx.build_deploy_trigger("scale"),
+                )
+            case "rollback":
+                return deploys.admission.admit_rollback(
+                    state, name, None, ctx.build_deploy_trigger("rollback")
+                )
+            case _:
+                return deploys.admission.admit_restart(
+                    state, (name,), ctx.build_deploy_trigger("restart")
+                )
+
+    return await _stream_rehearsal(ctx, deploys.rehearse_change(admit))
+
+
+async def _stream_rehearsal(
+    ctx: RequestContext, results: AsyncGenerator[RehearsalReport, None]
+) -> Response:
+    first = await cancel_on_disconnect(ctx.request, anext(results))
+
+    async def frames() -> AsyncGenerator[bytes, None]:
+        yield encode_sse_event("progress", first)
+        with contextlib.suppress(Unavailable):  # the rehearsal was interrupted; end the stream
+            async for result in results:
+                yield encode_sse_event("done" if result.worlds else "progress", result)
+
+    return responses.event_stream_response(ctx, frames(), release=results.aclose)
+
+
+def _parse_dry_run_request(ctx: RequestContext, call: ManifestCall) -> DeployRequest:
+    """Parse the request for a plan or rehearsal.
+
+    A read-only token cannot read secrets, so its requests never send credentials out of the
+    cluster.
+    """
+    request = parse_deploy_request(ctx, call)
+    return replace(request, is_untrusted=ctx.token is None or ctx.token.role == "read")
+
+
+PLAN_STATUS_SUFFIX = "/plan"
+"""Appended to the name of the deploy's commit status, so that the forge shows both statuses."""
+_FULL_COMMIT_RE = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
+
+
+async def plan_source_commit(
+    ctx: RequestContext, call: plan_calls.PlanSourceCommit
+) -> DeployPlanResponse:
+    """Return the changes that deploying a commit would make, whether or not it is merged.
+
+    The commit's author may be untrusted, so no credentials leave the cluster except those that read
+    the repository.
+    """
+    source = require_source(ctx.local_cluster_state, call.name)
+    branch, commit = call.branch, call.commit
+    commit = _validate_full_commit(commit) if commit else ""
+    forge_token = _decrypt_forge_token(ctx, source) if call.post else ""
+    fetched = await ctx.server_dependencies.sources.read_commit(
+        source.name, validate_branch_name(branch) if branch else "", commit
+    )
+    request = DeployRequest(
+        files=fetched.files,
+        variables=dict(source.variables),
+        prune=True,
+        owner=source.name,
+        is_untrusted=True,
+        privileged=source.privileged,
+        origin=DeployTrigger(
+            kind="git", source=source.name, commit=fetched.sha, subject=fetched.subject
+        ),
+    )
+    try:
+        view = await ctx.server_dependencies.deploys.plan(request)
+    except MillError as error:
+        if forge_token:
+            await send_status_once(
+                source,
+                CommitStatus(fetched.sha, "failing", str(error), PLAN_STATUS_SUFFIX),
+                forge_token,
+            )
+        raise
+    post_error = forge_token and await send_status_once(
+        source,
+        CommitStatus(
+            fetched.sha,
+            "synced",
+            await _summarize_rehearsal(ctx, request) + _summarize_plan(view),
+            PLAN_STATUS_SUFFIX,
+        ),
+        forge_token,
+    )
+    if post_error:
+        view = replace(
+            view, warnings=(*view.warnings, f"cannot post the commit status: {post_error}")
+        )
+    return DeployPlanResponse(index=ctx.local_cluster_state.index, **msgspec.structs.asdict(view))
+
+
+def _validate_full_commit(commit: str) -> str:
+    if not _FULL_COMMIT_RE.fullmatch(commit.lower()):
+        raise Unprocessable(
+            f"{commit[:80]!r} is not a full commit ID",
+            hint="use all 40 hex digits, as git rev-parse prints them",
+        )
+    return commit.lower()
+
+
+def _decrypt_forge_token(ctx: RequestContext, source: Source) -> str:
+    """Return the token with which commit statuses are posted to the source's forge."""
+    secret = ctx.local_cluster_state.secrets.get(source.forge_secret)
+    if not source.forge_kind or secret is None:
+        raise Unprocessable(
+            f"source {source.name} has no forge token for posting commit statuses",
+            hint="set one with: mill git set NAME --forge-token SECRET",
+        )
+    return decrypt_latest_secret_version(ctx.server_dependencies.cluster_key, secret)
+
+
+async def _summarize_rehearsal(ctx: RequestContext, request: DeployRequest) -> str:
+    """Simulate a deploy without injected failures and return its verdict, or "" if it cannot run
+    now.
+    """
+    try:
+        async with aclosing(ctx.server_dependencies.deploys.rehearse(request)) as results:
+            baseline = await anext(results)
+    except MillError:
+        return ""
+    return f"{baseline.verdict}: {baseline.lines[0]}; "
+
+
+def _summarize_plan(plan: PlanView) -> str:
+    """Summarize a plan, as in "update web, create api". Unchanged items are omitted."""
+    planned: tuple[ServicePlan | TaskPlan | AlarmPlan | SecretPlan, ...] = (
+        *plan.services,
+        *plan.tasks,
+        *(plan.alarms or ()),
+        *(plan.secrets or ()),
+    )
+    actions = [f"{item.action} {item.name}" for item in planned if item.action != "unchanged"]
+    return ", ".join(actions) or "no changes"
+
+
+async def deploy_commit_preview(ctx: RequestContext, call: calls.DeployCommitPreview) -> Response:
+    """Deploy a temporary preview of a commit.
+
+    The stream stays open after the deploy, and the preview is removed when it closes, so a
+    disconnected client leaves nothing behind.
+    """
+    sources = ctx.server_dependencies.sources
+    source = require_source(ctx.local_cluster_state, call.name)
+    commit = await sources.read_commit(source.name, "", _validate_full_commit(call.commit))
+    name, deploy_id = await cancel_on_disconnect(
+        ctx.request, sources.start_commit_preview(source, commit)
+    )
+
+    async def frames() -> AsyncGenerator[bytes, None]:
+        async with aclosing(stream_deploy_events(ctx, deploy_id, 0)) as events:
+            async for frame in events:
+                yield frame
+        await ctx.server_dependencies.ledger.wait_until(
+            lambda state: any(  # a later deploy removes it, e.g. to free capacity
+                deploy.origin.source == name and deploy_start_log_index(deploy) > int(deploy_id[2:])
+                for deploy in state.deploys.values()
+            )
+        )
+
+    return responses.event_stream_response(
+        ctx, frames(), {DEPLOY_HEADER: deploy_id}, release=partial(sources.end_commit_preview, name)
+    )
+
+
+CALLS = bind(
+    plan_calls.PlanDeploy.handled_by(plan_deploy),
+    rehearsal_calls.RehearseDeploy.handled_by(rehearse_deploy),
+    rehearsal_calls.RehearseService.handled_by(rehearse_service),
+    plan_calls.PlanSourceCommit.handled_by(plan_source_commit),
+    calls.DeployCommitPreview.handled_by(deploy_commit_preview),
+)

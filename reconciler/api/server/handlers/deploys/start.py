@@ -1,0 +1,195 @@
+"""Handlers that start deploys. Restarts, rollbacks, scaling and removals are deploys too."""
+
+from __future__ import annotations
+
+import re
+
+from starlette.responses import Response
+
+from reconciler.api.calls import deploys as calls
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import (
+    RequestContext,
+    cancel_on_disconnect,
+    deploy_idempotency_key,
+)
+from reconciler.api.server.handlers.deploys.manifest_requests import parse_deploy_request
+from reconciler.api.server.handlers.deploys.stream import start_and_respond
+from reconciler.api.server.lookups import require_source
+from reconciler.api.server.scope import (
+    check_services_in_token_scope,
+    check_source_in_token_scope,
+    reject_service_scoped_token,
+    require_accessible_service,
+    services_allowed_for_token,
+)
+from reconciler.errors import Unprocessable
+from reconciler.executor.leader.admission.deploy_operations import find_deploy_by_idempotency_key
+from reconciler.executor.requests import DeployRequest
+from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
+
+MAX_HOLD_REASON_CHARS = 200
+
+
+async def start_deploy(ctx: RequestContext, call: calls.StartDeploy) -> Response:
+    """Validate the request's manifest, start its deploy and stream the deploy's events.
+
+    With `detach`, return the stream's URL instead.
+    """
+    request = parse_deploy_request(ctx, call)
+    await cancel_on_disconnect(
+        ctx.request, ctx.server_dependencies.deploys.warm_manifest_parse_cache(request)
+    )
+    if services_allowed_for_token(ctx):
+        await _check_deploy_scope(ctx, request)
+    wait = call.wait
+    return await start_and_respond(
+        ctx,
+        call,
+        lambda notify: ctx.server_dependencies.deploys.start(
+            request,
+            notify if wait else None,
+            build_first=wait and not call.detach,
+        ),
+    )
+
+
+async def _check_deploy_scope(ctx: RequestContext, request: DeployRequest) -> None:
+    """Raise a 403 error if a deploy affects anything outside the token's service scope."""
+    if request.prune:  # pruning removes services that the manifest does not name
+        reject_service_scoped_token(ctx, "prune")
+    if find_deploy_by_idempotency_key(ctx.local_cluster_state, request.key) is not None:
+        return  # a retry of the caller's own deploy, which may still be running
+    # The plan lists everything that the manifest names, including unchanged services.
+    deploy_plan = await ctx.server_dependencies.deploys.plan(request)
+    check_services_in_token_scope(
+        ctx,
+        [
+            *(service.name for service in deploy_plan.services),
+            *(task.name for task in deploy_plan.tasks),
+            *(alarm.name for alarm in deploy_plan.alarms or ()),
+        ],
+    )
+
+
+async def restart_services(
+    ctx: RequestContext, call: calls.RestartServices | calls.RestartServicesAlias
+) -> Response:
+    """Start a deploy that replaces the containers of services without changing their specs."""
+    names = sorted({call.name, *call.also})
+    services, key = (
+        [require_accessible_service(ctx, name) for name in names],
+        deploy_idempotency_key(ctx),
+    )
+    return await start_and_respond(
+        ctx,
+        call,
+        lambda notify: ctx.server_dependencies.deploys.restart(
+            services, ctx.build_deploy_trigger("restart"), key, notify
+        ),
+    )
+
+
+async def rollback_services(ctx: RequestContext, call: calls.RollbackServices) -> Response:
+    """Start a deploy that rolls services back to an earlier revision."""
+    name = require_accessible_service(ctx, call.name)
+    also = [require_accessible_service(ctx, other) for other in call.also]
+    body = call.body
+    to, reason = body.to, _validate_hold_reason(body.reason or "")
+    if body.hold:  # a hold stops the deploys of every service of the source
+        sources = {
+            ctx.local_cluster_state.services[service_name].owner for service_name in (name, *also)
+        } - {"manual"}
+        for source in sorted(sources):
+            check_source_in_token_scope(ctx, source)
+    if to is not None and to < 1:
+        raise Unprocessable(f"invalid revision {to}", hint="revisions are numbered from 1")
+    key = deploy_idempotency_key(ctx)
+    return await start_and_respond(
+        ctx,
+        call,
+        lambda notify: ctx.server_dependencies.deploys.rollback(
+            name,
+            to,
+            ctx.build_deploy_trigger("rollback"),
+            key,
+            notify,
+            also=also,
+            hold=bool(body.hold),
+            reason=reason,
+        ),
+    )
+
+
+async def rollback_source(ctx: RequestContext, call: calls.RollbackSource) -> Response:
+    """Roll all services of a git source back to an earlier commit, and pause the source's automatic
+    deploys.
+    """
+    check_source_in_token_scope(ctx, call.name)
+    name = require_source(ctx.local_cluster_state, call.name).name
+    body, key = call.body, deploy_idempotency_key(ctx)
+    if body.to and not re.fullmatch(r"[0-9a-fA-F]{4,64}", body.to):
+        raise Unprocessable(
+            f"{body.to[:80]!r} is not a commit ID", hint="give 4 to 64 hexadecimal digits"
+        )
+    reason = _validate_hold_reason(body.reason)
+    return await start_and_respond(
+        ctx,
+        call,
+        lambda notify: ctx.server_dependencies.deploys.rollback_source(
+            name, body.to.lower(), ctx.build_deploy_trigger("rollback"), key, notify, reason=reason
+        ),
+    )
+
+
+def _validate_hold_reason(text: str) -> str:
+    if len(text) > MAX_HOLD_REASON_CHARS or not text.isprintable():
+        raise Unprocessable(
+            "cannot pause (hold) the git source's deploys: the reason is too long, or contains "
+            "control characters",
+            hint=f"write one line of at most {MAX_HOLD_REASON_CHARS} characters",
+        )
+    return text
+
+
+async def scale_service(ctx: RequestContext, call: calls.ScaleService) -> Response:
+    """Start a deploy that changes a service's replica count."""
+    name = require_accessible_service(ctx, call.name)
+    replicas = call.body.replicas
+    if not 0 <= replicas <= MAX_REPLICAS:
+        raise Unprocessable(
+            f"invalid number of replicas: {replicas}", hint=f"use a number from 0 to {MAX_REPLICAS}"
+        )
+    key = deploy_idempotency_key(ctx)
+    return await start_and_respond(
+        ctx,
+        call,
+        lambda notify: ctx.server_dependencies.deploys.scale(
+            name, replicas, ctx.build_deploy_trigger("scale"), key, notify
+        ),
+    )
+
+
+async def remove_services(ctx: RequestContext, call: calls.RemoveServices) -> Response:
+    """Start a deploy that permanently removes services and their allocations."""
+    names = sorted({call.name, *call.also})
+    check_services_in_token_scope(ctx, names)  # existence is checked later: a retry finds them gone
+    key = deploy_idempotency_key(ctx)
+    return await start_and_respond(
+        ctx,
+        call,
+        lambda notify: ctx.server_dependencies.deploys.remove_services(
+            names, ctx.build_deploy_trigger("manual"), key, notify
+        ),
+    )
+
+
+CALLS = bind(
+    calls.StartDeploy.handled_by(start_deploy),
+    calls.RestartServices.handled_by(restart_services),
+    calls.RestartServicesAlias.handled_by(restart_services),
+    calls.RollbackServices.handled_by(rollback_services),
+    calls.RollbackSource.handled_by(rollback_source),
+    calls.ScaleService.handled_by(scale_service),
+    calls.RemoveServices.handled_by(remove_services),
+)
