@@ -8,7 +8,7 @@ from __future__ import annotations
 import shlex
 from typing import NamedTuple
 
-from reconciler.api.server.handlers.logs_and_events import MAX_NAMES
+from reconciler.api.server.handlers.logs import MAX_NAMES
 from reconciler.ui import settings_pages
 from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
 from reconciler.ui.formatting import Json, seconds_between

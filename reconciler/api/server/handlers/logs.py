@@ -1,4 +1,4 @@
-"""Handlers for container logs, ingress access logs and cluster events, as lists or live streams."""
+"""Handlers for container logs and ingress access logs."""
 
 from __future__ import annotations
 
@@ -7,27 +7,21 @@ import heapq
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, closing, suppress
-from itertools import islice
 
 import msgspec
 import structlog
 from msgspec.structs import replace
 from starlette.responses import Response
 
-from reconciler.api.calls import MAX_INDEX
+from reconciler.api.calls import logs as calls
+from reconciler.api.calls.logs import MAX_TAIL
 from reconciler.api.server import responses
-from reconciler.api.server.deploy_events import parse_last_event_id
-from reconciler.api.server.endpoint_definitions import (
-    LOCAL_STALE_PARAM,
-    Endpoint,
-    InvalidQueryError,
-    QueryParam,
-    RequestContext,
-)
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import InvalidQueryError, RequestContext
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.time_params import format_log_timestamp, parse_time_param
 from reconciler.api.sse import encode_sse_event
-from reconciler.api.types.rows import AccessLogRow, EventList, EventRow, LogRow
+from reconciler.api.types.rows import AccessLogRow, LogRow
 from reconciler.errors import MillError, NotFound, Unavailable
 from reconciler.executor.agent.logfile import (
     NOTICE_STREAM,
@@ -36,16 +30,12 @@ from reconciler.executor.agent.logfile import (
 )
 from reconciler.executor.agent.logsearch import TOO_EXPENSIVE, LogLineFilter
 from reconciler.executor.rpc.messages import MAX_TAIL_LINES
-from reconciler.fsm.apply_cluster import MIN_RETAINED_EVENTS
-from reconciler.fsm.events import Event
 from reconciler.fsm.state import AllocOrRun, State, sort_allocations_by_id
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, TaskRun
-from reconciler.ledger.replicated_state import Ledger, StateHistory
 
 log = structlog.get_logger()
 
 DEFAULT_TAIL = 100
-MAX_TAIL = MAX_TAIL_LINES
 SINCE_FILTER_MIN_FORMAT = 3
 """The first format whose agents apply `since` and `previous` themselves."""
 SEARCH_MIN_FORMAT = 6
@@ -79,28 +69,28 @@ class LogQuery(msgspec.Struct, frozen=True):
     grep: str = ""
 
 
-async def stream_logs(ctx: RequestContext) -> Response:
+async def stream_logs(ctx: RequestContext, call: calls.StreamLogs) -> Response:
     """Stream the log lines of one service, task, allocation or run."""
-    return await _stream_logs(ctx, [ctx.path_param("name")])
+    return await _stream_logs(ctx, call, [call.name])
 
 
-async def search_logs(ctx: RequestContext) -> Response:
+async def search_logs(ctx: RequestContext, call: calls.SearchLogs) -> Response:
     """Stream the log lines of several services, tasks, allocations or runs, merged by time."""
-    names = list(dict.fromkeys(ctx.get_list_query_param("name")))
+    names = list(dict.fromkeys(call.name))
     if not 0 < len(names) <= MAX_NAMES:
         raise InvalidQueryError(
             f"cannot search container logs: expected 1 to {MAX_NAMES} names, got {len(names)}",
             hint="repeat the parameter for each service: ?name=web&name=worker",
         )
-    return await _stream_logs(ctx, names)
+    return await _stream_logs(ctx, call, names)
 
 
-async def _stream_logs(ctx: RequestContext, names: list[str]) -> Response:
+async def _stream_logs(ctx: RequestContext, call: calls.LogCall, names: list[str]) -> Response:
     state = await ctx.read_cluster_state()
     backend, query, is_following = (
         ctx.server_dependencies,
-        _parse_log_query(ctx),
-        ctx.get_bool_query_param("follow"),
+        _parse_log_query(ctx, call),
+        call.follow,
     )
     if query.until and is_following:
         raise InvalidQueryError(
@@ -181,16 +171,14 @@ async def _chain_readers(*readers: LogBatches) -> LogBatches:
                 yield lines
 
 
-def _parse_log_query(ctx: RequestContext) -> LogQuery:
+def _parse_log_query(ctx: RequestContext, call: calls.LogCall | calls.StreamAccessLog) -> LogQuery:
     now_ms = ctx.server_dependencies.clock.wall_ms()
-    since = parse_time_param(ctx.get_str_query_param("since"), now_ms)
-    return LogQuery(
-        ctx.get_int_query_param("tail", MAX_TAIL if since else DEFAULT_TAIL),
-        since,
-        ctx.get_bool_query_param("previous"),
-        parse_time_param(ctx.get_str_query_param("until"), now_ms, "until"),
-        ctx.get_str_query_param("grep"),
-    )
+    since = parse_time_param(call.since, now_ms)
+    tail = (MAX_TAIL if since else DEFAULT_TAIL) if call.tail is None else call.tail
+    if isinstance(call, calls.StreamAccessLog):
+        return LogQuery(tail, since)
+    until = parse_time_param(call.until, now_ms, "until")
+    return LogQuery(tail, since, call.previous, until, call.grep)
 
 
 def _select_task_runs(state: State, name: str, *, previous: bool) -> list[TaskRun]:
@@ -549,14 +537,14 @@ def _is_from_previous_run(line: LogRow, alloc: AllocOrRun, started_at: str) -> b
 ACCESS_STREAM_NAME = "access"
 
 
-async def stream_access_log(ctx: RequestContext) -> Response:
+async def stream_access_log(ctx: RequestContext, call: calls.StreamAccessLog) -> Response:
     """Stream the access logs of all nodes, for all services or one."""
     state = await ctx.read_cluster_state()
-    service = ctx.get_str_query_param("service")
+    service = call.service
     if service and service not in state.services:
         raise NotFound(f"service {service} not found", hint="list them with: mill ps")
-    backend, query = ctx.server_dependencies, _parse_log_query(ctx)
-    if ctx.get_bool_query_param("follow"):
+    backend, query = ctx.server_dependencies, _parse_log_query(ctx, call)
+    if call.follow:
         lines = _follow_access_logs(backend, service, query)
     else:
         lines = merge_log_streams_by_time(
@@ -636,196 +624,8 @@ def _convert_envoy_line(line: str, node: str) -> str:
 _access_line_decoder = msgspec.json.Decoder(AccessLogRow)
 
 
-# -- deploy events and cluster events --------------------------------------------------------------
-
-
-DEFAULT_EVENT_LIMIT = 1_000
-MAX_EVENT_LIMIT = 10_000
-MAX_REPLAYS_PER_PAGE = 20
-"""How many past states may be replayed for one page. Most entries produce an event, so two or three
-suffice.
-"""
-
-
-def build_event_row(event: Event) -> EventRow:
-    """Convert an event to a row of `/v1/events`."""
-    return EventRow(
-        index=event.index,
-        at=responses.format_rfc3339(event.at_ms),
-        event=event.kind,
-        deploy=event.deploy,
-        data=event.to_wire_format(),
-    )
-
-
-async def list_cluster_events(ctx: RequestContext) -> Response:
-    """List cluster events with a consistent read or, with `follow`, stream them from this node's
-    state.
-    """
-    limit, deploy = (
-        ctx.get_int_query_param("limit", DEFAULT_EVENT_LIMIT),
-        ctx.get_str_query_param("deploy"),
-    )
-    after = ctx.get_int_query_param("after", -1)
-    if ctx.get_bool_query_param("follow"):
-        resumed = parse_last_event_id(ctx)
-        first = resumed if resumed is not None else after
-        if first < 0:
-            first = _index_before_newest(ctx.local_cluster_state, limit)
-        return responses.event_stream_response(
-            ctx, _stream_cluster_events(ctx.server_dependencies.ledger, first, deploy)
-        )
-    state = await ctx.read_cluster_state()
-    if deploy:  # deploy events are retained longer than other events
-        deploy_events = [
-            event for event in state.deploy_events.get(deploy, ()) if event.index > after
-        ]
-        events = deploy_events[:limit] if after >= 0 else deploy_events[-limit:]
-    else:
-        after = after if after >= 0 else _index_before_newest(state, limit)
-        events = await _read_events_with_history(
-            ctx.server_dependencies.history, state, after, limit
-        )
-    rows = tuple(map(build_event_row, events))
-    return responses.json_response(
-        EventList(index=state.index, events=rows, stale=responses.stale_read_response_field(ctx))
-    )
-
-
-async def _read_events_with_history(
-    history: StateHistory, state: State, after: int, limit: int
-) -> list[Event]:
-    """Return the oldest `limit` events after an index.
-
-    Events that were trimmed from the state are read from past states, as far back as the log
-    reaches.
-    """
-    events: list[Event] = []
-    replays = 0
-    while _are_events_trimmed(state, after) and len(events) < limit:
-        # An entry emits at most one event and a state retains this many, so this step skips none.
-        upto = min(after + MIN_RETAINED_EVENTS, state.index)
-        try:
-            past = await history.state_at(upto)
-        except NotFound:
-            break
-        events += islice(past.events_after(after), limit - len(events))
-        after, replays = upto, replays + 1
-        if events and replays >= MAX_REPLAYS_PER_PAGE:
-            return events  # a short page; the client continues after its last event
-    return events + list(islice(state.events_after(after), limit - len(events)))
-
-
-def _are_events_trimmed(state: State, after: int) -> bool:
-    """Return True if events after this index may have been trimmed from the state."""
-    total = sum(map(len, state.events))
-    return total >= MIN_RETAINED_EVENTS and state.events[0][0].index > after + 1
-
-
-async def _stream_cluster_events(
-    ledger: Ledger, after: int, deploy: str
-) -> AsyncGenerator[bytes, None]:
-    state = ledger.state
-    while True:
-        for event in state.events_after(after):
-            after = event.index
-            if deploy in ("", event.deploy):
-                yield encode_sse_event(event.kind, build_event_row(event), event.index)
-        state = await ledger.wait_for_change(state)
-
-
-def _index_before_newest(state: State, limit: int) -> int:
-    """Return the log index just before the newest `limit` events."""
-    remaining = limit
-    for chunk in reversed(state.events):
-        if len(chunk) > remaining:
-            return chunk[len(chunk) - remaining - 1].index
-        remaining -= len(chunk)
-    return 0
-
-
-_FOLLOW_PARAM = QueryParam("follow", "Keep streaming new lines", "flag")
-_SINCE_PARAM = QueryParam(
-    "since", "Only lines newer than `10m` or an RFC 3339 time; lifts the default `tail`"
-)
-_LOG_PARAMS = (
-    _FOLLOW_PARAM,
-    QueryParam(
-        "tail",
-        "Number of most recent matching lines per allocation",
-        "integer",
-        minimum=0,
-        maximum=MAX_TAIL,
-    ),
-    _SINCE_PARAM,
-    QueryParam("previous", "Read the run that crashed, or the allocations that ended last", "flag"),
-    QueryParam("until", "Only lines up to this time: `10m`, or an RFC 3339 timestamp"),
-    QueryParam("grep", "Only lines that match this regular expression; `(?i)` ignores case"),
-)
-
-CALLS = (
-    Endpoint(
-        "GET",
-        "/v1/logs/{name}",
-        stream_logs,
-        "Stream the logs of a service, task, allocation or run",
-        role="read",
-        served_by="read",
-        streams="LogRow",
-        query=_LOG_PARAMS,
-    ),
-    Endpoint(
-        "GET",
-        "/v1/logs",
-        search_logs,
-        "Read the logs of several services, merged by time",
-        role="read",
-        served_by="read",
-        streams="LogRow",
-        query=(
-            QueryParam("name", "A service, task, allocation or run; may be repeated", "list"),
-            *_LOG_PARAMS,
-        ),
-    ),
-    Endpoint(
-        "GET",
-        "/v1/access",
-        stream_access_log,
-        "Stream the ingress access logs of all nodes",
-        role="read",
-        served_by="read",
-        streams="LogRow",
-        query=(
-            QueryParam("service", "Only requests to this service"),
-            _FOLLOW_PARAM,
-            QueryParam(
-                "tail", "Number of recent lines per node", "integer", minimum=0, maximum=MAX_TAIL
-            ),
-            _SINCE_PARAM,
-        ),
-    ),
-    Endpoint(
-        "GET",
-        "/v1/events",
-        list_cluster_events,
-        "List cluster events, oldest first, or stream them with `follow`, resuming after "
-        "Last-Event-ID",
-        role="read",
-        served_by="here",
-        response_type=EventList,
-        streams="EventRow",
-        query=(
-            QueryParam("follow", "Keep streaming new events", "flag"),
-            QueryParam("after", "Only events after this log index", "integer", maximum=MAX_INDEX),
-            QueryParam("deploy", "Only events of this deploy"),
-            QueryParam(
-                "limit",
-                "Maximum number of events: the newest, or the oldest if `after` is set",
-                "integer",
-                minimum=1,
-                maximum=MAX_EVENT_LIMIT,
-            ),
-            LOCAL_STALE_PARAM,
-        ),
-    ),
+CALLS = bind(
+    calls.StreamLogs.handled_by(stream_logs),
+    calls.SearchLogs.handled_by(search_logs),
+    calls.StreamAccessLog.handled_by(stream_access_log),
 )
