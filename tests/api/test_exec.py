@@ -11,7 +11,7 @@ import pytest
 from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError, UntrustedServerError
 from reconciler.api.server.endpoint_definitions import InvalidQueryError
-from reconciler.api.server.handlers.tasks_and_exec import (
+from reconciler.api.server.handlers.exec_sessions import (
     MAX_EVENT_COMMAND_CHARS,
     describe_exec_request,
     parse_exec_request,

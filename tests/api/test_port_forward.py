@@ -13,7 +13,7 @@ import pytest
 from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.server.endpoint_definitions import InvalidQueryError
-from reconciler.api.server.handlers.tasks_and_exec import parse_exec_request
+from reconciler.api.server.handlers.exec_sessions import parse_exec_request
 from reconciler.cli.commands.port_forward import parse_port_mapping
 from reconciler.executor.rpc.exec_session_frames import STDIN, STDOUT, encode_frame
 from reconciler.executor.rpc.messages import PortForwardRequest

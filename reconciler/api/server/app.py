@@ -53,6 +53,7 @@ from reconciler.api.server.handlers import (
     deploy_history,
     deploys,
     events,
+    exec_sessions,
     health,
     hotfixes,
     images,
@@ -64,7 +65,7 @@ from reconciler.api.server.handlers import (
     nodes,
     secrets,
     sources,
-    tasks_and_exec,
+    tasks,
     tokens_and_sign_in,
     volumes_and_backups,
 )
@@ -122,6 +123,7 @@ _DOCUMENTED_ENDPOINTS = (
     *deploy_history.CALLS,
     *deploys.CALLS,
     *events.CALLS,
+    *exec_sessions.CALLS,
     *health.CALLS,
     *hotfixes.CALLS,
     *images.CALLS,
@@ -133,7 +135,7 @@ _DOCUMENTED_ENDPOINTS = (
     *nodes.CALLS,
     *secrets.CALLS,
     *sources.CALLS,
-    *tasks_and_exec.CALLS,
+    *tasks.CALLS,
     *tokens_and_sign_in.CALLS,
     *volumes_and_backups.CALLS,
 )
@@ -240,8 +242,8 @@ class ApiApp:
         response = await self._handle_api_request(request)
         authorized = response is not None and response.status_code == HTTPStatus.OK
         exec_request = (
-            tasks_and_exec.parse_exec_request(
-                request.path_params["alloc"], parse_query(tasks_and_exec.EXEC_ENDPOINT, request)
+            exec_sessions.parse_exec_request(
+                request.path_params["alloc"], parse_query(exec_sessions.EXEC_ENDPOINT, request)
             )
             if authorized
             else None
@@ -251,7 +253,7 @@ class ApiApp:
             request,
             response,
             None,
-            tasks_and_exec.describe_exec_request(exec_request) if exec_request else "",
+            exec_sessions.describe_exec_request(exec_request) if exec_request else "",
         )
         await receive()  # consume the initial websocket.connect
         if response is None:
@@ -264,13 +266,13 @@ class ApiApp:
             await send({"type": "websocket.http.response.start", **head})
             await send({"type": "websocket.http.response.body", "body": response.body})
             return
-        admitted = msgspec.json.decode(response.body, type=tasks_and_exec.ExecTarget)
+        admitted = msgspec.json.decode(response.body, type=exec_sessions.ExecTarget)
         token_invalidated = wait_until_token_invalid(
             self.server_context.backend,
             request.scope["mill.token"],
             parse_bearer_token(request.headers),
         )
-        await tasks_and_exec.relay_exec_websocket(
+        await exec_sessions.relay_exec_websocket(
             self.server_context, admitted, exec_request, receive, send, token_invalidated
         )
 
@@ -282,7 +284,7 @@ class ApiApp:
         return Request(
             {
                 **scope,
-                "path": tasks_and_exec.EXEC_PATH.partition("{")[0]
+                "path": exec_sessions.EXEC_ENDPOINT.path.partition("{")[0]
                 + scope["path"].removeprefix(SHELL_PATH_PREFIX),
                 "query_string": b"&".join(query),
                 "headers": [*scope["headers"], authorization],
@@ -616,7 +618,7 @@ async def _send_shell_error(rejection: Response, send: Send) -> None:
                 ),
             }
         )
-        await send({"type": "websocket.close", "code": tasks_and_exec.WS_CLOSE_POLICY_VIOLATION})
+        await send({"type": "websocket.close", "code": exec_sessions.WS_CLOSE_POLICY_VIOLATION})
 
 
 async def _receive_empty_body() -> Message:

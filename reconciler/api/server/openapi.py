@@ -87,7 +87,7 @@ def build_openapi_document(endpoints: Iterable[Endpoint]) -> Schema:
     structs: dict[type, None] = {Problem: None, ManifestFilesRequest: None}
     for endpoint in endpoints:
         for struct in (
-            endpoint.response_type,
+            *_list_response_structs(endpoint),
             endpoint.body_type,
             *_STREAM_EVENT_TYPES.get(endpoint.streams, ()),
         ):
@@ -133,6 +133,11 @@ def create_openapi_endpoint(endpoints: tuple[Endpoint, ...]) -> Endpoint:
         "GET", OPENAPI_PATH, handler, "Get this OpenAPI document", role="read", served_by="here"
     )
     return endpoint
+
+
+def _list_response_structs(endpoint: Endpoint) -> tuple[type, ...]:
+    kind = endpoint.response_type
+    return get_args(kind) or ((kind,) if kind else ())
 
 
 def _any_value_schema(_kind: type) -> Schema:
@@ -232,9 +237,9 @@ def _describe_responses(endpoint: Endpoint) -> Schema:
             **_describe_error_responses(endpoint),
         }
     if endpoint.response_type is not None:
-        contents[endpoint.status] = {
-            "application/json": {"schema": _schema_ref(endpoint.response_type)}
-        }
+        first, *others = map(_schema_ref, _list_response_structs(endpoint))
+        schema = {"anyOf": [first, *others]} if others else first
+        contents[endpoint.status] = {"application/json": {"schema": schema}}
     elif endpoint.download_media_type:
         contents[200] = {endpoint.download_media_type: {}}
     elif not endpoint.streams:

@@ -1,4 +1,4 @@
-"""Handlers for tasks and their runs, and for exec sessions in containers."""
+"""The handler for exec sessions, and the relay of their WebSocket frames."""
 
 from __future__ import annotations
 
@@ -12,27 +12,16 @@ import msgspec
 from starlette.responses import Response
 from starlette.types import Receive, Send
 
+from reconciler.api.calls import exec_sessions as calls
 from reconciler.api.server import responses
-from reconciler.api.server.auth import check_token_has_permission
+from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import (
-    Endpoint,
     InvalidQueryError,
-    QueryParam,
     RequestContext,
     ServerContext,
-    find_idempotent_request_result,
-    idempotent_request_id,
-    read_idempotency_key,
 )
-from reconciler.api.server.scope import (
-    check_host_access_allowed,
-    check_services_in_token_scope,
-    reject_service_scoped_token,
-)
-from reconciler.api.types.rows import TaskList, TaskResponse, TaskRow, TaskRunResponse, TaskRunRow
+from reconciler.api.server.scope import check_host_access_allowed, check_services_in_token_scope
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable, printable
-from reconciler.executor.leader.tasks.on_demand_runs import TaskOperations
-from reconciler.executor.requests import StartTaskRunRequest
 from reconciler.executor.rpc.exec_session_frames import (
     EXIT_CONNECTION_LOST,
     ExitFrame,
@@ -47,185 +36,13 @@ from reconciler.executor.rpc.messages import (
     PortForwardRequest,
 )
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_tasks import latest_run_per_workload
-from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Task, TaskRun
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, TaskRun
 from reconciler.versioned_structs import DataFormatRequirement, min_data_format_version_for
 
-MAX_LISTED_RUNS = 200
-"""How many of the newest runs a list contains."""
-MAX_WAIT_S = 60.0
-
-
-async def list_tasks(ctx: RequestContext) -> Response:
-    """List the tasks, sorted by name and each with its last run, and the recent runs,
-    newest first.
-    """
-    state = await ctx.read_cluster_state()
-    last = {run.name: run for run in latest_run_per_workload(state)}
-    runs = sorted(state.runs.values(), key=_newest_first_key)
-    return responses.json_response(
-        TaskList(
-            index=state.index,
-            stale=responses.stale_read_response_field(ctx),
-            tasks=tuple(
-                build_task_row(state, state.tasks[name], last.get(name))
-                for name in sorted(state.tasks)
-            ),
-            runs=tuple(build_task_run_row(run) for run in runs[:MAX_LISTED_RUNS]),
-        )
-    )
-
-
-async def show_task_or_run(ctx: RequestContext) -> Response:
-    """Return a task with its runs, or a single run, optionally after waiting for it to finish."""
-    state = await ctx.read_cluster_state()
-    name = ctx.path_param("id")
-    task = state.tasks.get(name)
-    if task is not None:
-        runs = sorted(
-            (run for run in state.runs.values() if run.name == name), key=_newest_first_key
-        )
-        row = build_task_row(state, task, runs[0] if runs else None)
-        return responses.json_response(
-            TaskResponse(
-                **msgspec.structs.asdict(row),
-                index=state.index,
-                stale=responses.stale_read_response_field(ctx),
-                runs=tuple(map(build_task_run_row, runs)),
-            )
-        )
-    run = state.runs.get(name)
-    if run is not None and ctx.get_int_query_param("wait", 0) and not run.has_ended:
-        timeout_s = min(MAX_WAIT_S, ctx.get_int_query_param("wait", 0) / 1000)
-        run = await _task_operations(ctx).wait_for_run(name, timeout_s)
-    if run is None:
-        raise NotFound(f"task or run {name[:64]} not found", hint="list them with: mill tasks")
-    return _run_response(ctx, run)
-
-
-async def start_task_run(ctx: RequestContext) -> Response:
-    """Validate and start a run of a task or command."""
-    body = ctx.decode_body(StartTaskRunRequest)
-    if body.image:
-        reject_service_scoped_token(ctx, "run arbitrary images")
-    check_services_in_token_scope(ctx, filter(None, (body.task, body.service)))
-    if ctx.token is not None and (body.image or body.command or body.env):
-        check_token_has_permission("exec", ctx.token)
-    if body.command or body.env:  # an unmodified task was authorized when it was deployed
-        task = ctx.local_cluster_state.tasks.get(body.task)
-        check_host_access_allowed(
-            ctx,
-            ctx.local_cluster_state.task_specs[task.spec_hash]
-            if task
-            else ctx.local_cluster_state.live_spec(body.service or body.task),
-            body.task or body.service,
-        )
-    key, request_id = (
-        read_idempotency_key(ctx) or ctx.server_dependencies.random_bytes(16).hex(),
-        idempotent_request_id(ctx),
-    )
-    find_idempotent_request_result(
-        ctx, request_id
-    )  # only rejects a reused key; the run is deduplicated by name
-    run = await _task_operations(ctx).start_on_demand_run(
-        body, ctx.token_id, f"{ctx.token_id} {key}", request_id
-    )
-    return _run_response(ctx, run, 201)
-
-
-async def stop_task_run(ctx: RequestContext) -> Response:
-    """Stop a running task or one-off command.
-
-    A service's allocation cannot be stopped this way, as it would only be replaced.
-    """
-    name = ctx.path_param("id")
-    run = ctx.local_cluster_state.runs.get(name)
-    if run is None:
-        alloc = ctx.local_cluster_state.allocations.get(name)
-        hint = (
-            (
-                f"it is an allocation of service {alloc.service}; use: mill restart "
-                f"{alloc.service}, or mill scale {alloc.service}=N"
-            )
-            if alloc
-            else ("list them with: mill tasks")
-        )
-        raise NotFound(f"run {name[:64]} not found", hint=hint)
-    check_services_in_token_scope(ctx, (run.name,))
-    actor = ctx.token.name or ctx.token_id if ctx.token else "a user"
-    return _run_response(ctx, await _task_operations(ctx).stop(run.id, actor))
-
-
-def build_task_row(state: State, task: Task, last: TaskRun | None) -> TaskRow:
-    """Build the API description of a task, with its schedule and last run."""
-    spec = state.task_specs[task.spec_hash]
-    return TaskRow(
-        name=task.name,
-        image=spec.image,
-        digest=task.digest,
-        revision=task.revision,
-        owner=task.owner,
-        diverged=task.diverged,
-        run=spec.run,
-        schedule=spec.schedule,
-        timezone=spec.timezone,
-        next_due=responses.format_optional_timestamp(task.next_due_ms),
-        last=build_task_run_row(last) if last else None,
-        missed=task.missed,
-        missed_at=responses.format_optional_timestamp(task.missed_ms),
-        missed_reason=format_stored_reason_for_display(task.missed_reason),
-    )
-
-
-def build_task_run_row(run: TaskRun) -> TaskRunRow:
-    """Build the API description of a task run, which includes the last log lines if it failed."""
-    return TaskRunRow(
-        id=run.id,
-        name=run.name,
-        status=run.status,
-        node=run.node,
-        address=run.address,
-        cause=run.cause,
-        image=run.image,
-        command=run.command,
-        exit_code=run.exit_code,
-        reason=format_stored_reason_for_display(run.reason),
-        deploy=run.deploy,
-        due=responses.format_optional_timestamp(run.due_ms),
-        started_at=responses.format_optional_timestamp(run.started_ms),
-        ended_at=responses.format_optional_timestamp(run.ended_ms),
-        logs=run.logs,
-        piped=run.piped,
-    )
-
-
-def _run_response(ctx: RequestContext, run: TaskRun, status: int = 200) -> Response:
-    row = build_task_run_row(run)
-    return responses.json_response(
-        TaskRunResponse(**msgspec.structs.asdict(row), index=ctx.local_cluster_state.index), status
-    )
-
-
-def _newest_first_key(run: TaskRun) -> tuple[int, str]:
-    return -run.scheduled_ms, run.id
-
-
-def _task_operations(ctx: RequestContext) -> TaskOperations:
-    deploys = ctx.server_dependencies.deploys
-    return TaskOperations(deploys.ledger, deploys.admission)
-
-
-# -- exec sessions ---------------------------------------------------------------------------------
-
-
-EXEC_PATH = "/v1/exec/{alloc}"
 MAX_EVENT_COMMAND_CHARS = 300
 """The length to which a command is truncated in the exec event."""
-MAX_TERMINAL_SIZE = 1_000
-"""The limit on a terminal's columns and rows."""
 WS_CLOSE_GOING_AWAY, WS_CLOSE_POLICY_VIOLATION = 1001, 1008
 
 
@@ -236,13 +53,13 @@ class ExecTarget(msgspec.Struct, frozen=True):
     agent: str
 
 
-async def authorize_exec(ctx: RequestContext) -> Response:
+async def authorize_exec(ctx: RequestContext, call: calls.OpenExecSession) -> Response:
     """Authorize an exec session on the leader, record it, and return the container's node.
 
     Any node accepts the websocket and makes this an ordinary API request. Frames then pass directly
     between that node and the container's, so the session survives a leader change.
     """
-    exec_request = parse_exec_request(ctx.path_param("alloc"), ctx.query)
+    exec_request = parse_exec_request(call.alloc, ctx.query)
     container = _find_exec_container(ctx.local_cluster_state, exec_request)
     check_services_in_token_scope(ctx, (container.service,))
     _check_host_access(ctx, container)
@@ -462,78 +279,5 @@ async def _relay_frames(
             )
 
 
-EXEC_ENDPOINT = Endpoint(
-    "GET",
-    EXEC_PATH,
-    authorize_exec,
-    "Run a command in a container, copy files or forward a port, over a WebSocket",
-    role="deploy",
-    right="exec",
-    served_by="lead",
-    checks_service_scope=True,
-    status=101,
-    error_statuses=(409, 426),
-    query=(
-        QueryParam("command", "Program and arguments, one parameter each (default: sh)", "list"),
-        QueryParam("terminal", "Allocate a terminal", "flag"),
-        QueryParam("columns", "Terminal width", "integer", minimum=1, maximum=MAX_TERMINAL_SIZE),
-        QueryParam("rows", "Terminal height", "integer", minimum=1, maximum=MAX_TERMINAL_SIZE),
-        QueryParam("env", "NAME=VALUE, added to the container's environment", "list"),
-        QueryParam("user", "User to run as, by name or UID"),
-        QueryParam("workdir", "Working directory"),
-        QueryParam(
-            "attach", "Attach to a run that was started with a terminal or piped input", "flag"
-        ),
-        QueryParam("copy", "Copy a tar archive into or out of the container", values=("in", "out")),
-        QueryParam("path", "Path in the container to copy to or from"),
-        QueryParam(
-            "port", "TCP port of the container to connect to", "integer", minimum=1, maximum=65_535
-        ),
-    ),
-)
-
-
-CALLS = (
-    EXEC_ENDPOINT,
-    Endpoint(
-        "GET",
-        "/v1/tasks",
-        list_tasks,
-        "List tasks with their schedules and runs",
-        role="read",
-        served_by="read",
-        response_type=TaskList,
-    ),
-    Endpoint(
-        "POST",
-        "/v1/tasks/spawn",
-        start_task_run,
-        "Run a task, or a command in a service's image or any other image",
-        role="deploy",
-        served_by="lead",
-        status=201,
-        response_type=TaskRunResponse,
-        body_type=StartTaskRunRequest,
-        checks_service_scope=True,
-    ),
-    Endpoint(
-        "GET",
-        "/v1/tasks/{id}",
-        show_task_or_run,
-        "Get a task with its runs, or a run by its ID",
-        role="read",
-        served_by="read",
-        response_type=TaskResponse,
-        query=(QueryParam("wait", "Wait up to this long for the run to finish", "duration"),),
-    ),
-    Endpoint(
-        "DELETE",
-        "/v1/tasks/{id}",
-        stop_task_run,
-        "Stop a run",
-        role="deploy",
-        served_by="lead",
-        response_type=TaskRunResponse,
-        checks_service_scope=True,
-    ),
-)
+CALLS = bind(calls.OpenExecSession.handled_by(authorize_exec))
+(EXEC_ENDPOINT,) = CALLS

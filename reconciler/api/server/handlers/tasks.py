@@ -1,0 +1,197 @@
+"""Handlers for tasks and their runs."""
+
+from __future__ import annotations
+
+import msgspec
+
+from reconciler.api.calls import task_runs as task_run_calls
+from reconciler.api.calls import tasks as calls
+from reconciler.api.server import responses
+from reconciler.api.server.auth import check_token_has_permission
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import (
+    RequestContext,
+    find_idempotent_request_result,
+    idempotent_request_id,
+    parse_bounded_duration_ms,
+    read_idempotency_key,
+)
+from reconciler.api.server.scope import (
+    check_host_access_allowed,
+    check_services_in_token_scope,
+    reject_service_scoped_token,
+)
+from reconciler.api.types.rows import TaskList, TaskResponse, TaskRow, TaskRunResponse, TaskRunRow
+from reconciler.errors import NotFound
+from reconciler.executor.leader.tasks.on_demand_runs import TaskOperations
+from reconciler.fsm.apply_tasks import latest_run_per_workload
+from reconciler.fsm.display_messages import format_stored_reason_for_display
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Task, TaskRun
+
+MAX_LISTED_RUNS = 200
+"""How many of the newest runs a list contains."""
+MAX_WAIT_S = 60.0
+
+
+async def list_tasks(ctx: RequestContext, _call: calls.ListTasks) -> TaskList:
+    """List the tasks, sorted by name and each with its last run, and the recent runs,
+    newest first.
+    """
+    state = await ctx.read_cluster_state()
+    last = {run.name: run for run in latest_run_per_workload(state)}
+    runs = sorted(state.runs.values(), key=_newest_first_key)
+    return TaskList(
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        tasks=tuple(
+            build_task_row(state, state.tasks[name], last.get(name)) for name in sorted(state.tasks)
+        ),
+        runs=tuple(build_task_run_row(run) for run in runs[:MAX_LISTED_RUNS]),
+    )
+
+
+async def show_task_or_run(
+    ctx: RequestContext, call: calls.ShowTaskOrRun
+) -> TaskResponse | TaskRunResponse:
+    """Return a task with its runs, or a single run, optionally after waiting for it to finish."""
+    state = await ctx.read_cluster_state()
+    name = call.id
+    task = state.tasks.get(name)
+    if task is not None:
+        runs = sorted(
+            (run for run in state.runs.values() if run.name == name), key=_newest_first_key
+        )
+        row = build_task_row(state, task, runs[0] if runs else None)
+        return TaskResponse(
+            **msgspec.structs.asdict(row),
+            index=state.index,
+            stale=responses.stale_read_response_field(ctx),
+            runs=tuple(map(build_task_run_row, runs)),
+        )
+    run = state.runs.get(name)
+    wait_ms = parse_bounded_duration_ms(call.wait)
+    if run is not None and wait_ms and not run.has_ended:
+        timeout_s = min(MAX_WAIT_S, wait_ms / 1000)
+        run = await _task_operations(ctx).wait_for_run(name, timeout_s)
+    if run is None:
+        raise NotFound(f"task or run {name[:64]} not found", hint="list them with: mill tasks")
+    return _run_response(ctx, run)
+
+
+async def start_task_run(ctx: RequestContext, call: task_run_calls.StartTaskRun) -> TaskRunResponse:
+    """Validate and start a run of a task or command."""
+    body = call.body
+    if body.image:
+        reject_service_scoped_token(ctx, "run arbitrary images")
+    check_services_in_token_scope(ctx, filter(None, (body.task, body.service)))
+    if ctx.token is not None and (body.image or body.command or body.env):
+        check_token_has_permission("exec", ctx.token)
+    if body.command or body.env:  # an unmodified task was authorized when it was deployed
+        task = ctx.local_cluster_state.tasks.get(body.task)
+        check_host_access_allowed(
+            ctx,
+            ctx.local_cluster_state.task_specs[task.spec_hash]
+            if task
+            else ctx.local_cluster_state.live_spec(body.service or body.task),
+            body.task or body.service,
+        )
+    key, request_id = (
+        read_idempotency_key(ctx) or ctx.server_dependencies.random_bytes(16).hex(),
+        idempotent_request_id(ctx),
+    )
+    find_idempotent_request_result(
+        ctx, request_id
+    )  # only rejects a reused key; the run is deduplicated by name
+    run = await _task_operations(ctx).start_on_demand_run(
+        body, ctx.token_id, f"{ctx.token_id} {key}", request_id
+    )
+    return _run_response(ctx, run)
+
+
+async def stop_task_run(ctx: RequestContext, call: task_run_calls.StopTaskRun) -> TaskRunResponse:
+    """Stop a running task or one-off command.
+
+    A service's allocation cannot be stopped this way, as it would only be replaced.
+    """
+    name = call.id
+    run = ctx.local_cluster_state.runs.get(name)
+    if run is None:
+        alloc = ctx.local_cluster_state.allocations.get(name)
+        hint = (
+            (
+                f"it is an allocation of service {alloc.service}; use: mill restart "
+                f"{alloc.service}, or mill scale {alloc.service}=N"
+            )
+            if alloc
+            else ("list them with: mill tasks")
+        )
+        raise NotFound(f"run {name[:64]} not found", hint=hint)
+    check_services_in_token_scope(ctx, (run.name,))
+    actor = ctx.token.name or ctx.token_id if ctx.token else "a user"
+    return _run_response(ctx, await _task_operations(ctx).stop(run.id, actor))
+
+
+def build_task_row(state: State, task: Task, last: TaskRun | None) -> TaskRow:
+    """Build the API description of a task, with its schedule and last run."""
+    spec = state.task_specs[task.spec_hash]
+    return TaskRow(
+        name=task.name,
+        image=spec.image,
+        digest=task.digest,
+        revision=task.revision,
+        owner=task.owner,
+        diverged=task.diverged,
+        run=spec.run,
+        schedule=spec.schedule,
+        timezone=spec.timezone,
+        next_due=responses.format_optional_timestamp(task.next_due_ms),
+        last=build_task_run_row(last) if last else None,
+        missed=task.missed,
+        missed_at=responses.format_optional_timestamp(task.missed_ms),
+        missed_reason=format_stored_reason_for_display(task.missed_reason),
+    )
+
+
+def build_task_run_row(run: TaskRun) -> TaskRunRow:
+    """Build the API description of a task run, which includes the last log lines if it failed."""
+    return TaskRunRow(
+        id=run.id,
+        name=run.name,
+        status=run.status,
+        node=run.node,
+        address=run.address,
+        cause=run.cause,
+        image=run.image,
+        command=run.command,
+        exit_code=run.exit_code,
+        reason=format_stored_reason_for_display(run.reason),
+        deploy=run.deploy,
+        due=responses.format_optional_timestamp(run.due_ms),
+        started_at=responses.format_optional_timestamp(run.started_ms),
+        ended_at=responses.format_optional_timestamp(run.ended_ms),
+        logs=run.logs,
+        piped=run.piped,
+    )
+
+
+def _run_response(ctx: RequestContext, run: TaskRun) -> TaskRunResponse:
+    row = build_task_run_row(run)
+    return TaskRunResponse(**msgspec.structs.asdict(row), index=ctx.local_cluster_state.index)
+
+
+def _newest_first_key(run: TaskRun) -> tuple[int, str]:
+    return -run.scheduled_ms, run.id
+
+
+def _task_operations(ctx: RequestContext) -> TaskOperations:
+    deploys = ctx.server_dependencies.deploys
+    return TaskOperations(deploys.ledger, deploys.admission)
+
+
+CALLS = bind(
+    calls.ListTasks.handled_by(list_tasks),
+    calls.ShowTaskOrRun.handled_by(show_task_or_run),
+    task_run_calls.StartTaskRun.handled_by(start_task_run),
+    task_run_calls.StopTaskRun.handled_by(stop_task_run),
+)
