@@ -5,59 +5,69 @@ read.
 from __future__ import annotations
 
 from msgspec import UNSET, UnsetType
-from starlette.responses import Response
 
+from reconciler.api.calls import secrets as calls
+from reconciler.api.calls import sources as source_calls
 from reconciler.api.server import responses
+from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import (
-    Endpoint,
     RequestContext,
     find_idempotent_request_result,
     idempotent_request_id,
 )
-from reconciler.api.server.lookups import require_secret
-from reconciler.api.server.secret_permissions import check_token_may_set_secret
+from reconciler.api.server.error_responses import ForbiddenError
+from reconciler.api.server.lookups import require_secret, require_source
 from reconciler.api.types.answers import DeletedResourceResponse
+from reconciler.api.types.declared_secrets import AssignSecretToSourceResponse, SourceAgeKey
 from reconciler.api.types.rows import (
     SecretList,
     SecretListEntry,
     SecretValueResponse,
-    SetSecretRequest,
     SetSecretResponse,
 )
 from reconciler.errors import Conflict, Malformed, Unprocessable
 from reconciler.fsm.apply_secrets import non_container_secret_users
-from reconciler.fsm.commands import BindSecretToRegistries, DeleteSecret, SetSecret
-from reconciler.fsm.declared_secrets import is_declared_by_source
+from reconciler.fsm.commands import (
+    AssignSecretToSource,
+    BindSecretToRegistries,
+    CreateSourceAgeKey,
+    DeleteSecret,
+    SetSecret,
+)
+from reconciler.fsm.declared_secrets import DECLARED_SECRETS_FORMAT, is_declared_by_source
 from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.secret_encryption import (
     MAX_SECRET_VALUE_BYTES,
     NONCE_BYTES,
+    age_key_secret_name,
     decrypt_latest_secret_version,
+    deploy_key_secret_name,
     encrypt_secret_value,
+    encrypt_with_new_nonce,
     generated_secret_names,
     is_age_key_secret_name,
+    webhook_secret_name,
 )
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Secret
+from reconciler.fsm.state_records import Secret, Source, Token
 from reconciler.language.shared_limits_and_parsers import SECRET_NAME_RE
 from reconciler.oci.image import ImageRef
-from reconciler.versioned_structs import min_data_format_version_for
+from reconciler.pki.age_keys import age_public_key, generate_age_private_key
+from reconciler.versioned_structs import DataFormatRequirement, min_data_format_version_for
 
 
-async def list_secrets(ctx: RequestContext) -> Response:
+async def list_secrets(ctx: RequestContext, _call: calls.ListSecrets) -> SecretList:
     """List the names of all secrets, except mill's internal keys."""
     state = await ctx.read_cluster_state()
     names = sorted(state.secrets.keys() - generated_secret_names(state))
-    return responses.json_response(
-        SecretList(
-            index=state.index,
-            secrets=tuple(
-                _secret_row(state, state.secrets[name])
-                for name in names
-                if not is_age_key_secret_name(name)
-            ),
-            stale=responses.stale_read_response_field(ctx),
-        )
+    return SecretList(
+        index=state.index,
+        secrets=tuple(
+            _secret_row(state, state.secrets[name])
+            for name in names
+            if not is_age_key_secret_name(name)
+        ),
+        stale=responses.stale_read_response_field(ctx),
     )
 
 
@@ -67,18 +77,18 @@ def _secret_row(state: State, secret: Secret) -> SecretListEntry:
     return SecretListEntry(secret.name, secret.registries or UNSET)
 
 
-async def set_secret(ctx: RequestContext) -> Response:
+async def set_secret(ctx: RequestContext, call: calls.SetSecret) -> SetSecretResponse:
     """Store a new version of a secret. Services get it with their next restart or deploy."""
-    name = ctx.path_param("name")
+    name = call.name
     if not SECRET_NAME_RE.fullmatch(name):
         raise Unprocessable(
             f"invalid secret name {name[:60]!r}",
             hint="use at most 128 letters, digits, '.', '_' and '-', starting with "
             "a letter or a digit",
         )
-    body = ctx.decode_body(SetSecretRequest)
+    body = call.body
     registries = tuple(sorted({_normalize_registry_host(host) for host in body.registries}))
-    check_token_may_set_secret(ctx.token, ctx.local_cluster_state, name, registries)
+    _check_token_may_set_secret(ctx.token, ctx.local_cluster_state, name, registries)
     if registries:
         check_all_nodes_support_format(
             min_data_format_version_for(BindSecretToRegistries(name, registries)),
@@ -112,18 +122,18 @@ async def set_secret(ctx: RequestContext) -> Response:
     if registries:
         await backend.ledger.propose_command(BindSecretToRegistries(name, registries))
     previous = find_idempotent_request_result(ctx, request_id)
-    return responses.json_response(
-        SetSecretResponse(
-            index=index,
-            name=name,
-            version=previous.version
-            if previous
-            else _find_version_by_nonce(ctx.local_cluster_state, name, nonce),
-        )
+    return SetSecretResponse(
+        index=index,
+        name=name,
+        version=previous.version
+        if previous
+        else _find_version_by_nonce(ctx.local_cluster_state, name, nonce),
     )
 
 
-async def _add_registries(ctx: RequestContext, name: str, registries: tuple[str, ...]) -> Response:
+async def _add_registries(
+    ctx: RequestContext, name: str, registries: tuple[str, ...]
+) -> SetSecretResponse:
     """Allow a secret to be sent to additional registries, without changing its value."""
     if not registries:
         raise Unprocessable(
@@ -134,9 +144,7 @@ async def _add_registries(ctx: RequestContext, name: str, registries: tuple[str,
     index = await ctx.server_dependencies.ledger.propose_command(
         BindSecretToRegistries(name, registries)
     )
-    return responses.json_response(
-        SetSecretResponse(index=index, name=name, version=newest.version)
-    )
+    return SetSecretResponse(index=index, name=name, version=newest.version)
 
 
 def _normalize_registry_host(host: str) -> str:
@@ -153,27 +161,25 @@ def _normalize_registry_host(host: str) -> str:
     return image_ref.registry
 
 
-async def get_secret(ctx: RequestContext) -> Response:
+async def get_secret(ctx: RequestContext, call: calls.ShowSecret) -> SecretValueResponse:
     """Return the newest version of a secret in plain text."""
     state = await ctx.read_cluster_state()
-    secret = require_secret(state, ctx.path_param("name"))
-    return responses.json_response(
-        SecretValueResponse(
-            index=state.index,
-            name=secret.name,
-            value=decrypt_latest_secret_version(ctx.server_dependencies.cluster_key, secret),
-            version=secret.versions[-1].version,
-            stale=responses.stale_read_response_field(ctx),
-        )
+    secret = require_secret(state, call.name)
+    return SecretValueResponse(
+        index=state.index,
+        name=secret.name,
+        value=decrypt_latest_secret_version(ctx.server_dependencies.cluster_key, secret),
+        version=secret.versions[-1].version,
+        stale=responses.stale_read_response_field(ctx),
     )
 
 
-async def delete_secret(ctx: RequestContext) -> Response:
+async def delete_secret(ctx: RequestContext, call: calls.DeleteSecret) -> DeletedResourceResponse:
     """Delete all versions of a secret. Raises Conflict, naming its users, if it is still in use."""
-    name, request_id = ctx.path_param("name"), idempotent_request_id(ctx)
+    name, request_id = call.name, idempotent_request_id(ctx)
     previous = find_idempotent_request_result(ctx, request_id)
     if previous is not None:
-        return responses.json_response(DeletedResourceResponse(index=previous.index, name=name))
+        return DeletedResourceResponse(index=previous.index, name=name)
     secret = require_secret(ctx.local_cluster_state, name)
     users = non_container_secret_users(ctx.local_cluster_state, name)
     if users:
@@ -184,7 +190,7 @@ async def delete_secret(ctx: RequestContext) -> Response:
     index = await ctx.server_dependencies.ledger.propose_command(
         DeleteSecret(secret.name, by=ctx.caller_name, request=request_id)
     )
-    return responses.json_response(DeletedResourceResponse(index=index, name=secret.name))
+    return DeletedResourceResponse(index=index, name=secret.name)
 
 
 def _find_version_by_nonce(state: State, name: str, nonce: bytes) -> int:
@@ -207,44 +213,101 @@ def _encode_utf8(value: str) -> bytes:
         ) from None
 
 
-CALLS = (
-    Endpoint(
-        "GET",
-        "/v1/secrets",
-        list_secrets,
-        "List the names of all secrets",
-        role="read",
-        served_by="read",
-        response_type=SecretList,
-    ),
-    Endpoint(
-        "PUT",
-        "/v1/secrets/{name}",
-        set_secret,
-        "Set a secret",
-        role="admin",
-        served_by="lead",
-        response_type=SetSecretResponse,
-        body_type=SetSecretRequest,
-        admits_secret_setters=True,
-    ),
-    Endpoint(
-        "GET",
-        "/v1/secrets/{name}",
-        get_secret,
-        "Read the value of a secret",
-        role="admin",
-        right="secrets",
-        served_by="read",
-        response_type=SecretValueResponse,
-    ),
-    Endpoint(
-        "DELETE",
-        "/v1/secrets/{name}",
-        delete_secret,
-        "Delete an unused secret",
-        role="admin",
-        served_by="lead",
-        response_type=DeletedResourceResponse,
-    ),
+async def get_source_age_key(
+    ctx: RequestContext, call: source_calls.ShowSourceAgeKey
+) -> SourceAgeKey:
+    """Return a source's public age key. The key pair is created by the first request."""
+    source = _require_decrypting_source(await ctx.read_cluster_state(), call.name)
+    backend, name = ctx.server_dependencies, age_key_secret_name(source.name)
+    if name not in ctx.local_cluster_state.secrets:
+        check_all_nodes_support_format(
+            DataFormatRequirement(DECLARED_SECRETS_FORMAT, "an age key"), ctx.local_cluster_state
+        )
+        key = encrypt_with_new_nonce(
+            backend.cluster_key, backend.random_bytes, name, generate_age_private_key()
+        )
+        await backend.ledger.propose_command(CreateSourceAgeKey(source.name, key.nonce, key.sealed))
+    # Read the key back, because a concurrent request may have stored another one first.
+    private_key = decrypt_latest_secret_version(
+        backend.cluster_key, ctx.local_cluster_state.secrets[name]
+    )
+    return SourceAgeKey(
+        index=ctx.local_cluster_state.index, name=source.name, key=age_public_key(private_key)
+    )
+
+
+async def assign_secret_to_git_source(
+    ctx: RequestContext, call: calls.AssignSecretToSource
+) -> AssignSecretToSourceResponse:
+    """Let a source declare and change a secret that already exists. Its value stays the same."""
+    secret = require_secret(ctx.local_cluster_state, call.name)
+    source = _require_decrypting_source(ctx.local_cluster_state, call.body.source)
+    if secret.name in generated_secret_names(ctx.local_cluster_state):
+        raise Unprocessable(
+            f"cannot assign secret {secret.name}: it is an internal key",
+            hint="list the secrets with: mill secret list",
+        )
+    check_all_nodes_support_format(
+        DataFormatRequirement(DECLARED_SECRETS_FORMAT, "assigning a secret"),
+        ctx.local_cluster_state,
+    )
+    index = await ctx.server_dependencies.ledger.propose_command(
+        AssignSecretToSource(secret.name, source.name)
+    )
+    return AssignSecretToSourceResponse(index=index, name=secret.name, source=source.name)
+
+
+def _require_decrypting_source(state: State, name: str) -> Source:
+    source = require_source(state, name)
+    if preview := state.previewed.get(source.name):
+        raise Unprocessable(
+            f"{source.name} is a preview, and previews never decrypt secrets",
+            hint=f"use its source instead: {preview.of}",
+        )
+    return source
+
+
+def _check_token_may_set_secret(
+    token: Token | None, state: State, name: str, registries: tuple[str, ...]
+) -> None:
+    """Raise ForbiddenError if a token that is not an admin's would gain an admin's rights this way.
+
+    Allowing a registry would send the present value to a host of the caller's choice, and the
+    cluster's own credentials are not the business of a token that deploys applications.
+    """
+    if token is None or token.role == "admin":
+        return
+    if registries:
+        raise ForbiddenError(
+            f"this token may set secret {name}, but not allow it to be sent to a registry",
+            hint=f"omit --registry, and ask an admin to run: mill secret set {name} --registry "
+            f"{registries[0]}",
+        )
+    if name in _list_cluster_credentials(state):
+        raise ForbiddenError(
+            f"this token may not set secret {name}: the cluster uses it for a git source or for "
+            "single sign-on",
+            hint="use a token of role admin",
+        )
+
+
+def _list_cluster_credentials(state: State) -> set[str]:
+    names = set(generated_secret_names(state))
+    for source in state.sources.values():
+        names |= {
+            source.secret_ref,
+            source.forge_secret,
+            webhook_secret_name(source.name),
+            deploy_key_secret_name(source.name),
+        }
+    return names | ({state.pages.sign_in.secret} if state.pages.sign_in else set())
+
+
+CALLS = bind(
+    calls.ListSecrets.handled_by(list_secrets),
+    calls.SetSecret.handled_by(set_secret),
+    calls.ShowSecret.handled_by(get_secret),
+    calls.DeleteSecret.handled_by(delete_secret),
+    source_calls.ShowSourceAgeKey.handled_by(get_source_age_key),
+    calls.AssignSecretToSource.handled_by(assign_secret_to_git_source),
 )
