@@ -47,6 +47,7 @@ from reconciler.api.server.error_responses import (
 from reconciler.api.server.handlers import (
     alarms,
     audit,
+    backups,
     cluster,
     cluster_changes,
     deploy_history,
@@ -66,7 +67,7 @@ from reconciler.api.server.handlers import (
     sources,
     tasks,
     tokens_and_sign_in,
-    volumes_and_backups,
+    volumes,
 )
 from reconciler.api.server.handlers.git_http import GIT_PATH_PREFIX as GIT_ROOT
 from reconciler.api.server.handlers.git_http import GitServer, describe_git_push_for_audit_log
@@ -116,6 +117,7 @@ _AUTH_FAILURE_STATUSES = (401, 403)
 _DOCUMENTED_ENDPOINTS = (
     *alarms.CALLS,
     *audit.CALLS,
+    *backups.CALLS,
     *cluster.CALLS,
     *cluster_changes.CALLS,
     *deploy_history.CALLS,
@@ -135,7 +137,7 @@ _DOCUMENTED_ENDPOINTS = (
     *sources.CALLS,
     *tasks.CALLS,
     *tokens_and_sign_in.CALLS,
-    *volumes_and_backups.CALLS,
+    *volumes.CALLS,
 )
 CALLS: tuple[Endpoint, ...] = (
     *_DOCUMENTED_ENDPOINTS,

@@ -1,0 +1,249 @@
+"""Handlers for cluster backups, the backup store and volume backups."""
+
+from __future__ import annotations
+
+import asyncio
+
+from starlette.responses import Response
+
+from reconciler.api.calls import backups as calls
+from reconciler.api.server import responses
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import (
+    RequestContext,
+    idempotent_request_id,
+    require_leader_only_component,
+)
+from reconciler.api.types.answers import DeletedResourceResponse
+from reconciler.api.types.volumes import (
+    BackupPasswordResponse,
+    BackupStoreResponse,
+    ClusterRestoreResponse,
+    SetBackupStoreResponse,
+)
+from reconciler.executor.leader.cluster_backup import (
+    MAX_PACKS_BYTES,
+    DecryptedBackup,
+    assign_nodes_to_restored_repositories,
+    check_passphrase,
+    create_backup,
+    decrypt_backup,
+    restore_backup,
+)
+from reconciler.executor.leader.volumes.backup_operations import BackupOperations
+from reconciler.fsm.apply_restore import restore_conflict_reason
+from reconciler.fsm.state_records import (
+    CLUSTER_BACKUP_KEY,
+    IMAGES_BACKUP_KEY,
+    BackupJobKind,
+    VolumeBackups,
+)
+from reconciler.plan.backups import (
+    missing_image_hints,
+    restorable_volumes,
+    services_awaiting_image_restore,
+    workloads_whose_image_has_no_backup,
+)
+
+
+async def download_cluster_backup(
+    ctx: RequestContext, call: calls.DownloadClusterBackup
+) -> Response:
+    """Return an encrypted backup of the cluster's state, at an index that a quorum
+    has confirmed.
+    """
+    passphrase = call.passphrase
+    check_passphrase(passphrase)
+    state = await ctx.read_cluster_state()
+    backend = ctx.server_dependencies
+    async with ctx.server_context.backup_crypto_slot:
+        packs = (
+            await backend.repositories.pack_for_backup(state, MAX_PACKS_BYTES)
+            if backend.repositories
+            else {}
+        )
+        data = await asyncio.to_thread(
+            create_backup, state, backend.cluster_key, passphrase, backend.random_bytes, packs
+        )
+    name = f"{state.cluster}-{state.index}.mill-backup"
+    return Response(
+        data,
+        200,
+        {
+            "cache-control": "no-store",
+            "content-disposition": f'attachment; filename="{name}"',
+            "mill-index": str(state.index),
+        },
+        media_type=call.route.download_media_type,
+    )
+
+
+async def restore_cluster_from_file(
+    ctx: RequestContext, call: calls.RestoreClusterFromFile
+) -> ClusterRestoreResponse:
+    """Restore an uploaded cluster backup atomically. The cluster must be empty."""
+    async with ctx.server_context.backup_crypto_slot:
+        cluster_backup = await asyncio.to_thread(decrypt_backup, call.body, call.passphrase)
+    return await apply_cluster_backup(ctx, cluster_backup)
+
+
+async def apply_cluster_backup(
+    ctx: RequestContext, cluster_backup: DecryptedBackup
+) -> ClusterRestoreResponse:
+    """Restore a decrypted cluster backup, and return a summary once it is fully applied."""
+    backend = ctx.server_dependencies
+    if backend.repositories is not None and not restore_conflict_reason(ctx.local_cluster_state):
+        cluster_backup = assign_nodes_to_restored_repositories(
+            cluster_backup,
+            {
+                name: await backend.repositories.restore_from_pack(
+                    repository, cluster_backup.packs[name]
+                )
+                for name, repository in cluster_backup.contents.repositories.items()
+                if repository.refs
+            },
+        )
+    index, restored = await restore_backup(
+        backend.ledger, cluster_backup, backend.cluster_key, backend.random_bytes
+    )
+    return ClusterRestoreResponse(
+        index=index,
+        cluster=restored.cluster,
+        backup_index=restored.index,
+        taken_at=responses.format_rfc3339(restored.time_ms),
+        services=tuple(restored.services),
+        secrets=tuple(restored.secrets),
+        sources=tuple(restored.sources),
+        warnings=tuple(
+            f"{name} cannot start: its image is not in any backup; {hint}"
+            for name, hint in missing_image_hints(backend.ledger.state).items()
+        ),
+        images_of=tuple(services_awaiting_image_restore(backend.ledger.state)),
+    )
+
+
+# -- the backup store: volume backups, and restoring a cluster from it -----------------------------
+
+
+async def show_backup_store(
+    ctx: RequestContext, _call: calls.ShowBackupStore
+) -> BackupStoreResponse:
+    """Return the backup location and the time of the last cluster backup."""
+    state = await ctx.read_cluster_state()
+    store, cluster_backups = state.store, state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups())
+    return BackupStoreResponse(
+        index=state.index,
+        location=store.location if store else "",
+        since=responses.format_optional_timestamp(store.at_ms if store else 0),
+        cluster_backup=responses.format_optional_timestamp(
+            cluster_backups.newest_snapshot.at_ms if cluster_backups.newest_snapshot else 0
+        ),
+        failure=cluster_backups.failure
+        or state.backups.get(IMAGES_BACKUP_KEY, VolumeBackups()).failure,
+        stale=responses.stale_read_response_field(ctx),
+        volumes=tuple(restorable_volumes(state)),
+        without_image=tuple(workloads_whose_image_has_no_backup(state)),
+    )
+
+
+async def set_backup_store(
+    ctx: RequestContext, call: calls.SetBackupStore
+) -> SetBackupStoreResponse:
+    """Set the backup location and test it from every node. A generated password is included in the
+    response.
+    """
+    body = call.body
+    generated_password, warnings = await _backup_operations(ctx).set_backup_location(
+        body.location, body.key, body.password
+    )
+    store = ctx.local_cluster_state.store
+    return SetBackupStoreResponse(
+        index=ctx.local_cluster_state.index,
+        warnings=warnings,
+        password=generated_password,
+        location=store.location if store else "",
+    )
+
+
+async def show_backup_store_password(
+    ctx: RequestContext, _call: calls.ShowBackupStorePassword
+) -> BackupPasswordResponse:
+    """Return the backup store's password in plain text. It requires the same rights as a secret."""
+    await ctx.read_cluster_state()
+    return BackupPasswordResponse(
+        index=ctx.local_cluster_state.index,
+        password=_backup_operations(ctx).get_backup_password(),
+    )
+
+
+async def unset_backup_store(
+    ctx: RequestContext, _call: calls.UnsetBackupStore
+) -> DeletedResourceResponse:
+    """Unset the backup location, which stops all backups. Existing backups are not deleted."""
+    await _backup_operations(ctx).unset_backup_location()
+    return DeletedResourceResponse(index=ctx.local_cluster_state.index, name="store")
+
+
+async def back_up_volume(ctx: RequestContext, call: calls.BackUpVolume) -> Response:
+    """Back up a volume to the store now."""
+    return await _start_backup_job(ctx, "backup", call.name)
+
+
+async def restore_volume(ctx: RequestContext, call: calls.RestoreVolume) -> Response:
+    """Restore a volume from a backup. Its previous data is retained as a copy."""
+    return await _start_backup_job(ctx, "restore", call.name, call.at, call.from_)
+
+
+async def verify_volume_backup(ctx: RequestContext, call: calls.VerifyVolumeBackup) -> Response:
+    """Verify a backup by restoring it to a temporary location."""
+    return await _start_backup_job(ctx, "verify", call.name, call.at)
+
+
+async def restore_cluster_from_store(
+    ctx: RequestContext, call: calls.RestoreClusterFromStore
+) -> ClusterRestoreResponse:
+    """Restore services, secrets and sources from the backup store into an empty cluster."""
+    async with ctx.server_context.backup_crypto_slot:
+        data, password = await _backup_operations(ctx).fetch_cluster_backup(call.at, call.cluster)
+        cluster_backup = await asyncio.to_thread(decrypt_backup, data, password)
+    return await apply_cluster_backup(ctx, cluster_backup)
+
+
+async def _start_backup_job(
+    ctx: RequestContext,
+    kind: BackupJobKind,
+    volume: str,
+    backup_id: str = "",
+    from_volume: str | None = None,
+) -> Response:
+    """Start a backup, restore or verify job and stream its progress. Validation errors precede the
+    stream.
+    """
+    operations = _backup_operations(ctx)
+    job = await operations.start_job(
+        kind,
+        volume,
+        backup_id,
+        idempotent_request_id(ctx).partition("\n")[0],
+        ctx.caller_name,
+        from_volume,
+    )
+    return responses.job_progress_stream_response(ctx, operations.follow_job(volume, job))
+
+
+def _backup_operations(ctx: RequestContext) -> BackupOperations:
+    return require_leader_only_component(ctx.server_dependencies.backups())
+
+
+CALLS = bind(
+    calls.DownloadClusterBackup.handled_by(download_cluster_backup),
+    calls.RestoreClusterFromFile.handled_by(restore_cluster_from_file),
+    calls.ShowBackupStore.handled_by(show_backup_store),
+    calls.SetBackupStore.handled_by(set_backup_store),
+    calls.ShowBackupStorePassword.handled_by(show_backup_store_password),
+    calls.UnsetBackupStore.handled_by(unset_backup_store),
+    calls.BackUpVolume.handled_by(back_up_volume),
+    calls.RestoreVolume.handled_by(restore_volume),
+    calls.VerifyVolumeBackup.handled_by(verify_volume_backup),
+    calls.RestoreClusterFromStore.handled_by(restore_cluster_from_store),
+)

@@ -1,0 +1,191 @@
+"""Handlers that list, move and delete volumes."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+from starlette.responses import Response
+
+from reconciler.api.calls import volumes as calls
+from reconciler.api.server import responses
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import (
+    RequestContext,
+    find_idempotent_request_result,
+    idempotent_request_id,
+    require_leader_only_component,
+)
+from reconciler.api.types.answers import DeletedResourceResponse
+from reconciler.api.types.volumes import (
+    AdoptedVolumeResponse,
+    OrphanedVolumeDataRow,
+    VolumeBackupRow,
+    VolumeCopyRow,
+    VolumeList,
+    VolumeResponse,
+    VolumeRow,
+)
+from reconciler.errors import NotFound
+from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
+from reconciler.fsm.apply_volumes import services_using_volumes
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import VolumeBackups, VolumeRecord, persistent_volumes
+from reconciler.plan.restore_warnings import warn_about_secrets_newer_than_backup
+from reconciler.plan.volumes import requested_volume_size
+
+
+async def list_volumes(ctx: RequestContext, _call: calls.ListVolumes) -> VolumeList:
+    """List all volumes by name, and the data that containers left outside volumes."""
+    state, operations = await ctx.read_cluster_state(), ctx.server_dependencies.volumes()
+    return VolumeList(
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        volumes=tuple(
+            _build_volume_row(state, state.volumes[name], operations)
+            for name in sorted(state.volumes)
+        ),
+        left=tuple(
+            OrphanedVolumeDataRow(
+                id=orphan.id,
+                service=orphan.service,
+                path=orphan.path,
+                node=node,
+                bytes=orphan.bytes,
+                until=responses.format_rfc3339(orphan.until_ms),
+            )
+            for node, orphan in (operations.list_orphaned_data() if operations else ())
+        ),
+    )
+
+
+async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResponse:
+    """Return a volume with its backups, even if only the backups remain."""
+    state, name = await ctx.read_cluster_state(), call.name
+    backups = state.backups.get(name)
+    record = state.volumes.get(name) or (VolumeRecord(name=name) if backups and name else None)
+    if record is None:
+        raise NotFound(f"volume {name[:64]} not found", hint="list them with: mill volume list")
+    backups = backups or VolumeBackups()
+    return VolumeResponse(
+        **msgspec.structs.asdict(
+            _build_volume_row(state, record, ctx.server_dependencies.volumes())
+        ),
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        backup_failure=backups.failure,
+        restore_warnings=warn_about_secrets_newer_than_backup(state, name),
+        backups=tuple(
+            VolumeBackupRow(
+                id=snapshot.id,
+                at=responses.format_optional_timestamp(snapshot.at_ms),
+                bytes=snapshot.bytes,
+                verified=responses.format_optional_timestamp(snapshot.verified_ms),
+                fault=snapshot.fault,
+            )
+            for snapshot in backups.snapshots
+        ),
+    )
+
+
+async def delete_volume(ctx: RequestContext, call: calls.DeleteVolume) -> DeletedResourceResponse:
+    """Permanently delete a volume's data. Raises Conflict, naming its users, if it is in use."""
+    name, request = call.name, idempotent_request_id(ctx)
+    if find_idempotent_request_result(ctx, request) is None:
+        operations = _volume_operations(ctx)
+        await (operations.mark_data_as_lost if call.lost else operations.delete)(name, request)
+    return DeletedResourceResponse(index=ctx.local_cluster_state.index, name=name)
+
+
+async def keep_orphaned_data_as_volume(
+    ctx: RequestContext, call: calls.KeepOrphanedData
+) -> AdoptedVolumeResponse:
+    """Turn the data that a container left outside any volume into a volume."""
+    orphan, name, node = await _volume_operations(ctx).adopt_orphaned_data(call.name, call.as_)
+    is_declared = any(
+        (volume.name, volume.path) == (name, orphan.path)
+        for volume in persistent_volumes(ctx.local_cluster_state.live_spec(orphan.service))
+    )
+    return AdoptedVolumeResponse(
+        index=ctx.local_cluster_state.index,
+        name=name,
+        node=node,
+        service=orphan.service,
+        line="" if is_declared else f'volume "{name}" {{ path = "{orphan.path}"; size = "5Gi" }}',
+    )
+
+
+async def move_volume(ctx: RequestContext, call: calls.MoveVolume) -> Response:
+    """Move a volume and its services to another node. Validation errors are raised before the
+    stream starts.
+    """
+    steps = _volume_operations(ctx).move(call.name, call.to)
+    return responses.job_progress_stream_response(ctx, steps, await anext(aiter(steps)))
+
+
+def _build_volume_row(
+    state: State, record: VolumeRecord, operations: VolumeOperations | None
+) -> VolumeRow:
+    agent = operations.loop.agents.get(record.node) if operations else None
+    space = agent.heartbeat.space if agent and agent.connected else None
+    used = dict(space.used).get(record.folder, -1) if space else -1
+    copy_progress = operations.loop.copy_progress.get(record.name) if operations else None
+    backups = state.backups.get(record.name, VolumeBackups())
+    services = tuple(services_using_volumes(state, [record.name]))
+    return VolumeRow(
+        name=record.name,
+        node=record.node,
+        status=_volume_status(state, record, services),
+        size=requested_volume_size(state, record),
+        used=used if used >= 0 else None,
+        services=services,
+        folder=f"{space.folder}/{record.folder}" if space and record.folder else record.folder,
+        moving_to=record.move.to if record.move else "",
+        moved_bytes=copy_progress.bytes if copy_progress else None,
+        fault=record.fault,
+        last_backup=responses.format_optional_timestamp(
+            backups.newest_snapshot.at_ms if backups.newest_snapshot else 0
+        ),
+        tried=any(item.verified_ms and not item.fault for item in backups.snapshots),
+        scheduled=any(
+            item.name == record.name and item.backup and item.backup.schedule
+            for name in services
+            for item in persistent_volumes(state.live_spec(name))
+        ),
+        copies=tuple(
+            VolumeCopyRow(
+                node=item.node,
+                folder=item.folder,
+                why=item.why,
+                since=responses.format_optional_timestamp(item.since_ms),
+                goes=item.why in ("moved", "partial", "deleted"),
+            )
+            for item in record.copies
+        ),
+    )
+
+
+def _volume_status(
+    state: State, record: VolumeRecord, services: tuple[str, ...]
+) -> Literal["used", "unused", "waiting", "moving", "gone"]:
+    if not record.node:
+        return "gone"
+    if record.move is not None:
+        return "moving"
+    node = state.nodes.get(record.node)
+    if node is None or node.status == "down":
+        return "waiting"
+    return "used" if services else "unused"
+
+
+def _volume_operations(ctx: RequestContext) -> VolumeOperations:
+    return require_leader_only_component(ctx.server_dependencies.volumes())
+
+
+CALLS = bind(
+    calls.ListVolumes.handled_by(list_volumes),
+    calls.ShowVolume.handled_by(show_volume),
+    calls.DeleteVolume.handled_by(delete_volume),
+    calls.KeepOrphanedData.handled_by(keep_orphaned_data_as_volume),
+    calls.MoveVolume.handled_by(move_volume),
+)
