@@ -1,20 +1,19 @@
-"""Handlers for the cluster status and for services."""
+"""Handlers for the cluster status, and for the health checks, which need no token."""
 
 from __future__ import annotations
 
-from collections import ChainMap
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
-import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
-from starlette.responses import Response
 
 from reconciler.alarms.alarm import Alarm
 from reconciler.alarms.rules import AlarmEvaluationInputs, evaluate_alarms
-from reconciler.api.calls import MAX_INDEX
+from reconciler.api.calls import cluster as calls
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.error_responses import NoLeaderError
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.views.alarms import (
     build_alarm_rows,
@@ -23,44 +22,28 @@ from reconciler.api.server.views.alarms import (
 )
 from reconciler.api.server.views.deploys import build_deploy_record
 from reconciler.api.server.views.nodes import build_node_encryption_status, build_node_rows
-from reconciler.api.server.views.routes import build_listen_port_rows, live_route_rows
-from reconciler.api.server.views.services import (
-    build_allocation_row,
-    build_service_row,
-    build_service_rows,
-    group_active_allocations_by_service,
-)
+from reconciler.api.server.views.services import build_service_rows
 from reconciler.api.server.views.sources import build_source_row
 from reconciler.api.types.rows import (
     ClusterStatusResponse,
+    LivenessResponse,
     PostDeployWatchRow,
-    RevisionRow,
-    ServiceList,
-    ServiceResponse,
+    ReadinessResponse,
 )
-from reconciler.errors import NotFound
-from reconciler.fsm.source_deploy_holds import find_commit_origin_of_revision
-from reconciler.fsm.state import State, sort_allocations_by_id
-from reconciler.fsm.state_records import ENDED_STATUSES, Deploy, Revision, Service
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy
 from reconciler.plan.placement_constraints import misplaced_service_warnings
-from reconciler.plan.volumes import start_blocked_reason
-
-MAX_ENDED_ALLOCATIONS = 100
-"""How many finished allocations are shown with a service: enough to see how it fails."""
 
 
-async def show_status(ctx: RequestContext) -> Response:
+async def show_status(ctx: RequestContext, call: calls.ShowStatus) -> ClusterStatusResponse:
     """Return the cluster status, now or as it was at a past index that the Raft log
     still contains.
     """
     state = await ctx.read_cluster_state()
     backend = ctx.server_dependencies
-    index = ctx.get_int_query_param("at", 0)
-    if index:
-        past = await backend.history.state_at(index)
-        return responses.json_response(
-            _build_historical_status(past, backend, responses.stale_read_response_field(ctx))
-        )
+    if call.at:
+        past = await backend.history.state_at(call.at)
+        return _build_historical_status(past, backend, responses.stale_read_response_field(ctx))
     watches, active_alarms = (
         build_post_deploy_watch_rows(state),
         compute_active_alarms(state, backend),
@@ -68,18 +51,14 @@ async def show_status(ctx: RequestContext) -> Response:
     builds = [
         build for build in backend.deploys.builds.list_as_deploy_records() if not build.is_finished
     ]
-    return responses.json_response(
-        replace(
-            _build_status(state, backend, backend.clock.wall_ms(), active_alarms, reversed(builds)),
-            leader=backend.ledger.leader,
-            term=backend.ledger.raft_term,
-            stale=responses.stale_read_response_field(ctx),
-            watch=next(iter(watches), None),
-            watches=watches,
-            alarms=build_alarm_rows(active_alarms, ctx)
-            if ctx.get_bool_query_param("alarms")
-            else UNSET,
-        )
+    return replace(
+        _build_status(state, backend, backend.clock.wall_ms(), active_alarms, reversed(builds)),
+        leader=backend.ledger.leader,
+        term=backend.ledger.raft_term,
+        stale=responses.stale_read_response_field(ctx),
+        watch=next(iter(watches), None),
+        watches=watches,
+        alarms=build_alarm_rows(active_alarms, ctx) if call.alarms else UNSET,
     )
 
 
@@ -114,70 +93,6 @@ def _build_status(
     )
 
 
-async def list_services(ctx: RequestContext) -> Response:
-    """List all services, sorted by name."""
-    state = await ctx.read_cluster_state()
-    return responses.json_response(
-        ServiceList(
-            index=state.index,
-            services=build_service_rows(state, _unhealthy_reasons(state, ctx.server_dependencies)),
-            stale=responses.stale_read_response_field(ctx),
-        )
-    )
-
-
-async def show_service(ctx: RequestContext) -> Response:
-    """Return a service with its revisions and recently finished allocations."""
-    state = await ctx.read_cluster_state()
-    name = ctx.path_param("name")
-    service = state.services.get(name)
-    if service is None:
-        raise NotFound(f"service {name} not found", hint="list them with: mill services")
-    allocations = group_active_allocations_by_service(state)
-    ended = [
-        alloc
-        for alloc in sort_allocations_by_id(state.allocations)
-        if alloc.service == name and alloc.status in ENDED_STATUSES
-    ]
-    ended.sort(key=lambda alloc: alloc.ended_ms, reverse=True)
-    spec = state.live_spec(name)
-    return responses.json_response(
-        ServiceResponse(
-            **msgspec.structs.asdict(
-                build_service_row(
-                    state,
-                    service,
-                    allocations.get(name, []),
-                    _unhealthy_reasons(state, ctx.server_dependencies),
-                )
-            ),
-            index=state.index,
-            stale=responses.stale_read_response_field(ctx),
-            revisions=tuple(
-                _build_revision_row(state, service, revision) for revision in service.revisions
-            ),
-            ended=tuple(
-                build_allocation_row(state, alloc) for alloc in ended[:MAX_ENDED_ALLOCATIONS]
-            ),
-            port=spec.port if spec and spec.port else UNSET,
-            routes=live_route_rows(state, ctx.server_dependencies, name) or UNSET,
-            ports=build_listen_port_rows(state, ctx.server_dependencies.ports, name) or UNSET,
-            waiting=_describe_waiting_reason(state, name) or UNSET,
-        )
-    )
-
-
-def _describe_waiting_reason(state: State, name: str) -> str:
-    """Return why a service that lacks replicas has no node to start on, with a hint, or ""."""
-    spec = state.live_spec(name)
-    healthy = sum(
-        alloc.live and alloc.status == "healthy" for alloc in state.active_allocs_of_service(name)
-    )
-    if spec is None or healthy >= (1 if spec.per_node else spec.replicas):
-        return ""
-    return "; ".join(filter(None, start_blocked_reason(state, spec)))
-
-
 def build_post_deploy_watch_rows(state: State) -> tuple[PostDeployWatchRow, ...]:
     """Return an API row for each deploy whose new version is still being monitored for failures.
 
@@ -190,15 +105,6 @@ def build_post_deploy_watch_rows(state: State) -> tuple[PostDeployWatchRow, ...]
             services=tuple(change.service for change in deploy.changes if change.watch_ms),
         )
         for deploy in state.deploys_in_post_deploy_watch()
-    )
-
-
-def _unhealthy_reasons(state: State, backend: ApiServerDependencies) -> Mapping[str, str]:
-    """Return why each running allocation is unhealthy, by allocation ID, as reported to
-    the leader.
-    """
-    return ChainMap(
-        *(dict(backend.health.agent_reported_health(name).probe_failures) for name in state.nodes)
     )
 
 
@@ -223,56 +129,28 @@ def _build_historical_status(
     )
 
 
-def _build_revision_row(state: State, service: Service, revision: Revision) -> RevisionRow:
-    origin = find_commit_origin_of_revision(state, service, revision)
-    spec = state.specs.get(revision.spec_hash)
-    return RevisionRow(
-        number=revision.number,
-        image=spec.image if spec else "",
-        digest=revision.digest,
-        deploy=revision.deploy,
-        at=responses.format_optional_timestamp(revision.at_ms),
-        commit=origin.commit if origin else UNSET,
-        subject=origin.subject if origin else UNSET,
-    )
+async def handle_liveness_check(
+    ctx: RequestContext, _call: calls.CheckLiveness
+) -> LivenessResponse:
+    """Report that the process is alive and its event loop is running."""
+    return LivenessResponse("ok", ctx.server_dependencies.node)
 
 
-CALLS = (
-    Endpoint(
-        "GET",
-        "/v1/status",
-        show_status,
-        "Get the cluster status",
-        role="read",
-        served_by="read",
-        response_type=ClusterStatusResponse,
-        query=(
-            QueryParam(
-                "at",
-                "Return the status as it was at this log index",
-                "integer",
-                minimum=1,
-                maximum=MAX_INDEX,
-            ),
-            QueryParam("alarms", "Include active alarms as structured records", "flag"),
-        ),
-    ),
-    Endpoint(
-        "GET",
-        "/v1/services",
-        list_services,
-        "List services",
-        role="read",
-        served_by="read",
-        response_type=ServiceList,
-    ),
-    Endpoint(
-        "GET",
-        "/v1/services/{name}",
-        show_service,
-        "Get a service with its revisions and finished allocations",
-        role="read",
-        served_by="read",
-        response_type=ServiceResponse,
-    ),
+async def handle_readiness_check(
+    ctx: RequestContext, _call: calls.CheckReadiness
+) -> ReadinessResponse:
+    """Report that the node has the cluster state and knows the leader."""
+    leader = ctx.server_dependencies.ledger.leader
+    if leader is None or not ctx.local_cluster_state.cluster:
+        raise NoLeaderError(
+            "readiness check failed: this node does not know of a leader",
+            hint="try again in a second",
+        )
+    return ReadinessResponse("ready", ctx.server_dependencies.node, leader)
+
+
+CALLS = bind(
+    calls.ShowStatus.handled_by(show_status),
+    calls.CheckLiveness.handled_by(handle_liveness_check),
+    calls.CheckReadiness.handled_by(handle_readiness_check),
 )

@@ -1,0 +1,152 @@
+"""Handlers that list and show services."""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Mapping
+
+import msgspec
+from msgspec import UNSET
+
+from reconciler.api.calls import services as calls
+from reconciler.api.server import responses
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.server_dependencies import ApiServerDependencies
+from reconciler.api.server.views.routes import build_listen_port_rows, live_route_rows
+from reconciler.api.server.views.services import (
+    build_allocation_row,
+    build_service_row,
+    build_service_rows,
+    group_active_allocations_by_service,
+)
+from reconciler.api.types.manifests import EffectiveManifest
+from reconciler.api.types.rows import RevisionRow, ServiceList, ServiceResponse
+from reconciler.errors import NotFound
+from reconciler.fsm.source_deploy_holds import find_commit_origin_of_revision
+from reconciler.fsm.state import State, sort_allocations_by_id
+from reconciler.fsm.state_records import ENDED_STATUSES, Revision, Service
+from reconciler.language.service_and_task_blocks import render_spec_fields
+from reconciler.plan.diff import truncate_and_append_hash
+from reconciler.plan.plan_json import format_pinned_image
+from reconciler.plan.volumes import start_blocked_reason
+
+MAX_ENDED_ALLOCATIONS = 100
+"""How many finished allocations are shown with a service: enough to see how it fails."""
+
+
+async def list_services(ctx: RequestContext, _call: calls.ListServices) -> ServiceList:
+    """List all services, sorted by name."""
+    state = await ctx.read_cluster_state()
+    return ServiceList(
+        index=state.index,
+        services=build_service_rows(state, _unhealthy_reasons(state, ctx.server_dependencies)),
+        stale=responses.stale_read_response_field(ctx),
+    )
+
+
+async def show_service(ctx: RequestContext, call: calls.ShowService) -> ServiceResponse:
+    """Return a service with its revisions and recently finished allocations."""
+    state = await ctx.read_cluster_state()
+    name = call.name
+    service = state.services.get(name)
+    if service is None:
+        raise NotFound(f"service {name} not found", hint="list them with: mill services")
+    allocations = group_active_allocations_by_service(state)
+    ended = [
+        alloc
+        for alloc in sort_allocations_by_id(state.allocations)
+        if alloc.service == name and alloc.status in ENDED_STATUSES
+    ]
+    ended.sort(key=lambda alloc: alloc.ended_ms, reverse=True)
+    spec = state.live_spec(name)
+    return ServiceResponse(
+        **msgspec.structs.asdict(
+            build_service_row(
+                state,
+                service,
+                allocations.get(name, []),
+                _unhealthy_reasons(state, ctx.server_dependencies),
+            )
+        ),
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        revisions=tuple(
+            _build_revision_row(state, service, revision) for revision in service.revisions
+        ),
+        ended=tuple(build_allocation_row(state, alloc) for alloc in ended[:MAX_ENDED_ALLOCATIONS]),
+        port=spec.port if spec and spec.port else UNSET,
+        routes=live_route_rows(state, ctx.server_dependencies, name) or UNSET,
+        ports=build_listen_port_rows(state, ctx.server_dependencies.ports, name) or UNSET,
+        waiting=_describe_waiting_reason(state, name) or UNSET,
+    )
+
+
+def _describe_waiting_reason(state: State, name: str) -> str:
+    """Return why a service that lacks replicas has no node to start on, with a hint, or ""."""
+    spec = state.live_spec(name)
+    healthy = sum(
+        alloc.live and alloc.status == "healthy" for alloc in state.active_allocs_of_service(name)
+    )
+    if spec is None or healthy >= (1 if spec.per_node else spec.replicas):
+        return ""
+    return "; ".join(filter(None, start_blocked_reason(state, spec)))
+
+
+def _unhealthy_reasons(state: State, backend: ApiServerDependencies) -> Mapping[str, str]:
+    """Return why each running allocation is unhealthy, by allocation ID, as reported to
+    the leader.
+    """
+    return ChainMap(
+        *(dict(backend.health.agent_reported_health(name).probe_failures) for name in state.nodes)
+    )
+
+
+def _build_revision_row(state: State, service: Service, revision: Revision) -> RevisionRow:
+    origin = find_commit_origin_of_revision(state, service, revision)
+    spec = state.specs.get(revision.spec_hash)
+    return RevisionRow(
+        number=revision.number,
+        image=spec.image if spec else "",
+        digest=revision.digest,
+        deploy=revision.deploy,
+        at=responses.format_optional_timestamp(revision.at_ms),
+        commit=origin.commit if origin else UNSET,
+        subject=origin.subject if origin else UNSET,
+    )
+
+
+async def show_manifest(ctx: RequestContext, call: calls.ShowManifest) -> EffectiveManifest:
+    """Return the effective settings of a service's live revision, including defaults.
+
+    Secrets are shown by name only.
+    """
+    state = await ctx.read_cluster_state()
+    name = call.name
+    if name not in state.services:
+        raise NotFound(f"service {name[:64]} not found", hint="list them with: mill services")
+    revision, settings = state.live_revision(name), {}
+    if revision is not None:
+        spec = state.spec_of_revision(revision)
+        # Long values are cut as in `mill plan` and `mill why`, which have the same audience.
+        settings = {
+            field: truncate_and_append_hash(text)
+            for field, text in render_spec_fields(spec).items()
+            if text
+        }
+        settings["image"] = format_pinned_image(spec.image, revision.digest)
+        settings |= {f"secret.{pin.name}": f"version {pin.version}" for pin in revision.secrets}
+    return EffectiveManifest(
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        name=name,
+        revision=revision.number if revision else 0,
+        settings=settings,
+    )
+
+
+CALLS = bind(
+    calls.ListServices.handled_by(list_services),
+    calls.ShowService.handled_by(show_service),
+    calls.ShowManifest.handled_by(show_manifest),
+)
