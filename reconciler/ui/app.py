@@ -28,7 +28,7 @@ from reconciler.api.server.browser_session import (
     PendingSignIn,
     SessionCookieCipher,
 )
-from reconciler.api.server.handlers.tokens_and_sign_in import OIDC_REDIRECT_PATH
+from reconciler.api.server.handlers.web_ui import OIDC_REDIRECT_PATH
 from reconciler.api.server.responses import EVENT_STREAM_MEDIA_TYPE, ClosingStreamingResponse
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.sse import add_keepalive_comments

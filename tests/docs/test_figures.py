@@ -21,7 +21,7 @@ from reconciler.api.server import (
     uvicorn_server,
 )
 from reconciler.api.server.handlers import secrets
-from reconciler.api.server.handlers.tokens_and_sign_in import DEFAULT_JOIN_TOKEN_TTL_MS
+from reconciler.api.server.handlers.tokens import DEFAULT_JOIN_TOKEN_TTL_MS
 from reconciler.cli.commands import dev
 from reconciler.cli.commands.mcp import MCP_REQUIREMENT
 from reconciler.edge.dns import zone_resolver

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.x509.oid import NameOID
 from msgspec.structs import replace
 
-from reconciler.api.server.handlers.tokens_and_sign_in import DEFAULT_JOIN_TOKEN_TTL_MS
+from reconciler.api.server.handlers.tokens import DEFAULT_JOIN_TOKEN_TTL_MS
 from reconciler.errors import MillError, Unavailable, Unprocessable
 from reconciler.executor.leader.nodes.ca import decrypt_cluster_ca
 from reconciler.executor.requests import JoinRequest, JoinTokenExpiredError, UnknownJoinTokenError

@@ -18,6 +18,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Message, Receive, Scope, Send
 
+from reconciler.api.calls.tokens import ShowCallerToken
 from reconciler.api.server.audit import AuditAction, write_audit_record_for_request
 from reconciler.api.server.auth import (
     TokenLookup,
@@ -66,8 +67,9 @@ from reconciler.api.server.handlers import (
     services,
     sources,
     tasks,
-    tokens_and_sign_in,
+    tokens,
     volumes,
+    web_ui,
 )
 from reconciler.api.server.handlers.git_http import GIT_PATH_PREFIX as GIT_ROOT
 from reconciler.api.server.handlers.git_http import GitServer, describe_git_push_for_audit_log
@@ -136,8 +138,9 @@ _DOCUMENTED_ENDPOINTS = (
     *services.CALLS,
     *sources.CALLS,
     *tasks.CALLS,
-    *tokens_and_sign_in.CALLS,
+    *tokens.CALLS,
     *volumes.CALLS,
+    *web_ui.CALLS,
 )
 CALLS: tuple[Endpoint, ...] = (
     *_DOCUMENTED_ENDPOINTS,
@@ -145,7 +148,7 @@ CALLS: tuple[Endpoint, ...] = (
 )
 """All API endpoints. Any other path gets a 404."""
 _SHOW_TOKEN_ENDPOINT = next(
-    endpoint for endpoint in CALLS if endpoint.handler is tokens_and_sign_in.show_caller_token
+    endpoint for endpoint in CALLS if endpoint.path == ShowCallerToken.route.path
 )
 
 
