@@ -1,5 +1,4 @@
-"""Handlers for the history of settings (`mill why`) and for receipts, the lasting records of
-deploys.
+"""Handlers for the history of changes, and of settings (`mill why`).
 
 `mill why` reports when each setting last changed, who changed it, where it is defined, and its
 previous value.
@@ -13,19 +12,18 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from msgspec.structs import replace
-from starlette.responses import Response
 
+from reconciler.api.calls import history as calls
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.views.changes import build_change_row
 from reconciler.api.server.views.deploys import deploy_trigger_to_response
-from reconciler.api.types.changes import ChangeRow
-from reconciler.api.types.receipts import DeployReceiptsResponse
+from reconciler.api.types.changes import ChangeList, ChangeRow
 from reconciler.api.types.rows import SettingHistoryResponse, SettingHistoryRow
 from reconciler.errors import MillError, NotFound
 from reconciler.fsm.change_history import list_cluster_changes
-from reconciler.fsm.deploy_receipts import export_signed_receipts, query_receipts, revision_history
-from reconciler.fsm.display_messages import format_stored_reason_for_display
+from reconciler.fsm.deploy_receipts import revision_history
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PinnedSecretVersion, Task
 from reconciler.language.read import ManifestReadResult, SourcePosition
@@ -34,6 +32,7 @@ from reconciler.language.spec import HealthCheckSpec, ServiceSpec, TaskSpec
 from reconciler.plan.diff import truncate_and_append_hash
 from reconciler.plan.plan_json import format_pinned_image
 
+DEFAULT_CHANGES = 50
 COMMIT_READ_TIMEOUT_S = 10.0
 """The timeout for reading all commits, concurrently. After it, changes are reported without file
 and line.
@@ -62,12 +61,14 @@ class _HistoryTarget(NamedTuple):
     field: str = ""
 
 
-async def show_setting_history(ctx: RequestContext) -> Response:
+async def show_setting_history(
+    ctx: RequestContext, call: calls.ShowSettingHistory
+) -> SettingHistoryResponse:
     """Return the change history of the settings of a service, task, allocation, route host or
     volume.
     """
     state = await ctx.read_cluster_state()
-    name, field = ctx.path_param("name"), ctx.get_str_query_param("field")
+    name, field = call.name, call.field
     targets = _resolve_targets(state, name)
     rows = [
         row
@@ -88,16 +89,14 @@ async def show_setting_history(ctx: RequestContext) -> Response:
     rows.sort(key=lambda row: (row.since or "", row.revision), reverse=True)
     located_rows, read_errors = await _add_source_positions(ctx, state, rows)
     earlier = await asyncio.to_thread(_earlier_changes, state, targets, rows) if field else ()
-    return responses.json_response(
-        SettingHistoryResponse(
-            index=state.index,
-            name=name,
-            settings=located_rows,
-            unread=read_errors,
-            earlier=earlier,
-            changes=() if field else _other_changes(state, {target.name for target in targets}),
-            stale=responses.stale_read_response_field(ctx),
-        )
+    return SettingHistoryResponse(
+        index=state.index,
+        name=name,
+        settings=located_rows,
+        unread=read_errors,
+        earlier=earlier,
+        changes=() if field else _other_changes(state, {target.name for target in targets}),
+        stale=responses.stale_read_response_field(ctx),
     )
 
 
@@ -378,83 +377,26 @@ def _find_setting_position(reading: ManifestReadResult, service: str, field: str
     return reading.field_position(service, field if is_explicit else "env_file")
 
 
-# -- receipts: what ran when, who deployed it and who changed it manually --------------------------
-
-JSON_LINES_MEDIA_TYPE = "application/jsonl"
-
-
-async def show_deploy_receipt(ctx: RequestContext) -> Response:
-    """Return the receipts (lasting deploy records) for a deploy ID or a time, with the related
-    manual changes.
+async def show_changes(ctx: RequestContext, call: calls.ListChanges) -> ChangeList:
+    """List the changes to the cluster, such as deploys and drains, and who made them,
+    newest first.
     """
-    state = await ctx.read_cluster_state()
-    receipts, by_hand = await asyncio.to_thread(query_receipts, state, ctx.path_param("id"))
-    by_hand = tuple(
-        replace(act, what=format_stored_reason_for_display(act.what)) for act in by_hand
+    state, name = await ctx.read_cluster_state(), call.name
+    changes = list_cluster_changes(
+        state,
+        previews=call.previews,
+        builds=ctx.server_dependencies.deploys.builds.list_as_deploy_records(),
     )
-    response = DeployReceiptsResponse(
+    if name:
+        changes = [change for change in changes if name in (change.subject, *change.services)]
+    return ChangeList(
         index=state.index,
-        receipts=receipts,
-        by_hand=by_hand,
         stale=responses.stale_read_response_field(ctx),
-    )
-    if ctx.path_param("id") == "now":
-        restores = {
-            change.subject: build_change_row(change)
-            for change in reversed(list_cluster_changes(state, previews=True))
-            if (change.kind, change.status) == ("restore", "done") and change.services
-        }
-        response = replace(
-            response,
-            restores=tuple(restores.values()),
-            running={
-                part.name: receipt.deploy
-                for receipt in receipts
-                for part in receipt.changed
-                if part.name in state.services or part.name in state.tasks
-            },
-        )
-    return responses.json_response(response)
-
-
-async def download_deploy_receipts(ctx: RequestContext) -> Response:
-    """Return the receipts (lasting records) of all deploys as a signed JSON Lines file."""
-    state = await ctx.read_cluster_state()
-    return Response(
-        export_signed_receipts(state.receipts, ctx.server_dependencies.cluster_key),
-        media_type=JSON_LINES_MEDIA_TYPE,
+        changes=tuple(map(build_change_row, changes[: call.limit or DEFAULT_CHANGES])),
     )
 
 
-CALLS = (
-    Endpoint(
-        "GET",
-        "/v1/why/{name}",
-        show_setting_history,
-        "Show when each setting last changed, who changed it, and its previous value",
-        role="read",
-        served_by="read",
-        response_type=SettingHistoryResponse,
-        query=(QueryParam("field", "Only this setting, such as image, env.PORT or route"),),
-    ),
-    Endpoint(
-        "GET",
-        "/v1/receipts/{id}",
-        show_deploy_receipt,
-        "Get the receipt of a deploy, or the receipts "
-        "of a day such as 2026-01-31, with manual "
-        "changes",
-        role="read",
-        served_by="read",
-        response_type=DeployReceiptsResponse,
-    ),
-    Endpoint(
-        "GET",
-        "/v1/receipts",
-        download_deploy_receipts,
-        "Download all receipts as a signed hash chain in JSON Lines",
-        role="read",
-        served_by="read",
-        download_media_type=JSON_LINES_MEDIA_TYPE,
-    ),
+CALLS = bind(
+    calls.ShowSettingHistory.handled_by(show_setting_history),
+    calls.ListChanges.handled_by(show_changes),
 )
