@@ -4,19 +4,14 @@ from __future__ import annotations
 
 import re
 
-from starlette.responses import Response
-
+from reconciler.api.calls import alarms as calls
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint_definitions import (
-    Endpoint,
-    RequestContext,
-    require_leader_only_component,
-)
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import RequestContext, require_leader_only_component
 from reconciler.api.server.views.alarms import build_alarm_rows, compute_active_alarms
 from reconciler.api.types.alarms import (
     AlarmList,
     AlarmReceiverRow,
-    SilenceAlarmRequest,
     SilenceAlarmResponse,
     TestNotificationResponse,
 )
@@ -27,34 +22,32 @@ from reconciler.language.shared_limits_and_parsers import MAX_DURATION_MS, parse
 _ALARM_NAME_RE = re.compile(r"[\w.:@* /-]{1,300}")
 
 
-async def list_alarms(ctx: RequestContext) -> Response:
+async def list_alarms(ctx: RequestContext, _call: calls.ListAlarms) -> AlarmList:
     """List the active alarms, most severe first, with each root cause followed by its effects."""
     state = await ctx.read_cluster_state()
-    return responses.json_response(
-        AlarmList(
-            index=state.index,
-            stale=responses.stale_read_response_field(ctx),
-            alarms=build_alarm_rows(compute_active_alarms(state, ctx.server_dependencies), ctx),
-            receivers=tuple(
-                AlarmReceiverRow(
-                    name=name,
-                    owner=receiver.owner,
-                    ways=tuple(
-                        channel
-                        for channel in receiver.spec.secret_names_by_attribute
-                        if channel != "key"
-                    ),
-                    only=receiver.spec.only,
-                )
-                for name, receiver in sorted(state.alarms.items())
-            ),
-        )
+    return AlarmList(
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        alarms=build_alarm_rows(compute_active_alarms(state, ctx.server_dependencies), ctx),
+        receivers=tuple(
+            AlarmReceiverRow(
+                name=name,
+                owner=receiver.owner,
+                ways=tuple(
+                    channel
+                    for channel in receiver.spec.secret_names_by_attribute
+                    if channel != "key"
+                ),
+                only=receiver.spec.only,
+            )
+            for name, receiver in sorted(state.alarms.items())
+        ),
     )
 
 
-async def silence_alarm(ctx: RequestContext) -> Response:
+async def silence_alarm(ctx: RequestContext, call: calls.SilenceAlarm) -> SilenceAlarmResponse:
     """Suppress an alarm's notifications for a period. The alarm remains listed."""
-    body, name = ctx.decode_body(SilenceAlarmRequest), ctx.path_param("name")
+    body, name = call.body, call.name
     silence_ms = parse_duration_ms(body.lasts) if body.lasts != "0" else 0
     if silence_ms is None or silence_ms > MAX_DURATION_MS:
         raise Unprocessable(
@@ -67,54 +60,27 @@ async def silence_alarm(ctx: RequestContext) -> Response:
         )
     await ctx.server_dependencies.ledger.propose_command(SilenceAlarm(name, silence_ms))
     state = ctx.local_cluster_state
-    return responses.json_response(
-        SilenceAlarmResponse(
-            index=state.index,
-            name=name,
-            until=responses.format_optional_timestamp(state.silences.get(name)),
-        )
+    return SilenceAlarmResponse(
+        index=state.index,
+        name=name,
+        until=responses.format_optional_timestamp(state.silences.get(name)),
     )
 
 
-async def send_test_notification(ctx: RequestContext) -> Response:
+async def send_test_notification(
+    ctx: RequestContext, call: calls.SendTestNotification
+) -> TestNotificationResponse:
     """Send a test notification through each channel of a receiver, and return the results."""
     results = await require_leader_only_component(
         ctx.server_dependencies.notifier()
-    ).send_test_notifications(ctx.path_param("name"))
-    return responses.json_response(
-        TestNotificationResponse(
-            index=ctx.local_cluster_state.index, name=ctx.path_param("name"), ways=results
-        )
+    ).send_test_notifications(call.name)
+    return TestNotificationResponse(
+        index=ctx.local_cluster_state.index, name=call.name, ways=results
     )
 
 
-CALLS = (
-    Endpoint(
-        "GET",
-        "/v1/alarms",
-        list_alarms,
-        "List active alarms, each root cause followed by its effects",
-        role="read",
-        served_by="read",
-        response_type=AlarmList,
-    ),
-    Endpoint(
-        "PUT",
-        "/v1/alarms/{name}/silence",
-        silence_alarm,
-        "Silence an alarm",
-        role="deploy",
-        served_by="lead",
-        body_type=SilenceAlarmRequest,
-        response_type=SilenceAlarmResponse,
-    ),
-    Endpoint(
-        "POST",
-        "/v1/alarms/{name}/test",
-        send_test_notification,
-        "Send a test notification",
-        role="deploy",
-        served_by="lead",
-        response_type=TestNotificationResponse,
-    ),
+CALLS = bind(
+    calls.ListAlarms.handled_by(list_alarms),
+    calls.SilenceAlarm.handled_by(silence_alarm),
+    calls.SendTestNotification.handled_by(send_test_notification),
 )
