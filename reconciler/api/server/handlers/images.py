@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from starlette.responses import Response
-
+from reconciler.api.calls import images as calls
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.types.images import NodeImagePruneResult, PrunedImage, PruneImagesResponse
 from reconciler.api.types.rows import ImageList, ImageRow
 from reconciler.errors import MillError
@@ -32,20 +32,18 @@ NODE_PRUNE_TIMEOUT_S = 300.0
 """Deleting the files of a hundred large images takes minutes."""
 
 
-async def prune_images(ctx: RequestContext) -> Response:
+async def prune_images(ctx: RequestContext, call: calls.PruneImages) -> PruneImagesResponse:
     """Remove unused images from the state, then from the disk of every node that is up."""
     ledger = ctx.server_dependencies.ledger
     await ledger.read_linearizable()
     try:
         removed = await remove_expired_images(
-            ledger, PRUNE_ALL_TAGS_RETENTION if ctx.get_bool_query_param("all") else PRUNE_RETENTION
+            ledger, PRUNE_ALL_TAGS_RETENTION if call.all else PRUNE_RETENTION
         )
     except ProposalRejectedError:  # automatic cleanup was faster, or a deploy needs them now
         removed = []
     state = ledger.state
-    prune_request = PruneNodeImagesRequest(
-        index=state.index, build_cache=ctx.get_bool_query_param("build_cache")
-    )
+    prune_request = PruneNodeImagesRequest(index=state.index, build_cache=call.build_cache)
     peers = ctx.server_dependencies.peers
     nodes = await asyncio.gather(
         *(_prune_node(peers, node, prune_request) for _, node in sorted(state.nodes.items()))
@@ -56,9 +54,7 @@ async def prune_images(ctx: RequestContext) -> Response:
         for name in image.names
         if not name.repository.startswith(f"{CONTEXT_REPOSITORY_PREFIX}/")
     )
-    return responses.json_response(
-        PruneImagesResponse(index=state.index, images=images, nodes=tuple(nodes))
-    )
+    return PruneImagesResponse(index=state.index, images=images, nodes=tuple(nodes))
 
 
 async def _prune_node(
@@ -84,7 +80,7 @@ async def _prune_node(
     )
 
 
-async def list_images(ctx: RequestContext) -> Response:
+async def list_images(ctx: RequestContext, _call: calls.ListImages) -> ImageList:
     """List all tagged and untagged images, newest first.
 
     Build contexts are omitted, because knowing their names grants access to them. A token that is
@@ -112,36 +108,11 @@ async def list_images(ctx: RequestContext) -> Response:
         and (not scope or is_image_repository_named_after_service(name.repository, scope))
     ]
     rows.sort(key=lambda entry: (-entry[0], entry[1].name, entry[1].tag, entry[1].digest))
-    return responses.json_response(
-        ImageList(
-            index=state.index,
-            stale=responses.stale_read_response_field(ctx),
-            images=tuple(row for _, row in rows),
-        )
+    return ImageList(
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        images=tuple(row for _, row in rows),
     )
 
 
-CALLS = (
-    Endpoint(
-        "GET",
-        "/v1/images",
-        list_images,
-        "List the images pushed to the cluster, newest first",
-        role="read",
-        served_by="read",
-        response_type=ImageList,
-    ),
-    Endpoint(
-        "POST",
-        "/v1/images/prune",
-        prune_images,
-        "Remove the images that no container and no retained revision needs",
-        role="admin",
-        served_by="lead",
-        response_type=PruneImagesResponse,
-        query=(
-            QueryParam("all", "Also remove the newest tags of pushed images", "flag"),
-            QueryParam("build_cache", "Also remove the build cache of idle nodes", "flag"),
-        ),
-    ),
-)
+CALLS = bind(calls.PruneImages.handled_by(prune_images), calls.ListImages.handled_by(list_images))
