@@ -10,8 +10,10 @@ from itertools import chain
 
 from starlette.responses import Response
 
+from reconciler.api.calls import metrics as calls
 from reconciler.api.server import responses
-from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.views.alarms import compute_active_alarms
 from reconciler.api.server.views.nodes import build_node_rows
 from reconciler.api.server.views.services import build_service_rows
@@ -88,7 +90,7 @@ async def _collect_node_metrics(
 # -- Prometheus ------------------------------------------------------------------------------------
 
 
-async def export_metrics(ctx: RequestContext) -> Response:
+async def export_metrics(ctx: RequestContext, _call: calls.ExportMetrics) -> Response:
     """Return the metrics of the whole cluster in the Prometheus text format."""
     state = await ctx.read_cluster_state()
     node_metrics = await _collect_node_metrics(ctx)
@@ -457,7 +459,7 @@ def _request_duration_samples(
 # -- time series and live usage --------------------------------------------------------------------
 
 
-async def show_time_series(ctx: RequestContext) -> Response:
+async def show_time_series(ctx: RequestContext, _call: calls.ShowTimeSeries) -> TimeSeriesResponse:
     """Return the last day's time series of traffic per route host, and of CPU and memory usage per
     service.
 
@@ -488,32 +490,32 @@ async def show_time_series(ctx: RequestContext) -> Response:
             for row, added in zip(rows, item.rows, strict=True):
                 for step, value in enumerate(added[lag_steps:]):
                     row[step] += value
-    return responses.json_response(
-        TimeSeriesResponse(
-            index=state.index,
-            stale=responses.stale_read_response_field(ctx),
-            step=STEP_DURATION_S,
-            from_=responses.format_rfc3339(from_s * 1000),
-            hosts=tuple(
-                HostTrafficTimeSeries(
-                    host=name, requests=rows[0], failed=rows[1], slowest_tenth_ms=rows[2]
-                )
-                for name, rows in sorted(hosts.items())
-            ),
-            services=tuple(
-                ServiceUsageTimeSeries(
-                    service=name,
-                    cpu=[item / 1000 for item in rows[0]],
-                    memory=[item << 20 for item in rows[1]],
-                )
-                for name, rows in sorted(services.items())
-            ),
-            silent=tuple(sorted(state.nodes.keys() - node_metrics.keys())),
-        )
+    return TimeSeriesResponse(
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        step=STEP_DURATION_S,
+        from_=responses.format_rfc3339(from_s * 1000),
+        hosts=tuple(
+            HostTrafficTimeSeries(
+                host=name, requests=rows[0], failed=rows[1], slowest_tenth_ms=rows[2]
+            )
+            for name, rows in sorted(hosts.items())
+        ),
+        services=tuple(
+            ServiceUsageTimeSeries(
+                service=name,
+                cpu=[item / 1000 for item in rows[0]],
+                memory=[item << 20 for item in rows[1]],
+            )
+            for name, rows in sorted(services.items())
+        ),
+        silent=tuple(sorted(state.nodes.keys() - node_metrics.keys())),
     )
 
 
-async def show_resource_usage(ctx: RequestContext) -> Response:
+async def show_resource_usage(
+    ctx: RequestContext, _call: calls.ShowResourceUsage
+) -> ResourceUsageResponse:
     """Return the current resource usage of nodes and allocations, and the traffic of each host."""
     state = await ctx.read_cluster_state()
     node_metrics = await _collect_node_metrics(ctx)
@@ -531,78 +533,52 @@ async def show_resource_usage(ctx: RequestContext) -> Response:
         for report in node_metrics.values()
         for name in (item.alloc for item in report.used)
     }
-    return responses.json_response(
-        ResourceUsageResponse(
-            index=state.index,
-            stale=responses.stale_read_response_field(ctx),
-            nodes=tuple(
-                NodeResourceUsage(
-                    name=name,
-                    cpu=sum(item.cpu_milli for item in report.used) / 1000,
-                    cpu_total=state.nodes[name].cpu_milli / 1000,
-                    memory=sum(item.memory_bytes for item in report.used),
-                    memory_total=state.nodes[name].memory_bytes,
-                    memory_free=report.use.memory_free_bytes if report.use else 0,
-                    disk_free=report.use.disk_free_bytes if report.use else 0,
-                )
-                for name, report in node_metrics.items()
-                if name in state.nodes
-            ),
-            allocations=tuple(
-                AllocResourceUsage(
-                    id=item.alloc,
-                    service=item.service,
-                    node=node,
-                    cpu=item.cpu_milli / 1000,
-                    cpu_reserved=holder.cpu_milli / 1000,
-                    memory=item.memory_bytes,
-                    memory_reserved=holder.memory_bytes,
-                    memory_limit=state.memory_limit_of(holder),
-                )
-                for node, report in node_metrics.items()
-                for item in report.used
-                if (holder := specs.get(item.alloc)) is not None
-            ),
-            hosts=tuple(
-                HostTrafficStats(
-                    host=host,
-                    codes=requests[host],
-                    requests=sum(buckets),
-                    slowest_tenth_ms=estimate_p90_latency_ms(buckets),
-                )
-                for host, buckets in sorted(hosts.items())
-            ),
-            silent=tuple(sorted(state.nodes.keys() - node_metrics.keys())),
-        )
+    return ResourceUsageResponse(
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        nodes=tuple(
+            NodeResourceUsage(
+                name=name,
+                cpu=sum(item.cpu_milli for item in report.used) / 1000,
+                cpu_total=state.nodes[name].cpu_milli / 1000,
+                memory=sum(item.memory_bytes for item in report.used),
+                memory_total=state.nodes[name].memory_bytes,
+                memory_free=report.use.memory_free_bytes if report.use else 0,
+                disk_free=report.use.disk_free_bytes if report.use else 0,
+            )
+            for name, report in node_metrics.items()
+            if name in state.nodes
+        ),
+        allocations=tuple(
+            AllocResourceUsage(
+                id=item.alloc,
+                service=item.service,
+                node=node,
+                cpu=item.cpu_milli / 1000,
+                cpu_reserved=holder.cpu_milli / 1000,
+                memory=item.memory_bytes,
+                memory_reserved=holder.memory_bytes,
+                memory_limit=state.memory_limit_of(holder),
+            )
+            for node, report in node_metrics.items()
+            for item in report.used
+            if (holder := specs.get(item.alloc)) is not None
+        ),
+        hosts=tuple(
+            HostTrafficStats(
+                host=host,
+                codes=requests[host],
+                requests=sum(buckets),
+                slowest_tenth_ms=estimate_p90_latency_ms(buckets),
+            )
+            for host, buckets in sorted(hosts.items())
+        ),
+        silent=tuple(sorted(state.nodes.keys() - node_metrics.keys())),
     )
 
 
-CALLS = (
-    Endpoint(
-        "GET",
-        "/v1/metrics",
-        export_metrics,
-        "Get the metrics of all nodes in the Prometheus text format",
-        role="read",
-        served_by="read",
-        download_media_type="text/plain",
-    ),
-    Endpoint(
-        "GET",
-        "/v1/curves",
-        show_time_series,
-        "Get time series of the last 24 hours for each host and service",
-        role="read",
-        served_by="read",
-        response_type=TimeSeriesResponse,
-    ),
-    Endpoint(
-        "GET",
-        "/v1/top",
-        show_resource_usage,
-        "Get the current resource usage of nodes and allocations",
-        role="read",
-        served_by="read",
-        response_type=ResourceUsageResponse,
-    ),
+CALLS = bind(
+    calls.ExportMetrics.handled_by(export_metrics),
+    calls.ShowTimeSeries.handled_by(show_time_series),
+    calls.ShowResourceUsage.handled_by(show_resource_usage),
 )
