@@ -537,13 +537,6 @@ class ApiServer:
         if self._tls is not None:
             replace_certificate(self._tls, cert, key)
 
-    async def wait_until_stopped(self) -> None:
-        """Wait until the server, or one of its listeners, has stopped."""
-        assert self._running, "started first"
-        ended, _ = await asyncio.wait(self._running, return_when=asyncio.FIRST_COMPLETED)
-        for task in ended:
-            task.result()
-
     async def stop(self) -> None:
         """End streams, give responses a moment to finish, and close all sockets.
 

@@ -92,28 +92,12 @@ def _build_endpoint(binding: Binding[RequestContext]) -> Endpoint:
         return result if isinstance(result, Response) else json_response(result, route.status)
 
     return Endpoint(
-        route.method,
-        route.path,
-        handle,
-        summarize_call(call),
-        role=route.role,
-        served_by=route.server,
+        **msgspec.structs.asdict(route) | {"served_by": route.server},
+        handler=handle,
+        summary=summarize_call(call),
         response_type=call.response_type() if issubclass(call, Call) else None,
-        status=route.status,
-        streams=route.streams or "",
         body_type=body_type,
-        accepts_manifest=route.accepts_manifest,
         query=(*query.values(), *([LOCAL_STALE_PARAM] if route.allows_local_stale else [])),
-        public=route.public,
-        download_media_type=route.download_media_type,
-        upload_media_type=route.upload_media_type,
-        headers=tuple((header.name, header.description) for header in route.headers),
-        max_body_bytes=route.max_body_bytes,
-        checks_service_scope=route.checks_service_scope,
-        audit_exempt=route.audit_exempt,
-        right=route.right,
-        admits_secret_setters=route.admits_secret_setters,
-        error_statuses=route.error_statuses,
     )
 
 

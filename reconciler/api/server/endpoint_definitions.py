@@ -1,7 +1,7 @@
-"""Endpoint definitions and request parsing.
+"""Endpoints, and the context of a request.
 
-Routing, role checks and openapi.json are all derived from `Endpoint` values. This module also
-parses a request's query and idempotency key.
+Routing, role checks and openapi.json all use the `Endpoint` values that `bind` derives from the
+calls. This module also parses a request's query and idempotency key.
 """
 
 from __future__ import annotations
@@ -17,9 +17,8 @@ import msgspec
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
-from reconciler.api.calls import MAX_BODY_BYTES, Method, Role, ServedBy
+from reconciler.api.calls import Route
 from reconciler.api.server.auth_rate_limit import AuthFailureLimiter
-from reconciler.api.server.request_bodies import decode_json
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.errors import Malformed, MillError, NotFound, Unavailable, Unprocessable
 from reconciler.executor.requests import (
@@ -28,7 +27,7 @@ from reconciler.executor.requests import (
     find_matching_idempotency_key,
 )
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployTrigger, OriginKind, Token, TokenPermission
+from reconciler.fsm.state_records import DeployTrigger, OriginKind, Token
 from reconciler.fsm.state_records import IdempotentRequestRecord as IdempotencyRequest
 from reconciler.language.shared_limits_and_parsers import MAX_DURATION_MS, parse_duration_ms
 from reconciler.versioned_structs import DECODE_ERRORS
@@ -173,36 +172,6 @@ class RequestContext(msgspec.Struct, frozen=True):
         """Return True if the caller accepts this node's local state (`?stale=ok`)."""
         return self.query.get("stale") == "ok"
 
-    def path_param(self, name: str) -> str:
-        """Return the value of a path parameter."""
-        return str(self.request.path_params[name])
-
-    def get_bool_query_param(self, name: str) -> bool:
-        """Return a boolean query parameter, or False if it is absent."""
-        return self.query.get(name) is True
-
-    def get_str_query_param(self, name: str) -> str:
-        """Return a string query parameter, or "" if it is absent."""
-        value = self.query.get(name, "")
-        assert isinstance(value, str)
-        return value
-
-    def get_int_query_param(self, name: str, default: int) -> int:
-        """Return an integer query parameter, or a duration parameter in milliseconds."""
-        value = self.query.get(name, default)
-        assert isinstance(value, int)
-        return value
-
-    def get_list_query_param(self, name: str) -> tuple[str, ...]:
-        """Return all values of a repeatable query parameter."""
-        value = self.query.get(name, ())
-        assert isinstance(value, tuple)
-        return value
-
-    def decode_body(self, kind: type[T]) -> T:
-        """Decode the JSON request body with `decode_json`."""
-        return decode_json(self.request.headers, self.body, kind)
-
     async def read_cluster_state(self) -> State:
         """Return the state after a linearizable read barrier, or the local state with `?stale=ok`.
 
@@ -233,41 +202,14 @@ def require_leader_only_component(component: T | None) -> T:
     return component
 
 
-class Endpoint(msgspec.Struct, frozen=True):
-    """An HTTP method and path of the API, with its handler, permissions and documentation.
+class Endpoint(Route, frozen=True, kw_only=True):
+    """A call's route with its handler and the types of its parameters, as `bind` derives them."""
 
-    `response_type` is the struct of the JSON response, and `streams` names the struct in a stream's
-    `data:` lines. A token that is limited to some services may call only endpoints of role `read`
-    and those with `checks_service_scope`, whose handlers enforce the limit. `error_statuses` are
-    specific to this endpoint. `audit_exempt` marks an endpoint that is not a plain read, but
-    changes nothing and reveals no secret. `right` is a right that the token must have. The two
-    media types describe a binary response or request body. `headers` lists additional request
-    headers, each with a description.
-    """
-
-    method: Method
-    path: str
     handler: Handler
     summary: str
-    role: Role
-    served_by: ServedBy
-    response_type: type | None = None
-    status: int = 200
-    streams: str = ""
-    body_type: type | None = None
-    accepts_manifest: bool = False
-    query: tuple[QueryParam, ...] = ()
-    public: bool = False
-    download_media_type: str = ""
-    upload_media_type: str = ""
-    headers: tuple[tuple[str, str], ...] = ()
-    max_body_bytes: int = MAX_BODY_BYTES
-    checks_service_scope: bool = False
-    audit_exempt: bool = False
-    right: TokenPermission | None = None
-    admits_secret_setters: bool = False
-    """Tokens that were created with `--set-secrets` may call it, whatever their role."""
-    error_statuses: tuple[int, ...] = ()
+    response_type: type | None
+    body_type: type | None
+    query: tuple[QueryParam, ...]
 
     @property
     def all_query_params(self) -> tuple[QueryParam, ...]:

@@ -11,7 +11,10 @@ from typing import assert_never, get_args
 import msgspec
 from starlette.responses import Response
 
-from reconciler.api.server.endpoint_definitions import Endpoint, Handler, QueryParam, RequestContext
+from reconciler.api.calls import StreamKind
+from reconciler.api.calls.cluster import DownloadOpenApi
+from reconciler.api.server.bind import bind
+from reconciler.api.server.endpoint_definitions import Endpoint, QueryParam, RequestContext
 from reconciler.api.server.error_responses import PROBLEM_MEDIA_TYPE
 from reconciler.api.server.openapi_schema_names import (
     RELEASED_SCHEMA_NAMES,
@@ -36,9 +39,9 @@ from reconciler.fsm import events as e
 
 Schema = dict[str, object]
 
-OPENAPI_PATH = "/v1/openapi.json"
+
 _REF_TEMPLATE = "#/components/schemas/{name}"
-_STREAM_EVENT_TYPES: dict[str, tuple[type, ...]] = {
+_STREAM_EVENT_TYPES: dict[StreamKind | None, tuple[type, ...]] = {
     "deploy": (
         DeployQueued,
         *(kind for kind in get_args(e.Data) if kind is not e.ClusterEventData),
@@ -51,7 +54,7 @@ _STREAM_EVENT_TYPES: dict[str, tuple[type, ...]] = {
     "EventRow": (EventRow,),
     "LogRow": (LogRow,),
 }
-_STREAM_DESCRIPTIONS = {
+_STREAM_DESCRIPTIONS: dict[StreamKind | None, str] = {
     "deploy": "Server-sent events. `id` is the log index of the event, `event` is `progress`, "
     "`done` or `failed`, and `data` is one of these JSON objects; `done` and `failed` "
     "have no `phase`. Byte progress has no `id` and may be dropped. `waiting`, which is "
@@ -125,13 +128,10 @@ def create_openapi_endpoint(endpoints: tuple[Endpoint, ...]) -> Endpoint:
     def document() -> bytes:
         return msgspec.json.encode(build_openapi_document((*endpoints, endpoint)))
 
-    async def openapi(_ctx: RequestContext) -> Response:
+    async def openapi(_ctx: RequestContext, _call: DownloadOpenApi) -> Response:
         return Response(document(), 200, media_type="application/json")
 
-    handler: Handler = openapi
-    endpoint = Endpoint(
-        "GET", OPENAPI_PATH, handler, "Get this OpenAPI document", role="read", served_by="here"
-    )
+    (endpoint,) = bind(DownloadOpenApi.handled_by(openapi))
     return endpoint
 
 
@@ -213,7 +213,7 @@ def _describe_query_parameter(query: QueryParam) -> Schema:
 
 
 def _describe_headers(endpoint: Endpoint) -> list[Schema]:
-    names = list(endpoint.headers)
+    names = [(header.name, header.description) for header in endpoint.headers]
     if endpoint.streams == "deploy" and endpoint.method == "POST":
         names.append(
             (

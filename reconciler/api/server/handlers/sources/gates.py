@@ -91,7 +91,9 @@ async def _resolve_commit_to_approve(ctx: RequestContext, source: Source, prefix
     )
 
 
-async def bypass_release_gates_for_newest_commit(ctx: RequestContext, source: Source) -> None:
+async def bypass_release_gates_for_newest_commit(
+    ctx: RequestContext, source: Source, *, is_forced: bool
+) -> None:
     """Let the current head of a source's branch pass the gates once.
 
     The bypass names that commit, so a later push cannot use it. Raises ForbiddenError unless the
@@ -114,9 +116,7 @@ async def bypass_release_gates_for_newest_commit(ctx: RequestContext, source: So
     head = (await ctx.server_dependencies.sources.read_commit(name, "", "")).sha
     if head == source.applied:
         return
-    if head in source.quarantined and not (
-        ctx.get_bool_query_param("retry") or ctx.get_bool_query_param("no_cache")
-    ):
+    if head in source.quarantined and not (is_forced):
         raise Conflict(
             f"cannot deploy {head[:7]} now: it was rolled back before",
             hint=f"push a fix, or run: mill git sync {name} --now --retry",

@@ -56,22 +56,22 @@ async def add_source(ctx: RequestContext, call: calls.AddSource) -> GitSourceRes
 
 async def sync_source(ctx: RequestContext, call: calls.SyncSource) -> GitSourceResponse:
     """Check a git source for new commits now, without waiting for its next poll."""
-    name = require_source(ctx.local_cluster_state, call.name).name
-    no_cache = call.no_cache
-    if no_cache:
+    source = require_source(ctx.local_cluster_state, call.name)
+    is_forced = call.retry or call.no_cache
+    if call.no_cache:
         check_nodes_support_no_cache(ctx.local_cluster_state)
     if call.now:
-        await bypass_release_gates_for_newest_commit(ctx, ctx.local_cluster_state.sources[name])
+        await bypass_release_gates_for_newest_commit(ctx, source, is_forced=is_forced)
     await ctx.server_dependencies.sources.sync(
-        name,
+        source.name,
         SyncOptions(
-            forced=call.retry or no_cache,
+            forced=is_forced,
             allow_empty=call.allow_empty,
             discard_hotfix=call.discard_hotfix,
-            no_cache=no_cache,
+            no_cache=call.no_cache,
         ),
     )
-    return build_git_source_response(ctx, ctx.local_cluster_state, name)
+    return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
 
 
 async def suspend_source(ctx: RequestContext, call: calls.SuspendSource) -> GitSourceResponse:
