@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import force_setattr
 
 from reconciler.api.client import Client
-from reconciler.api.server import audit
+from reconciler.api.server import audit, audit_log
 from reconciler.api.server.audit_log import AuditLog, AuditQuery
 from reconciler.api.types.tokens import AuditRow
 from reconciler.util.clock import FakeClock
@@ -153,8 +153,8 @@ def make_audit_row(name: str) -> AuditRow:
 async def test_audit_files_are_size_limited_and_survive_a_truncated_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(audit, "MAX_FILE_BYTES", 600)
-    monkeypatch.setattr(audit, "MAX_FILES", 3)
+    monkeypatch.setattr(audit_log, "MAX_FILE_BYTES", 600)
+    monkeypatch.setattr(audit_log, "MAX_FILES", 3)
     for number in range(30):
         if number == 29:
             with sorted(tmp_path.iterdir())[-1].open("ab") as last:
