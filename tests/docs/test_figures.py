@@ -48,6 +48,7 @@ from reconciler.pki import certificates
 from reconciler.plan import resource_reservations
 from reconciler.raft.settings_and_members import RaftSettings, RaftTimings
 from reconciler.version import VERSION
+from tests.docs import endpoint_table
 from tests.docs.pages import ROOT, find_inline_code, read_page, read_table
 
 OPERATIONS, LANGUAGE, ARCHITECTURE = (
@@ -193,20 +194,8 @@ def test_documented_join_token_lifetime_and_voter_replacement_delay_match_code()
 
 
 def test_api_page_lists_exactly_the_served_endpoints() -> None:
-    documented = [
-        (find_inline_code(row["call"])[0], row["role"], find_inline_code(row["query"]))
-        for row in read_table("docs/api.md", "call", "role")
-    ]
-    unlisted = {f"{call.method} {call.path}" for call in app.CALLS} - {row[0] for row in documented}
-    assert not unlisted, f"docs/api.md has no row for {sorted(unlisted)}"
-    assert sorted(documented) == sorted(
-        (
-            f"{call.method} {call.path}",
-            "—" if call.public else call.role,
-            [query.name for query in call.query],
-        )
-        for call in app.CALLS
-    ), "the table in docs/api.md and the CALLS of api/ differ"
+    page = endpoint_table.PAGE.read_text()
+    assert page == endpoint_table.render_page(page), "run: python -m tests.docs.endpoint_table"
 
 
 HANDLER_MODULES = {
