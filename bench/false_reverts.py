@@ -12,6 +12,7 @@ import sys
 from bench.cleanup import treat_termination_as_interrupt
 from bench.figures import Figure, publish
 from reconciler.executor.agent.http_error_counts import RecentResponseCounter, ResponseCountsQuery
+from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from reconciler.plan.error_rate_rollback import (
     ERROR_WINDOW_S,
     exceeds_error_limit,
@@ -35,10 +36,12 @@ def count_rollbacks(deploys: int) -> int:
         for node in rng.choices(nodes, k=REQUESTS_PER_S):
             node.record(
                 now_s,
-                alloc=str(version),
-                client=rng.choice(CLIENTS),
-                path="/",
-                status=500 if rng.random() < ERROR_SHARE else 200,
+                AccessLogEntry(
+                    alloc=str(version),
+                    visitor=rng.choice(CLIENTS),
+                    path="/",
+                    status=500 if rng.random() < ERROR_SHARE else 200,
+                ),
             )
 
     for now_s in range(ERROR_WINDOW_S):

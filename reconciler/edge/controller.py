@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
 from functools import partial
+from ipaddress import IPv4Address, IPv4Network
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
@@ -70,6 +71,9 @@ each counts as busy, because Envoy acknowledges a change just before its workers
 DRAINED_POLL_INTERVAL_S = 2.0
 """The interval while none is busy. They get no new requests, and may stay on standby for hours."""
 
+RECENTLY_UNREACHABLE_S = 10.0
+"""Covers the connect timeout, and the delay until a failed request is read from the access log."""
+
 STARTING_REPORT_DELAY_S = 0.5
 """The longest delay in reporting the served index while deploys are only starting containers. They
 write several entries per container, and wait for the edges only after their commit.
@@ -109,6 +113,7 @@ class EdgeController:
         )
         self._table = EdgeRoutingTable()
         self._avoided_networks: frozenset[str] = frozenset()
+        self._recovered_at: dict[str, float] = {}
         self._exclusions_published = asyncio.Event()
         self._zone: control_messages.DnsZone | None = None
         self._confirmed_index = 0
@@ -169,9 +174,19 @@ class EdgeController:
         """Stop sending new traffic to endpoints in these networks, unless a service has
         no others.
         """
+        self._recovered_at |= dict.fromkeys(self._avoided_networks - networks, monotonic())
         self._avoided_networks = networks
         self._exclusions_published.clear()
         self._republish.set()
+
+    def was_recently_unreachable(self, address: str) -> bool:
+        """Return True if a container address is in a network that is unreachable, or just was."""
+        since = monotonic() - RECENTLY_UNREACHABLE_S
+        recovered = (network for network, at in self._recovered_at.items() if at > since)
+        return any(
+            IPv4Address(address) in IPv4Network(network)
+            for network in (*self._avoided_networks, *recovered)
+        )
 
     async def wait_until_exclusions_published(self) -> None:
         """Wait until Envoy has responded to a routing table without the unreachable networks."""

@@ -547,6 +547,7 @@ class NodeServer:
             self.data / "logs" / INGRESS_LOG,
             self._read_container_usage,
             lambda: read_machine_usage(self.data),
+            lambda address: self.edge is not None and self.edge.was_recently_unreachable(address),
         )
 
     async def _read_container_usage(self) -> dict[str, ContainerUsage]:

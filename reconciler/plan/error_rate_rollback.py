@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from reconciler.versioned_structs import VersionedStruct
+from reconciler.versioned_structs import VersionedStruct, added_in_format
 
 ERROR_WINDOW_S = 60
 """The period over which responses are counted, for the new version and for the old one."""
@@ -24,10 +24,10 @@ MAX_REPORTED_PATHS = 3
 
 
 class ResponseCounts(VersionedStruct, frozen=True, kw_only=True):
-    """The numbers of HTTP requests and 5xx errors that a group of allocations served in one time
+    """The numbers of HTTP requests and errors that a group of allocations served in one time
     window.
 
-    `errors` are the 5xx responses among `requests`. `clients` and `paths` are samples of the
+    `errors` are the failed ones among `requests`. `clients` and `paths` are samples of the
     addresses that received errors and of the failing paths, with their frequency. `total_requests`
     also includes requests before the window.
     """
@@ -37,6 +37,8 @@ class ResponseCounts(VersionedStruct, frozen=True, kw_only=True):
     clients: tuple[str, ...] = ()
     paths: tuple[tuple[str, int], ...] = ()
     total_requests: int = 0
+    has_other_errors: bool = added_in_format(1, False)
+    """Some of the errors had no 5xx status."""
 
 
 def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
@@ -44,12 +46,14 @@ def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
     sample clients and paths.
     """
     requests = errors = total_requests = 0
+    has_other_errors = False
     clients: set[str] = set()
     paths: Counter[str] = Counter()
     for part in parts:
         requests += part.requests
         errors += part.errors
         total_requests += part.total_requests
+        has_other_errors |= part.has_other_errors
         clients.update(part.clients)
         paths.update(dict(part.paths))
     return ResponseCounts(
@@ -58,6 +62,7 @@ def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
         clients=tuple(sorted(clients)[:MIN_CLIENTS]),
         paths=tuple(paths.most_common(4 * MAX_REPORTED_PATHS)),
         total_requests=total_requests,
+        has_other_errors=has_other_errors,
     )
 
 
@@ -84,9 +89,10 @@ def describe_error_rate_rollback(
         if old.requests
         else "the previous version had no requests"
     )
+    kinds = "HTTP 5xx, gRPC errors or no complete response" if new.has_other_errors else "HTTP 5xx"
     paths = ", ".join(path for path, _ in new.paths[:MAX_REPORTED_PATHS])
     return (
-        f"{service} failed {_format_rate(new)} with HTTP 5xx, above watch_errors = "
+        f"{service} failed {_format_rate(new)} with {kinds}, above watch_errors = "
         f"{limit_percent}; {before} in its last minute"
         + (f"; most frequent failing paths: {paths}" if paths else "")
     )

@@ -37,11 +37,13 @@ _LOG_FIELDS = {
     "received_bytes": "%BYTES_RECEIVED%",
     "sent_bytes": "%BYTES_SENT%",
     "duration_ms": "%DURATION%",
+    "upload_ms": "%REQUEST_DURATION%",
     "visitor": "%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%",
     "service": "%UPSTREAM_CLUSTER_RAW%",
     "alloc": "%UPSTREAM_HOST_NAME_WITHOUT_PORT%",
     "request_id": "%REQ(x-request-id):64%",
     "why": "%RESPONSE_CODE_DETAILS%",
+    "grpc_status": "%GRPC_STATUS_NUMBER%",
 }
 
 ACCESS_LOG: list[dict[str, Any]] = [

@@ -24,6 +24,7 @@ from envoy.extensions.http.stateful_session.cookie.v3 import cookie_pb2
 from google.protobuf import json_format
 from xds.type.v3 import typed_struct_pb2  # type: ignore[import-untyped]  # made by protoc
 
+from reconciler.edge.envoy.extended_retries import EXTENDED_RETRIES_ROUTE, UPSTREAM_HTTP_FILTERS
 from reconciler.edge.envoy.forward_auth import (
     FORWARD_AUTH_FILTERS,
     FORWARD_AUTH_REPLY_MAPPERS,
@@ -42,7 +43,7 @@ from reconciler.edge.envoy.path_matching import (
     prefix_regex_for_any_encoding,
     prefix_regex_with_optional_slash,
 )
-from reconciler.edge.envoy.upstreams import API_CLUSTER, MAX_EXTENDED_RETRIES, http_cluster_name
+from reconciler.edge.envoy.upstreams import API_CLUSTER, http_cluster_name
 from reconciler.edge.routing_table import (
     WEB_UI_SERVICE,
     AcmeChallengeResponse,
@@ -153,16 +154,6 @@ _BASE_ROUTE_CONFIG = json_format.ParseDict(
 ).SerializeToString(deterministic=True)
 MAX_RETRY_BODY_BYTES = 1_000_000
 """The largest request body that is buffered so that the request can be retried."""
-_EXTENDED_RETRIES_HEADER = json_format.ParseDict(
-    {
-        "header": {"key": "x-envoy-max-retries", "value": str(MAX_EXTENDED_RETRIES)},
-        "append_action": "OVERWRITE_IF_EXISTS_OR_ADD",
-    },
-    base_pb2.HeaderValueOption(),
-)
-"""Raises the retry limit; Envoy strips the header. A route's retry policy would not work, because
-the cluster's takes precedence.
-"""
 _VIRTUAL_HOST_TEMPLATE = json_format.ParseDict(
     {"request_body_buffer_limit": MAX_RETRY_BODY_BYTES}, route_components_pb2.VirtualHost()
 )
@@ -211,7 +202,7 @@ def build_virtual_host(
             route.match.headers.extend(methods)
             apply_route_rules(route, path)
             if path.extended_retries:
-                route.request_headers_to_add.add().CopyFrom(_EXTENDED_RETRIES_HEADER)
+                route.MergeFrom(EXTENDED_RETRIES_ROUTE)
     return message
 
 
@@ -512,6 +503,7 @@ HTTP_FILTERS: list[dict[str, Any]] = [
         "typed_config": {
             "@type": f"{HTTP_FILTER_TYPE_PREFIX}router.v3.Router",
             "suppress_envoy_headers": True,
+            "upstream_http_filters": UPSTREAM_HTTP_FILTERS,
         },
     },
 ]

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from envoy.config.cluster.v3 import cluster_pb2
-from envoy.config.core.v3 import health_check_pb2
-from envoy.config.endpoint.v3 import endpoint_pb2
+from envoy.config.endpoint.v3 import endpoint_components_pb2, endpoint_pb2
 from envoy.extensions.retry.host.previous_hosts.v3 import previous_hosts_pb2
 from envoy.extensions.upstreams.http.v3 import http_protocol_options_pb2
 from google.protobuf import json_format
@@ -80,14 +79,23 @@ MAX_EXTENDED_RETRIES = 100
 
 _SOL_SOCKET, _SO_MARK = 1, 36
 
+_SUBSET_NAMESPACE, _SERVING_SUBSET = "envoy.lb", {"serving": True}
+"""The metadata of the endpoints that get new requests."""
+
 _CLUSTER_DEFAULTS: dict[str, Any] = {
     "type": "EDS",
     "eds_cluster_config": {"eds_config": ADS_CONFIG_SOURCE},
     "connect_timeout": CONNECT_TIMEOUT,
     "lb_policy": "LEAST_REQUEST",
+    # Draining endpoints count towards `max_ejection_percent`, so every serving one may be ejected.
+    # Envoy then uses all endpoints (panic mode), and the subset excludes the draining ones.
+    "lb_subset_config": {
+        "fallback_policy": "DEFAULT_SUBSET",
+        "default_subset": _SERVING_SUBSET,
+        "subset_selectors": [{"keys": ["unused"]}],  # without a selector, subsets are off
+    },
     "common_lb_config": {
-        # With most endpoints unhealthy or draining, Envoy would by default use all of them.
-        "healthy_panic_threshold": {"value": 0},
+        "healthy_panic_threshold": {"value": 1},
         # Envoy may batch health-only changes for a second, according to its documentation. That was
         # never seen to delay a drain, but nothing should depend on it.
         "update_merge_window": "0s",
@@ -244,10 +252,26 @@ def _copy_with_name(template: Any, name: str) -> Any:
     return message
 
 
-PLACEHOLDER_SOCKET_TEMPLATE = "nobody-{}-{}.sock"
-"""Names of Unix sockets that never exist, used as endpoints while new containers start. Envoy
-returns 503 at once without endpoints, but retries if a connection fails.
+PLACEHOLDER_SOCKET, PLACEHOLDER_ALLOC = "nobody.sock", "none"
+"""A Unix socket that never exists, and its name in the access log. It is the endpoint while a
+service has no container: Envoy returns 503 at once without endpoints, but retries if a connection
+fails.
 """
+
+_SERVING_ENDPOINT = json_format.ParseDict(
+    {
+        "health_status": "HEALTHY",
+        "metadata": {"filter_metadata": {_SUBSET_NAMESPACE: _SERVING_SUBSET}},
+    },
+    endpoint_components_pb2.LbEndpoint(),
+)
+_DRAINING_ENDPOINT = json_format.ParseDict(
+    {
+        "health_status": "DRAINING",
+        "metadata": {"filter_metadata": {_SUBSET_NAMESPACE: {"serving": False}}},
+    },
+    endpoint_components_pb2.LbEndpoint(),
+)
 
 
 def build_cluster_load_assignment(upstream: UpstreamCluster, name: str, port: int = 0) -> Any:
@@ -261,31 +285,13 @@ def build_cluster_load_assignment(upstream: UpstreamCluster, name: str, port: in
     locality.load_balancing_weight.value = 1
     for endpoint in upstream.endpoints:
         host = locality.lb_endpoints.add()
+        host.CopyFrom(_DRAINING_ENDPOINT if endpoint.draining else _SERVING_ENDPOINT)
         host.endpoint.hostname = endpoint.alloc
         address = host.endpoint.address.socket_address
         address.address, address.port_value = endpoint.ip, port or endpoint.port
-        host.health_status = (
-            health_check_pb2.DRAINING if endpoint.draining else health_check_pb2.HEALTHY
-        )
-    if upstream.held:
-        _add_placeholder_endpoints(message, len(upstream.endpoints))
+    if upstream.held and all(endpoint.draining for endpoint in upstream.endpoints):
+        placeholder = locality.lb_endpoints.add()
+        placeholder.CopyFrom(_SERVING_ENDPOINT)
+        placeholder.endpoint.hostname = PLACEHOLDER_ALLOC
+        placeholder.endpoint.address.pipe.path = PLACEHOLDER_SOCKET
     return message
-
-
-def _add_placeholder_endpoints(message: Any, endpoints: int) -> None:
-    """Add failing fallback endpoints, so that requests are retried while no real
-    endpoint serves.
-    """
-    message.policy.overprovisioning_factor.value = (
-        100 * 1000
-    )  # one healthy endpoint in 1,000 suffices
-    fallback = message.endpoints.add(priority=1)
-    fallback.load_balancing_weight.value = 1
-    # Add enough that they are never all ejected (see max_ejection_percent). Their names depend on
-    # the count, because those already ejected could be too many for a smaller set.
-    for number in range(3 * endpoints + 1):
-        placeholder = fallback.lb_endpoints.add()
-        placeholder.endpoint.address.pipe.path = PLACEHOLDER_SOCKET_TEMPLATE.format(
-            endpoints, number
-        )
-        placeholder.health_status = health_check_pb2.HEALTHY

@@ -1,16 +1,26 @@
 """Count the recent HTTP responses of each allocation at this node's edge, for `watch_errors`.
 
 Every allocation is counted, because any of them may become the old version of a watched deploy.
+
+A stall is a request that its client gave up waiting for. It is an error only if it cannot be a long
+poll or a stream: the old version served that path quickly, or the new one responds to nothing.
 """
 
 from __future__ import annotations
 
+import re
 import string
 from array import array
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable
+from typing import NamedTuple
 from urllib.parse import quote
 
+from reconciler.executor.agent.request_outcomes import (
+    MIN_STALL_MS,
+    AccessLogEntry,
+    classify_request,
+)
 from reconciler.executor.rpc.peer_client import RpcMethod
 from reconciler.plan.error_rate_rollback import (
     ERROR_WINDOW_S,
@@ -21,14 +31,19 @@ from reconciler.plan.error_rate_rollback import (
 from reconciler.versioned_structs import VersionedStruct
 
 MAX_ALLOCATIONS = 5_000
-"""Each takes about 2 KB, or 12 KB with errors. The one without traffic for longest is dropped."""
+"""Each takes 2 to 10 KB, and more with errors. The one without traffic for longest is dropped."""
 RING_S = ERROR_WINDOW_S + 15
 """An old allocation still finishes requests after the switch. They must not erase its window."""
 PATH_SAMPLES = 50
 MAX_PATH_LENGTH = 80
-UNDELIVERED = ("connection_failure", "connection_timeout", "{overflow")
-"""Envoy's response details for requests that never reached the container. These indicate a fault
-of the network or a node; a container that stops listening is caught by its health check."""
+MAX_PATH_PATTERNS = 64
+"""The number of most recently requested path patterns whose speed is known, per allocation."""
+MAX_STALL_GROUPS = 500
+QUICK_RESPONSES_PER_SLOW = 20
+"""A path counts as quick again after this many quick responses for each slow one."""
+MAX_SLOWNESS = 10 * QUICK_RESPONSES_PER_SLOW
+_ID_SEGMENT_RE = re.compile(r"/(?![^/]*v[0-9]+(?:[./]|$))[^/0-9]*[0-9][^/]*")
+"""A path segment with a digit, except an API version as in `/v2` or `/shop.v1.Cart`."""
 
 
 class ResponseCountsQuery(VersionedStruct, frozen=True, kw_only=True):
@@ -60,6 +75,19 @@ COUNT_RESPONSES = RpcMethod(
 )
 
 
+class _StallKey(NamedTuple):
+    at_s: int
+    pattern: str
+    has_response: bool
+
+
+class _StallGroup(NamedTuple):
+    """The number of stalls with one key, and a sample of their clients."""
+
+    size: int = 0
+    clients: tuple[str, ...] = ()
+
+
 class _AllocationResponses:
     """A ring buffer of one allocation's request and error counts per second.
 
@@ -71,8 +99,27 @@ class _AllocationResponses:
         self._requests = array("I", [0]) * RING_S
         self._errors = array("I", [0]) * RING_S
         self._total_requests = 0
+        self._last_other_error_s = -RING_S
         self._last_error_by_client: dict[str, int] = {}
         self._failed_paths: deque[tuple[int, str]] = deque(maxlen=PATH_SAMPLES)
+        self.slowness: dict[str, int] = {}
+        """By path pattern: how many more quick responses it needs to count as quick."""
+        self.stalls: dict[_StallKey, _StallGroup] = {}
+
+    def record_speed(self, pattern: str, *, is_slow: bool) -> None:
+        slowness = self.slowness.pop(pattern, 0) + (QUICK_RESPONSES_PER_SLOW if is_slow else -1)
+        self.slowness[pattern] = min(max(slowness, 0), MAX_SLOWNESS)
+        if len(self.slowness) > MAX_PATH_PATTERNS:
+            del self.slowness[next(iter(self.slowness))]
+
+    def add_stall(self, key: _StallKey, client: str) -> None:
+        size, clients = self.stalls.get(key, _StallGroup())
+        self.stalls[key] = _StallGroup(size + 1, tuple(sorted({*clients, client}))[:MIN_CLIENTS])
+        if len(self.stalls) > MAX_STALL_GROUPS:
+            del self.stalls[next(iter(self.stalls))]
+
+    def list_stalls(self, window: range) -> list[tuple[_StallKey, _StallGroup]]:
+        return [(key, group) for key, group in self.stalls.items() if key.at_s in window]
 
     def add_request(self, at_s: int) -> None:
         slot = at_s % RING_S
@@ -81,13 +128,15 @@ class _AllocationResponses:
         self._requests[slot] += 1
         self._total_requests += 1
 
-    def mark_failed(self, at_s: int, client: str, path: str) -> None:
+    def mark_failed(self, at_s: int, entry: AccessLogEntry) -> None:
         """Mark the request that was just added as an error."""
         self._errors[at_s % RING_S] += 1
-        self._failed_paths.append((at_s, path))
+        self._failed_paths.append((at_s, _printable_path(entry.path)))
+        if entry.status < 500:
+            self._last_other_error_s = at_s
         clients = self._last_error_by_client
-        clients.pop(client, None)
-        clients[client] = at_s
+        clients.pop(entry.visitor, None)
+        clients[entry.visitor] = at_s
         if len(clients) > MIN_CLIENTS:
             del clients[next(iter(clients))]
 
@@ -102,6 +151,7 @@ class _AllocationResponses:
             ),
             paths=tuple(paths.items()),
             total_requests=self._total_requests,
+            has_other_errors=self._last_other_error_s in window,
         )
 
 
@@ -114,41 +164,77 @@ class RecentResponseCounter:
     def __init__(self) -> None:
         self._by_alloc: OrderedDict[str, _AllocationResponses] = OrderedDict()
 
-    def record(
-        self, at_s: int, *, alloc: str, status: int, client: str, path: str, details: str = ""
-    ) -> None:
-        """Count one HTTP response from the access log towards the allocation that served it.
-
-        Skips the edge's own responses, such as maintenance pages (no `alloc`), abandoned requests
-        (status 0), websockets (101), and requests that were never delivered.
-        """
-        failed = status >= 500
-        if not alloc or status < 200 or (failed and any(text in details for text in UNDELIVERED)):
+    def record(self, at_s: int, entry: AccessLogEntry) -> None:
+        """Count one request from the access log towards the allocation that it was sent to."""
+        outcome = classify_request(entry)
+        if outcome == "ignored":
             return
-        responses = self._by_alloc.get(alloc)
+        responses = self._by_alloc.get(entry.alloc)
         if responses is None:
-            responses = self._by_alloc[alloc] = _AllocationResponses()
+            responses = self._by_alloc[entry.alloc] = _AllocationResponses()
             if len(self._by_alloc) > MAX_ALLOCATIONS:
                 self._by_alloc.popitem(last=False)
-        self._by_alloc.move_to_end(alloc)
+        self._by_alloc.move_to_end(entry.alloc)
+        pattern = _path_pattern(entry.path)
+        responses.record_speed(pattern, is_slow=entry.waited_ms >= MIN_STALL_MS)
+        if outcome in ("unanswered", "unfinished"):
+            responses.add_stall(_StallKey(at_s, pattern, outcome == "unfinished"), entry.visitor)
+            return
         responses.add_request(at_s)
-        if failed:
-            responses.mark_failed(at_s, client, _printable_path(path))
+        if outcome == "failed":
+            responses.mark_failed(at_s, entry)
 
     def report(self, query: ResponseCountsQuery, now_s: int) -> ResponseCountsReport:
         """Return the HTTP request and error counts of the new and old allocations that `query`
         names.
         """
-        start_s = now_s - ERROR_WINDOW_S + 1
-        return ResponseCountsReport(
-            new=self._count(query.new_allocs, range(start_s, now_s + 1)),
-            old=self._count(query.old_allocs, range(start_s - query.switch_age_s, now_s + 1)),
+        window = range(now_s - ERROR_WINDOW_S + 1, now_s + 1)
+        new, old = self._find(query.new_allocs), self._find(query.old_allocs)
+        new_counts = merge_response_counts(responses.count(window) for responses in new)
+        old_window = range(window.start - query.switch_age_s, window.stop)
+        old_counts = merge_response_counts(responses.count(old_window) for responses in old)
+        stalls = [stall for responses in new for stall in responses.list_stalls(window)]
+        old_stalls = [key for responses in old for key in responses.stalls]
+        has_stopped_responding = _is_silent(new_counts, (key for key, _ in stalls)) and not (
+            old_stalls and _is_silent(old_counts, old_stalls)
         )
+        long_polls = {key.pattern for key in old_stalls}
+        hangs = (
+            _count_as_errors(key, group)
+            for key, group in stalls
+            if _was_quick(key.pattern, old)
+            or (has_stopped_responding and key.pattern not in long_polls)
+        )
+        return ResponseCountsReport(new=merge_response_counts((new_counts, *hangs)), old=old_counts)
 
-    def _count(self, allocs: Iterable[str], window: range) -> ResponseCounts:
-        return merge_response_counts(
-            self._by_alloc[alloc].count(window) for alloc in allocs if alloc in self._by_alloc
-        )
+    def _find(self, allocs: Iterable[str]) -> list[_AllocationResponses]:
+        return [self._by_alloc[alloc] for alloc in allocs if alloc in self._by_alloc]
+
+
+def _is_silent(counts: ResponseCounts, stalls: Iterable[_StallKey]) -> bool:
+    """Return True if a version has neither served a request nor begun a response."""
+    return counts.requests == counts.errors and not any(key.has_response for key in stalls)
+
+
+def _was_quick(pattern: str, allocs: Iterable[_AllocationResponses]) -> bool:
+    """Return True if the allocations have served a path, and responded quickly."""
+    return {alloc.slowness[pattern] for alloc in allocs if pattern in alloc.slowness} == {0}
+
+
+def _count_as_errors(key: _StallKey, group: _StallGroup) -> ResponseCounts:
+    return ResponseCounts(
+        requests=group.size,
+        errors=group.size,
+        clients=group.clients,
+        paths=((_printable_path(key.pattern), group.size),),
+        total_requests=group.size,
+        has_other_errors=True,
+    )
+
+
+def _path_pattern(path: str) -> str:
+    """Remove the query and replace IDs, so that `/orders/7?a=1` becomes `/orders/*`."""
+    return _ID_SEGMENT_RE.sub("/*", path.partition("?")[0][:MAX_PATH_LENGTH])
 
 
 def _printable_path(path: str) -> str:

@@ -24,6 +24,7 @@ from reconciler.executor.agent.http_error_counts import (
     ResponseCountsReport,
 )
 from reconciler.executor.agent.logfile import LOG_FILE_NAMES, LogFollower, parse_log_lines
+from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from reconciler.executor.rpc.messages import MachineUsage
 from reconciler.executor.rpc.peer_client import RpcMethod
 from reconciler.fsm.certificate_hosts import live_service_specs
@@ -108,22 +109,6 @@ class NodeMetrics(msgspec.Struct, frozen=True, kw_only=True):
 METRICS_RPC = RpcMethod("Counted", MetricsRequest, NodeMetrics, streaming=False)
 
 
-class AccessLogEntry(msgspec.Struct):
-    """The fields of an Envoy access log line that the request metrics use.
-
-    `visitor`: the client. `why`: Envoy's details.
-    """
-
-    host: str = ""
-    status: int = 0
-    duration_ms: int = 0
-    service: str = ""
-    alloc: str = ""
-    visitor: str = ""
-    path: str = ""
-    why: str = ""
-
-
 class _RequestCounter(msgspec.Struct):
     codes: dict[str, int] = {}
     latency_buckets: list[int] = msgspec.field(
@@ -195,7 +180,8 @@ class MetricsCollector:
     """Collects the metrics of one node.
 
     `read_container_usage` returns (cpu_ns since start, memory_bytes) for each container, and
-    `read_usage` returns the machine's usage.
+    `read_usage` returns the machine's usage. `was_unreachable` returns True if this node recently
+    could not reach the node with a container address.
     """
 
     def __init__(
@@ -206,7 +192,9 @@ class MetricsCollector:
         access_log_dir: Path,
         read_container_usage: Callable[[], Awaitable[Mapping[str, tuple[int, int]]]],
         read_usage: Callable[[], MachineUsage | None],
+        was_unreachable: Callable[[str], bool] = lambda _address: False,
     ) -> None:
+        self._was_unreachable = was_unreachable
         self._file, self._clock, self._state = file, clock, state
         self._access_log_dir, self._read_container_usage, self._read_machine_usage = (
             access_log_dir,
@@ -282,18 +270,21 @@ class MetricsCollector:
                 ):  # a line truncated by a crash
                     request = decoder.decode(line.line)
                     at_s = datetime.fromisoformat(line.ts).timestamp()
-                    self._responses.record(
-                        int(at_s),
-                        alloc=request.alloc,
-                        status=request.status,
-                        client=request.visitor,
-                        path=request.path,
-                        details=request.why,
-                    )
+                    if not self._is_network_failure(request):
+                        self._responses.record(int(at_s), request)
                     if at_s * 1000 >= started_ms:
                         self.record_request(request)
             if not block:
                 await _wait_for_file_change(self._access_log_dir / LOG_FILE_NAMES[0], version)
+
+    def _is_network_failure(self, request: AccessLogEntry) -> bool:
+        """Return True if a request got no complete response from a container on an unreachable
+        node, which says nothing about the container's version.
+        """
+        if request.why == "via_upstream":
+            return False
+        alloc = self._state().allocations.get(request.alloc)
+        return alloc is not None and self._was_unreachable(alloc.address)
 
     def record_request(self, line: AccessLogEntry) -> None:
         """Add one HTTP request from Envoy's access log to the node's traffic metrics."""

@@ -7,11 +7,11 @@ from pathlib import Path
 from reconciler.executor.agent.metrics import (
     STEP_DURATION_S,
     STEPS_PER_DAY,
-    AccessLogEntry,
     MetricsCollector,
     MetricsRequest,
     estimate_p90_latency_ms,
 )
+from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from reconciler.fsm.state import State
 from reconciler.util.clock import FakeClock
 from tests.plan.cluster import PlanningCluster, make_routes, make_service

@@ -9,6 +9,7 @@ from reconciler.executor.agent.http_error_counts import (
     ResponseCountsQuery,
     ResponseCountsReport,
 )
+from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from reconciler.plan.error_rate_rollback import describe_error_rate_rollback, exceeds_error_limit
 from tests.language.manifests import read_texts
 
@@ -28,10 +29,12 @@ def serve(
     for number in range(requests):
         responses.record(
             start_s + number // 50,
-            alloc=alloc,
-            status=500 if number < errors else 200,
-            client=f"192.0.2.{number % clients}",
-            path=f"/checkout?card={number}",
+            AccessLogEntry(
+                alloc=alloc,
+                status=500 if number < errors else 200,
+                visitor=f"192.0.2.{number % clients}",
+                path=f"/checkout?card={number}",
+            ),
         )
 
 
@@ -83,22 +86,81 @@ def test_new_errors_expire_after_a_minute_and_the_baseline_does_not() -> None:
         ("", 503, "direct_response"),
         ("new", 0, "downstream_remote_disconnect"),
         ("new", 101, "via_upstream"),
-        ("new", 503, "upstream_reset_before_response_started{connection_timeout}"),
+        ("new", 503, "upstream_reset_before_response_started{overflow}"),
     ],
 )
 def test_requests_that_say_nothing_about_the_version_are_not_counted(
     alloc: str, status: int, details: str
 ) -> None:
     responses = RecentResponseCounter()
-    responses.record(SWITCH_S, alloc=alloc, status=status, client="a", path="/", details=details)
+    responses.record(
+        SWITCH_S, AccessLogEntry(alloc=alloc, status=status, visitor="a", path="/", why=details)
+    )
     assert report(responses).new.requests == 0
+
+
+def record_many(
+    responses: RecentResponseCounter, alloc: str, path: str, status: int, waited_ms: int, why: str
+) -> None:
+    for number in range(20):
+        entry = AccessLogEntry(
+            alloc=alloc,
+            path=path.format(f"{alloc}{number}"),
+            status=status,
+            why=why,
+            visitor=f"192.0.2.{number}",
+            duration_ms=waited_ms + 5000,
+            upload_ms=5000,
+        )
+        responses.record(SWITCH_S + (1 if alloc == "new" else -1), entry)
+
+
+QUICK, SLOW = (200, 20, "via_upstream"), (200, 25_000, "via_upstream")
+GAVE_UP, CANCELLED = (0, 3000, "http2.remote_reset"), (0, 300, "downstream_remote_disconnect")
+LEFT_STREAM = (200, 3000, "downstream_remote_disconnect")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "reverted"),
+    [
+        pytest.param({"/a": QUICK}, {"/a": GAVE_UP, "/": QUICK}, True, id="one path hangs"),
+        pytest.param({"/a/{}": QUICK}, {"/a/{}": GAVE_UP, "/": QUICK}, True, id="path with IDs"),
+        pytest.param({"/a": QUICK}, {"/a": LEFT_STREAM}, True, id="hang after the headers"),
+        pytest.param({}, {"/a": GAVE_UP}, True, id="responds to nothing"),
+        pytest.param({"/a": SLOW}, {"/a": GAVE_UP}, True, id="slow service responds to nothing"),
+        pytest.param({"/a": QUICK}, {"/a": CANCELLED}, False, id="cancellations"),
+        pytest.param({"/a": SLOW}, {"/a": GAVE_UP, "/": QUICK}, False, id="long poll"),
+        pytest.param({"/a": GAVE_UP, "/": QUICK}, {"/a": GAVE_UP}, False, id="only long polls"),
+        pytest.param({"/": QUICK}, {"/a": GAVE_UP, "/": QUICK}, False, id="new long poll"),
+        pytest.param({}, {"/a": LEFT_STREAM}, False, id="only streams"),
+        pytest.param({"/a": GAVE_UP}, {"/b": GAVE_UP}, False, id="old version hung too"),
+        pytest.param(
+            {"/a.v1.B/Get": QUICK},
+            {"/a.v1.C/Get": GAVE_UP, "/": QUICK},
+            False,
+            id="another gRPC service",
+        ),
+    ],
+)
+def test_abandoned_requests_cause_a_rollback_only_if_the_version_hangs(
+    old: dict[str, tuple[int, int, str]], new: dict[str, tuple[int, int, str]], reverted: bool
+) -> None:
+    responses = RecentResponseCounter()
+    for alloc, traffic in (("old", old), ("new", new)):
+        for path, outcome in traffic.items():
+            record_many(responses, alloc, path, *outcome)
+    counts = report(responses)
+    assert exceeds_error_limit(counts.new, counts.old, 5) is reverted
+    assert counts.new.has_other_errors is reverted
 
 
 def test_reason_has_both_rates_and_printable_paths_without_queries() -> None:
     responses = RecentResponseCounter()
     serve(responses, "old", SWITCH_S - 10, requests=200, errors=1)
     serve(responses, "new", SWITCH_S, requests=99, errors=29)
-    responses.record(SWITCH_S + 2, alloc="new", status=502, client="a", path="/a\n\x1b")
+    responses.record(
+        SWITCH_S + 2, AccessLogEntry(alloc="new", status=502, visitor="a", path="/a\n\x1b")
+    )
     counts = report(responses)
     assert describe_error_rate_rollback("web", counts.new, counts.old, 5) == (
         "web failed 30 of 100 requests (30.0%) with HTTP 5xx, above watch_errors = 5; the previous "

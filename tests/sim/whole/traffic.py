@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
+from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from reconciler.fsm.state_records import Deploy
 from tests.sim.whole.process import SimClock
 
@@ -48,10 +49,12 @@ class SimTraffic:
                 alloc = self.rng.choice(allocs)
                 node.responses.record(
                     SimClock(node).wall_ms() // 1000,
-                    alloc=alloc,
-                    status=self._respond(alloc),
-                    client=f"192.0.2.{self.rng.randrange(self.clients)}",
-                    path="/checkout",
+                    AccessLogEntry(
+                        alloc=alloc,
+                        status=self._respond(alloc),
+                        visitor=f"192.0.2.{self.rng.randrange(self.clients)}",
+                        path="/checkout",
+                    ),
                 )
 
     def check_rollback(self, deploy: Deploy) -> None:
