@@ -1,26 +1,47 @@
-"""A typed Python client for the HTTP API, with one method per endpoint."""
+"""A typed Python client for the HTTP API, which sends the calls of `reconciler.api.calls`."""
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing
 from dataclasses import dataclass
-from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Generic, TypeVar
-from urllib.parse import quote
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from reconciler.api.address import QueryParams
 from reconciler.api.calls import BaseCall, Call, Stream
-from reconciler.api.calls.deploys import DeployCall
+from reconciler.api.calls.backups import (
+    BackUpVolume,
+    DownloadClusterBackup,
+    RestoreClusterFromFile,
+    RestoreVolume,
+    VerifyVolumeBackup,
+)
+from reconciler.api.calls.deploys import (
+    DeployCall,
+    DeployCommitPreview,
+    FollowDeploy,
+    RemoveServices,
+    RestartServices,
+    RollbackServices,
+    RollbackSource,
+    ScaleService,
+    StartDeploy,
+)
 from reconciler.api.calls.exec_sessions import OpenExecSession
+from reconciler.api.calls.logs import LogCall, SearchLogs, StreamAccessLog, StreamLogs
+from reconciler.api.calls.nodes import DrainNode
+from reconciler.api.calls.plans import PlanDeploy
+from reconciler.api.calls.rehearsals import RehearseDeploy
+from reconciler.api.calls.secrets import SetSecret
+from reconciler.api.calls.volumes import MoveVolume
 from reconciler.api.client.connection import (
     STREAM_RECONNECT_TIMEOUT_S,
-    WAIT_PARAM,
     ApiConnection,
     JsonApiConnection,
     NoResponseError,
@@ -33,65 +54,30 @@ from reconciler.api.client.connection import (
     read_response_body,
 )
 from reconciler.api.client.image_push import ImagePush
+from reconciler.api.client.named_calls import NamedCalls
+from reconciler.api.decoding import decode_response
 from reconciler.api.sse import DeployEvent, ProgressEventData
-from reconciler.api.types.alarms import SilenceAlarmResponse, TestNotificationResponse
-from reconciler.api.types.answers import DeletedResourceResponse
-from reconciler.api.types.declared_secrets import AssignSecretToSourceResponse, SourceAgeKey
-from reconciler.api.types.folders import HostFolderList, HostFolderResponse
-from reconciler.api.types.images import PruneImagesResponse
 from reconciler.api.types.rows import (
-    CertificatesResponse,
-    ClusterStatusResponse,
-    DeployList,
     DeployPlanResponse,
-    DeployResponse,
     DetachedDeployResponse,
-    EventList,
     EventRow,
-    ImageList,
     LogRow,
     ManifestFilesRequest,
-    NodeList,
-    NodeResponse,
-    NodeTrafficEncryptionResponse,
     RollbackServiceRequest,
-    RouteList,
     ScaleServiceRequest,
-    SecretList,
-    SecretValueResponse,
-    ServiceList,
-    ServiceResponse,
     SetSecretRequest,
     SetSecretResponse,
-    TaskRunResponse,
 )
-from reconciler.api.types.sources import (
-    GitSourceResponse,
-    RollbackSourceRequest,
-    SourceList,
-    WebhookSecretResponse,
-)
-from reconciler.api.types.tokens import (
-    CreateTokenResponse,
-    LoginLinkResponse,
-    TokenList,
-    WebUiSettingsResponse,
-)
-from reconciler.api.types.volumes import (
-    AdoptedVolumeResponse,
-    BackupPasswordResponse,
-    BackupStoreResponse,
-    ClusterRestoreResponse,
-    SetBackupStoreResponse,
-    VolumeList,
-    VolumeResponse,
-)
+from reconciler.api.types.sources import RollbackSourceRequest
+from reconciler.api.types.volumes import ClusterRestoreResponse
+from reconciler.errors import Unprocessable
 from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 
 if TYPE_CHECKING:
     from reconciler.api.client.exec_session import ExecClientSession
 
 A = TypeVar("A", bound=msgspec.Struct)
+ManifestCall = TypeVar("ManifestCall", StartDeploy, PlanDeploy, RehearseDeploy)
 
 
 @dataclass(frozen=True)
@@ -125,121 +111,13 @@ class DeployOptions:
     params = to_query_params
 
 
-class EndpointMethod(Generic[A]):
-    """A descriptor that exposes an API endpoint as a method of `Client`.
-
-    String arguments fill in the path, a struct is the body, and keyword arguments are the query.
-    With `idempotent`, the request has an idempotency key and is retried across a failover.
-    """
-
-    def __init__(
-        self, method: str, path: str, response_type: type[A], *, idempotent: bool = False
-    ) -> None:
-        self._method, self._path, self._response_type, self._idempotent = (
-            method,
-            path,
-            response_type,
-            idempotent,
-        )
-
-    def __get__(self, client: Client, _owner: type[Client]) -> Callable[..., Awaitable[A]]:
-        return partial(self._call, client._api)
-
-    async def _call(
-        self, api: JsonApiConnection, *args: str | msgspec.Struct, **query: object
-    ) -> A:
-        names = iter([item for item in args if isinstance(item, str)])
-        body = next((item for item in args if isinstance(item, msgspec.Struct)), None)
-        path = build_api_path(
-            *(next(names) if item == "{}" else item for item in self._path.split("/"))
-        )
-        assert not [*names], "what is no part of the path goes by its name"
-        values = {
-            name.rstrip("_"): value
-            for name, value in query.items()
-            if value is not False and value not in ("", None)
-        }
-        params = [
-            (name, "ok" if name == "stale" else "true" if value is True else str(value))
-            for name, value in values.items()
-        ]
-        return await (api.send_idempotent if self._idempotent else api.send)(
-            self._method, path, self._response_type, body, params
-        )
-
-
-class Client:
+class Client(NamedCalls):
     """An API client for one cluster, given some node addresses and a token. Use it with `async
     with`.
 
     Methods raise RequestRejectedError (with the problem details), ClusterUnreachableError or
     NoResponseError; `exit_code_for_error` maps these to the CLI's exit codes.
     """
-
-    status = EndpointMethod("GET", "status", ClusterStatusResponse)
-    events = EndpointMethod("GET", "events", EventList)
-    services = EndpointMethod("GET", "services", ServiceList)
-    service = EndpointMethod("GET", "services/{}", ServiceResponse)
-    nodes = EndpointMethod("GET", "nodes", NodeList)
-    silence_alarm = EndpointMethod("PUT", "alarms/{}/silence", SilenceAlarmResponse)
-    test_alarm = EndpointMethod("POST", "alarms/{}/test", TestNotificationResponse)
-    undrain = EndpointMethod("POST", "nodes/{}/undrain", NodeResponse)
-    label_node = EndpointMethod("PUT", "nodes/{}/labels/{}", NodeResponse)
-    unlabel_node = EndpointMethod("DELETE", "nodes/{}/labels/{}", NodeResponse)
-    folders = EndpointMethod("GET", "folders", HostFolderList)
-    set_folder = EndpointMethod("PUT", "folders/{}", HostFolderResponse)
-    remove_folder = EndpointMethod("DELETE", "folders/{}", DeletedResourceResponse)
-    encrypt = EndpointMethod("POST", "encryption", NodeTrafficEncryptionResponse)
-    remove_node = EndpointMethod("DELETE", "nodes/{}", DeletedResourceResponse)
-    volumes = EndpointMethod("GET", "volumes", VolumeList)
-    volume = EndpointMethod("GET", "volumes/{}", VolumeResponse)
-    keep_volume = EndpointMethod("POST", "volumes/{}/keep", AdoptedVolumeResponse)
-    delete_volume = EndpointMethod("DELETE", "volumes/{}", DeletedResourceResponse, idempotent=True)
-    tokens = EndpointMethod("GET", "tokens", TokenList)
-    begin_session = EndpointMethod("POST", "session", LoginLinkResponse)
-    create_token = EndpointMethod("POST", "tokens", CreateTokenResponse)
-    revoke_token = EndpointMethod("DELETE", "tokens/{}", DeletedResourceResponse)
-    routes = EndpointMethod("GET", "routes", RouteList)
-    deploys = EndpointMethod("GET", "deploys", DeployList)
-    deploy_record = EndpointMethod("GET", "deploys/{}", DeployResponse)
-    cancel = EndpointMethod("POST", "deploys/{}/cancel", DeployResponse)
-    spawn = EndpointMethod("POST", "tasks/spawn", TaskRunResponse, idempotent=True)
-    run = EndpointMethod("GET", "tasks/{}", TaskRunResponse)
-    kill = EndpointMethod("DELETE", "tasks/{}", TaskRunResponse)
-    images = EndpointMethod("GET", "images", ImageList)
-    prune_images = EndpointMethod("POST", "images/prune", PruneImagesResponse)
-    secrets = EndpointMethod("GET", "secrets", SecretList)
-    secret = EndpointMethod("GET", "secrets/{}", SecretValueResponse)
-    delete_secret = EndpointMethod("DELETE", "secrets/{}", DeletedResourceResponse, idempotent=True)
-    sources = EndpointMethod("GET", "sources", SourceList)
-    source = EndpointMethod("GET", "sources/{}", GitSourceResponse)
-    add_source = EndpointMethod("POST", "sources", GitSourceResponse)
-    change_source = EndpointMethod("PUT", "sources/{}", GitSourceResponse)
-    sync_source = EndpointMethod("POST", "sources/{}/sync", GitSourceResponse)
-    set_gates = EndpointMethod("PUT", "sources/{}/gates", GitSourceResponse)
-    remove_gates = EndpointMethod("DELETE", "sources/{}/gates", GitSourceResponse)
-    approve_commit = EndpointMethod("POST", "sources/{}/approve", GitSourceResponse)
-    plan_source = EndpointMethod("POST", "sources/{}/plan", DeployPlanResponse)
-    allow_preview = EndpointMethod("POST", "sources/{}/allow", GitSourceResponse)
-    set_previews = EndpointMethod("PUT", "sources/{}/previews", GitSourceResponse)
-    end_previews = EndpointMethod("DELETE", "sources/{}/previews", GitSourceResponse)
-    suspend_source = EndpointMethod("POST", "sources/{}/suspend", GitSourceResponse)
-    resume_source = EndpointMethod("POST", "sources/{}/resume", GitSourceResponse)
-    source_age_key = EndpointMethod("GET", "sources/{}/key", SourceAgeKey)
-    assign_secret = EndpointMethod("PUT", "secrets/{}/source", AssignSecretToSourceResponse)
-    make_webhook = EndpointMethod("POST", "sources/{}/webhook", WebhookSecretResponse)
-    discard_hotfix = EndpointMethod("POST", "hotfixes/{}/discard", DeletedResourceResponse)
-    remove_source = EndpointMethod("DELETE", "sources/{}", DeletedResourceResponse)
-    store = EndpointMethod("GET", "store", BackupStoreResponse)
-    set_store = EndpointMethod("PUT", "store", SetBackupStoreResponse)
-    store_password = EndpointMethod("GET", "store/password", BackupPasswordResponse)
-    restore_from_store = EndpointMethod("POST", "store/restore", ClusterRestoreResponse)
-    forget_store = EndpointMethod("DELETE", "store", DeletedResourceResponse)
-    show_pages = EndpointMethod("GET", "pages", WebUiSettingsResponse)
-    set_pages = EndpointMethod("PUT", "pages", WebUiSettingsResponse)
-    set_certificates = EndpointMethod("PUT", "certificates", CertificatesResponse)
-    forget_certificates = EndpointMethod("DELETE", "certificates", DeletedResourceResponse)
-    renew_certificate = EndpointMethod("POST", "certificates/{}/renew", CertificatesResponse)
 
     def __init__(
         self,
@@ -327,14 +205,7 @@ class Client:
         The last step's phase is `done` or `failed`. After a reconnect, the steps restart at
         `draining`.
         """
-        return self._api.follow_job_progress(
-            lambda: self._connection.send_streaming_request_with_retry(
-                "POST",
-                build_api_path("nodes", node, "drain"),
-                params=[("timeout", timeout)] if timeout else [],
-                retry_timeout_s=STREAM_RECONNECT_TIMEOUT_S,
-            )
-        )
+        return self.follow_job(DrainNode(node, timeout=timeout))
 
     async def move_volume(self, name: str, to: str = "") -> AsyncGenerator[ProgressEventData, None]:
         """Move a volume to another node and yield progress steps, reconnecting after a failover.
@@ -342,11 +213,8 @@ class Client:
         The last step's phase is `done` or `failed`.
         """
         moving = self._api.follow_job_progress(
-            lambda: self._connection.send_streaming_request_with_retry(
-                "POST",
-                build_api_path("volumes", name, "move"),
-                params=[("to", to)] if to else [],
-                retry_timeout_s=STREAM_RECONNECT_TIMEOUT_S,
+            lambda: self._api.open_call(
+                MoveVolume(name, to=to), retry_timeout_s=STREAM_RECONNECT_TIMEOUT_S
             )
         )
         async with aclosing(moving) as steps:
@@ -358,13 +226,7 @@ class Client:
         self, files: Mapping[str, str | bytes], options: DeployOptions | None = None
     ) -> DeployPlanResponse:
         """Return the changes that deploying these manifest files would make."""
-        return await self._api.send(
-            "POST",
-            "/v1/plan",
-            DeployPlanResponse,
-            _build_files_body(files),
-            (options or DeployOptions()).to_query_params(),
-        )
+        return await self.call(_build_manifest_call(PlanDeploy, files, options))
 
     async def rehearse(
         self,
@@ -376,12 +238,10 @@ class Client:
 
         The callback `told` receives intermediate results.
         """
-        response = await self._api.send_idempotent_streaming_request(
-            "/v1/rehearse", _build_files_body(files), (options or DeployOptions()).to_query_params()
-        )
+        response = await self._api.open_call(_build_manifest_call(RehearseDeploy, files, options))
         async with aclosing(iter_sse_messages(response)) as stream:
             async for message in stream:
-                rehearsal = msgspec.json.decode(message.data, type=RehearsalReport)
+                rehearsal = decode_response(message.data, RehearsalReport)
                 if message.event == "done":
                     return rehearsal
                 told(rehearsal)
@@ -398,13 +258,8 @@ class Client:
 
         `key` is the idempotency key; by default a random one is used.
         """
-        options = options or DeployOptions()
-        return self._api.start_deploy_and_stream_events(
-            "/v1/deploy",
-            _build_files_body(files),
-            [*options.to_query_params(), *([WAIT_PARAM] if options.wait else [])],
-            key,
-        )
+        call = _build_manifest_call(StartDeploy, files, options)
+        return self.start_deploy(replace(call, wait=bool(options and options.wait)), key)
 
     async def deploy_detached(
         self,
@@ -419,27 +274,20 @@ class Client:
         deploys.
         """
         options, key = options or DeployOptions(), key or secrets.token_hex(16)
+        call = replace(_build_manifest_call(StartDeploy, files, options), detach=True)
         try:
-            response = await self._api.send_idempotent_streaming_request(
-                "/v1/deploy",
-                _build_files_body(files),
-                [*options.to_query_params(), ("detach", "true")],
-                key,
-            )
+            response = await self._api.open_call(call, key=key)
         except RequestRejectedError as refused:
             if not options.wait or refused.status != HTTPStatus.CONFLICT:
                 raise
         else:
-            try:
-                return msgspec.json.decode(await response.aread(), type=DetachedDeployResponse)
-            finally:
-                await response.aclose()
+            return call.decode(await read_response_body(response))
         async with aclosing(self.deploy(files, options, key)) as events:
             async for event in events:
                 if event.step.phase == "started" and event.id is not None:
                     name = event.step.deploy
                     return DetachedDeployResponse(
-                        index=event.id, id=name, events=build_api_path("deploys", name, "events")
+                        index=event.id, id=name, events=FollowDeploy(name).to_http().path
                     )
                 told(event)
         raise AssertionError("internal error: the event stream ended without a final event")
@@ -448,12 +296,7 @@ class Client:
         """Replace the containers of one or more services in a single deploy, and yield
         its events.
         """
-        return self._api.start_deploy_and_stream_events(
-            build_api_path("services", service, "restart"),
-            None,
-            [*(("also", name) for name in more), WAIT_PARAM],
-            key,
-        )
+        return self.start_deploy(RestartServices(service, also=more, wait=True), key)
 
     def rollback(
         self,
@@ -469,13 +312,8 @@ class Client:
 
         `hold` also pauses the automatic deploys of their git source.
         """
-        body = RollbackServiceRequest(to, hold or msgspec.UNSET, reason or msgspec.UNSET)
-        return self._api.start_deploy_and_stream_events(
-            build_api_path("services", service, "rollback"),
-            body,
-            [*(("also", name) for name in also), WAIT_PARAM],
-            key,
-        )
+        body = RollbackServiceRequest(to, hold or UNSET, reason or UNSET)
+        return self.start_deploy(RollbackServices(service, body, also=tuple(also), wait=True), key)
 
     def rollback_source(
         self, name: str, to: str = "", key: str = "", *, reason: str = ""
@@ -485,22 +323,15 @@ class Client:
 
         `to` is the commit, by default the previous one.
         """
-        return self._api.start_deploy_and_stream_events(
-            build_api_path("sources", name, "rollback"),
-            RollbackSourceRequest(to=to, reason=reason),
-            [WAIT_PARAM],
-            key,
-        )
+        body = RollbackSourceRequest(to=to, reason=reason)
+        return self.start_deploy(RollbackSource(name, body, wait=True), key)
 
     def scale(
         self, service: str, replicas: int, key: str = ""
     ) -> AsyncGenerator[DeployEvent, None]:
         """Change a service's replica count with a deploy, and yield its events."""
-        return self._api.start_deploy_and_stream_events(
-            build_api_path("services", service, "scale"),
-            ScaleServiceRequest(replicas),
-            [WAIT_PARAM],
-            key,
+        return self.start_deploy(
+            ScaleService(service, ScaleServiceRequest(replicas), wait=True), key
         )
 
     def remove_services(
@@ -508,13 +339,7 @@ class Client:
     ) -> AsyncGenerator[DeployEvent, None]:
         """Remove services permanently in a single deploy, and yield its events."""
         first, *more = services
-        return self._api.start_deploy_and_stream_events(
-            build_api_path("services", first),
-            None,
-            [*(("also", name) for name in more), WAIT_PARAM],
-            key,
-            method="DELETE",
-        )
+        return self.start_deploy(RemoveServices(first, also=tuple(more), wait=True), key)
 
     def follow_deploy(self, deploy_id: str, after: int = 0) -> AsyncGenerator[DeployEvent, None]:
         """Yield a deploy's events from log index `after` until it ends, reconnecting after a
@@ -568,15 +393,19 @@ class Client:
         """Stream log lines like `logs`, but in batches, which takes a tenth of the CPU time for
         large logs.
         """
-        names = [name] if isinstance(name, str) else name
-        params = [("previous", "true")] if previous else []
-        params += [(key, value) for key, value in (("until", until), ("grep", grep)) if value]
-        if len(names) == 1:
-            return self._stream_log_batches(
-                build_api_path("logs", names[0]), params, follow, tail, since
+        names = (name,) if isinstance(name, str) else tuple(name)
+        call: LogCall = StreamLogs(names[0]) if len(names) == 1 else SearchLogs(names)
+        return self.stream_batches(
+            replace(
+                call,
+                follow=follow,
+                tail=tail,
+                previous=previous,
+                since=since,
+                until=until,
+                grep=grep,
             )
-        params += [("name", log_name) for log_name in names]
-        return self._stream_log_batches("/v1/logs", params, follow, tail, since)
+        )
 
     def stream_access_log(
         self, service: str = "", *, follow: bool = False, tail: int = 100, since: str = ""
@@ -590,19 +419,7 @@ class Client:
         self, service: str = "", *, follow: bool = False, tail: int = 100, since: str = ""
     ) -> AsyncGenerator[list[LogRow], None]:
         """Stream the ingress access log in batches of rows."""
-        params = [("service", service)] if service else []
-        return self._stream_log_batches("/v1/access", params, follow, tail, since)
-
-    async def _stream_log_batches(
-        self, path: str, params: QueryParams, follow: bool, tail: int, since: str
-    ) -> AsyncGenerator[list[LogRow], None]:
-        params = [*params, ("tail", str(tail))]
-        params += [("since", since)] if since else []
-        params += [("follow", "true")] if follow else []
-        response = await self._connection.send_streaming_request("GET", path, params=params)
-        async with aclosing(iter_sse_batches(response)) as batches:
-            async for batch in batches:
-                yield [_log_row_decoder.decode(message.data) for message in batch]
+        return self.stream_batches(StreamAccessLog(service, follow=follow, tail=tail, since=since))
 
     def open_exec_session(
         self, alloc: str, params: QueryParams
@@ -611,7 +428,7 @@ class Client:
 
         `params` are the query parameters of `/v1/exec`.
         """
-        return self._connection.open_exec_session(build_api_path("exec", alloc), params)
+        return self._connection.open_exec_session(OpenExecSession(alloc).to_http().path, params)
 
     def create_image_uploader(self, repository: str, sent: Callable[[int], None]) -> ImagePush:
         """Return an uploader for an image repository in the cluster's registry.
@@ -625,9 +442,7 @@ class Client:
     ) -> SetSecretResponse:
         """Set a secret. If `value` is None, only set the additional registries that may use it."""
         body = SetSecretRequest(UNSET if value is None else value, tuple(registries))
-        return await self._api.send_idempotent(
-            "PUT", build_api_path("secrets", name), SetSecretResponse, body
-        )
+        return await self.call(SetSecret(name, body))
 
     async def deploy_commit_preview(
         self, source: str, commit: str
@@ -636,10 +451,8 @@ class Client:
 
         Closing the generator removes the preview, and removing the preview ends the generator.
         """
-        response = await self._connection.send_streaming_request_with_retry(
-            "POST",
-            build_api_path("sources", source, "try"),
-            params=[("commit", commit)],
+        response = await self._api.open_call(
+            DeployCommitPreview(source, commit=commit),
             retry_timeout_s=STREAM_RECONNECT_TIMEOUT_S,
         )
         async with aclosing(iter_sse_messages(response)) as stream:
@@ -648,16 +461,11 @@ class Client:
 
     async def backup(self, passphrase: str, *, stale: bool = False) -> bytes:
         """Return a cluster backup, encrypted with the passphrase."""
-        params = [("stale", "ok")] if stale else []
-        return await self._connection.request(
-            "GET", "/v1/backup", params=params, headers=_passphrase_header(passphrase)
-        )
+        return await self.download(DownloadClusterBackup(passphrase), stale=stale)
 
     async def restore(self, data: bytes, passphrase: str) -> ClusterRestoreResponse:
         """Restore a cluster backup. The cluster must be empty."""
-        headers = {"content-type": "application/octet-stream", **_passphrase_header(passphrase)}
-        response = await self._connection.request("POST", "/v1/restore", body=data, headers=headers)
-        return msgspec.json.decode(response, type=ClusterRestoreResponse)
+        return await self.call(RestoreClusterFromFile(data, passphrase))
 
     def run_volume_backup_job(
         self, volume: str, work: str, snapshot: str = "", *, from_volume: str | None = None
@@ -668,13 +476,15 @@ class Client:
         `work` is `backup`, `restore` or `verify`. The last step's phase is `done` or `failed`.
         With `from_volume`, a restore reads a backup of that volume instead.
         """
-        params = [("at", snapshot)] if snapshot else []
-        params += [] if from_volume is None else [("from", from_volume)]
-        key = secrets.token_hex(16)  # retries reuse the key, so they attach to the same job
-        return self._api.follow_job_progress(
-            lambda: self._api.send_idempotent_streaming_request(
-                build_api_path("volumes", volume, work), None, params, key
-            )
+        if work == "restore":
+            return self.follow_job(RestoreVolume(volume, at=snapshot, from_=from_volume))
+        if work == "verify" and from_volume is None:
+            return self.follow_job(VerifyVolumeBackup(volume, at=snapshot))
+        if work == "backup" and from_volume is None and not snapshot:
+            return self.follow_job(BackUpVolume(volume))
+        raise Unprocessable(
+            f"cannot start the job {work!r} for volume {volume} with these arguments",
+            hint="use backup, verify with a snapshot, or restore with a snapshot and from_volume",
         )
 
     # Earlier names, which scripts may use.
@@ -690,15 +500,22 @@ class Client:
     remove = remove_services
 
 
-def _build_files_body(files: Mapping[str, str | bytes]) -> ManifestFilesRequest:
-    return ManifestFilesRequest(
-        {name: text for name, text in files.items() if isinstance(text, str)},
-        {name: data for name, data in files.items() if isinstance(data, bytes)},
+def _build_manifest_call(
+    kind: type[ManifestCall], files: Mapping[str, str | bytes], options: DeployOptions | None
+) -> ManifestCall:
+    options = options or DeployOptions()
+    return kind(
+        ManifestFilesRequest(
+            {name: text for name, text in files.items() if isinstance(text, str)},
+            {name: data for name, data in files.items() if isinstance(data, bytes)},
+        ),
+        prune=options.prune,
+        strategy=options.strategy,
+        timeout=options.timeout,
+        var=tuple(f"{name}={value}" for name, value in (options.variables or {}).items()),
+        no_cache=options.no_cache,
+        environment=options.environment,
     )
-
-
-def _passphrase_header(passphrase: str) -> dict[str, str]:
-    return {"mill-passphrase": quote(passphrase, safe="")}
 
 
 async def _flatten_batches(
@@ -708,9 +525,6 @@ async def _flatten_batches(
         async for rows in blocks:
             for row in rows:
                 yield row
-
-
-_log_row_decoder = msgspec.json.Decoder(LogRow)
 
 
 # Earlier names, which scripts may import.

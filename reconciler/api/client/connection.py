@@ -34,6 +34,8 @@ import msgspec
 
 from reconciler.api.address import API_PORT, QueryParams, address_to_base_url
 from reconciler.api.calls import BaseCall
+from reconciler.api.calls.deploys import FollowDeploy
+from reconciler.api.calls.events import ListEvents
 from reconciler.api.decoding import decode_response
 from reconciler.api.lightweight_http_get import build_path_and_query
 from reconciler.api.sse import (
@@ -753,7 +755,7 @@ class JsonApiConnection:
         try:
             return await self._connection.send_streaming_request_with_retry(
                 "GET",
-                build_api_path("deploys", deploy_id, "events"),
+                FollowDeploy(deploy_id).to_http().path,
                 headers={"last-event-id": str(after)} if after else {},
                 retry_timeout_s=STREAM_RECONNECT_TIMEOUT_S,
             )
@@ -788,9 +790,8 @@ class JsonApiConnection:
     async def follow_events(self, after: int | None) -> AsyncGenerator[EventRow, None]:
         """Yield cluster events after log index `after`, then new events indefinitely."""
         while True:
-            params = [("follow", "true")] + ([("after", str(after))] if after is not None else [])
-            response = await self._connection.send_streaming_request_with_retry(
-                "GET", "/v1/events", params=params, retry_timeout_s=STREAM_RECONNECT_TIMEOUT_S
+            response = await self.open_call(
+                ListEvents(follow=True, after=after), retry_timeout_s=STREAM_RECONNECT_TIMEOUT_S
             )
             with suppress(NoResponseError):  # reconnect and resume after the last event
                 async with aclosing(iter_sse_messages(response)) as stream:

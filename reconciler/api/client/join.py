@@ -12,6 +12,7 @@ from email.utils import parsedate_to_datetime
 import httpx
 import msgspec
 
+from reconciler.api.calls.join import DownloadClusterCa, JoinNode
 from reconciler.api.client.connection import (
     clock_skew_hint,
     describe_os_error,
@@ -54,7 +55,9 @@ async def fetch_cluster_ca(
         trust_env=False,
         timeout=JOIN_REQUEST_TIMEOUT_S,
     ) as client:
-        response = await _send_request(client, "GET", f"https://{address}/v1/join/ca", address)
+        response = await _send_request(
+            client, "GET", f"https://{address}{DownloadClusterCa.route.path}", address
+        )
     pem = response.content[:MAX_CA_BYTES]
     try:
         der = ssl.PEM_cert_to_DER_cert(pem.decode("ascii"))
@@ -90,7 +93,7 @@ async def request_join(address: str, ca_pem: bytes, request: JoinRequest) -> Joi
         response = await _send_request(
             client,
             "POST",
-            f"https://{address}/v1/join",
+            f"https://{address}{JoinNode.route.path}",
             address,
             msgspec.json.encode(request),
             {FORMAT: str(LOCAL_VERSION.format), VERSION: LOCAL_VERSION.version},
