@@ -11,7 +11,7 @@ from reconciler.cli.api_requests import (
     run_with_client,
     send_write_request_and_print_result,
 )
-from reconciler.cli.commands.cluster_changes import format_cluster_change
+from reconciler.cli.deploy_formatting import format_cluster_change
 from reconciler.cli.options import CliSettings, MillGroup, pass_settings, reject_options
 from reconciler.cli.output import format_age, print_result, sanitize_line
 

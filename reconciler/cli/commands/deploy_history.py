@@ -1,4 +1,4 @@
-"""Commands that list, show and cancel deploys, and `mill why`."""
+"""Commands that list, show and cancel deploys, and `mill why` and `mill changes`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,13 @@ from typing import TYPE_CHECKING
 import click
 
 from reconciler.cli.api_requests import fetch_api_resource, send_write_request_and_print_result
-from reconciler.cli.commands.cluster_changes import format_cluster_change
 from reconciler.cli.commands.completion import complete_service_names
+from reconciler.cli.deploy_formatting import (
+    describe_deploy_state,
+    format_cluster_change,
+    format_deploy_origin,
+    format_gate_decisions,
+)
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import (
     SHORT_COMMIT_CHARS,
@@ -19,10 +24,10 @@ from reconciler.cli.output import (
     print_table,
     sanitize_line,
 )
-from reconciler.cli.release_gate_output import format_gate_decisions
 from reconciler.errors import NotFound
 
 if TYPE_CHECKING:
+    from reconciler.api.types.changes import ChangeList
     from reconciler.api.types.rows import (
         DeployList,
         DeployRecord,
@@ -30,7 +35,6 @@ if TYPE_CHECKING:
         SettingHistoryResponse,
         SettingHistoryRow,
     )
-    from reconciler.fsm.deploy_receipts import DeployReceipt
 
 
 @click.command("deploys", cls=MillCommand)
@@ -128,29 +132,6 @@ def cancel_deploy(settings: CliSettings, deploy: str) -> None:
     )
 
 
-def format_deploy_origin(record: DeployRecord | DeployReceipt) -> str:
-    """Format who started a deploy: `app@1a2b3c4`, `manual`, `alice` or `alice (rollback)`."""
-    deploy_origin = record.origin
-    if deploy_origin.kind == "git":
-        return f"{deploy_origin.source}@{deploy_origin.commit[:SHORT_COMMIT_CHARS]}"
-    if not deploy_origin.author:
-        return deploy_origin.kind
-    return (
-        deploy_origin.author
-        if deploy_origin.kind == "manual"
-        else f"{deploy_origin.author} ({deploy_origin.kind})"
-    )
-
-
-def describe_deploy_state(record: DeployRecord) -> str:
-    """Describe the state of a deploy: `building web`, `running`, `rolled back`."""
-    return (
-        f"building {sanitize_line(', '.join(record.building))}"
-        if record.building
-        else record.outcome.replace("_", " ")
-    )
-
-
 def _format_outcome(record: DeployRecord) -> str:
     if record.reverted_by:
         return f"reverted by {record.reverted_by}"
@@ -205,7 +186,7 @@ def _format_revision(number: int) -> str:
     return str(number) if number else "none"
 
 
-# -- setting history and hotfixes ------------------------------------------------------------------
+# -- history of settings and changes ------------------------------------------------------------
 
 
 @click.command("why", cls=MillCommand)
@@ -297,4 +278,59 @@ def _format_value_change(row: SettingHistoryRow) -> str:
     value = abbreviate_digests(row.value) or "(none)"
     return (
         value if row.before is None else f"{abbreviate_digests(row.before) or '(none)'} → {value}"
+    )
+
+
+@click.command("changes", cls=MillCommand)
+@click.argument("name", default="", shell_complete=complete_service_names)
+@click.option(
+    "--previews",
+    is_flag=True,
+    help="Also list changes to preview environments (temporary deploys of branches)",
+)
+@click.option(
+    "-n",
+    "--limit",
+    type=click.IntRange(1, 1000),
+    default=20,
+    show_default=True,
+    metavar="N",
+    help="Maximum number of changes",
+)
+@pass_settings
+def list_cluster_changes(settings: CliSettings, name: str, previews: bool, limit: int) -> None:
+    """List changes and who made them, newest first.
+
+    Changes are deploys, rollbacks, restarts, scaling, restores, secret changes, drains and node
+    failures.
+
+    Arguments:
+      NAME: Show only changes to this service, task, volume, secret or node
+
+    Examples:
+      mill changes
+      mill changes web
+
+    See also:
+      docs/history.md#recent-changes
+    """
+    params = {"name": name, "previews": "true" if previews else "", "limit": str(limit)}
+    response: ChangeList = fetch_api_resource(
+        settings, "changes", params=[(key, value) for key, value in params.items() if value]
+    )
+    print_table(
+        settings,
+        response,
+        ("SUBJECT", "AGE", "STATUS", "BY", "CHANGE"),
+        [
+            (
+                change.subject,
+                format_age(change.at),
+                change.status,
+                change.by or "-",
+                change.summary + format_gate_decisions(change),
+            )
+            for change in response.changes
+        ],
+        empty="no changes",
     )

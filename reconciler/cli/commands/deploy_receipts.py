@@ -9,15 +9,14 @@ from typing import TYPE_CHECKING
 import click
 
 from reconciler.cli.api_requests import fetch_api_resource, run_with_client
-from reconciler.cli.commands.cluster_changes import format_cluster_change
+from reconciler.cli.deploy_formatting import format_cluster_change, format_gate_decisions
 from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
 from reconciler.cli.output import abbreviate_digests, print_result, print_success, sanitize_line
-from reconciler.cli.release_gate_output import format_gate_decisions
 
 if TYPE_CHECKING:
     from reconciler.api.types.receipts import DeployReceiptsResponse
     from reconciler.fsm.deploy_receipts import DeployReceipt
-from reconciler.cli.commands.deploy_history import format_deploy_origin
+from reconciler.cli.deploy_formatting import format_deploy_origin
 
 
 class _ReceiptGroup(MillGroup):

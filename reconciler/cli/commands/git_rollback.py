@@ -12,7 +12,7 @@ import click
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import SHORT_COMMIT_CHARS, print_notice, print_result, sanitize_line
-from reconciler.cli.source_sync_status import describe_out_of_sync_services
+from reconciler.cli.source_formatting import describe_out_of_sync_services
 from reconciler.errors import Conflict, Unavailable
 
 if TYPE_CHECKING:

@@ -11,7 +11,6 @@ import click
 from click.core import ParameterSource
 
 from reconciler.cli.api_requests import run_with_client
-from reconciler.cli.branch_and_tag_formatting import describe_followed_refs
 from reconciler.cli.git_source_setup import (
     load_known_hosts,
     print_repository_setup,
@@ -20,6 +19,7 @@ from reconciler.cli.git_source_setup import (
 )
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import print_json, print_lines, sanitize_line
+from reconciler.cli.source_formatting import describe_followed_refs
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client

@@ -1,31 +1,64 @@
-"""Commands that manage cluster nodes: `mill drain`, `undrain`, `remove` and `encrypt`."""
+"""Commands for the cluster's nodes: `mill nodes`, `drain`, `undrain`, `remove` and `encrypt`."""
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING
 
 import click
 
 from reconciler.cli.api_requests import (
+    fetch_api_resource_or_stale,
     run_operation_with_progress,
     run_with_client,
     send_write_request_and_print_result,
 )
 from reconciler.cli.commands.completion import complete_node_names
+from reconciler.cli.commands.status import NODE_HEADERS, format_node_table_row
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
-from reconciler.cli.output import format_count, format_seconds, print_success, sanitize_line, warn
+from reconciler.cli.output import (
+    format_count,
+    format_seconds,
+    print_success,
+    print_table,
+    sanitize_line,
+    warn,
+)
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
     from reconciler.api.sse import ProgressEventData
     from reconciler.api.types.answers import DeletedResourceResponse
-    from reconciler.api.types.rows import NodeTrafficEncryptionStatus
+    from reconciler.api.types.rows import NodeList, NodeTrafficEncryptionStatus
     from reconciler.api.types.volumes import VolumeRow
 
 
 KEY_POLL_INTERVAL_S, MAX_KEY_POLLS = 0.5, 60
 """Nodes that can reach each other switch to new keys within seconds."""
+
+
+@click.command("nodes", cls=MillCommand)
+@pass_settings
+def list_nodes(settings: CliSettings) -> None:
+    """List nodes and their reserved resources.
+
+    Examples:
+      mill nodes
+      mill nodes -o json
+    """
+    response: NodeList
+    response, unresponsive = fetch_api_resource_or_stale(settings, "nodes")
+    headers, rows = (
+        [*NODE_HEADERS],
+        [[*format_node_table_row(row, unresponsive)] for row in response.nodes],
+    )
+    if any(node.labels for node in response.nodes):
+        headers.append("LABELS")
+        for cells, node in zip(rows, response.nodes, strict=True):
+            cells.append(",".join(node.labels or ()))
+    print_table(settings, response, headers, rows)
+    if not settings.json:
+        for warning in response.warnings or ():
+            warn(warning, settings)
 
 
 @click.command("drain", cls=MillCommand)
@@ -98,6 +131,8 @@ def configure_node_encryption(settings: CliSettings, off: bool) -> int:
     """
 
     async def work(client: Client) -> NodeTrafficEncryptionStatus:
+        import asyncio
+
         response: NodeTrafficEncryptionStatus = await client.encrypt(off=off)
         for _ in range(MAX_KEY_POLLS):
             if response.generation == response.next_generation:

@@ -19,7 +19,7 @@ from reconciler.cli.options import (
     pass_settings,
 )
 from reconciler.cli.output import format_table, print_json, print_lines, print_notice, sanitize_line
-from reconciler.cli.source_sync_status import format_sync_status
+from reconciler.cli.source_formatting import format_sync_status
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client

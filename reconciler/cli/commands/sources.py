@@ -12,12 +12,6 @@ from reconciler.cli.api_requests import (
     run_with_client,
     send_write_request_and_print_result,
 )
-from reconciler.cli.branch_and_tag_formatting import (
-    describe_followed_refs,
-    format_commit_with_tag,
-    format_followed_ref_lines,
-)
-from reconciler.cli.commands.git_age_key import print_source_age_key
 from reconciler.cli.commands.git_remote import (
     HOSTED_URL_SCHEME,
     add_git_remote,
@@ -27,7 +21,6 @@ from reconciler.cli.commands.git_rollback import rollback_source, wait_until_com
 from reconciler.cli.commands.git_set import change_source, copy_source_options
 from reconciler.cli.commands.previews import approve_preview, configure_previews
 from reconciler.cli.commands.release_gates import approve_commit, configure_gates, format_gates
-from reconciler.cli.commands.status import SOURCE_HEADERS, format_source_table_row
 from reconciler.cli.git_source_setup import (
     format_webhook_instructions,
     load_known_hosts,
@@ -51,10 +44,19 @@ from reconciler.cli.output import (
     print_table,
     sanitize_line,
 )
-from reconciler.cli.source_sync_status import describe_out_of_sync_services, format_sync_status
+from reconciler.cli.source_formatting import (
+    SOURCE_HEADERS,
+    describe_followed_refs,
+    describe_out_of_sync_services,
+    format_commit_with_tag,
+    format_followed_ref_lines,
+    format_source_table_row,
+    format_sync_status,
+)
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
+    from reconciler.api.types.declared_secrets import SourceAgeKey
     from reconciler.api.types.sources import CommitStatusSettings, GitSourceResponse, SourceList
 
 
@@ -79,7 +81,6 @@ git_command_group.add_command(approve_commit)
 git_command_group.add_command(configure_previews)
 git_command_group.add_command(approve_preview)
 git_command_group.add_command(add_git_remote)
-git_command_group.add_command(print_source_age_key)
 git_command_group.add_command(run_git_credential_helper)
 
 
@@ -321,6 +322,28 @@ def create_webhook_secret(settings: CliSettings, name: str) -> None:
             else format_webhook_instructions(created.name, created.webhook_secret)
         ),
     )
+
+
+@git_command_group.command("key")
+@click.argument("name")
+@pass_settings
+def print_source_age_key(settings: CliSettings, name: str) -> None:
+    """Print a source's public age key.
+
+    Add it to the recipients of the SOPS files that the source's `secret` blocks read. The key is
+    created on first use, and stays the same if the source is removed and added again.
+
+    Arguments:
+      NAME: Source name
+
+    Examples:
+      mill git key prod
+
+    See also:
+      docs/secrets.md
+    """
+    response: SourceAgeKey = fetch_api_resource(settings, "sources", name, "key")
+    print_result(settings, response, lambda: [response.key])
 
 
 def _build_forge_body(kind: str, url: str, secret: str) -> CommitStatusSettings | None:

@@ -1,0 +1,294 @@
+"""`mill services`, `mill ps` and `mill routes`: services, their allocations and their routes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+import click
+
+from reconciler.api.deploy_progress_text import format_port_address, format_route_address
+from reconciler.cli.api_requests import fetch_api_resource, fetch_api_resource_or_stale
+from reconciler.cli.commands.completion import complete_service_names
+from reconciler.cli.commands.status import build_service_table, format_commit_and_subject
+from reconciler.cli.deploy_formatting import format_deploy_origin
+from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.output import (
+    SHORT_COMMIT_CHARS,
+    format_age,
+    format_bytes,
+    format_cores,
+    format_table,
+    format_workload_owner,
+    print_json,
+    print_lines,
+    print_result,
+    print_table,
+    sanitize_line,
+)
+from reconciler.errors import NotFound
+
+if TYPE_CHECKING:
+    from reconciler.api.types.rows import (
+        AllocationRow,
+        DeployList,
+        DeployRecord,
+        RouteList,
+        RouteRow,
+        ServiceList,
+        ServiceResponse,
+        ServiceRow,
+    )
+
+
+NO_SERVICES_MESSAGE = "no services yet: deploy one with mill deploy FILE"
+ALLOC_HEADERS = (
+    "ALLOCATION",
+    "SERVICE",
+    "NODE",
+    "STATUS",
+    "ADDRESS",
+    "CPU",
+    "MEMORY",
+    "REVISION",
+    "RESTARTS",
+    "AGE",
+    "REASON",
+)
+ROUTE_HEADERS = ("HOST", "PATH", "SERVICE", "ADDRESS")
+PORT_HEADERS = ("PORT", "SERVICE", "ADDRESS")
+REVISION_HEADERS = ("REVISION", "IMAGE", "DIGEST", "AGE", "DEPLOY")
+DIGEST_CHARS = 12
+MAX_DEPLOYS = 1_000
+
+
+@click.command("services", cls=MillCommand)
+@click.argument("name", required=False, shell_complete=complete_service_names)
+@pass_settings
+def list_services(settings: CliSettings, name: str | None) -> None:
+    """List services, or show one in detail.
+
+    Arguments:
+      NAME: Show this service's routes, revisions and last deploy
+
+    Examples:
+      mill services
+      mill services web
+    """
+    if name is not None:
+        _show_service(settings, name)
+        return
+
+    response: ServiceList = fetch_api_resource(settings, "services")
+    print_table(
+        settings, response, *build_service_table(response.services), empty=NO_SERVICES_MESSAGE
+    )
+
+
+@click.command("ps", cls=MillCommand)
+@click.argument("names", nargs=-1, metavar="[SERVICE]...", shell_complete=complete_service_names)
+@pass_settings
+def list_allocations(settings: CliSettings, names: tuple[str, ...]) -> None:
+    """List allocations (containers).
+
+    Arguments:
+      SERVICE: List only the allocations of these services
+
+    Examples:
+      mill ps
+      mill ps web worker
+    """
+    response: ServiceList
+    response, _ = fetch_api_resource_or_stale(settings, "services")
+    unknown = set(names) - {service.name for service in response.services}
+    if unknown:
+        raise NotFound(
+            f"service {', '.join(sorted(unknown))} not found", hint="list them with: mill services"
+        )
+    pairs = [
+        (service, alloc)
+        for service in response.services
+        for alloc in service.allocations
+        if not names or service.name in names
+    ]
+    if settings.json:
+        print_json(
+            {
+                "index": response.index,
+                **({"stale": True} if response.stale is True else {}),
+                "allocations": [
+                    {"service": service.name, **cast(dict[str, object], alloc)}
+                    for service, alloc in pairs
+                ],
+            }
+        )
+    else:
+        print_lines(
+            format_table(
+                ALLOC_HEADERS,
+                [_alloc_row(service, alloc) for service, alloc in pairs],
+                quiet=settings.quiet,
+                width=settings.terminal_width,
+                optional_columns=("CPU", "MEMORY", "REVISION", "ADDRESS"),
+                empty=NO_SERVICES_MESSAGE if not response.services else "no allocations",
+            )
+        )
+
+
+@click.command("routes", cls=MillCommand)
+@pass_settings
+def list_routes(settings: CliSettings) -> None:
+    """List HTTP routes and published ports.
+
+    Shows the service and the address of each, and when certificates expire.
+
+    Examples:
+      mill routes
+    """
+    response: RouteList = fetch_api_resource(settings, "routes")
+    print_result(settings, response, lambda: _format_routes(response, settings))
+
+
+def _format_routes(response: RouteList, settings: CliSettings) -> list[str]:
+    rows: list[tuple[str, ...]] = [
+        (row.host, row.path, row.service, format_route_address(row)) for row in response.routes
+    ]
+    headers: tuple[str, ...] = ROUTE_HEADERS
+    if any(
+        row.certificate or row.certificate_by or row.certificate_error for row in response.routes
+    ):
+        headers = (*headers, "CERTIFICATE")
+        rows = [
+            (*row, _format_certificate(route))
+            for row, route in zip(rows, response.routes, strict=True)
+        ]
+    if any(map(_describe_diverted_traffic, response.routes)):
+        headers = (*headers, "TRAFFIC")
+        rows = [
+            (*row, _describe_diverted_traffic(route) or "the service")
+            for row, route in zip(rows, response.routes, strict=True)
+        ]
+    output = format_table(
+        headers,
+        rows,
+        quiet=settings.quiet,
+        width=settings.terminal_width,
+        empty="" if response.ports else 'no routes yet: add route "HOST" { } to a service',
+    )
+    if response.ports:
+        ports = [(f"{row.port}/{row.protocol}", row.service, row.address) for row in response.ports]
+        gap = [] if settings.quiet else [""]
+        output = [
+            *(output + gap if rows else []),
+            *format_table(PORT_HEADERS, ports, quiet=settings.quiet, width=settings.terminal_width),
+        ]
+    return output
+
+
+def _describe_diverted_traffic(route: RouteRow) -> str:
+    """Describe where a route sends requests other than to its service, or return "" if it sends
+    none elsewhere.
+    """
+    if route.redirect:
+        return f"redirected to {route.redirect}"
+    if route.maintenance:
+        return "the maintenance page"
+    return ", ".join(f"{percent}% to {name}" for name, percent in (route.split or {}).items())
+
+
+def _format_certificate(route: RouteRow) -> str:
+    """Format the origin and expiry date of a route's certificate."""
+    expires_at = route.certificate_ends
+    if route.certificate_by:
+        return (
+            f"{route.certificate_by}, until {expires_at[:10]}"
+            if expires_at
+            else route.certificate_by
+        )
+    if not route.certificate:
+        return route.certificate_error or "cluster CA"
+    return (
+        f"{route.certificate}, until {expires_at[:10]}"
+        if expires_at
+        else f"{route.certificate}: not served"
+    )
+
+
+def _show_service(settings: CliSettings, name: str) -> None:
+    response: ServiceResponse = fetch_api_resource(settings, "services", name)
+    if settings.json:
+        print_json(response)
+    elif settings.quiet:
+        click.echo(sanitize_line(response.name))
+    else:
+        deploys: DeployList = fetch_api_resource(
+            settings, "deploys", params=[("limit", str(MAX_DEPLOYS))]
+        )
+        print_lines(
+            _format_service_details(
+                response,
+                next(
+                    (
+                        deploy
+                        for deploy in deploys.deploys
+                        if any(s.name == name for s in deploy.services)
+                    ),
+                    None,
+                ),
+            )
+        )
+
+
+def _format_service_details(service: ServiceResponse, last: DeployRecord | None) -> list[str]:
+    commit = (
+        f'{service.commit[:SHORT_COMMIT_CHARS]} "{service.subject}", ' if service.commit else ""
+    )
+    output = [
+        f"{sanitize_line(service.name)}: {sanitize_line(commit + service.image)}, "
+        f"{service.replicas.healthy} of {service.replicas.desired} healthy",
+        f"  owner        {sanitize_line(format_workload_owner(service))}",
+    ]
+    output += [f"  waiting      {sanitize_line(service.waiting)}"] if service.waiting else []
+    output += [
+        f"  address      {sanitize_line(format_route_address(route))}"
+        for route in service.routes or ()
+    ]
+    output += [
+        f"  address      {sanitize_line(format_port_address(port))}" for port in service.ports or ()
+    ]
+    if last is not None:
+        reason = f": {sanitize_line(last.reason)}" if last.reason else ""
+        output.append(
+            f"  last deploy  {last.id} ({sanitize_line(format_deploy_origin(last))}), "
+            f"{format_age(last.started_at)} "
+            f"ago: {last.outcome.replace('_', ' ')}{reason}"
+        )
+    from_git = any(row.commit for row in service.revisions)
+    headers = (*REVISION_HEADERS, "COMMIT") if from_git else REVISION_HEADERS
+    rows = [
+        (
+            f"{row.number} (live)" if row.number == service.revision else str(row.number),
+            row.image,
+            row.digest.partition(":")[2][:DIGEST_CHARS],
+            format_age(row.at),
+            row.deploy,
+            *([format_commit_and_subject(row)] if from_git else []),
+        )
+        for row in reversed(service.revisions)
+    ]
+    return [*output, "", *format_table(headers, rows)]
+
+
+def _alloc_row(service: ServiceRow, row: AllocationRow) -> tuple[str, ...]:
+    return (
+        row.id,
+        service.name,
+        row.node,
+        row.status,
+        row.address,
+        format_cores(row.cpu),
+        format_bytes(row.memory),
+        str(row.revision),
+        str(row.restarts),
+        format_age(row.started_at),
+        row.reason,
+    )

@@ -1,0 +1,68 @@
+"""Format a git source: what it follows, its sync status and its table row."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from reconciler.cli.output import SHORT_COMMIT_CHARS, format_age, sanitize_line
+
+if TYPE_CHECKING:
+    from msgspec import UnsetType
+
+    from reconciler.api.types.sources import SourceRow
+
+SOURCE_HEADERS = ("SOURCE", "STATUS", "SINCE", "APPLIED", "HEAD", "REASON")
+
+
+def describe_followed_refs(source: SourceRow) -> str:
+    """Return the source's branch, or its tag pattern as in `tags v*.*.*`."""
+    return sanitize_line(f"tags {source.tags}" if source.tags else source.branch)
+
+
+def format_followed_ref_lines(source: SourceRow) -> list[str]:
+    """Format the lines of `mill git show` for the source's branch, or its pattern and tag."""
+    if not source.tags:
+        return [f"  branch     {sanitize_line(source.branch)}"]
+    return [
+        f"  tags       {sanitize_line(source.tags)}",
+        f"  tag        {sanitize_line(source.tag or '-')}",
+    ]
+
+
+def format_commit_with_tag(commit: str, tag: str | UnsetType) -> str:
+    """Format a commit id as in `9f3c1d2 (v1.2.0)`, or return `-` if there is no commit."""
+    return f"{commit} ({sanitize_line(tag)})" if commit and tag else commit or "-"
+
+
+def format_sync_status(source: SourceRow) -> str:
+    """Return a git source's sync status for display. `synced` becomes `out of sync` if a running
+    service differs from the branch.
+    """
+    return "out of sync" if source.out_of_sync and source.status == "synced" else source.status
+
+
+def describe_out_of_sync_services(source: SourceRow) -> str:
+    """Describe the running services that differ from a git source's branch, such as `out of sync:
+    web (rolled back by ada)`. Returns "" if none differs.
+    """
+    rows = [f"{row.name} ({row.reason})" for row in source.out_of_sync or ()]
+    return f"out of sync: {', '.join(rows)}" if rows else ""
+
+
+def format_source_table_row(row: SourceRow) -> tuple[str, ...]:
+    """Return a git source's row for the sources table.
+
+    For a preview without problems, the last column has its URLs; for an environment, also its name.
+    """
+    message = row.reason or (" ".join(row.preview.urls) if row.preview else "")
+    if row.environment and not message:
+        message = " ".join((f"environment {row.environment}", *(row.urls or ())))
+    message = "; ".join(filter(None, (describe_out_of_sync_services(row), message)))
+    return (
+        row.name,
+        format_sync_status(row),
+        format_age(row.since),
+        format_commit_with_tag(row.applied[:SHORT_COMMIT_CHARS], row.applied_tag),
+        format_commit_with_tag(row.head[:SHORT_COMMIT_CHARS], row.tag),
+        message.replace("\n", "; "),
+    )
