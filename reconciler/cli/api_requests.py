@@ -5,12 +5,16 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+
+import msgspec
 
 from reconciler.api import lightweight_http_get
 from reconciler.api.address import QueryParams
+from reconciler.api.calls import BaseCall, Call, R
 from reconciler.cli.options import EXIT_INTERRUPTED, CliSettings
 from reconciler.cli.output import print_lines, print_progress_step_json, print_success, warn
+from reconciler.errors import MillError
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
@@ -18,6 +22,78 @@ if TYPE_CHECKING:
 from reconciler.cli.contexts import resolve_cluster_context
 
 T = TypeVar("T")
+
+
+class Reply(NamedTuple, Generic[R]):
+    """A decoded response, and its JSON as the server sent it.
+
+    `--json` prints `raw`, which also has the fields that only a newer server knows.
+    """
+
+    value: R
+    raw: bytes
+
+
+def send_call(settings: CliSettings, call: Call[R]) -> Reply[R]:
+    """Send a call to the selected cluster. A read does not import the HTTP library if it can."""
+    raw = _try_fast_read(settings, call)
+    if raw is None:
+        return run_with_client(settings, lambda client: send_call_with(client, call))
+    return _decode_reply(call, raw)
+
+
+async def send_call_with(client: Client, call: Call[R]) -> Reply[R]:
+    """Send a call with an open client, for commands that send several."""
+    return _decode_reply(call, await client.download(call))
+
+
+def send_call_and_print_result(
+    settings: CliSettings, call: Call[R], format_result: Callable[[R], str]
+) -> R:
+    """Send a call that changes something, and print one line made by `format_result`."""
+    reply = send_call(settings, call)
+    print_success(settings, reply.raw, lambda: [f"  {format_result(reply.value)}"])
+    return reply.value
+
+
+def send_read_or_stale(settings: CliSettings, call: Call[R]) -> tuple[Reply[R], frozenset[str]]:
+    """Send a read, falling back to one node's stale state if quorum is lost. Also returns the names
+    of the unresponsive nodes.
+    """
+    raw, unresponsive = _try_fast_read(settings, call), frozenset[str]()
+    if raw is None:
+        from reconciler.cli.api_session import read_with_stale_fallback
+
+        raw, unresponsive = read_with_stale_fallback(
+            settings, lambda client, stale: client.download(call, stale=stale)
+        )
+    return _decode_reply(call, raw), unresponsive
+
+
+def split_raw_list(raw: bytes, field: str) -> list[bytes]:
+    """Return the JSON of each item in a response's list, for `--json` output of some items."""
+    items = msgspec.json.decode(raw, type=dict[str, msgspec.Raw]).get(field, b"[]")
+    return [bytes(item) for item in msgspec.json.decode(items, type=list[msgspec.Raw])]
+
+
+def _try_fast_read(settings: CliSettings, call: BaseCall) -> bytes | None:
+    request = call.to_http()
+    if request.method != "GET" or request.headers or settings.why:
+        return None  # the fast path sends no headers, such as that of --why
+    cluster = resolve_cluster_context(settings)
+    return lightweight_http_get.try_get_without_http_library(
+        cluster.addresses, cluster.token, cluster.ca_pem(), request.target
+    )
+
+
+def _decode_reply(call: Call[R], raw: bytes) -> Reply[R]:
+    try:
+        return Reply(call.decode(raw), raw)
+    except msgspec.DecodeError as error:
+        raise MillError(
+            f"cannot read the response to {call.route.method} {call.route.path}: {error}",
+            hint="check that the address is that of a node, and compare versions: mill version",
+        ) from error
 
 
 class AttributeAccessDict(dict[str, object]):

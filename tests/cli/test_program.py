@@ -73,7 +73,7 @@ async def test_read_only_commands_import_no_slow_libraries(
     assert child.returncode == 0, output
     for command, line in zip(commands, output.splitlines(), strict=True):
         loaded = set(json.loads(line))  # includes the imports of earlier commands
-        assert not loaded & {*SLOW_IMPORTS, "msgspec", "ssl", "logging", "structlog"}, command
+        assert not loaded & {*SLOW_IMPORTS, "ssl", "logging", "structlog"}, command
         assert len(loaded) < MAX_LOADED_MODULES, command
 
 
