@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from reconciler.api.calls.sources import ShowSource
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.options import CliSettings
 from reconciler.cli.output import print_lines, sanitize_line
@@ -42,12 +43,12 @@ def _report_first_sync(settings: CliSettings, name: str) -> None:
     async def work(client: Client) -> GitSourceResponse:
         import asyncio
 
-        source = await client.source(name)
+        source = await client.call(ShowSource(name))
         for _ in range(20):
             if source.status != "waiting" or source.reason:
                 break
             await asyncio.sleep(0.5)
-            source = await client.source(name)
+            source = await client.call(ShowSource(name))
         return source
 
     source = run_with_client(settings, work)

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
-from reconciler.cli.api_requests import fetch_api_resource, run_with_client
+from reconciler.api.calls.services import ShowService
+from reconciler.api.calls.sources import ShowSource
+from reconciler.cli.api_requests import run_with_client, send_call
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.commands.git_remote import run_git
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
@@ -84,16 +86,16 @@ def bisect_commits(
             f"command {check[0]} not found",
             hint="use ./NAME for a program in the current directory",
         )
-    running = fetch_api_resource(settings, "services", service)
+    running = send_call(settings, ShowService(service)).value
     source = running.owner
     if source == "manual":
         raise Conflict(
             f"cannot bisect {service}: it is not deployed from a git source",
             hint="list sources with: mill git list",
         )
-    source_info = fetch_api_resource(settings, "sources", source)
+    source_info = send_call(settings, ShowSource(source)).value
     _check_source(service, source_info)
-    bad = bad or str(source_info.applied)
+    bad = bad or source_info.applied
     if not bad:
         raise Conflict(
             f"cannot bisect: source {source} has not deployed a commit yet",
@@ -254,12 +256,14 @@ async def _test_commit(
                 if event.is_final_event:
                     break
             name = suffixed_name(job.service, commit[:SHORT_COMMIT_CHARS])
-            url = find_service_http_url((await client.service(name)).routes or ())
+            url = find_service_http_url((await client.call(ShowService(name))).routes or ())
             if not url and job.routed:
                 return EXIT_SKIP, f"{job.service} has no route in this commit"
             if not url:  # a worker or a database is tested through the only entry point, if any
                 preview = (
-                    await client.source(suffixed_name(job.source, commit[:SHORT_COMMIT_CHARS]))
+                    await client.call(
+                        ShowSource(suffixed_name(job.source, commit[:SHORT_COMMIT_CHARS]))
+                    )
                 ).preview
                 url = preview.urls[0] if preview and len(preview.urls) == 1 else ""
             process = await asyncio.create_subprocess_exec(

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from reconciler.api.calls.deploys import ListDeploys
+from reconciler.api.calls.sources import AddSource, ListSources, RemoveSource, ShowSource
 from reconciler.api.client import Client
 from reconciler.api.deploy_progress_text import DeployProgressFormatter
 from reconciler.api.types.rows import DeployRecord
@@ -536,31 +538,30 @@ async def watch_dev_source(cluster: ClusterContext, source_url: str, echo: Print
 
 async def _ensure_source(client: Client, source_url: str, echo: PrintMessage) -> None:
     existing = next(
-        (s for s in (await client.sources()).sources if s.name == REPOSITORY_NAME), None
+        (s for s in (await client.call(ListSources())).sources if s.name == REPOSITORY_NAME), None
     )
     if existing is not None and (existing.url, existing.branch) != (source_url, BRANCH):
         echo(f"source {REPOSITORY_NAME} changed from {existing.url} to {source_url}")
-        await client.remove_source(REPOSITORY_NAME)
+        await client.call(RemoveSource(REPOSITORY_NAME))
         existing = None
     if existing is None:
         # Privileged is safe: the user who runs `mill dev` is already root on this machine.
-        await client.add_source(
-            AddSourceRequest(
-                name=REPOSITORY_NAME,
-                url=source_url,
-                branch=BRANCH,
-                poll=SOURCE_POLL_INTERVAL,
-                privileged=True,
-            )
+        body = AddSourceRequest(
+            name=REPOSITORY_NAME,
+            url=source_url,
+            branch=BRANCH,
+            poll=SOURCE_POLL_INTERVAL,
+            privileged=True,
         )
+        await client.call(AddSource(body))
     echo(f"following {source_url}")
 
 
 async def _fetch_source_status(client: Client) -> str:
-    source = await client.source(REPOSITORY_NAME)
+    source = await client.call(ShowSource(REPOSITORY_NAME))
     deploys: tuple[DeployRecord, ...] = ()
     if source.status == "failing":
-        deploys = (await client.deploys(limit=20)).deploys
+        deploys = (await client.call(ListDeploys(limit=20))).deploys
     return describe_source_status(source, deploys)
 
 

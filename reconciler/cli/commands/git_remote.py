@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import click
 
 from reconciler.api.address import address_to_base_url
+from reconciler.api.calls.sources import ListSources
 from reconciler.cli import contexts
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, RenamedOption, pass_settings
@@ -64,7 +65,9 @@ def add_git_remote(settings: CliSettings, name: str, called: str) -> None:
     async def work(client: Client) -> tuple[SourceRow, str]:
         from reconciler.api.client.connection import is_node_alive
 
-        source = _select_hosted_source((await client.sources()).sources, name, current_repository)
+        source = _select_hosted_source(
+            (await client.call(ListSources())).sources, name, current_repository
+        )
         for address in cluster.addresses:
             if await is_node_alive(address_to_base_url(address), LIVENESS_TIMEOUT_S):
                 return source, address_to_base_url(address)

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.api_requests import run_with_client
+from reconciler.api.calls.sources import ShowSource
+from reconciler.cli.api_requests import Reply, run_with_client, send_call_with
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import SHORT_COMMIT_CHARS, print_notice, print_result, sanitize_line
 from reconciler.cli.source_formatting import describe_out_of_sync_services
@@ -100,18 +101,19 @@ def wait_until_commit_deployed(settings: CliSettings, name: str, commit: str, ti
     if not timeout_ms:
         raise click.UsageError("--timeout must be a duration such as 90s or 10m")
 
-    async def work(client: Client) -> GitSourceResponse:
+    async def work(client: Client) -> Reply[GitSourceResponse]:
         loop, last = asyncio.get_running_loop(), ""
         deadline = loop.time() + timeout_ms / 1000
         while True:
             try:
-                source = await client.source(name)
+                reply = await send_call_with(client, ShowSource(name))
             except Unavailable:  # a leader election does not decide the outcome
                 if not last or loop.time() >= deadline:
                     raise
             else:
+                source = reply.value
                 if is_commit_running(source, commit):
-                    return source
+                    return reply
                 progress = (
                     f"{name} is {source.status} at "
                     f"{source.head[:SHORT_COMMIT_CHARS] or 'no commit'}"
@@ -130,10 +132,10 @@ def wait_until_commit_deployed(settings: CliSettings, name: str, commit: str, ti
                 last = progress
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    response = run_with_client(settings, work)
+    response, raw = run_with_client(settings, work)
     print_result(
         settings,
-        response,
+        raw,
         lambda: [f"  {sanitize_line(name)}: {response.applied[:SHORT_COMMIT_CHARS]} is running"],
     )
 

@@ -5,12 +5,15 @@ from __future__ import annotations
 import copy
 import re
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
+import msgspec
 from click.core import ParameterSource
 
-from reconciler.cli.api_requests import run_with_client
+from reconciler.api.calls.sources import ChangeSource, ShowSource
+from reconciler.api.types.edit_source_settings import UpdateSourceRequest
+from reconciler.cli.api_requests import Reply, run_with_client, send_call_with
 from reconciler.cli.git_source_setup import (
     load_known_hosts,
     print_repository_setup,
@@ -23,8 +26,9 @@ from reconciler.cli.source_formatting import describe_followed_refs
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
-    from reconciler.api.types.edit_source_settings import UpdateSourceRequest
     from reconciler.api.types.sources import GitSourceResponse
+
+OptionValue = str | bool | tuple[str, ...]
 
 _RENAMED_FIELDS = {"folder": "path", "shared_secrets": "secrets"}
 _FORGE_FIELDS = {"forge": "kind", "forge_url": "url", "forge_token": "secret_ref"}
@@ -46,7 +50,7 @@ _UNCHANGEABLE_OPTIONS = ("environment", "object_format")
 @click.option("--allow-force-push", is_flag=True, help="Undo --no-force-push")
 @click.option("--no-privileged", is_flag=True, help="Undo --privileged")
 @pass_settings
-def change_source(settings: CliSettings, /, name: str, **options: Any) -> None:
+def change_source(settings: CliSettings, /, name: str, **options: OptionValue) -> None:
     """Change the settings of a source.
 
     Only the given options change, and '' clears one. The source keeps its webhook secret, deploy
@@ -74,14 +78,15 @@ def change_source(settings: CliSettings, /, name: str, **options: Any) -> None:
         raise click.UsageError("expected at least one option to change, such as --branch", context)
     body = _build_change_body(given)
 
-    async def work(client: Client) -> tuple[GitSourceResponse, GitSourceResponse]:
-        return await client.source(name), await client.change_source(name, body)
+    async def work(client: Client) -> tuple[GitSourceResponse, Reply[GitSourceResponse]]:
+        before = await client.call(ShowSource(name))
+        return before, await send_call_with(client, ChangeSource(name, body))
 
-    before, after = run_with_client(settings, work)
+    before, (after, raw) = run_with_client(settings, work)
     if settings.json:
-        print_json(after)
+        print_json(raw)
     elif not settings.quiet:
-        for variable in given.get("unset_var", ()):
+        for variable in _as_strings(given.get("unset_var")):
             if variable not in before.variables:
                 print_lines([f"  {sanitize_line(name)} had no variable {sanitize_line(variable)}"])
         print_lines([_format_result(after)])
@@ -109,14 +114,14 @@ def copy_source_options(add_command: click.Command) -> None:
     change_source.params[2:2] = options  # after NAME and --url
 
 
-def _build_change_body(given: dict[str, Any]) -> UpdateSourceRequest:
+def _build_change_body(given: dict[str, OptionValue]) -> UpdateSourceRequest:
     """Convert the options that were given on the command line to the request body."""
-    import msgspec
 
-    from reconciler.api.types.edit_source_settings import UpdateSourceRequest
     from reconciler.cli.commands.manifests import parse_manifest_variables
 
-    fields = {_RENAMED_FIELDS.get(option, option): value for option, value in given.items()}
+    fields: dict[str, object] = {
+        _RENAMED_FIELDS.get(option, option): value for option, value in given.items()
+    }
     for flag, field in _OPPOSITE_FLAGS.items():
         if fields.pop(flag, False):
             if field in fields:
@@ -124,8 +129,8 @@ def _build_change_body(given: dict[str, Any]) -> UpdateSourceRequest:
                     f"--{flag.replace('_', '-')} cannot be combined with its opposite"
                 )
             fields[field] = False
-    variables = parse_manifest_variables(fields.pop("pairs", ()))
-    removed = dict.fromkeys(fields.pop("unset_var", ()))
+    variables = parse_manifest_variables(_as_strings(fields.pop("pairs", None)))
+    removed = dict.fromkeys(_as_strings(fields.pop("unset_var", None)))
     if both := sorted(variables.keys() & removed):
         raise click.UsageError(f"variable {both[0]} is given to both --var and --unset-var")
     if variables or removed:
@@ -136,8 +141,13 @@ def _build_change_body(given: dict[str, Any]) -> UpdateSourceRequest:
     if forge:
         fields["forge"] = forge
     for field in fields.keys() & _VALUE_PARSERS:
-        fields[field] = _VALUE_PARSERS[field](fields[field])
+        fields[field] = _VALUE_PARSERS[field](str(fields[field]))
     return msgspec.convert(fields, UpdateSourceRequest)
+
+
+def _as_strings(value: object) -> tuple[str, ...]:
+    """Return the values of a repeatable option, which may be absent."""
+    return value if isinstance(value, tuple) else ()
 
 
 def _format_result(source: GitSourceResponse) -> str:

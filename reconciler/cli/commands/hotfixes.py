@@ -6,13 +6,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.api_requests import fetch_api_resource, send_write_request_and_print_result
+from reconciler.api.calls.hotfixes import DiscardHotfix, ListHotfixes
+from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.options import CliSettings, MillGroup, pass_settings
 from reconciler.cli.output import format_age, print_table, sanitize_line
 
 if TYPE_CHECKING:
-    from reconciler.api.types.sources import HotfixList
+    pass
 
 
 @click.group("hotfix", cls=MillGroup)
@@ -35,10 +36,10 @@ def list_hotfixes(settings: CliSettings) -> None:
     Examples:
       mill hotfix list
     """
-    response: HotfixList = fetch_api_resource(settings, "hotfixes")
+    response, raw = send_call(settings, ListHotfixes())
     print_table(
         settings,
-        response,
+        raw,
         ("SERVICE", "SOURCE", "AGE", "BY", "CHANGES"),
         [
             (
@@ -68,9 +69,9 @@ def discard_hotfix(settings: CliSettings, service: str) -> None:
     Examples:
       mill hotfix discard web
     """
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.discard_hotfix(service),
+        DiscardHotfix(service),
         lambda response: (
             f"{sanitize_line(response.name)}: hotfix discarded, redeploying from its source; "
             "check with: "

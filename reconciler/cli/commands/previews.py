@@ -5,11 +5,23 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import click
+import msgspec
+from msgspec import UnsetType
 
+from reconciler.api.calls.sources import (
+    AllowPreview,
+    DisablePreviews,
+    ListSources,
+    SetPreviews,
+    ShowSource,
+)
+from reconciler.api.types.sources import ConfigurePreviewsRequest
 from reconciler.cli.api_requests import (
-    fetch_api_resource,
+    Reply,
     run_with_client,
-    send_write_request_and_print_result,
+    send_call,
+    send_call_and_print_result,
+    send_call_with,
 )
 from reconciler.cli.options import (
     CliSettings,
@@ -24,7 +36,6 @@ from reconciler.cli.source_formatting import format_sync_status
 if TYPE_CHECKING:
     from reconciler.api.client import Client
     from reconciler.api.types.sources import (
-        ConfigurePreviewsRequest,
         GitSourceResponse,
         PreviewSettingsRow,
         SourceList,
@@ -32,16 +43,6 @@ if TYPE_CHECKING:
     )
 
 PREVIEW_HEADERS = ("PREVIEW", "BRANCH", "STATUS", "ADDRESS", "REASON")
-_PREVIEW_SETTING_NAMES = (
-    "host",
-    "branches",
-    "most",
-    "lifetime",
-    "secrets",
-    "room",
-    "volumes",
-    "tls_secret",
-)
 
 
 @click.command("previews", cls=MillCommand)
@@ -117,20 +118,18 @@ def configure_previews(
     if off and updates:
         raise click.UsageError("--off cannot be combined with other options")
 
-    async def work(client: Client) -> GitSourceResponse:
-        if off:
-            return await client.end_previews(name)
-        return await client.set_previews(
-            name, _merge_preview_settings((await client.source(name)).previews, updates)
-        )
+    async def change(client: Client) -> Reply[GitSourceResponse]:
+        current = (await client.call(ShowSource(name))).previews
+        body = _merge_preview_settings(current, updates)
+        return await send_call_with(client, SetPreviews(name, body))
 
-    response = (
-        run_with_client(settings, work)
-        if off or updates
-        else fetch_api_resource(settings, "sources", name)
+    response, raw = (
+        run_with_client(settings, change)
+        if updates
+        else send_call(settings, DisablePreviews(name) if off else ShowSource(name))
     )
     if settings.json:
-        print_json(response)
+        print_json(raw)
     elif off:
         print_notice(
             settings,
@@ -141,7 +140,7 @@ def configure_previews(
             [sanitize_line(item) for item in response.previews.running] if response.previews else []
         )
     else:
-        print_lines(_format_previews(response, fetch_api_resource(settings, "sources"), settings))
+        print_lines(_format_previews(response, send_call(settings, ListSources()).value, settings))
 
 
 @click.command("allow", cls=MillCommand)
@@ -169,9 +168,9 @@ def approve_preview(
     """
     if commit == "":  # an unset shell variable must not approve whichever commit is there
         raise click.UsageError("--commit is empty; name a commit, or omit the option")
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.allow_preview(name, ref=pull_request, commit=commit),
+        AllowPreview(name, ref=pull_request, commit=commit or ""),
         lambda _: (
             f"{sanitize_line(pull_request)}: starting its preview; check it with: mill git "
             "previews "
@@ -187,23 +186,18 @@ def _parse_preview_option(key: str, value: str | int) -> object:
 
 
 def _merge_preview_settings(
-    current: PreviewSettingsRow | object, updates: dict[str, object]
+    current: PreviewSettingsRow | UnsetType, updates: dict[str, object]
 ) -> ConfigurePreviewsRequest:
     """Return the current preview settings with the updates applied."""
-    import msgspec
-
-    from reconciler.api.types.sources import ConfigurePreviewsRequest, PreviewSettingsRow
-
-    existing = (
-        {key: getattr(current, key) for key in _PREVIEW_SETTING_NAMES}
-        if isinstance(current, PreviewSettingsRow)
-        else {}
-    )
-    if not existing and "host" not in updates:
-        raise click.UsageError(
-            "a preview host is required, for example: --host '*.preview.example.com'"
-        )
-    return msgspec.convert(existing | updates, ConfigurePreviewsRequest)
+    if not current:
+        if "host" not in updates:
+            raise click.UsageError(
+                "a preview host is required, for example: --host '*.preview.example.com'"
+            )
+        return msgspec.convert(updates, ConfigurePreviewsRequest)
+    kept = msgspec.convert(current, ConfigurePreviewsRequest, from_attributes=True)
+    # An omitted `auth` is kept by the server, which then need not validate its secret again.
+    return msgspec.structs.replace(kept, **{"auth": msgspec.UNSET, **updates})
 
 
 def _format_previews(

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import click
+from msgspec import UNSET, UnsetType
 
-from reconciler.cli.api_requests import (
-    fetch_api_resource,
-    run_with_client,
-    send_write_request_and_print_result,
-)
+from reconciler.api.calls.sources import ApproveCommit, RemoveGates, SetGates, ShowSource
+from reconciler.api.types.release_gates import SetReleaseGatesRequest
+from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import print_result, print_success, sanitize_line
 
 if TYPE_CHECKING:
-    from reconciler.api.types.release_gates import SetReleaseGatesRequest
-    from reconciler.api.types.sources import GitSourceResponse, SourceRow
+    from reconciler.api.types.sources import SourceRow
+
+T = TypeVar("T")
 
 
 @click.command("gate", cls=MillCommand)
@@ -72,33 +72,35 @@ def configure_gates(
     See also:
       docs/gates.md
     """
-    changes: dict[str, object] = {} if timezone is None else {"timezone": timezone}
-    for gate, value, is_turned_off, empty in (
-        ("checks", _split_check_names(checks) if checks else None, no_checks, ()),
-        ("after", after, no_after, ""),
-        ("window", window, no_window, ""),
-        ("approval", approval or None, no_approval, False),
-    ):
-        if is_turned_off and value is not None:
-            raise click.UsageError(f"--{gate} cannot be combined with --no-{gate}")
-        # An unset shell variable must not open a gate.
-        if value is not None and not value:
-            raise click.UsageError(f"--{gate} is empty; to turn that gate off, use --no-{gate}")
-        if is_turned_off or value is not None:
-            changes[gate] = empty if is_turned_off else value
+    body = SetReleaseGatesRequest(
+        checks=_choose_gate(
+            "checks", _split_check_names(checks) if checks else None, no_checks, ()
+        ),
+        after=_choose_gate("after", after, no_after, ""),
+        window=_choose_gate("window", window, no_window, ""),
+        timezone=UNSET if timezone is None else timezone,
+        approval=_choose_gate("approval", approval or None, no_approval, False),
+    )
+    changes = body != SetReleaseGatesRequest()
     if off and changes:
         raise click.UsageError("--off cannot be combined with other options")
     if not off and not changes:
-        source: GitSourceResponse = fetch_api_resource(settings, "sources", name)
-        print_result(settings, source, lambda: _format_gates_report(source))
+        source, raw = send_call(settings, ShowSource(name))
+        print_result(settings, raw, lambda: _format_gates_report(source))
         return
-    changed = run_with_client(
-        settings,
-        lambda client: (
-            client.remove_gates(name) if off else client.set_gates(name, _build_gates_body(changes))
-        ),
-    )
-    print_success(settings, changed, lambda: _format_gates_report(changed))
+    changed, raw = send_call(settings, RemoveGates(name) if off else SetGates(name, body))
+    print_success(settings, raw, lambda: _format_gates_report(changed))
+
+
+def _choose_gate(gate: str, value: T | None, is_turned_off: bool, off_value: T) -> T | UnsetType:
+    """Return a gate's new setting from `--GATE` and `--no-GATE`, or UNSET if neither was given."""
+    if value is None:
+        return off_value if is_turned_off else UNSET
+    if is_turned_off:
+        raise click.UsageError(f"--{gate} cannot be combined with --no-{gate}")
+    if not value:  # an unset shell variable must not open a gate
+        raise click.UsageError(f"--{gate} is empty; to turn that gate off, use --no-{gate}")
+    return value
 
 
 def _split_check_names(values: tuple[str, ...]) -> tuple[str, ...]:
@@ -109,14 +111,6 @@ def _split_check_names(values: tuple[str, ...]) -> tuple[str, ...]:
     if any(names) and not all(names):  # an unset shell variable must not drop a required check
         raise click.UsageError("--checks contains an empty name; list names as in: test,lint")
     return tuple(filter(None, names))
-
-
-def _build_gates_body(changes: dict[str, object]) -> SetReleaseGatesRequest:
-    import msgspec
-
-    from reconciler.api.types.release_gates import SetReleaseGatesRequest
-
-    return msgspec.convert(changes, SetReleaseGatesRequest)
 
 
 def _format_gates_report(source: SourceRow) -> list[str]:
@@ -175,9 +169,9 @@ def approve_commit(settings: CliSettings, name: str, commit: str | None) -> None
     """
     if commit == "":
         raise click.UsageError("--commit is empty; name a commit, or omit the option")
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.approve_commit(name, commit=commit),
+        ApproveCommit(name, commit=commit or ""),
         lambda source: _describe_approval(source, (commit or source.head).lower()),
     )
 

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Literal
 
 import click
+from msgspec import UNSET
 
-from reconciler.cli.api_requests import (
-    fetch_api_resource,
-    run_with_client,
-    send_write_request_and_print_result,
+from reconciler.api.calls import Call
+from reconciler.api.calls.sources import (
+    AddSource,
+    ListSources,
+    RemoveSource,
+    ResumeSource,
+    RotateWebhookSecret,
+    ShowSource,
+    ShowSourceAgeKey,
+    SuspendSource,
+    SyncSource,
 )
+from reconciler.api.types.sources import AddSourceRequest, CommitStatusSettings
+from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.commands.git_remote import (
     HOSTED_URL_SCHEME,
     add_git_remote,
@@ -55,9 +64,7 @@ from reconciler.cli.source_formatting import (
 )
 
 if TYPE_CHECKING:
-    from reconciler.api.client import Client
-    from reconciler.api.types.declared_secrets import SourceAgeKey
-    from reconciler.api.types.sources import CommitStatusSettings, GitSourceResponse, SourceList
+    from reconciler.api.types.sources import GitSourceResponse
 
 
 @click.group("git", cls=MillGroup)
@@ -238,9 +245,7 @@ def add_git_source(
       docs/environments.md
       docs/gitops.md#host-a-repository-in-the-cluster
     """
-    from msgspec import UNSET
 
-    from reconciler.api.types.sources import AddSourceRequest
     from reconciler.cli.commands import manifests
 
     if environment == "":  # an unset shell variable must not deploy to production
@@ -267,9 +272,9 @@ def add_git_source(
         secrets=tuple(shared_secrets.replace(",", " ").split()) or UNSET,
         suspended=suspended or UNSET,
     )
-    response = run_with_client(settings, lambda client: client.add_source(body))
+    response, raw = send_call(settings, AddSource(body))
     if settings.json:
-        print_json(response)
+        print_json(raw)
     elif not settings.quiet and response.url.startswith(HOSTED_URL_SCHEME):
         click.echo(
             f"  {sanitize_line(response.name)}: follows {describe_followed_refs(response)} of a "
@@ -312,10 +317,10 @@ def create_webhook_secret(settings: CliSettings, name: str) -> None:
     Examples:
       mill git webhook shop
     """
-    created = run_with_client(settings, lambda client: client.make_webhook(name))
+    created, raw = send_call(settings, RotateWebhookSecret(name))
     print_result(
         settings,
-        created,
+        raw,
         lambda: (
             [created.webhook_secret]
             if settings.quiet
@@ -342,12 +347,11 @@ def print_source_age_key(settings: CliSettings, name: str) -> None:
     See also:
       docs/secrets.md
     """
-    response: SourceAgeKey = fetch_api_resource(settings, "sources", name, "key")
-    print_result(settings, response, lambda: [response.key])
+    response, raw = send_call(settings, ShowSourceAgeKey(name))
+    print_result(settings, raw, lambda: [response.key])
 
 
 def _build_forge_body(kind: str, url: str, secret: str) -> CommitStatusSettings | None:
-    from reconciler.api.types.sources import CommitStatusSettings
 
     if (kind or url) and not secret:
         raise click.UsageError("--forge and --forge-url require --forge-token NAME")
@@ -362,10 +366,10 @@ def list_git_sources(settings: CliSettings) -> None:
     Examples:
       mill git list
     """
-    response: SourceList = fetch_api_resource(settings, "sources")
+    response, raw = send_call(settings, ListSources())
     print_table(
         settings,
-        response,
+        raw,
         SOURCE_HEADERS,
         list(map(format_source_table_row, response.sources)),
         empty="no sources yet: follow a repository with mill git add NAME URL, or push to one in "
@@ -385,8 +389,8 @@ def show_git_source(settings: CliSettings, name: str) -> None:
     Examples:
       mill git show shop
     """
-    response: GitSourceResponse = fetch_api_resource(settings, "sources", name)
-    print_result(settings, response, lambda: _format_source_details(response))
+    response, raw = send_call(settings, ShowSource(name))
+    print_result(settings, raw, lambda: _format_source_details(response))
 
 
 @git_command_group.command("sync")
@@ -429,7 +433,7 @@ def sync_git_source(
     """
     _update_source(
         settings,
-        lambda client: client.sync_source(
+        SyncSource(
             name,
             allow_empty=allow_empty,
             retry=retry,
@@ -457,7 +461,7 @@ def suspend_git_source(settings: CliSettings, name: str) -> None:
     """
     _update_source(
         settings,
-        lambda client: client.suspend_source(name),
+        SuspendSource(name),
         "suspended; resume it with: mill git resume",
     )
 
@@ -474,9 +478,9 @@ def resume_git_source(settings: CliSettings, name: str) -> None:
     Examples:
       mill git resume shop
     """
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.resume_source(name),
+        ResumeSource(name),
         lambda response: (
             f"{sanitize_line(name)}: no longer suspended, but still held after a rollback, so "
             "nothing is "
@@ -489,15 +493,13 @@ def resume_git_source(settings: CliSettings, name: str) -> None:
     )
 
 
-def _update_source(
-    settings: CliSettings, work: Callable[[Client], Awaitable[GitSourceResponse]], message: str
-) -> None:
+def _update_source(settings: CliSettings, call: Call[GitSourceResponse], message: str) -> None:
     """Send an API request that changes a git source, and print `message` followed by the source's
     name.
     """
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        work,
+        call,
         lambda response: (
             f"{sanitize_line(response.name)}: {message} {sanitize_line(response.name)}"
         ),
@@ -524,9 +526,9 @@ def remove_git_source(settings: CliSettings, name: str, prune: bool) -> None:
       mill git remove shop
       mill git remove staging --prune
     """
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.remove_source(name, prune=prune),
+        RemoveSource(name, prune=prune),
         lambda response: f"{sanitize_line(response.name)}: removed",
     )
 
