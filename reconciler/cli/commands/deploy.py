@@ -12,8 +12,14 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from reconciler.api.calls.deploys import ShowDeploy
+from reconciler.api.calls.plans import PlanDeploy, PlanSourceCommit
+from reconciler.api.calls.routes import ListRoutes
+from reconciler.api.calls.services import ListServices
+from reconciler.api.calls.sources import ListSources
 from reconciler.api.deploy_progress_text import DeployProgressFormatter
-from reconciler.cli.api_requests import run_with_client
+from reconciler.api.types.rows import ManifestFilesRequest
+from reconciler.cli.api_requests import run_with_client, send_call
 from reconciler.cli.commands import manifests
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.options import (
@@ -193,9 +199,8 @@ def show_deploy_plan(
                 "--source cannot be combined with paths, --prune, --strategy, --timeout, "
                 "--var or --environment"
             )
-        response = run_with_client(
-            settings,
-            lambda client: client.plan_source(source, branch=branch, commit=commit, post=post),
+        response, raw = send_call(
+            settings, PlanSourceCommit(source, branch=branch, commit=commit, post=post)
         )
     elif branch or commit or post:
         raise click.UsageError("--branch, --commit and --post require --source")
@@ -204,8 +209,8 @@ def show_deploy_plan(
             settings, (*given, *paths), prune, strategy, timeout, pairs, environment
         )
         with attach_manifest_excerpts_to_errors(texts):
-            response = run_with_client(settings, lambda client: client.plan(texts, options))
-    print_result(settings, response, lambda: format_plan(response))
+            response, raw = send_call(settings, build_plan_call(texts, options))
+    print_result(settings, raw, lambda: format_plan(response))
 
 
 @click.command("rehearse", cls=MillCommand)
@@ -323,7 +328,7 @@ def roll_back_services(
 
 
 def _offer_hold(settings: CliSettings, services: tuple[str, ...]) -> bool:
-    rows = run_with_client(settings, lambda client: client.services()).services
+    rows = send_call(settings, ListServices()).value.services
     sources = {row.owner for row in rows if row.name in services} - {"manual"}
     return len(sources) == 1 and click.confirm(
         f"  Hold source {sanitize_line(sources.pop())}, so that its next commit does not replace "
@@ -422,12 +427,28 @@ def _build_deploy_request(
     )
 
 
+def build_plan_call(files: dict[str, str | bytes], options: DeployOptions) -> PlanDeploy:
+    """Return the call that plans a deploy of these files."""
+    return PlanDeploy(
+        ManifestFilesRequest(
+            {name: text for name, text in files.items() if isinstance(text, str)},
+            {name: data for name, data in files.items() if isinstance(data, bytes)},
+        ),
+        prune=options.prune,
+        strategy=options.strategy,
+        timeout=options.timeout,
+        var=tuple(f"{name}={value}" for name, value in (options.variables or {}).items()),
+        no_cache=options.no_cache,
+        environment=options.environment,
+    )
+
+
 def _fetch_environment_variables(settings: CliSettings, environment: str) -> dict[str, str]:
     """Return the variables of the source that `--environment` selects.
 
     The result is empty for an unknown or ambiguous name, which the cluster then rejects.
     """
-    response = run_with_client(settings, lambda client: client.sources())
+    response = send_call(settings, ListSources()).value
     sources = [row for row in response.sources if row.environment and not row.preview]
     matches = [row for row in sources if row.environment == environment]
     if len(matches) != 1:
@@ -441,7 +462,7 @@ def _confirm_prune(
     """Ask for confirmation if --prune would remove more services than it keeps, which suggests
     forgotten files. Scripts are never prompted.
     """
-    planned = run_with_client(settings, lambda client: client.plan(texts, options)).services
+    planned = send_call(settings, build_plan_call(texts, options)).value.services
     removed = [sanitize_line(service.name) for service in planned if service.action == "remove"]
     kept_count = sum(service.action in ("update", "unchanged") for service in planned)
     if len(removed) > kept_count:
@@ -550,7 +571,7 @@ async def _describe_rollback(client: Client, deploy_id: str) -> list[str]:
     return an empty list.
     """
     try:
-        record = await client.deploy_record(deploy_id)
+        record = await client.call(ShowDeploy(deploy_id))
     except MillError:
         return []  # the deploy's own stream reports any error
     if record.origin.kind != "rollback" or not record.origin.subject:
@@ -568,7 +589,7 @@ async def _fetch_address_lines(client: Client, transcript: DeployProgressFormatt
     if not transcript.changed_services:
         return []
     try:
-        response = await client.routes()
+        response = await client.call(ListRoutes())
     except MillError:
         return []  # an older node lacks this endpoint; the deploy still succeeded
     return transcript.format_changed_service_addresses(response.routes, response.ports or ())
@@ -583,7 +604,7 @@ async def _fetch_deploy_actions(client: Client, deploy_id: str) -> dict[str, str
 
     for _ in range(MAX_RECORD_ATTEMPTS):
         try:
-            record = await client.deploy_record(deploy_id)
+            record = await client.call(ShowDeploy(deploy_id))
         except MillError:
             await asyncio.sleep(1.0)
         else:

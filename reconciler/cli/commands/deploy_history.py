@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.api_requests import fetch_api_resource, send_write_request_and_print_result
+from reconciler.api.calls.deploys import CancelDeploy, ListDeploys, ShowDeploy
+from reconciler.api.calls.history import ListChanges, ShowSettingHistory
+from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.deploy_formatting import (
     describe_deploy_state,
@@ -27,14 +29,7 @@ from reconciler.cli.output import (
 from reconciler.errors import NotFound
 
 if TYPE_CHECKING:
-    from reconciler.api.types.changes import ChangeList
-    from reconciler.api.types.rows import (
-        DeployList,
-        DeployRecord,
-        DeployResponse,
-        SettingHistoryResponse,
-        SettingHistoryRow,
-    )
+    from reconciler.api.types.rows import DeployRecord, SettingHistoryResponse, SettingHistoryRow
 
 
 @click.command("deploys", cls=MillCommand)
@@ -55,10 +50,10 @@ def list_deploys(settings: CliSettings, limit: int) -> None:
       mill deploys
       mill deploys -n 5 --json
     """
-    response: DeployList = fetch_api_resource(settings, "deploys", params=[("limit", str(limit))])
+    response, raw = send_call(settings, ListDeploys(limit=limit))
     print_table(
         settings,
-        response,
+        raw,
         ("DEPLOY", "OUTCOME", "AGE", "DURATION", "BY", "SERVICES", "REASON"),
         [
             (
@@ -91,18 +86,18 @@ def show_deploy(settings: CliSettings, deploy: str | None, follow: bool) -> int:
       mill deploy-show d-42 -f
     """
     if deploy is None:
-        newest: DeployList = fetch_api_resource(settings, "deploys", params=[("limit", "1")])
+        newest = send_call(settings, ListDeploys(limit=1)).value
         if not newest.deploys:
             raise NotFound("nothing has been deployed yet", hint="deploy with: mill deploy FILE")
         deploy = newest.deploys[0].id
     chosen = deploy
     if follow:
-        from reconciler.cli.commands.deploy import follow_deploy_stream as follow_stream
+        from reconciler.cli.commands.deploy import follow_deploy_stream
 
-        return follow_stream(settings, lambda client: client.follow_deploy(chosen))
+        return follow_deploy_stream(settings, lambda client: client.follow_deploy(chosen))
 
-    response: DeployResponse = fetch_api_resource(settings, "deploys", deploy)
-    print_result(settings, response, lambda: _format_deploy_details(response))
+    response, raw = send_call(settings, ShowDeploy(deploy))
+    print_result(settings, raw, lambda: _format_deploy_details(response))
     return 0
 
 
@@ -120,9 +115,9 @@ def cancel_deploy(settings: CliSettings, deploy: str) -> None:
     Examples:
       mill cancel d-42
     """
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.cancel(deploy),
+        CancelDeploy(deploy),
         lambda response: (
             f"{response.id}: cancelled"
             if response.outcome == "cancelled"
@@ -207,10 +202,8 @@ def show_setting_history(settings: CliSettings, name: str, field: str) -> None:
     See also:
       docs/history.md#history-of-a-setting
     """
-    response: SettingHistoryResponse = fetch_api_resource(
-        settings, "why", name, params=[("field", field)] if field else []
-    )
-    print_result(settings, response, lambda: _format_setting_history(response))
+    response, raw = send_call(settings, ShowSettingHistory(name, field=field))
+    print_result(settings, raw, lambda: _format_setting_history(response))
 
 
 def _format_setting_history(response: SettingHistoryResponse) -> list[str]:
@@ -314,13 +307,10 @@ def list_cluster_changes(settings: CliSettings, name: str, previews: bool, limit
     See also:
       docs/history.md#recent-changes
     """
-    params = {"name": name, "previews": "true" if previews else "", "limit": str(limit)}
-    response: ChangeList = fetch_api_resource(
-        settings, "changes", params=[(key, value) for key, value in params.items() if value]
-    )
+    response, raw = send_call(settings, ListChanges(name=name, previews=previews, limit=limit))
     print_table(
         settings,
-        response,
+        raw,
         ("SUBJECT", "AGE", "STATUS", "BY", "CHANGE"),
         [
             (

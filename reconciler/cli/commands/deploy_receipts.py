@@ -8,15 +8,19 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.api_requests import fetch_api_resource, run_with_client
-from reconciler.cli.deploy_formatting import format_cluster_change, format_gate_decisions
+from reconciler.api.calls.receipts import DownloadDeployReceipts, ShowDeployReceipt
+from reconciler.cli.api_requests import run_with_client, send_call
+from reconciler.cli.deploy_formatting import (
+    format_cluster_change,
+    format_deploy_origin,
+    format_gate_decisions,
+)
 from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
 from reconciler.cli.output import abbreviate_digests, print_result, print_success, sanitize_line
 
 if TYPE_CHECKING:
     from reconciler.api.types.receipts import DeployReceiptsResponse
     from reconciler.fsm.deploy_receipts import DeployReceipt
-from reconciler.cli.deploy_formatting import format_deploy_origin
 
 
 class _ReceiptGroup(MillGroup):
@@ -63,10 +67,10 @@ def receipt_command_group(context: click.Context) -> None:
 @click.argument("what")
 @pass_settings
 def _show(settings: CliSettings, what: str) -> None:
-    response: DeployReceiptsResponse = fetch_api_resource(settings, "receipts", what)
+    response, raw = send_call(settings, ShowDeployReceipt(what))
     print_result(
         settings,
-        response,
+        raw,
         lambda: list(_format_receipts(response)) or ["  no receipts for that time"],
     )
 
@@ -152,7 +156,7 @@ def export_deploy_receipts(settings: CliSettings, file: Path) -> None:
     Examples:
       mill receipt save receipts.jsonl
     """
-    data = run_with_client(settings, lambda client: client.get_raw_response("receipts"))
+    data = run_with_client(settings, lambda client: client.download(DownloadDeployReceipts()))
     file.write_bytes(data)
     _verify_receipts(settings, data, ())
 
