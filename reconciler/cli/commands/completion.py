@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
-
 import click
+import msgspec
 
 from reconciler.api import lightweight_http_get
+from reconciler.api.calls import Call, R
 from reconciler.cli import contexts
 from reconciler.cli.options import CliSettings, MillCommand
 from reconciler.errors import MillError
@@ -39,12 +39,20 @@ def complete_service_names(
     context: click.Context, _param: click.Parameter, prefix: str
 ) -> list[str]:
     """Return the names of the services that start with the prefix."""
-    return _fetch_names(context, "services", prefix)
+    from reconciler.api.calls.services import ListServices
+
+    response = _try_read(context, ListServices())
+    return (
+        [row.name for row in response.services if row.name.startswith(prefix)] if response else []
+    )
 
 
 def complete_node_names(context: click.Context, _param: click.Parameter, prefix: str) -> list[str]:
     """Return the names of the nodes that start with the prefix."""
-    return _fetch_names(context, "nodes", prefix)
+    from reconciler.api.calls.nodes import ListNodes
+
+    response = _try_read(context, ListNodes())
+    return [row.name for row in response.nodes if row.name.startswith(prefix)] if response else []
 
 
 def complete_context_names(
@@ -57,21 +65,16 @@ def complete_context_names(
         return []
 
 
-def _fetch_names(context: click.Context, resource: str, prefix: str) -> list[str]:
-    """Fetch the service or node names that start with `prefix`, for shell completion.
+def _try_read(context: click.Context, call: Call[R]) -> R | None:
+    """Send a read for shell completion.
 
-    Does not retry, and returns an empty list on failure, because an error message would garble the
-    prompt.
+    Does not retry, and returns None on failure, because an error message would garble the prompt.
     """
     try:
         cluster = contexts.resolve_cluster_context(context.ensure_object(CliSettings))
-        body = lightweight_http_get.try_get_without_http_library(
-            cluster.addresses,
-            cluster.token,
-            cluster.ca_pem(),
-            lightweight_http_get.build_path_and_query([resource], [("stale", "ok")]),
+        raw = lightweight_http_get.try_get_without_http_library(
+            cluster.addresses, cluster.token, cluster.ca_pem(), call.to_http(stale=True).target
         )
-        names = [row["name"] for row in json.loads(body)[resource]] if body else []
-    except (MillError, ValueError, KeyError):
-        return []
-    return [name for name in names if name.startswith(prefix)]
+        return call.decode(raw) if raw else None
+    except (MillError, msgspec.DecodeError):
+        return None

@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.api_requests import fetch_api_resource, run_with_client
+from reconciler.api.calls.audit import ListAuditRecords
+from reconciler.api.calls.events import ListEvents
+from reconciler.cli.api_requests import run_with_client, send_call
 from reconciler.cli.commands.logs import since_option
 from reconciler.cli.options import (
     CliSettings,
@@ -19,8 +21,8 @@ from reconciler.cli.output import print_json_line, print_result, sanitize_line, 
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
-    from reconciler.api.types.rows import EventList, EventRow
-    from reconciler.api.types.tokens import AuditList, AuditRow
+    from reconciler.api.types.rows import EventRow
+    from reconciler.api.types.tokens import AuditRow
 
 
 _limit_option = click.option(
@@ -56,9 +58,8 @@ def list_cluster_events(settings: CliSettings, follow: bool, limit: int, after: 
         run_with_client(settings, lambda client: _follow_events(settings, client, after))
         return
 
-    params = [("limit", str(limit)), *([("after", str(after))] if after is not None else [])]
-    response: EventList = fetch_api_resource(settings, "events", params=params)
-    print_result(settings, response, lambda: [format_cluster_event(row) for row in response.events])
+    response, raw = send_call(settings, ListEvents(after=after, limit=limit))
+    print_result(settings, raw, lambda: [format_cluster_event(row) for row in response.events])
 
 
 async def _follow_events(settings: CliSettings, client: Client, after: int | None) -> None:
@@ -103,11 +104,10 @@ def show_audit_log(settings: CliSettings, since: str, by: str, name: str, limit:
     See also:
       docs/history.md#audit-log
     """
-    filters = {"since": since, "by": by, "name": name, "limit": str(limit)}
-    response: AuditList = fetch_api_resource(
-        settings, "audit", params=[item for item in filters.items() if item[1]]
+    response, raw = send_call(
+        settings, ListAuditRecords(since=since, by=by, name=name, limit=limit)
     )
-    print_result(settings, response, lambda: [format_audit_entry(row) for row in response.calls])
+    print_result(settings, raw, lambda: [format_audit_entry(row) for row in response.calls])
     for node, reason in response.missing.items():
         warn(f"audit entries from {node} are missing: {reason}", settings)
 

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from reconciler.api.calls.logs import SearchLogs
+from reconciler.api.calls.services import ShowService
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.options import (
@@ -236,7 +238,7 @@ def _is_unsupported(error: MillError) -> bool:
     (--grep, --until or several names).
     """
     return error.what.startswith(("no parameter 'grep'", "no parameter 'until'")) or (
-        error.status == NotFound.status and "/v1/logs" in error.what
+        error.status == NotFound.status and SearchLogs.route.path in error.what
     )
 
 
@@ -309,7 +311,7 @@ async def _read_existing_logs(
 async def _has_multiple_allocations(client: Client, name: str, previous: bool) -> bool:
     """Return True if the logs of `name` may come from more than one allocation."""
     try:
-        service = await client.service(name)
+        service = await client.call(ShowService(name))
     except MillError as error:
         if error.status != NotFound.status:
             raise

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.api_requests import fetch_api_resource
+from reconciler.api.calls.metrics import ShowResourceUsage
+from reconciler.cli.api_requests import send_call
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import (
     format_bytes,
@@ -51,10 +52,10 @@ def show_resource_usage(settings: CliSettings, count: int | None) -> None:
     previous: ResourceUsageResponse | None = None
     previous_at = 0.0
     while True:
-        response: ResourceUsageResponse = fetch_api_resource(settings, "top")
+        response, raw = send_call(settings, ShowResourceUsage())
         now = time.monotonic()
         if settings.json:
-            print_json_line(response)
+            print_json_line(raw)
         else:
             if settings.is_interactive:
                 click.clear()

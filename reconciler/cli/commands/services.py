@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+import json
+from typing import TYPE_CHECKING
 
 import click
 
+from reconciler.api.calls.deploys import ListDeploys
+from reconciler.api.calls.routes import ListRoutes
+from reconciler.api.calls.services import ListServices, ShowService
 from reconciler.api.deploy_progress_text import format_port_address, format_route_address
-from reconciler.cli.api_requests import fetch_api_resource, fetch_api_resource_or_stale
+from reconciler.cli.api_requests import send_call, send_read_or_stale, split_raw_list
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.commands.status import build_service_table, format_commit_and_subject
 from reconciler.cli.deploy_formatting import format_deploy_origin
@@ -30,11 +34,9 @@ from reconciler.errors import NotFound
 if TYPE_CHECKING:
     from reconciler.api.types.rows import (
         AllocationRow,
-        DeployList,
         DeployRecord,
         RouteList,
         RouteRow,
-        ServiceList,
         ServiceResponse,
         ServiceRow,
     )
@@ -78,10 +80,8 @@ def list_services(settings: CliSettings, name: str | None) -> None:
         _show_service(settings, name)
         return
 
-    response: ServiceList = fetch_api_resource(settings, "services")
-    print_table(
-        settings, response, *build_service_table(response.services), empty=NO_SERVICES_MESSAGE
-    )
+    response, raw = send_call(settings, ListServices())
+    print_table(settings, raw, *build_service_table(response.services), empty=NO_SERVICES_MESSAGE)
 
 
 @click.command("ps", cls=MillCommand)
@@ -97,8 +97,7 @@ def list_allocations(settings: CliSettings, names: tuple[str, ...]) -> None:
       mill ps
       mill ps web worker
     """
-    response: ServiceList
-    response, _ = fetch_api_resource_or_stale(settings, "services")
+    (response, raw), _ = send_read_or_stale(settings, ListServices())
     unknown = set(names) - {service.name for service in response.services}
     if unknown:
         raise NotFound(
@@ -116,8 +115,12 @@ def list_allocations(settings: CliSettings, names: tuple[str, ...]) -> None:
                 "index": response.index,
                 **({"stale": True} if response.stale is True else {}),
                 "allocations": [
-                    {"service": service.name, **cast(dict[str, object], alloc)}
-                    for service, alloc in pairs
+                    {"service": service.name, **json.loads(raw_alloc)}
+                    for service, raw_service in zip(
+                        response.services, split_raw_list(raw, "services"), strict=True
+                    )
+                    if not names or service.name in names
+                    for raw_alloc in split_raw_list(raw_service, "allocations")
                 ],
             }
         )
@@ -144,8 +147,8 @@ def list_routes(settings: CliSettings) -> None:
     Examples:
       mill routes
     """
-    response: RouteList = fetch_api_resource(settings, "routes")
-    print_result(settings, response, lambda: _format_routes(response, settings))
+    response, raw = send_call(settings, ListRoutes())
+    print_result(settings, raw, lambda: _format_routes(response, settings))
 
 
 def _format_routes(response: RouteList, settings: CliSettings) -> list[str]:
@@ -214,15 +217,13 @@ def _format_certificate(route: RouteRow) -> str:
 
 
 def _show_service(settings: CliSettings, name: str) -> None:
-    response: ServiceResponse = fetch_api_resource(settings, "services", name)
+    response, raw = send_call(settings, ShowService(name))
     if settings.json:
-        print_json(response)
+        print_json(raw)
     elif settings.quiet:
         click.echo(sanitize_line(response.name))
     else:
-        deploys: DeployList = fetch_api_resource(
-            settings, "deploys", params=[("limit", str(MAX_DEPLOYS))]
-        )
+        deploys = send_call(settings, ListDeploys(limit=MAX_DEPLOYS)).value
         print_lines(
             _format_service_details(
                 response,

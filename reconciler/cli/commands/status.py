@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.api_requests import fetch_api_resource_or_stale
+from reconciler.api.calls.cluster import ShowStatus
+from reconciler.cli.api_requests import send_read_or_stale
 from reconciler.cli.deploy_formatting import describe_deploy_state, format_deploy_origin
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import (
@@ -74,12 +75,10 @@ def show_cluster_status(settings: CliSettings, at: int | None, check: bool) -> N
     """
     if check and at is not None:
         raise click.UsageError("--check tests the current state and cannot be used with --at")
-    params = [("at", str(at))] if at is not None else [("alarms", "true")] if check else []
-    response: ClusterStatusResponse
-    response, unresponsive = fetch_api_resource_or_stale(settings, "status", params=params)
+    (response, raw), unresponsive = send_read_or_stale(settings, ShowStatus(at=at, alarms=check))
     print_result(
         settings,
-        response,
+        raw,
         lambda: _format_status(
             response, unresponsive if at is None else frozenset(), settings.terminal_width
         ),
