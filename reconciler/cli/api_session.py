@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 import click
 
 from reconciler.api.address import address_to_base_url
+from reconciler.api.calls.nodes import ListNodes
 from reconciler.api.client import Client
 from reconciler.api.client.connection import (
     ClusterUnreachableError,
@@ -254,7 +255,7 @@ async def _fetch_node_list(
             asyncio.timeout(NODE_LIST_TIMEOUT_S),
             Client(responder.addresses, responder.token, responder.ca_pem()) as client,
         ):
-            return responder, (await client.nodes(stale=True)).nodes
+            return responder, (await client.call(ListNodes(), stale=True)).nodes
     except (MillError, TimeoutError):
         return None
 

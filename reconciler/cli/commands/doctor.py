@@ -10,8 +10,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
+from reconciler.api.calls.alarms import ListAlarms
+from reconciler.api.calls.images import ListImages
+from reconciler.api.calls.nodes import ListNodes
 from reconciler.cli import contexts
-from reconciler.cli.api_requests import fetch_api_resource
+from reconciler.cli.api_requests import send_call
 from reconciler.cli.contexts import MACHINE_DATA_DIR
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import print_result, sanitize_line, warn
@@ -20,8 +23,6 @@ from reconciler.errors import MillError, Unavailable
 from reconciler.language.alarm_kinds import get_alarm_traits
 
 if TYPE_CHECKING:
-    from reconciler.api.types.alarms import AlarmList
-    from reconciler.api.types.rows import ImageList, NodeList
     from reconciler.executor.rpc.messages import MachineFault
     from reconciler.machine.installation import NodeInstallation
 
@@ -146,15 +147,15 @@ def _advisories_of_cluster(
 
     Missing build tools are a problem if the cluster has built images and no node can build now.
     """
-    node_list: NodeList = fetch_api_resource(settings, "nodes")
+    node_list = send_call(settings, ListNodes()).value
     nodes = [node for node in node_list.nodes if node.status != "down"]
-    advisories = {node.name: getattr(node, "advisories", None) or () for node in nodes}
+    advisories = {node.name: node.advisories or () for node in nodes}
     blocked = all(
         any(advisory.kind == "build" for advisory in node_advisories)
         for node_advisories in advisories.values()
     )
     if blocked:
-        images: ImageList = fetch_api_resource(settings, "images")
+        images = send_call(settings, ListImages()).value
         blocked = any(image.name == "mill.built" and image.used for image in images.images)
     problems: list[DiagnosedNodeProblem] = []
     notes: list[DiagnosedNodeProblem] = []
@@ -215,7 +216,7 @@ def _has_cluster(settings: CliSettings) -> bool:
 
 
 def _diagnose_cluster(settings: CliSettings) -> list[DiagnosedNodeProblem]:
-    response: AlarmList = fetch_api_resource(settings, "alarms")
+    response = send_call(settings, ListAlarms()).value
     findings = []
     for row in response.alarms:
         if get_alarm_traits(row.kind).in_doctor:

@@ -6,7 +6,10 @@ from __future__ import annotations
 
 import click
 
-from reconciler.cli.api_requests import run_with_client, send_write_request_and_print_result
+from reconciler.api.calls.folders import ListHostFolders, RegisterHostFolder, UnregisterHostFolder
+from reconciler.api.calls.nodes import LabelNode, UnlabelNode
+from reconciler.api.types.folders import RegisterHostFolderRequest
+from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.commands.completion import complete_node_names
 from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
 from reconciler.cli.output import print_table, sanitize_line
@@ -36,9 +39,9 @@ def label_node(settings: CliSettings, node: str, name: str, off: bool) -> None:
     See also:
       docs/placement.md
     """
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: (client.unlabel_node if off else client.label_node)(node, name),
+        UnlabelNode(node, name) if off else LabelNode(node, name),
         lambda row: sanitize_line(
             f"{row.name}: labels {', '.join(row.labels)}"
             if row.labels
@@ -113,14 +116,13 @@ def register_host_folder(
     See also:
       docs/placement.md#host-directories
     """
-    from reconciler.api.types.folders import RegisterHostFolderRequest  # msgspec slows down --help
 
     body = RegisterHostFolderRequest(
         path=path, nodes=_split_names(nodes), workloads=_split_names(workloads), mount=mount
     )
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.set_folder(name, body),
+        RegisterHostFolder(name, body),
         lambda row: sanitize_line(
             f"{row.name}: {row.path} on {', '.join(row.nodes)}, for {', '.join(row.workloads)}"
         ),
@@ -135,7 +137,7 @@ def list_host_folders(settings: CliSettings) -> None:
     Examples:
       mill folder list
     """
-    response = run_with_client(settings, lambda client: client.folders())
+    response, raw = send_call(settings, ListHostFolders())
     rows = [
         [
             row.name,
@@ -149,7 +151,7 @@ def list_host_folders(settings: CliSettings) -> None:
     ]
     print_table(
         settings,
-        response,
+        raw,
         FOLDER_HEADERS,
         rows,
         empty="no folders; register one with: mill folder set",
@@ -168,9 +170,9 @@ def unregister_host_folder(settings: CliSettings, name: str) -> None:
     Examples:
       mill folder remove media
     """
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.remove_folder(name),
+        UnregisterHostFolder(name),
         lambda response: f"{sanitize_line(response.name)}: removed; its files are untouched",
     )
 

@@ -6,11 +6,21 @@ from typing import TYPE_CHECKING
 
 import click
 
+from reconciler.api.calls.cluster import ShowStatus
+from reconciler.api.calls.nodes import (
+    ConfigureEncryption,
+    DrainNode,
+    ListNodes,
+    RemoveNode,
+    UndrainNode,
+)
+from reconciler.api.calls.volumes import ListVolumes
 from reconciler.cli.api_requests import (
-    fetch_api_resource_or_stale,
     run_operation_with_progress,
     run_with_client,
-    send_write_request_and_print_result,
+    send_call,
+    send_call_and_print_result,
+    send_read_or_stale,
 )
 from reconciler.cli.commands.completion import complete_node_names
 from reconciler.cli.commands.status import NODE_HEADERS, format_node_table_row
@@ -27,9 +37,7 @@ from reconciler.cli.output import (
 if TYPE_CHECKING:
     from reconciler.api.client import Client
     from reconciler.api.sse import ProgressEventData
-    from reconciler.api.types.answers import DeletedResourceResponse
-    from reconciler.api.types.rows import NodeList, NodeTrafficEncryptionStatus
-    from reconciler.api.types.volumes import VolumeRow
+    from reconciler.api.types.rows import NodeTrafficEncryptionStatus
 
 
 KEY_POLL_INTERVAL_S, MAX_KEY_POLLS = 0.5, 60
@@ -45,8 +53,7 @@ def list_nodes(settings: CliSettings) -> None:
       mill nodes
       mill nodes -o json
     """
-    response: NodeList
-    response, unresponsive = fetch_api_resource_or_stale(settings, "nodes")
+    (response, raw), unresponsive = send_read_or_stale(settings, ListNodes())
     headers, rows = (
         [*NODE_HEADERS],
         [[*format_node_table_row(row, unresponsive)] for row in response.nodes],
@@ -55,7 +62,7 @@ def list_nodes(settings: CliSettings) -> None:
         headers.append("LABELS")
         for cells, node in zip(rows, response.nodes, strict=True):
             cells.append(",".join(node.labels or ()))
-    print_table(settings, response, headers, rows)
+    print_table(settings, raw, headers, rows)
     if not settings.json:
         for warning in response.warnings or ():
             warn(warning, settings)
@@ -85,7 +92,7 @@ def drain_node(settings: CliSettings, node: str, timeout: str) -> int:
     """
     return run_operation_with_progress(
         settings,
-        lambda client: client.drain(node, timeout),
+        lambda client: client.follow_job(DrainNode(node, timeout=timeout)),
         format_drain_step,
         f"the drain of {node} continues; follow it with: mill drain {node}, or cancel it "
         f"with: mill undrain {node}",
@@ -104,9 +111,9 @@ def undrain_node(settings: CliSettings, node: str) -> None:
     Examples:
       mill undrain node-2
     """
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.undrain(node),
+        UndrainNode(node),
         lambda response: f"{sanitize_line(response.name)}: eligible for scheduling again",
     )
 
@@ -133,12 +140,13 @@ def configure_node_encryption(settings: CliSettings, off: bool) -> int:
     async def work(client: Client) -> NodeTrafficEncryptionStatus:
         import asyncio
 
-        response: NodeTrafficEncryptionStatus = await client.encrypt(off=off)
+        started = await client.call(ConfigureEncryption(off=off))
+        response: NodeTrafficEncryptionStatus = started
         for _ in range(MAX_KEY_POLLS):
             if response.generation == response.next_generation:
                 break
             await asyncio.sleep(KEY_POLL_INTERVAL_S)
-            response = (await client.status()).encryption or response
+            response = (await client.call(ShowStatus())).encryption or response
         return response
 
     response = run_with_client(settings, work)
@@ -175,16 +183,11 @@ def remove_node(settings: CliSettings, node: str) -> None:
     Examples:
       mill remove node-3
     """
-
-    async def work(client: Client) -> tuple[DeletedResourceResponse, list[VolumeRow]]:
-        response = await client.remove_node(node)
-        return response, [
-            volume for volume in (await client.volumes()).volumes if volume.node == node
-        ]
-
-    response, orphaned_volumes = run_with_client(settings, work)
-    print_success(settings, response, lambda: [f"  {sanitize_line(response.name)}: removed"])
-    for volume in orphaned_volumes:
+    send_call_and_print_result(
+        settings, RemoveNode(node), lambda response: f"{sanitize_line(response.name)}: removed"
+    )
+    volumes = send_call(settings, ListVolumes()).value.volumes
+    for volume in (volume for volume in volumes if volume.node == node):
         warn(
             f"the data of volume {volume.name} is still on that machine, in "
             f"volumes/{volume.folder}: "

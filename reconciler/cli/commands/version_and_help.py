@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import click
 
-from reconciler.cli import api_requests
+from reconciler.api.calls.nodes import ListNodes
+from reconciler.cli.api_requests import send_read_or_stale
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import print_result, sanitize_line, warn
 from reconciler.errors import MillError
@@ -26,8 +27,8 @@ def show_versions(settings: CliSettings, client_only: bool) -> None:
     nodes: dict[str, str] = {}
     if not client_only:
         try:
-            response, _ = api_requests.fetch_api_resource_or_stale(settings, "nodes")
-            nodes = {node.name: node.version or "unknown" for node in response.nodes}
+            reply, _ = send_read_or_stale(settings, ListNodes())
+            nodes = {node.name: node.version or "unknown" for node in reply.value.nodes}
         except MillError as error:
             warn(f"cannot get the cluster's version: {error.what}", settings)
     lines = [f"Client: {VERSION}"]
