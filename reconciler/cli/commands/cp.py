@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 
 import click
 
+from reconciler.api.calls.exec_sessions import OpenExecSession
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.terminal import CHUNK_BYTES, read_stdin_chunk, relay_exec_session_io, write_all
@@ -93,8 +94,8 @@ def copy_files(settings: CliSettings, source: str, target: str, node: str, alloc
 
     async def work(client: Client) -> int:
         alloc_id = await resolve_allocation_id(settings, client, name, alloc=alloc, node=node)
-        params = [("copy", direction), ("path", path)]
-        async with client.open_exec_session(alloc_id, params) as session:
+        call = OpenExecSession(alloc_id, copy=direction, path=path)
+        async with client.open_session(call) as session:
             exit_frame = await (_upload if direction == "in" else _download)(session, local)
         return _report_exit(exit_frame)
 

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from reconciler.api.calls.exec_sessions import OpenExecSession
+from reconciler.api.calls.services import ShowService
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.commands.completion import complete_node_names, complete_service_names
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
@@ -138,21 +140,23 @@ def exec_in_container(
         if not pair.partition("=")[0] or "=" not in pair:
             raise click.UsageError(f"invalid -e value {pair[:40]!r}: expected NAME=VALUE")
     terminal = are_stdin_and_stdout_terminals() and not no_tty
-    params = [*(("command", arg) for arg in command), *(("env", pair) for pair in env)]
-    params += [(key, value) for key, value in (("user", user), ("workdir", workdir)) if value]
-    if terminal:
-        columns, rows = terminal_size()
-        params += [
-            ("terminal", "true"),
-            ("columns", str(columns)),
-            ("rows", str(rows)),
-        ]
-        if not any(pair.startswith("TERM=") for pair in env):
-            params.append(("env", f"TERM={os.environ.get('TERM') or 'xterm'}"))
+    columns, rows = terminal_size() if terminal else (None, None)
+    if terminal and not any(pair.startswith("TERM=") for pair in env):
+        env += (f"TERM={os.environ.get('TERM') or 'xterm'}",)
 
     async def work(client: Client) -> int:
         alloc_id = await resolve_allocation_id(settings, client, name, alloc=alloc, node=node)
-        async with client.open_exec_session(alloc_id, params) as session:
+        call = OpenExecSession(
+            alloc_id,
+            command=command,
+            env=env,
+            user=user,
+            workdir=workdir,
+            terminal=terminal,
+            columns=columns,
+            rows=rows,
+        )
+        async with client.open_session(call) as session:
             exit_frame = await attach_stdio_to_exec_session(session, settings, terminal=terminal)
         return _report_exit(exit_frame)
 
@@ -167,7 +171,7 @@ async def resolve_allocation_id(
     """
     name = name.strip(" /").lower()
     try:
-        service = await client.service(name)
+        service = await client.call(ShowService(name))
     except MillError as error:
         if error.status != NotFound.status:
             raise

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
+from reconciler.api.calls.exec_sessions import OpenExecSession
+from reconciler.api.calls.services import ShowService
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.commands.completion import complete_node_names, complete_service_names
 from reconciler.cli.commands.exec import choose_running_allocation
@@ -95,7 +97,7 @@ def forward_local_port(
     name = service.strip(" /").lower()
 
     async def work(client: Client) -> int:
-        row = await client.service(name)
+        row = await client.call(ShowService(name))
         allocation = choose_running_allocation(row, alloc=alloc, node=node)
         if requested is None and not isinstance(row.port, int):
             raise click.UsageError(
@@ -145,7 +147,6 @@ class _PortForwarder:
         self._port = port
         self._alloc = alloc
         self._node = node
-        self._params = [("port", str(port))]
         self._announced = ""
         self._connections = 0
 
@@ -156,7 +157,7 @@ class _PortForwarder:
         Does not connect to the container's port.
         """
         try:
-            async with self._client.open_exec_session(allocation.id, self._params):
+            async with self._client.open_session(OpenExecSession(allocation.id, port=self._port)):
                 self._announce(allocation)
         except MillError as error:
             if error.status != HTTPStatus.UNPROCESSABLE_ENTITY:
@@ -198,10 +199,11 @@ class _PortForwarder:
                     "open",
                     hint="close one and try again",
                 )
-            allocation = choose_running_allocation(
-                await self._client.service(self._service), alloc=self._alloc, node=self._node
-            )
-            async with self._client.open_exec_session(allocation.id, self._params) as session:
+            service = await self._client.call(ShowService(self._service))
+            allocation = choose_running_allocation(service, alloc=self._alloc, node=self._node)
+            async with self._client.open_session(
+                OpenExecSession(allocation.id, port=self._port)
+            ) as session:
                 self._announce(allocation)
                 complete = await _relay(connection, session)
         except MillError as error:

@@ -9,8 +9,19 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 import click
+import msgspec
 
-from reconciler.cli.api_requests import fetch_api_resource, run_with_client
+from reconciler.api.calls.exec_sessions import OpenExecSession
+from reconciler.api.calls.task_runs import StartTaskRun, StopTaskRun
+from reconciler.api.calls.tasks import ListTasks, ShowTaskOrRun
+from reconciler.api.types.rows import TaskResponse, TaskRunResponse
+from reconciler.cli.api_requests import (
+    Reply,
+    run_with_client,
+    send_call,
+    send_call_with,
+    split_raw_list,
+)
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.commands.logs import MAX_TAIL, STREAM_BREAK_STATUSES
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
@@ -27,18 +38,12 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
-from reconciler.errors import MillError, Unprocessable
+from reconciler.errors import MillError, NotFound, Unprocessable
+from reconciler.executor.requests import StartTaskRunRequest
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
-    from reconciler.api.types.rows import (
-        TaskList,
-        TaskResponse,
-        TaskRow,
-        TaskRunResponse,
-        TaskRunRow,
-    )
-    from reconciler.executor.requests import StartTaskRunRequest
+    from reconciler.api.types.rows import TaskRow, TaskRunRow
 
 TASK_HEADERS = ("TASK", "RUNS", "NEXT", "LAST", "RESULT", "MISSED", "OWNER")
 RUN_HEADERS = ("RUN", "STATUS", "NODE", "AGE", "DURATION", "EXIT", "TRIGGER", "COMMAND", "REASON")
@@ -166,7 +171,6 @@ def run_task_and_wait(
       mill run web -- python manage.py shell
     """
     from reconciler.cli.terminal import are_stdin_and_stdout_terminals
-    from reconciler.executor.requests import StartTaskRunRequest
 
     terminal = (
         bool(command)
@@ -219,7 +223,6 @@ def start_background_task(
       mill spawn report
       mill spawn --image alpine:3 --wait -- echo hello
     """
-    from reconciler.executor.requests import StartTaskRunRequest
 
     if not task and not image:
         raise click.UsageError("specify a task, or an image with --image")
@@ -252,14 +255,14 @@ def stop_task_runs(settings: CliSettings, runs: tuple[str, ...]) -> None:
       mill kill report-k3x9q2
     """
 
-    async def work(client: Client) -> list[TaskRunResponse]:
-        return [await client.kill(name) for name in runs]
+    async def work(client: Client) -> list[Reply[TaskRunResponse]]:
+        return [await send_call_with(client, StopTaskRun(name)) for name in runs]
 
     killed = run_with_client(settings, work)
     print_success(
         settings,
-        killed if len(killed) > 1 else killed[0],
-        lambda: [f"  {sanitize_line(killed_run.id)}: {killed_run.status}" for killed_run in killed],
+        [reply.raw for reply in killed] if len(killed) > 1 else killed[0].raw,
+        lambda: [f"  {sanitize_line(run.id)}: {run.status}" for run, _ in killed],
     )
 
 
@@ -279,9 +282,9 @@ def list_tasks(settings: CliSettings, name: str | None) -> None:
     if name is not None:
         _show_task(settings, name)
         return
-    response: TaskList = fetch_api_resource(settings, "tasks")
+    response, raw = send_call(settings, ListTasks())
     if settings.json:
-        print_json(response)
+        print_json(raw)
         return
     output = format_table(
         TASK_HEADERS,
@@ -303,18 +306,22 @@ def list_tasks(settings: CliSettings, name: str | None) -> None:
 
 
 def _show_task(settings: CliSettings, name: str) -> None:
-    task_list: TaskList = fetch_api_resource(settings, "tasks")
+    task_list, raw = send_call(settings, ListTasks())
     runs = [row for row in task_list.runs if name in (row.name, row.id)]
     if not any(row.name == name for row in task_list.tasks) and runs:
+        raw_runs = zip(task_list.runs, split_raw_list(raw, "runs"), strict=True)
         print_result(
             settings,
-            {"index": task_list.index, "runs": runs},
+            {"index": task_list.index, "runs": [item for row, item in raw_runs if row in runs]},
             lambda: [*_format_run_table(settings, runs), *_format_last_logs(runs)],
         )
         return
-    response: TaskResponse = fetch_api_resource(settings, "tasks", name)
+    response, raw = send_call(settings, ShowTaskOrRun(name))
     if settings.json:
-        print_json(response)
+        print_json(raw)
+        return
+    if isinstance(response, TaskRunResponse):  # a run that is not in the list
+        print_lines([*_format_run_table(settings, [response]), *_format_last_logs([response])])
         return
     if settings.quiet:
         print_lines([sanitize_line(row.id) for row in response.runs])
@@ -352,24 +359,24 @@ def _spawn_run(
     settings: CliSettings, body: StartTaskRunRequest, *, wait: bool, announce: bool
 ) -> int:
     async def work(client: Client) -> int:
-        started = await client.spawn(body)
+        started, raw = await send_call_with(client, StartTaskRun(body))
         if announce:
-            _print_started_run(settings, started)
+            print_result(settings, raw, lambda: [_format_started_run(settings, started)])
         if not wait:
             return 0
         try:
-            finished = await (
+            finished, raw = await (
                 _wait_until_finished(client, started.id)
                 if announce
                 else _follow_run_logs(settings, client, started.id)
             )
         except asyncio.CancelledError:
             with suppress(MillError):
-                await client.kill(started.id)
+                await client.call(StopTaskRun(started.id))
             warn(f"{started.id} is being stopped", settings)
             raise
         if settings.json and not announce:
-            print_json(finished)
+            print_json(raw)
         return _report_run_exit(settings, finished)
 
     return run_with_client(settings, work)
@@ -379,8 +386,6 @@ def _run_with_pipes(settings: CliSettings, body: StartTaskRunRequest) -> int:
     """Start a run, connect standard input and output to it byte for byte, and return its
     exit code.
     """
-    import msgspec
-
     from reconciler.cli.terminal import attach_stdio_to_exec_session, read_stdin_chunk
     from reconciler.executor.rpc.exec_session_frames import EXIT_CONNECTION_LOST
 
@@ -393,14 +398,15 @@ def _run_with_pipes(settings: CliSettings, body: StartTaskRunRequest) -> int:
 
     async def work(client: Client) -> int:
         try:
-            started = await client.spawn(msgspec.structs.replace(body, piped=True))
+            started = await client.call(StartTaskRun(msgspec.structs.replace(body, piped=True)))
         except MillError as error:
             if error.status != Unprocessable.status:
                 raise
-            started = await client.spawn(body)  # an older node rejects `piped`; other errors recur
+            # An older node rejects `piped`; other errors recur.
+            started = await client.call(StartTaskRun(body))
         try:
             if started.piped and await _wait_until_started(client, started.id):
-                async with client.open_exec_session(started.id, [("attach", "true")]) as session:
+                async with client.open_session(OpenExecSession(started.id, attach=True)) as session:
                     exit_frame = await attach_stdio_to_exec_session(
                         session,
                         settings,
@@ -411,14 +417,14 @@ def _run_with_pipes(settings: CliSettings, body: StartTaskRunRequest) -> int:
                 if exit_frame.code == EXIT_CONNECTION_LOST and exit_frame.reason:
                     warn(f"the output of {started.id} is incomplete: {exit_frame.reason}", settings)
                     return EXIT_CONNECTION_LOST
-            finished = await (
+            finished, _ = await (
                 _wait_until_finished(client, started.id)
                 if started.piped
                 else _follow_run_logs(settings, client, started.id)
             )
         except (asyncio.CancelledError, BrokenPipeError) as interruption:
             with suppress(MillError):
-                await client.kill(started.id)
+                await client.call(StopTaskRun(started.id))
             if not isinstance(interruption, BrokenPipeError):  # `| head` closing the pipe is normal
                 warn(f"{started.id} is being stopped", settings)
             raise
@@ -431,10 +437,11 @@ async def _wait_until_started(client: Client, run_id: str) -> bool:
     """Wait until a task run has started or finished. Returns False if it ended without ever
     starting.
     """
-    # polls the API
-    while (current := await client.run(run_id)).status in STARTING_STATUSES:  # noqa: ASYNC110
+    while True:
+        current, _ = await _fetch_run(client, run_id)
+        if current.status not in STARTING_STATUSES:
+            return current.exit_code is not None or current.status not in FINISHED_STATUSES
         await asyncio.sleep(START_POLL_INTERVAL_S)
-    return current.exit_code is not None or current.status not in FINISHED_STATUSES
 
 
 def _run_with_tty(settings: CliSettings, body: StartTaskRunRequest) -> int:
@@ -442,16 +449,16 @@ def _run_with_tty(settings: CliSettings, body: StartTaskRunRequest) -> int:
     from reconciler.cli.terminal import attach_stdio_to_exec_session, encode_terminal_resize_frame
 
     async def work(client: Client) -> int:
-        started = await client.spawn(body)
+        started = await client.call(StartTaskRun(body))
         try:
             if not await _wait_until_started(client, started.id):
-                return _report_run_exit(settings, await client.run(started.id))
-            async with client.open_exec_session(started.id, [("attach", "true")]) as session:
+                return _report_run_exit(settings, (await _fetch_run(client, started.id)).value)
+            async with client.open_session(OpenExecSession(started.id, attach=True)) as session:
                 await session.send(encode_terminal_resize_frame())
                 exit_frame = await attach_stdio_to_exec_session(session, settings, terminal=True)
         except asyncio.CancelledError:
             with suppress(MillError):
-                await client.kill(started.id)
+                await client.call(StopTaskRun(started.id))
             raise
         if exit_frame.reason:
             warn(exit_frame.reason, settings)
@@ -460,27 +467,29 @@ def _run_with_tty(settings: CliSettings, body: StartTaskRunRequest) -> int:
     return run_with_client(settings, work)
 
 
-def _print_started_run(settings: CliSettings, started: TaskRunResponse) -> None:
-    print_result(
-        settings,
-        started,
-        lambda: [
-            sanitize_line(started.id)
-            if settings.quiet
-            else f"  {sanitize_line(started.id)}: on {sanitize_line(started.node)}"
-        ],
-    )
+def _format_started_run(settings: CliSettings, run: TaskRunResponse) -> str:
+    return sanitize_line(run.id if settings.quiet else f"  {run.id}: on {run.node}")
 
 
-async def _wait_until_finished(client: Client, run_id: str) -> TaskRunResponse:
+async def _fetch_run(client: Client, run_id: str, wait: str = "") -> Reply[TaskRunResponse]:
+    """Return a run's state, after waiting up to `wait` for it to finish."""
+    response, raw = await send_call_with(client, ShowTaskOrRun(run_id, wait=wait))
+    if isinstance(response, TaskResponse):
+        raise NotFound(f"{run_id} is a task, not a run", hint=f"list its runs: mill tasks {run_id}")
+    return Reply(response, raw)
+
+
+async def _wait_until_finished(client: Client, run_id: str) -> Reply[TaskRunResponse]:
     while (
-        current := await client.run(run_id, wait=LONG_POLL_TIMEOUT)
-    ).status not in FINISHED_STATUSES:
+        current := await _fetch_run(client, run_id, LONG_POLL_TIMEOUT)
+    ).value.status not in FINISHED_STATUSES:
         pass
     return current
 
 
-async def _follow_run_logs(settings: CliSettings, client: Client, run_id: str) -> TaskRunResponse:
+async def _follow_run_logs(
+    settings: CliSettings, client: Client, run_id: str
+) -> Reply[TaskRunResponse]:
     """Print a run's logs until it finishes, and return its final state. Reconnects if a node goes
     away.
     """
@@ -497,8 +506,8 @@ async def _follow_run_logs(settings: CliSettings, client: Client, run_id: str) -
         except MillError as error:
             if error.status not in STREAM_BREAK_STATUSES:
                 raise
-        current = await client.run(run_id, wait="1s")
-        if current.status in FINISHED_STATUSES:
+        current = await _fetch_run(client, run_id, "1s")
+        if current.value.status in FINISHED_STATUSES:
             return current
         await asyncio.sleep(RECONNECT_DELAY_S)
 
