@@ -16,8 +16,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from reconciler.api.calls.backups import (
+    DownloadClusterBackup,
+    RestoreClusterFromFile,
+    RestoreClusterFromStore,
+)
 from reconciler.cli import contexts
-from reconciler.cli.api_requests import run_with_client
+from reconciler.cli.api_requests import Reply, run_with_client, send_call
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import format_bytes, format_count, print_success, sanitize_line, warn
 from reconciler.errors import Conflict, Malformed, NotFound
@@ -65,7 +70,9 @@ def back_up_cluster(
     """
     _check_replaceable(file)
     passphrase = _read_passphrase(passphrase_file, settings, new=True)
-    data = run_with_client(settings, lambda client: client.backup(passphrase, stale=stale))
+    data = run_with_client(
+        settings, lambda client: client.download(DownloadClusterBackup(passphrase), stale=stale)
+    )
     cluster, index, omitted_repositories, missing_images = _parse_backup_header(data)
     _write_atomically(file, data)
     print_success(
@@ -143,9 +150,7 @@ def restore_cluster(
             )
         _print_restore_result(
             settings,
-            run_with_client(
-                settings, lambda client: client.restore_from_store(at=snapshot, cluster=cluster)
-            ),
+            send_call(settings, RestoreClusterFromStore(at=snapshot, cluster=cluster)),
         )
         return
     if file is None:
@@ -156,12 +161,11 @@ def restore_cluster(
     data = _read_limited_file(file, MAX_BACKUP_BYTES)
     _parse_backup_header(data)
     passphrase = _read_passphrase(passphrase_file, settings, new=False)
-    _print_restore_result(
-        settings, run_with_client(settings, lambda client: client.restore(data, passphrase))
-    )
+    _print_restore_result(settings, send_call(settings, RestoreClusterFromFile(data, passphrase)))
 
 
-def _print_restore_result(settings: CliSettings, response: ClusterRestoreResponse) -> None:
+def _print_restore_result(settings: CliSettings, reply: Reply[ClusterRestoreResponse]) -> None:
+    response, raw = reply
     counts = ", ".join(
         format_count(len(names), noun)
         for names, noun in (
@@ -180,7 +184,7 @@ def _print_restore_result(settings: CliSettings, response: ClusterRestoreRespons
             f"  restoring images from the backup store for {', '.join(response.images_of)}; "
             "check progress with: mill status"
         )
-    print_success(settings, response, lambda: messages)
+    print_success(settings, raw, lambda: messages)
     if not settings.json:
         for warning in response.warnings:
             warn(warning, settings)

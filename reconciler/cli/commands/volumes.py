@@ -9,11 +9,21 @@ from typing import TYPE_CHECKING
 
 import click
 
+from reconciler.api.calls.backups import (
+    BackUpVolume,
+    RestoreVolume,
+    SetBackupStore,
+    ShowBackupStore,
+    ShowBackupStorePassword,
+    UnsetBackupStore,
+    VerifyVolumeBackup,
+)
+from reconciler.api.calls.volumes import DeleteVolume, KeepOrphanedData, ListVolumes, ShowVolume
+from reconciler.api.types.volumes import SetBackupStoreRequest
 from reconciler.cli.api_requests import (
-    fetch_api_resource,
     run_operation_with_progress,
-    run_with_client,
-    send_write_request_and_print_result,
+    send_call,
+    send_call_and_print_result,
 )
 from reconciler.cli.commands.completion import complete_node_names
 from reconciler.cli.options import (
@@ -40,13 +50,7 @@ from reconciler.errors import Malformed, NotFound
 
 if TYPE_CHECKING:
     from reconciler.api.sse import ProgressEventData
-    from reconciler.api.types.volumes import (
-        AdoptedVolumeResponse,
-        BackupStoreResponse,
-        VolumeList,
-        VolumeResponse,
-        VolumeRow,
-    )
+    from reconciler.api.types.volumes import AdoptedVolumeResponse, VolumeResponse, VolumeRow
 
 
 ORPHAN_HEADERS = ("ID", "NODE", "SERVICE", "PATH", "USED", "UNTIL")
@@ -81,10 +85,10 @@ def list_volumes(settings: CliSettings) -> None:
     See also:
       docs/volumes.md
     """
-    response: VolumeList = fetch_api_resource(settings, "volumes")
+    response, raw = send_call(settings, ListVolumes())
     print_table(
         settings,
-        response,
+        raw,
         VOLUME_HEADERS,
         list(map(_volume_row, response.volumes)),
         optional_columns=("BACKUP",),
@@ -133,8 +137,8 @@ def recover_orphaned_volume_data(settings: CliSettings, left: str, name: str | N
       mill volume keep db
       mill volume keep db pgdata
     """
-    send_write_request_and_print_result(
-        settings, lambda client: client.keep_volume(left, as_=name), _format_recovered_volume
+    send_call_and_print_result(
+        settings, KeepOrphanedData(left, as_=name or ""), _format_recovered_volume
     )
 
 
@@ -159,8 +163,8 @@ def show_volume(settings: CliSettings, name: str) -> None:
     Examples:
       mill volume show db
     """
-    response: VolumeResponse = fetch_api_resource(settings, "volumes", name)
-    print_result(settings, response, lambda: _format_volume_details(response))
+    response, raw = send_call(settings, ShowVolume(name))
+    print_result(settings, raw, lambda: _format_volume_details(response))
 
 
 @volume_command_group.command("move")
@@ -257,9 +261,9 @@ def mark_volume_as_lost(settings: CliSettings, name: str, lost: bool, yes: bool)
 
 
 def _delete_volume(settings: CliSettings, name: str, *, lost: bool, outcome: str) -> None:
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.delete_volume(name, lost=lost),
+        DeleteVolume(name, lost=lost),
         lambda _: f"{sanitize_line(name)}: {outcome}",
     )
 
@@ -444,16 +448,16 @@ def configure_backup_store(
         raise click.UsageError("--key-file and --password-file require a LOCATION")
     if password:
         reject_options("forget", beside="--show-password")
-        response = run_with_client(settings, lambda client: client.store_password())
-        print_result(settings, response, lambda: [response.password])
+        response, raw = send_call(settings, ShowBackupStorePassword())
+        print_result(settings, raw, lambda: [response.password])
     elif forget:
-        send_write_request_and_print_result(
+        send_call_and_print_result(
             settings,
-            lambda client: client.forget_store(),
+            UnsetBackupStore(),
             lambda _: "backup store unset; backups are disabled",
         )
     elif location is None:
-        _print_backup_store(settings, fetch_api_resource(settings, "store"))
+        _print_backup_store(settings)
     else:
         _set_backup_store(
             settings, location, read_secret_file(key_file), read_secret_file(password_file)
@@ -463,12 +467,11 @@ def configure_backup_store(
 def _set_backup_store(
     settings: CliSettings, location: str, key: str | None, password: str | None
 ) -> None:
-    from reconciler.api.types.volumes import SetBackupStoreRequest
 
     body = SetBackupStoreRequest(location=location, key=key, password=password or "")
-    response = send_write_request_and_print_result(
+    response = send_call_and_print_result(
         settings,
-        lambda client: client.set_store(body),
+        SetBackupStore(body),
         lambda result: f"backups are stored in {sanitize_line(result.location)}",
     )
     if settings.json:
@@ -484,9 +487,10 @@ def _set_backup_store(
         warn(warning, settings)
 
 
-def _print_backup_store(settings: CliSettings, response: BackupStoreResponse) -> None:
+def _print_backup_store(settings: CliSettings) -> None:
+    response, raw = send_call(settings, ShowBackupStore())
     if settings.json:
-        print_json(response)
+        print_json(raw)
     elif not response.location:
         click.echo("  no backup store is configured; set one with: mill volume store LOCATION")
     else:
@@ -515,7 +519,7 @@ def back_up_volume(settings: CliSettings, name: str) -> int:
     Examples:
       mill volume backup db
     """
-    return _run_volume_job(settings, name, "backup", "")
+    return _run_volume_job(settings, BackUpVolume(name), "backup")
 
 
 @volume_command_group.command("restore")
@@ -571,15 +575,17 @@ def restore_volume(
                 f"This replaces the data of {name} with a backup of {from_volume}, and restarts "
                 f"the services that use {name}.",
             )
-        return _run_volume_job(settings, name, "restore", snapshot, from_volume)
-    backup_store: BackupStoreResponse = fetch_api_resource(settings, "store")
+        return _run_volume_job(
+            settings, RestoreVolume(name, at=snapshot, from_=from_volume), "restore"
+        )
+    backup_store = send_call(settings, ShowBackupStore()).value
     if not backup_store.volumes:
         raise NotFound(
             "nothing to restore: no volume has a backup that this cluster knows of",
             hint="search the backup store for a volume with: mill volume restore NAME",
         )
     return max(
-        _run_volume_job(settings, volume_name, "restore", "")
+        _run_volume_job(settings, RestoreVolume(volume_name), "restore")
         for volume_name in backup_store.volumes
     )
 
@@ -600,21 +606,16 @@ def verify_volume_backup(settings: CliSettings, name: str, snapshot: str) -> int
     Examples:
       mill volume verify db
     """
-    return _run_volume_job(settings, name, "verify", snapshot)
+    return _run_volume_job(settings, VerifyVolumeBackup(name, at=snapshot), "verify")
 
 
 def _run_volume_job(
-    settings: CliSettings,
-    volume: str,
-    operation: str,
-    snapshot: str,
-    from_volume: str | None = None,
+    settings: CliSettings, call: BackUpVolume | RestoreVolume | VerifyVolumeBackup, operation: str
 ) -> int:
+    volume = call.name
     return run_operation_with_progress(
         settings,
-        lambda client: client.run_volume_backup_job(
-            volume, operation, snapshot, from_volume=from_volume
-        ),
+        lambda client: client.follow_job(call),
         lambda step: [format_backup_job_step(step, volume, operation)],
         f"the {operation} of {volume} continues; check the result with: mill volume show {volume}",
     )
