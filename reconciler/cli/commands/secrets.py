@@ -6,15 +6,25 @@ import sys
 from typing import TYPE_CHECKING
 
 import click
+from msgspec import UNSET
 
-from reconciler.cli.api_requests import fetch_api_resource, send_write_request_and_print_result
+from reconciler.api.calls.secrets import (
+    AssignSecretToSource,
+    DeleteSecret,
+    ListSecrets,
+    SetSecret,
+    ShowSecret,
+)
+from reconciler.api.types.declared_secrets import AssignSecretToSourceRequest
+from reconciler.api.types.rows import SetSecretRequest
+from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.options import CliSettings, MillGroup, pass_settings
 from reconciler.cli.output import print_json, print_result, sanitize_line, warn
 from reconciler.errors import Malformed
 from reconciler.util import files
 
 if TYPE_CHECKING:
-    from reconciler.api.types.rows import SecretList, SecretValueResponse
+    pass
 
 
 MAX_VALUE_BYTES = 2 * 1024 * 1024
@@ -71,9 +81,9 @@ def set_secret(
     else:  # $(cat FILE) keeps the carriage return of a file saved on Windows
         new_value = value.removesuffix("\r")
         _warn_if_stripped(() if new_value == value else ("its final carriage return",), settings)
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.set_secret(name, new_value, registries),
+        SetSecret(name, SetSecretRequest(UNSET if new_value is None else new_value, registries)),
         lambda response: (
             f"{response.name}: set (version {response.version})"
             if new_value is not None
@@ -96,9 +106,9 @@ def print_secret_value(settings: CliSettings, name: str) -> None:
     Examples:
       mill secret get db.password
     """
-    response: SecretValueResponse = fetch_api_resource(settings, "secrets", name)
+    response, raw = send_call(settings, ShowSecret(name))
     if settings.json:
-        print_json(response)
+        print_json(raw)
     else:
         ends_with_newline = response.value.endswith("\n") and files.is_multiline(response.value)
         click.echo(
@@ -116,12 +126,12 @@ def list_secrets(settings: CliSettings) -> None:
     Examples:
       mill secret list
     """
-    response: SecretList = fetch_api_resource(settings, "secrets")
+    response, raw = send_call(settings, ListSecrets())
     # Scripts read one name per line.
     shows_sources = sys.stdout.isatty() and not settings.quiet
     print_result(
         settings,
-        response,
+        raw,
         lambda: [
             f"{row.name}  (source {row.source}, {sanitize_line(str(row.file))})"
             if shows_sources and row.source
@@ -151,11 +161,10 @@ def assign_secret_to_git_source(settings: CliSettings, name: str, source: str) -
     See also:
       docs/secrets.md
     """
-    from reconciler.api.types.declared_secrets import AssignSecretToSourceRequest
 
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.assign_secret(name, AssignSecretToSourceRequest(source)),
+        AssignSecretToSource(name, AssignSecretToSourceRequest(source)),
         lambda response: f"{response.name}: may now be declared by source {response.source}",
     )
 
@@ -172,15 +181,15 @@ def delete_secret(settings: CliSettings, name: str) -> None:
     Examples:
       mill secret delete old.key
     """
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.delete_secret(name),
+        DeleteSecret(name),
         lambda response: f"{response.name}: deleted",
     )
 
 
 def _secret_exists(settings: CliSettings, name: str) -> bool:
-    listing: SecretList = fetch_api_resource(settings, "secrets")
+    listing = send_call(settings, ListSecrets()).value
     return any(row.name == name for row in listing.secrets)
 
 
