@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli import api_requests, contexts
+from reconciler.api.calls.tokens import ShowCallerToken
+from reconciler.cli import contexts
+from reconciler.cli.api_requests import send_call
 from reconciler.cli.commands.completion import complete_context_names
 from reconciler.cli.commands.tokens import format_token_options
 from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
@@ -15,7 +17,7 @@ from reconciler.cli.output import print_result, print_success, print_table, sani
 from reconciler.errors import Conflict, NotFound
 
 if TYPE_CHECKING:
-    from reconciler.api.types.tokens import CallerTokenResponse
+    pass
 
 _force_option = click.option(
     "--force",
@@ -132,7 +134,7 @@ def show_current_identity(settings: CliSettings) -> None:
       mill whoami
       mill whoami --context staging
     """
-    token: CallerTokenResponse = api_requests.fetch_api_resource(settings, "token")
+    token, raw = send_call(settings, ShowCallerToken())
     fields = {
         "Name": token.name,
         "Token ID": token.id,
@@ -143,7 +145,7 @@ def show_current_identity(settings: CliSettings) -> None:
     }
     print_result(
         settings,
-        token,
+        raw,
         lambda: (
             [sanitize_line(token.name)]
             if settings.quiet

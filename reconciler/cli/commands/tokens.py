@@ -6,15 +6,15 @@ from __future__ import annotations
 
 import re
 import sys
-from typing import TYPE_CHECKING, Literal, cast
+from typing import TYPE_CHECKING, Literal
 
 import click
+from msgspec import UNSET
 
-from reconciler.cli.api_requests import (
-    fetch_api_resource,
-    run_with_client,
-    send_write_request_and_print_result,
-)
+from reconciler.api.calls.cluster import ShowStatus
+from reconciler.api.calls.tokens import CreateToken, ListTokens, RevokeToken
+from reconciler.api.types.tokens import CreateTokenRequest
+from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.contexts import (
     ClusterContext,
     contexts_file_path,
@@ -105,7 +105,7 @@ def token_command_group() -> None:
 def create_token(
     settings: CliSettings,
     name: str,
-    role: str | None,
+    role: Literal["admin", "deploy", "read"] | None,
     services: tuple[str, ...],
     no_exec: bool,
     no_secrets: bool,
@@ -127,9 +127,6 @@ def create_token(
     See also:
       docs/security.md#tokens-and-roles
     """
-    from msgspec import UNSET
-
-    from reconciler.api.types.tokens import CreateTokenRequest
 
     if name and role is None and not join:
         role = "deploy"
@@ -148,7 +145,7 @@ def create_token(
         ("secrets", no_secrets),
     )
     body = CreateTokenRequest(
-        role=cast(Literal["admin", "deploy", "read"] | None, role),
+        role=role,
         services=services,
         join=join,
         uses=uses,
@@ -157,10 +154,10 @@ def create_token(
         without=tuple(right for right, denied in denials if denied) or UNSET,
         set_secrets=set_secrets or UNSET,
     )
-    created = run_with_client(settings, lambda client: client.create_token(body))
+    created, raw = send_call(settings, CreateToken(body))
     notice, credential = _format_created_token(created)
     print_notice(settings, notice, err=True)
-    print_result(settings, created, lambda: [created.token if settings.quiet else credential])
+    print_result(settings, raw, lambda: [created.token if settings.quiet else credential])
     if join:
         from reconciler.cli.commands.doctor import warn_if_firewall_blocks_peers
 
@@ -177,11 +174,11 @@ def list_tokens(settings: CliSettings) -> None:
     Examples:
       mill token list
     """
-    response: TokenList = fetch_api_resource(settings, "tokens")
+    response, raw = send_call(settings, ListTokens())
     has_names = any(token.name for token in response.tokens)
     print_table(
         settings,
-        response,
+        raw,
         (*TOKEN_HEADERS, "NAME") if has_names else TOKEN_HEADERS,
         [
             (*_token_row(token), token.name or "-") if has_names else _token_row(token)
@@ -207,10 +204,10 @@ def revoke_token(settings: CliSettings, token_id: str) -> None:
     context = click.get_current_context()
     if context.args:
         raise click.UsageError("expected one token ID or name", context)
-    token_id = _find_token_id(fetch_api_resource(settings, "tokens"), token_id)
-    send_write_request_and_print_result(
+    token_id = _find_token_id(send_call(settings, ListTokens()).value, token_id)
+    send_call_and_print_result(
         settings,
-        lambda client: client.revoke_token(token_id),
+        RevokeToken(token_id),
         lambda response: f"{sanitize_line(response.name)}: revoked",
     )
 
@@ -374,7 +371,7 @@ def _verify_token(cluster: ClusterContext) -> None:
 
     async def fetch_status() -> ClusterStatusResponse:
         async with Client(cluster.addresses, cluster.token, cluster.ca_pem()) as client:
-            return await client.status(stale=True)
+            return await client.call(ShowStatus(), stale=True)
 
     asyncio.run(fetch_status())
 

@@ -9,13 +9,19 @@ import contextlib
 import socket
 import ssl
 import webbrowser
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import click
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from reconciler.api.address import address_to_base_url
-from reconciler.cli.api_requests import fetch_api_resource, run_with_client
+from reconciler.api.calls import Role
+from reconciler.api.calls.tokens import CreateLoginLink
+from reconciler.api.calls.web_ui import SetUiSettings, ShowUiSettings
+from reconciler.api.types.tokens import ConfigureWebUiRequest, SingleSignOnSettings
+from reconciler.cli.api_requests import Reply, run_with_client, send_call, send_call_with
 from reconciler.cli.contexts import ClusterContext, resolve_cluster_context
 from reconciler.cli.options import (
     CliSettings,
@@ -30,7 +36,7 @@ from reconciler.errors import Unavailable
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
-    from reconciler.api.types.tokens import SingleSignOnSettings, WebUiSettingsResponse
+    from reconciler.api.types.tokens import WebUiSettingsResponse
 
 CHUNK_BYTES = 1 << 16
 CONNECT_TIMEOUT_S = 5.0
@@ -59,7 +65,7 @@ def open_web_ui(settings: CliSettings, printed: bool) -> None:
       docs/screen.md
     """
     cluster = resolve_cluster_context(settings)
-    entry = run_with_client(settings, lambda client: client.begin_session())
+    entry = send_call(settings, CreateLoginLink()).value
     local_url = next(
         (
             base
@@ -157,8 +163,8 @@ def show_web_ui_settings(context: click.Context) -> None:
     """
     if context.invoked_subcommand is None:
         settings = context.ensure_object(CliSettings)
-        response: WebUiSettingsResponse = fetch_api_resource(settings, "pages")
-        print_result(settings, response, lambda: _format_ui_settings(response))
+        response, raw = send_call(settings, ShowUiSettings())
+        print_result(settings, raw, lambda: _format_ui_settings(response))
 
 
 @show_web_ui_settings.command("set")
@@ -232,59 +238,42 @@ def configure_web_ui(
         reject_options(
             "client", "secret", "claim", "admin", "deploy", "reads", "scopes", beside="--issuer ''"
         )
-    updates: dict[str, Any] = {
-        name: value
-        for name, value in (
-            ("issuer", issuer),
-            ("client", client),
-            ("secret", secret),
-            ("claim", claim),
-            ("scopes", scopes or None),
-        )
-        if value is not None
-    }
-    roles = {
-        name: values
-        for name, values in (("admin", admin), ("deploy", deploy), ("read", reads))
-        if values
-    }
-    if host is None and not updates and not roles:
+    granted: dict[Role, tuple[str, ...]] = {"admin": admin, "deploy": deploy, "read": reads}
+    roles = {role: values for role, values in granted.items() if values}
+    changes_sign_in = bool(roles or scopes) or {issuer, client, secret, claim} != {None}
+    if host is None and not changes_sign_in:
         raise click.UsageError(
             "nothing to set: pass --host, or --issuer with --client-id and a role mapping"
         )
 
-    async def work(api: Client) -> WebUiSettingsResponse:
-        from msgspec import UNSET
-
-        from reconciler.api.types.tokens import ConfigureWebUiRequest
-
-        sign_in: SingleSignOnSettings | Any | None = UNSET
-        if issuer == "":
-            sign_in = None
-        elif updates or roles:
-            sign_in = _merge_sign_in_settings((await api.show_pages()).sign_in, updates, roles)
-        return await api.set_pages(
-            ConfigureWebUiRequest(host=UNSET if host is None else host, sign_in=sign_in)
+    def merge_sign_in(current: SingleSignOnSettings | None) -> SingleSignOnSettings:
+        if current is None:
+            if issuer is None or client is None:
+                raise click.UsageError(
+                    "single sign-on is not configured: pass --issuer and --client-id first"
+                )
+            current = SingleSignOnSettings(issuer=issuer, client=client)
+        return replace(
+            current,
+            issuer=current.issuer if issuer is None else issuer,
+            client=current.client if client is None else client,
+            secret=current.secret if secret is None else secret,
+            claim=current.claim if claim is None else claim,
+            roles=current.roles | roles,
+            scopes=scopes or current.scopes,
         )
 
-    response = run_with_client(settings, work)
-    print_result(settings, response, lambda: _format_ui_settings(response))
+    async def work(api: Client) -> Reply[WebUiSettingsResponse]:
+        sign_in: SingleSignOnSettings | UnsetType | None = UNSET
+        if issuer == "":
+            sign_in = None
+        elif changes_sign_in:
+            sign_in = merge_sign_in((await api.call(ShowUiSettings())).sign_in)
+        body = ConfigureWebUiRequest(host=UNSET if host is None else host, sign_in=sign_in)
+        return await send_call_with(api, SetUiSettings(body))
 
-
-def _merge_sign_in_settings(
-    current: SingleSignOnSettings | None, updates: dict[str, Any], roles: Any
-) -> SingleSignOnSettings:
-    from msgspec.structs import replace
-
-    from reconciler.api.types.tokens import SingleSignOnSettings
-
-    if current is None:
-        if not {"issuer", "client"} <= updates.keys():
-            raise click.UsageError(
-                "single sign-on is not configured: pass --issuer and --client-id first"
-            )
-        return SingleSignOnSettings(**updates, roles=roles)
-    return replace(current, **updates, roles=current.roles | roles)
+    response, raw = run_with_client(settings, work)
+    print_result(settings, raw, lambda: _format_ui_settings(response))
 
 
 def _format_ui_settings(response: WebUiSettingsResponse) -> list[str]:
