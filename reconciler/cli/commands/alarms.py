@@ -6,23 +6,16 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.api_requests import (
-    fetch_api_resource,
-    run_with_client,
-    send_write_request_and_print_result,
-)
+from reconciler.api.calls.alarms import ListAlarms, SendTestNotification, SilenceAlarm
+from reconciler.api.types.alarms import SilenceAlarmRequest
+from reconciler.cli.api_requests import send_call, send_call_and_print_result
+from reconciler.cli.commands.status import has_critical_or_error_alarm
 from reconciler.cli.deploy_formatting import format_cluster_change
 from reconciler.cli.options import CliSettings, MillGroup, pass_settings, reject_options
 from reconciler.cli.output import format_age, print_result, sanitize_line
 
 if TYPE_CHECKING:
-    from reconciler.api.types.alarms import (
-        AlarmList,
-        AlarmRow,
-        SilenceAlarmResponse,
-        TestNotificationResponse,
-    )
-from reconciler.cli.commands.status import has_critical_or_error_alarm
+    from reconciler.api.types.alarms import AlarmList, AlarmRow, SilenceAlarmResponse
 
 
 @click.group("alarms", cls=MillGroup, invoke_without_command=True)
@@ -43,8 +36,8 @@ def list_alarms(context: click.Context, check: bool) -> None:
     """
     if context.invoked_subcommand is None:
         settings = context.ensure_object(CliSettings)
-        response: AlarmList = fetch_api_resource(settings, "alarms")
-        print_result(settings, response, lambda: _format_alarms(response, settings))
+        response, raw = send_call(settings, ListAlarms())
+        print_result(settings, raw, lambda: _format_alarms(response, settings))
         if check and has_critical_or_error_alarm(response.alarms):
             raise click.exceptions.Exit(1)
 
@@ -71,7 +64,6 @@ def silence_alarm(settings: CliSettings, name: str, lasts: str, off: bool) -> No
       mill alarms silence service:web --for 30m
       mill alarms silence service:web --off
     """
-    from reconciler.api.types.alarms import SilenceAlarmRequest
 
     if off:
         reject_options("lasts", beside="--off")
@@ -81,9 +73,9 @@ def silence_alarm(settings: CliSettings, name: str, lasts: str, off: bool) -> No
             return f"{sanitize_line(name)}: notifications resumed"
         return f"{sanitize_line(name)}: notifications silenced until {response.until}"
 
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.silence_alarm(name, SilenceAlarmRequest("0" if off else lasts)),
+        SilenceAlarm(name, SilenceAlarmRequest("0" if off else lasts)),
         format_result,
     )
 
@@ -100,12 +92,10 @@ def send_test_notification(settings: CliSettings, name: str) -> int:
     Examples:
       mill alarms test oncall
     """
-    response: TestNotificationResponse = run_with_client(
-        settings, lambda client: client.test_alarm(name)
-    )
+    response, raw = send_call(settings, SendTestNotification(name))
     print_result(
         settings,
-        response,
+        raw,
         lambda: (
             [
                 f"  {channel}: {sanitize_line(reason) or 'sent'}"
