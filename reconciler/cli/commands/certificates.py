@@ -8,7 +8,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.cli.api_requests import fetch_api_resource, send_write_request_and_print_result
+from reconciler.api.calls.certificates import (
+    ConfigureAcme,
+    DisableAcme,
+    RenewCertificate,
+    ShowCertificates,
+)
+from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.options import CliSettings, MillGroup, RenamedOption, pass_settings
 from reconciler.cli.output import (
     format_count,
@@ -19,10 +25,10 @@ from reconciler.cli.output import (
     warn,
 )
 from reconciler.errors import Malformed
+from reconciler.executor.requests import ConfigureAcmeRequest
 
 if TYPE_CHECKING:
-    from reconciler.api.client import Client
-    from reconciler.api.types.rows import CertificatesResponse, HostCertificateRow
+    from reconciler.api.types.rows import HostCertificateRow
 
 
 CERTIFICATE_HEADERS = ("HOST", "CERTIFICATE", "EXPIRES", "STATUS")
@@ -41,9 +47,7 @@ def show_certificates(context: click.Context) -> None:
       mill certificates set letsencrypt --email ops@example.com --agree-tos
     """
     if context.invoked_subcommand is None:
-        settings = context.ensure_object(CliSettings)
-        response: CertificatesResponse = fetch_api_resource(settings, "certificates")
-        _print_certificates(settings, response)
+        _print_certificates(context.ensure_object(CliSettings))
 
 
 @show_certificates.command("set")
@@ -140,8 +144,6 @@ def configure_certificate_authority(
     See also:
       docs/https.md
     """
-    from reconciler.executor.requests import ConfigureAcmeRequest
-
     if "none" in addresses and set(addresses) != {"none"}:
         raise click.UsageError("--public-ip none cannot be combined with other addresses")
     if str(root) == str(key_file) == "-":
@@ -159,9 +161,9 @@ def configure_certificate_authority(
         customer=customer,
         customer_key=_read_text_file(key_file).strip() if key_file else None,
     )
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.set_certificates(body),
+        ConfigureAcme(body),
         lambda response: (
             f"{sanitize_line(response.authority)} now issues certificates for "
             f"{format_count(len(response.hosts), 'host')}; check progress with: mill certificates"
@@ -183,15 +185,11 @@ def renew_certificate(settings: CliSettings, hosts: tuple[str, ...]) -> None:
     Examples:
       mill certificates renew shop.example.com
     """
-
-    async def work(client: Client) -> CertificatesResponse:
-        for host in hosts[:-1]:
-            await client.renew_certificate(host)
-        return await client.renew_certificate(hosts[-1])
-
-    send_write_request_and_print_result(
+    for host in hosts[:-1]:
+        send_call(settings, RenewCertificate(host))
+    send_call_and_print_result(
         settings,
-        work,
+        RenewCertificate(hosts[-1]),
         lambda _: "\n  ".join(
             f"{sanitize_line(host)}: new certificate requested" for host in hosts
         ),
@@ -208,16 +206,17 @@ def disable_automatic_certificates(settings: CliSettings) -> None:
     Examples:
       mill certificates forget
     """
-    send_write_request_and_print_result(
+    send_call_and_print_result(
         settings,
-        lambda client: client.forget_certificates(),
+        DisableAcme(),
         lambda _: "automatic certificates are disabled",
     )
 
 
-def _print_certificates(settings: CliSettings, response: CertificatesResponse) -> None:
+def _print_certificates(settings: CliSettings) -> None:
+    response, raw = send_call(settings, ShowCertificates())
     if settings.json:
-        print_json(response)
+        print_json(raw)
         return
     if not response.authority:
         if not settings.quiet:
