@@ -18,11 +18,13 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, TypeVar
 
 import click
+import msgspec
 
-from reconciler.cli.api_requests import fetch_api_resource, run_with_client
+from reconciler.api.calls.images import ListImages, PruneImages
+from reconciler.cli.api_requests import run_with_client, send_call, send_call_with, split_raw_list
 from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
 from reconciler.cli.output import (
     format_age,
@@ -42,7 +44,7 @@ if TYPE_CHECKING:
     from reconciler.api.client import Client
     from reconciler.api.client.image_push import BlobDescriptor, ChunkSource, ImagePush
     from reconciler.api.types.images import PruneImagesResponse
-    from reconciler.api.types.rows import ImageList, ImageRow
+    from reconciler.api.types.rows import ImageRow
 
 
 IMAGE_HEADERS = ("IMAGE", "SIZE", "PUSHED", "BY", "USED", "NODES", "DIGEST")
@@ -69,10 +71,10 @@ def list_images(context: click.Context) -> None:
     if context.invoked_subcommand is not None:
         return
     settings = context.ensure_object(CliSettings)
-    response: ImageList = fetch_api_resource(settings, "images")
+    response, raw = send_call(settings, ListImages())
     print_table(
         settings,
-        response,
+        raw,
         IMAGE_HEADERS,
         [_image_row(row) for row in response.images if row.tag or row.used],
         optional_columns=("DIGEST", "BY"),
@@ -105,10 +107,8 @@ def prune_images(settings: CliSettings, all_tags: bool, build_cache: bool) -> in
       docs/images.md#cleanup
     """
     print_notice(settings, "  removing unused images...", err=True)
-    response: PruneImagesResponse = run_with_client(
-        settings, lambda client: client.prune_images(all=all_tags, build_cache=build_cache)
-    )
-    print_success(settings, response, lambda: _format_pruned(response))
+    response, raw = send_call(settings, PruneImages(all=all_tags, build_cache=build_cache))
+    print_success(settings, raw, lambda: _format_pruned(response))
     failed = [node for node in response.nodes if node.error]
     if not settings.json:
         for node in failed:
@@ -181,11 +181,11 @@ def push_image(settings: CliSettings, image: str, name: str | None) -> None:
         archive = stack.enter_context(contextlib.closing(ImageArchive(path)))
         saved = read_saved_image(archive, requested_name)
         repository, tag = parse_image_name(name or requested_name or saved.name, str(path))
-        row = run_with_client(
+        raw = run_with_client(
             settings, lambda client: _push_image(settings, client, archive, saved, repository, tag)
         )
     if settings.json:
-        print_json(row)
+        print_json(raw)
 
 
 def is_saved_image_path(image: str) -> bool:
@@ -312,7 +312,8 @@ async def _push_image(
     saved: SavedImage,
     repository: str,
     tag: str,
-) -> ImageRow:
+) -> bytes:
+    """Upload an image, and return the JSON of its entry in the list of images."""
     progress = PushProgress(settings, f"{repository}:{tag}")
     pusher = client.create_image_uploader(repository, progress.add_sent_bytes)
     async with progress.report_in_background():
@@ -329,9 +330,10 @@ async def _push_image(
             await pusher.upload_manifest(child_digest, child_type, child_body)
         progress.activity = "storing in the cluster"
         await pusher.upload_manifest(tag, media_type, body)
-    row = next(
-        item
-        for item in (await client.images()).images
+    listing, raw = await send_call_with(client, ListImages())
+    row, raw_row = next(
+        (item, raw_item)
+        for item, raw_item in zip(listing.images, split_raw_list(raw, "images"), strict=True)
         if (item.name, item.tag) == (repository, tag)
     )
     elapsed = format_seconds(time.monotonic() - progress.started_s)
@@ -341,7 +343,7 @@ async def _push_image(
         f"{format_bytes(row.bytes)} sent ({elapsed})",
         f'  in a manifest: image = "images.mill/{progress.name}"',
     )
-    return row
+    return raw_row
 
 
 async def _upload_layers_and_config(
@@ -358,7 +360,7 @@ async def _upload_layers_and_config(
     """
     from reconciler.api.client.image_push import BlobDescriptor
 
-    existing_layers = await pusher.list_existing_layers((await client.images()).images)
+    existing_layers = await pusher.list_existing_layers((await client.call(ListImages())).images)
     layers: list[BlobDescriptor] = []
     for number, blob in enumerate(saved.blobs, 1):
         progress.start_layer(number, len(saved.blobs))
@@ -384,14 +386,12 @@ async def _upload_layers_and_config(
 
 
 def _build_manifest(config: BlobDescriptor, layers: list[BlobDescriptor]) -> tuple[str, str, bytes]:
-    from msgspec import to_builtins
-
     body = json.dumps(
         {
             "schemaVersion": 2,
             "mediaType": _MANIFEST_MEDIA_TYPE,
-            "config": to_builtins(config),
-            "layers": to_builtins(layers),
+            "config": msgspec.to_builtins(config),
+            "layers": msgspec.to_builtins(layers),
         }
     ).encode()
     return f"sha256:{hashlib.sha256(body).hexdigest()}", _MANIFEST_MEDIA_TYPE, body
@@ -445,6 +445,41 @@ _INDEX_MEDIA_TYPES = (
     "application/vnd.oci.image.index.v1+json",
     "application/vnd.docker.distribution.manifest.list.v2+json",
 )
+
+
+T = TypeVar("T")
+
+
+class _DockerEntry(msgspec.Struct, frozen=True, rename="pascal"):
+    """An image in Docker's `manifest.json`."""
+
+    config: str
+    repo_tags: tuple[str, ...] | None = None
+    layers: tuple[str, ...] | None = None
+
+
+class _RootFilesystem(msgspec.Struct, frozen=True):
+    diff_ids: tuple[str, ...] | None = None
+
+
+class _ImageConfig(msgspec.Struct, frozen=True):
+    rootfs: _RootFilesystem | None = None
+
+
+class _OciDescriptor(msgspec.Struct, frozen=True, rename="camel"):
+    digest: str
+    media_type: str = ""
+    size: int = 0
+    annotations: dict[str, str] | None = None
+
+
+class _OciIndex(msgspec.Struct, frozen=True):
+    manifests: tuple[_OciDescriptor, ...] | None = None
+
+
+class _OciManifest(msgspec.Struct, frozen=True):
+    config: _OciDescriptor
+    layers: tuple[_OciDescriptor, ...] | None = None
 
 
 class InvalidImageArchiveError(MillError):
@@ -564,12 +599,13 @@ def read_saved_image(archive: ImageArchive, requested_name: str = "") -> SavedIm
 
 
 def _read_docker_layout(archive: ImageArchive, requested_name: str) -> SavedImage:
-    entries = _read_json(archive, DOCKER_MANIFEST_FILE)
-    candidates = [(item, name) for item in entries for name in (item.get("RepoTags") or [""])]
+    entries = _read_json(archive, DOCKER_MANIFEST_FILE, list[_DockerEntry])
+    candidates = [(item, name) for item in entries for name in item.repo_tags or ("",)]
     entry, name = _select_image(archive, candidates, requested_name)
-    config = archive.read_metadata_file(entry["Config"])
-    diff_ids = (json.loads(config).get("rootfs") or {}).get("diff_ids") or []
-    layers = entry.get("Layers") or []
+    config = archive.read_metadata_file(entry.config)
+    rootfs = _read_json(archive, entry.config, _ImageConfig).rootfs
+    diff_ids = (rootfs.diff_ids if rootfs else None) or ()
+    layers = entry.layers or ()
     if len(diff_ids) != len(layers):
         raise InvalidImageArchiveError(
             f"{archive.path} has {len(layers)} layers, but its config lists {len(diff_ids)}",
@@ -613,12 +649,12 @@ def _inspect_layer(archive: ImageArchive, file: str, diff_id: str) -> ImageArchi
 
 def _read_oci_layout(archive: ImageArchive, requested_name: str) -> SavedImage:
     """Read an OCI image with its manifests unchanged, so that its digest is preserved."""
-    entries = _read_json(archive, OCI_INDEX_FILE).get("manifests") or []
+    entries = _read_json(archive, OCI_INDEX_FILE, _OciIndex).manifests or ()
     candidates = [
         (
             item,
-            (item.get("annotations") or {}).get(_NAME_ANNOTATION)
-            or (item.get("annotations") or {}).get(_TAG_ANNOTATION)
+            (item.annotations or {}).get(_NAME_ANNOTATION)
+            or (item.annotations or {}).get(_TAG_ANNOTATION)
             or "",
         )
         for item in entries
@@ -633,20 +669,20 @@ def _read_oci_layout(archive: ImageArchive, requested_name: str) -> SavedImage:
 
 def _collect_manifests_and_blobs(
     archive: ImageArchive,
-    entry: dict[str, Any],
+    entry: _OciDescriptor,
     manifests: list[tuple[str, str, bytes]],
     blobs: dict[str, ImageArchiveBlob],
 ) -> None:
-    digest, media_type = entry["digest"], entry.get("mediaType", "")
+    digest, media_type = entry.digest, entry.media_type
     body = archive.read_metadata_file(_blob_path(digest))
-    manifest = json.loads(body)
     if media_type in _INDEX_MEDIA_TYPES:
-        for descriptor in manifest.get("manifests") or []:
+        for descriptor in _read_json(archive, _blob_path(digest), _OciIndex).manifests or ():
             _collect_manifests_and_blobs(archive, descriptor, manifests, blobs)
     else:
-        for descriptor in (manifest["config"], *(manifest.get("layers") or [])):
-            blobs[descriptor["digest"]] = ImageArchiveBlob(
-                _blob_path(descriptor["digest"]), "", descriptor["digest"], descriptor["size"]
+        manifest = _read_json(archive, _blob_path(digest), _OciManifest)
+        for descriptor in (manifest.config, *(manifest.layers or ())):
+            blobs[descriptor.digest] = ImageArchiveBlob(
+                _blob_path(descriptor.digest), "", descriptor.digest, descriptor.size
             )
     manifests.append((digest, media_type, body))
 
@@ -656,8 +692,8 @@ def _blob_path(digest: str) -> str:
 
 
 def _select_image(
-    archive: ImageArchive, candidates: list[tuple[Any, str]], requested_name: str
-) -> tuple[Any, str]:
+    archive: ImageArchive, candidates: list[tuple[T, str]], requested_name: str
+) -> tuple[T, str]:
     if not candidates:
         raise InvalidImageArchiveError(
             f"{archive.path} contains no image",
@@ -679,10 +715,10 @@ def _select_image(
     return candidates[0]
 
 
-def _read_json(archive: ImageArchive, name: str) -> Any:
+def _read_json(archive: ImageArchive, name: str, kind: type[T]) -> T:
     try:
-        return json.loads(archive.read_metadata_file(name))
-    except ValueError as error:
+        return msgspec.json.decode(archive.read_metadata_file(name), type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidImageArchiveError(
             f"cannot parse {name} in {archive.path}: {error}",
             hint="save the image again with: docker save IMAGE -o FILE",
