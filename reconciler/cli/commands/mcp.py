@@ -13,16 +13,23 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing
 from itertools import count
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
 
 import click
 import msgspec
 from msgspec import Meta
 
+from reconciler.api.calls.alarms import ListAlarms
+from reconciler.api.calls.cluster import ShowStatus
+from reconciler.api.calls.deploys import ListDeploys, ShowDeploy
+from reconciler.api.calls.events import ListEvents
+from reconciler.api.calls.nodes import ListNodes
+from reconciler.api.calls.services import ListServices, ShowService
+from reconciler.api.calls.tokens import ShowCallerToken
 from reconciler.api.client import Client, DeployOptions
 from reconciler.api.deploy_progress_text import DeployProgressFormatter
 from reconciler.cli.api_session import run_with_client_async
-from reconciler.cli.commands.deploy import iter_deploy_events_with_formatted_text
+from reconciler.cli.commands.deploy import build_plan_call, iter_deploy_events_with_formatted_text
 from reconciler.cli.contexts import resolve_cluster_context
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import attach_manifest_excerpts_to_errors, format_error
@@ -50,17 +57,20 @@ SERVER_INSTRUCTIONS = (
 )
 
 
-class McpTool(msgspec.Struct, frozen=True):
+A = TypeVar("A", bound=msgspec.Struct)
+
+
+class McpTool(msgspec.Struct, Generic[A], frozen=True):
     """An MCP tool that an AI assistant can call to query the cluster or to start a deploy.
 
     Either `query` or `start_deploy` is set. Both receive the arguments as an instance of
-    `arguments_type`.
+    `arguments_type`. `query` returns a JSON object.
     """
 
     description: str
-    arguments_type: type[msgspec.Struct]
-    query: Callable[[Client, Any], Awaitable[dict[str, Any]]] | None = None
-    start_deploy: Callable[[Client, Any], DeployEventStream] | None = None
+    arguments_type: type[A]
+    query: Callable[[Client, A], Awaitable[bytes]] | None = None
+    start_deploy: Callable[[Client, A], DeployEventStream] | None = None
 
 
 ServiceNameArgument = Annotated[str, Meta(description="Service name", min_length=1)]
@@ -141,97 +151,88 @@ class ScaleToolArguments(ToolArguments, frozen=True):
     replicas: Annotated[int, Meta(ge=0)]
 
 
-async def _get_json(client: Client, *path: str, limit: int = 0) -> dict[str, Any]:
-    params = [("limit", str(limit))] if limit else []
-    result: dict[str, Any] = msgspec.json.decode(
-        await client.get_raw_response(*path, params=params)
-    )
-    return result
-
-
-async def _fetch_logs(client: Client, args: LogsToolArguments) -> dict[str, Any]:
+async def _fetch_logs(client: Client, args: LogsToolArguments) -> bytes:
     reading = client.logs(args.name, tail=args.lines, previous=args.previous)
     async with aclosing(reading) as rows:
-        return {"lines": [msgspec.to_builtins(row) async for row in rows]}
+        return msgspec.json.encode({"lines": [row async for row in rows]})
 
 
-async def _await_as_dict(request: Awaitable[msgspec.Struct]) -> dict[str, Any]:
-    result: dict[str, Any] = msgspec.to_builtins(await request)
-    return result
+async def _rehearse(client: Client, args: ManifestToolArguments) -> bytes:
+    return msgspec.json.encode(await client.rehearse(args.manifest_files, args.deploy_options))
 
 
-TOOLS = {
-    "status": McpTool(
+TOOLS: dict[str, McpTool[Any]] = {
+    "status": McpTool[ToolArguments](
         "Show a cluster overview: nodes, services, sources, running deploys and warnings.",
         ToolArguments,
-        lambda client, _: _get_json(client, "status"),
+        lambda client, _: client.download(ShowStatus()),
     ),
-    "alarms": McpTool(
+    "alarms": McpTool[ToolArguments](
         "List active alarms with their start time, impact and suggested fix, most severe first.",
         ToolArguments,
-        lambda client, _: _get_json(client, "alarms"),
+        lambda client, _: client.download(ListAlarms()),
     ),
-    "services": McpTool(
+    "services": McpTool[ToolArguments](
         "List all services with their image, desired and healthy replicas, and allocations.",
         ToolArguments,
-        lambda client, _: _get_json(client, "services"),
+        lambda client, _: client.download(ListServices()),
     ),
-    "service": McpTool(
+    "service": McpTool[ServiceToolArguments](
         "Show a service's routes, revisions, and current and recently stopped allocations.",
         ServiceToolArguments,
-        lambda client, args: _get_json(client, "services", args.service),
+        lambda client, args: client.download(ShowService(args.service)),
     ),
-    "logs": McpTool(
+    "logs": McpTool[LogsToolArguments](
         "Show the most recent log lines of a service, task, allocation or run.",
         LogsToolArguments,
         _fetch_logs,
     ),
-    "events": McpTool(
+    "events": McpTool[ListLimitToolArguments](
         "List cluster events, oldest first.",
         ListLimitToolArguments,
-        lambda client, args: _get_json(client, "events", limit=args.limit),
+        lambda client, args: client.download(ListEvents(limit=args.limit)),
     ),
-    "nodes": McpTool(
+    "nodes": McpTool[ToolArguments](
         "List nodes and their reserved resources.",
         ToolArguments,
-        lambda client, _: _get_json(client, "nodes"),
+        lambda client, _: client.download(ListNodes()),
     ),
-    "deploys": McpTool(
+    "deploys": McpTool[ListLimitToolArguments](
         "List deploys with their author and outcome, newest first.",
         ListLimitToolArguments,
-        lambda client, args: _get_json(client, "deploys", limit=args.limit),
+        lambda client, args: client.download(ListDeploys(limit=args.limit)),
     ),
-    "deploy_record": McpTool(
+    "deploy_record": McpTool[DeployRecordToolArguments](
         "Show a deploy's changes, outcome and failure reason.",
         DeployRecordToolArguments,
-        lambda client, args: _get_json(client, "deploys", args.deploy),
+        lambda client, args: client.download(ShowDeploy(args.deploy)),
     ),
-    "plan": McpTool(
+    "plan": McpTool[ManifestToolArguments](
         "Show what deploying a manifest would change in each service. Changes nothing.",
         ManifestToolArguments,
-        lambda client, args: _await_as_dict(client.plan(args.manifest_files, args.deploy_options)),
+        lambda client, args: client.download(
+            build_plan_call(args.manifest_files, args.deploy_options)
+        ),
     ),
-    "rehearse": McpTool(
+    "rehearse": McpTool[ManifestToolArguments](
         "Simulate deploying a manifest, and report its duration, impact on traffic and worst case. "
         "Takes a few seconds. Changes nothing.",
         ManifestToolArguments,
-        lambda client, args: _await_as_dict(
-            client.rehearse(args.manifest_files, args.deploy_options)
-        ),
+        _rehearse,
     ),
-    "deploy": McpTool(
+    "deploy": McpTool[ManifestToolArguments](
         "Deploy a manifest's services atomically; other services are unchanged. Returns once the "
         "deploy succeeds or is rolled back. If the client disconnects, the deploy continues: call "
         "`deploys` for its outcome.",
         ManifestToolArguments,
         start_deploy=lambda client, args: client.deploy(args.manifest_files, args.deploy_options),
     ),
-    "rollback": McpTool(
+    "rollback": McpTool[RollbackToolArguments](
         "Deploy an earlier revision of a service, keeping its current replica count and secrets.",
         RollbackToolArguments,
         start_deploy=lambda client, args: client.rollback(args.service, args.revision),
     ),
-    "scale": McpTool(
+    "scale": McpTool[ScaleToolArguments](
         "Set the number of replicas of a service.",
         ScaleToolArguments,
         start_deploy=lambda client, args: client.scale(args.service, args.replicas),
@@ -281,7 +282,7 @@ def run_mcp_server(settings: CliSettings) -> None:
     asyncio.run(serve())
 
 
-def _create_server(settings: CliSettings) -> Server[dict[str, Any]]:
+def _create_server(settings: CliSettings) -> Server[object]:
     from mcp.server.lowlevel import Server
     from mcp.shared.exceptions import MCPError
     from mcp_types import INVALID_PARAMS, CallToolResult, ListToolsResult, TextContent
@@ -297,7 +298,7 @@ def _create_server(settings: CliSettings) -> Server[dict[str, Any]]:
         )
 
     async def on_call_tool(
-        context: ServerRequestContext[dict[str, Any]], params: CallToolRequestParams
+        context: ServerRequestContext[object], params: CallToolRequestParams
     ) -> CallToolResult:
         if params.name not in TOOLS:
             raise MCPError(INVALID_PARAMS, f"unknown tool {params.name}")
@@ -325,13 +326,15 @@ async def _is_read_only_token(settings: CliSettings) -> bool:
     let each call fail on its own.
     """
     try:
-        response = await run_with_client_async(settings, lambda client: _get_json(client, "token"))
+        response = await run_with_client_async(
+            settings, lambda client: client.call(ShowCallerToken())
+        )
     except MillError:
         return False
-    return bool(response["role"] == "read")
+    return response.role == "read"
 
 
-def _describe_tool(name: str, tool: McpTool) -> Described:
+def _describe_tool(name: str, tool: McpTool[A]) -> Described:
     from mcp_types import Tool as Described
     from mcp_types import ToolAnnotations
 
@@ -354,8 +357,8 @@ def _describe_tool(name: str, tool: McpTool) -> Described:
 
 async def _call_tool(
     settings: CliSettings,
-    tool: McpTool,
-    arguments: Mapping[str, Any],
+    tool: McpTool[A],
+    arguments: Mapping[str, object],
     report_progress: ReportProgress,
 ) -> tuple[str, bool]:
     """Call a tool, and return the response text and whether the call succeeded."""
@@ -364,29 +367,27 @@ async def _call_tool(
         with attach_manifest_excerpts_to_errors(
             args.manifest_files if isinstance(args, ManifestToolArguments) else {}
         ):
-            response = await run_with_client_async(
+            response, succeeded = await run_with_client_async(
                 settings, lambda client: _run_tool(client, tool, args, report_progress)
             )
     except msgspec.ValidationError as error:
         return f"error: {error}", False
     except MillError as error:
         return format_error(error), False
-    return encode_json_within_size_limit(response), tool.start_deploy is None or response.get(
-        "success"
-    ) is True
+    return encode_json_within_size_limit(response), succeeded
 
 
 async def _run_tool(
-    client: Client, tool: McpTool, args: msgspec.Struct, report_progress: ReportProgress
-) -> dict[str, Any]:
-    """Run an MCP tool and return the API's response.
+    client: Client, tool: McpTool[A], args: A, report_progress: ReportProgress
+) -> tuple[dict[str, object], bool]:
+    """Run an MCP tool, and return the JSON object that the server sent and whether it succeeded.
 
     If the tool starts a deploy, report its progress and return its ID and outcome.
     """
     if tool.query is not None:
-        return await tool.query(client, args)
+        return msgspec.json.decode(await tool.query(client, args), type=dict[str, object]), True
     assert tool.start_deploy is not None
-    transcript, result = DeployProgressFormatter(), dict[str, Any]()
+    transcript, result, succeeded = DeployProgressFormatter(), dict[str, object](), False
     async with aclosing(
         iter_deploy_events_with_formatted_text(client, tool.start_deploy(client, args), transcript)
     ) as events:
@@ -395,10 +396,11 @@ async def _run_tool(
                 await report_progress("\n".join(line.strip() for line in lines))
             if event.is_final_event:
                 result = {"deploy": transcript.deploy_id, **msgspec.json.decode(event.data)}
-    return result
+                succeeded = event.step.success is True
+    return result, succeeded
 
 
-def encode_json_within_size_limit(response: Mapping[str, Any]) -> str:
+def encode_json_within_size_limit(response: Mapping[str, object]) -> str:
     """Encode a response as JSON of at most MAX_RESPONSE_CHARS.
 
     The longest lists lose their oldest or last entries, which `left_out` counts. If the text is
@@ -406,16 +408,14 @@ def encode_json_within_size_limit(response: Mapping[str, Any]) -> str:
     """
     trimmed, omitted = dict(response), dict[str, int]()
     while len(text := _encode_json(trimmed)) > MAX_RESPONSE_CHARS:
-        list_sizes = {
-            name: len(_encode_json(rows))
-            for name, rows in trimmed.items()
-            if isinstance(rows, list) and len(rows) > 1
+        lists = {
+            name: rows for name, rows in trimmed.items() if isinstance(rows, list) and len(rows) > 1
         }
-        if not list_sizes:
+        if not lists:
             cut = text[: MAX_RESPONSE_CHARS - 100]
             return f"{cut}\n(truncated: {len(text) - len(cut)} characters omitted)"
-        name = max(list_sizes, key=lambda key: list_sizes[key])
-        rows = trimmed[name]
+        name = max(lists, key=lambda key: len(_encode_json(lists[key])))
+        rows = lists[name]
         drop_count = max(1, len(rows) // 10)
         trimmed[name] = rows[drop_count:] if name in OLDEST_FIRST_FIELDS else rows[:-drop_count]
         omitted[name] = omitted.get(name, 0) + drop_count
