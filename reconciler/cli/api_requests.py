@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 import msgspec
 
 from reconciler.api import lightweight_http_get
-from reconciler.api.address import QueryParams
 from reconciler.api.calls import BaseCall, Call, R
+from reconciler.cli.contexts import resolve_cluster_context
 from reconciler.cli.options import EXIT_INTERRUPTED, CliSettings
 from reconciler.cli.output import print_lines, print_progress_step_json, print_success, warn
 from reconciler.errors import MillError
@@ -19,7 +18,6 @@ from reconciler.errors import MillError
 if TYPE_CHECKING:
     from reconciler.api.client import Client
     from reconciler.api.sse import ProgressEventData
-from reconciler.cli.contexts import resolve_cluster_context
 
 T = TypeVar("T")
 
@@ -60,13 +58,13 @@ def send_read_or_stale(settings: CliSettings, call: Call[R]) -> tuple[Reply[R], 
     """Send a read, falling back to one node's stale state if quorum is lost. Also returns the names
     of the unresponsive nodes.
     """
-    raw, unresponsive = _try_fast_read(settings, call), frozenset[str]()
-    if raw is None:
-        from reconciler.cli.api_session import read_with_stale_fallback
+    if (fast := _try_fast_read(settings, call)) is not None:
+        return _decode_reply(call, fast), frozenset()
+    from reconciler.cli.api_session import read_with_stale_fallback
 
-        raw, unresponsive = read_with_stale_fallback(
-            settings, lambda client, stale: client.download(call, stale=stale)
-        )
+    raw, unresponsive = read_with_stale_fallback(
+        settings, lambda client, stale: client.download(call, stale=stale)
+    )
     return _decode_reply(call, raw), unresponsive
 
 
@@ -96,31 +94,11 @@ def _decode_reply(call: Call[R], raw: bytes) -> Reply[R]:
         ) from error
 
 
-class AttributeAccessDict(dict[str, object]):
-    """A decoded JSON object from an API response, whose keys can be read as attributes. Missing
-    keys read as None.
-
-    It stands in for the matching struct in `api.types`.
-    """
-
-    def __getattr__(self, name: str) -> object:
-        return self.get(name.removesuffix("_"))
-
-
 def run_with_client(settings: CliSettings, work: Callable[[Client], Awaitable[T]]) -> T:
     """Run `work` with a full API client, which is imported on demand, and return its result."""
     from reconciler.cli import api_session
 
     return api_session.run_with_client(settings, work)
-
-
-def send_write_request_and_print_result(
-    settings: CliSettings, work: Callable[[Client], Awaitable[T]], format_result: Callable[[T], str]
-) -> T:
-    """Run a request that changes something, and print one line made by `format_result`."""
-    response = run_with_client(settings, work)
-    print_success(settings, response, lambda: [f"  {format_result(response)}"])
-    return response
 
 
 def run_operation_with_progress(
@@ -155,52 +133,3 @@ def run_operation_with_progress(
     except KeyboardInterrupt:
         warn(interrupt_message, settings)
         return EXIT_INTERRUPTED
-
-
-def fetch_api_resource(settings: CliSettings, *path: str, params: QueryParams = ()) -> Any:
-    """Fetch an API resource with GET and return its decoded JSON, whose keys can be read as
-    attributes.
-
-    `path` is the URL segments after /v1.
-    """
-    fast_body = _try_fast_get(settings, path, params)
-    return _decode_response(
-        fast_body
-        if fast_body is not None
-        else run_with_client(settings, lambda client: client.get_raw_response(*path, params=params))
-    )
-
-
-def fetch_api_resource_or_stale(
-    settings: CliSettings, *path: str, params: QueryParams = ()
-) -> tuple[Any, frozenset[str]]:
-    """GET a resource, falling back to one node's stale state if quorum is lost. Also returns the
-    names of the unresponsive nodes.
-    """
-    fast_body = _try_fast_get(settings, path, params)
-    if fast_body is not None:
-        return _decode_response(fast_body), frozenset()
-    from reconciler.cli.api_session import read_with_stale_fallback
-
-    async def work(client: Client, stale: bool) -> bytes:
-        query = [*params, ("stale", "ok")] if stale else params
-        return await client.get_raw_response(*path, params=query)
-
-    body, unresponsive = read_with_stale_fallback(settings, work)
-    return _decode_response(body), unresponsive
-
-
-def _try_fast_get(settings: CliSettings, path: Sequence[str], params: QueryParams) -> bytes | None:
-    if settings.why:
-        return None  # the fast path cannot send the --why header
-    cluster = resolve_cluster_context(settings)
-    return lightweight_http_get.try_get_without_http_library(
-        cluster.addresses,
-        cluster.token,
-        cluster.ca_pem(),
-        lightweight_http_get.build_path_and_query(path, params),
-    )
-
-
-def _decode_response(body: bytes) -> object:
-    return json.loads(body, object_hook=AttributeAccessDict)
