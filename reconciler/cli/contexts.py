@@ -7,20 +7,15 @@ Contexts are stored in `~/.config/mill/contexts.toml`, with mode 0600 because th
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from reconciler.api.address import API_PORT, address_to_base_url
 from reconciler.cli.options import CliSettings
 from reconciler.errors import Malformed, MillError, NotFound, Unavailable
 from reconciler.util import files
-
-if TYPE_CHECKING:
-    pass
 
 _PEM_PREFIX = "-----BEGIN "
 _ADDRESS_HINT = "use the form 10.0.0.1:4400 or http://127.0.0.1:4400; separate several with commas"
@@ -274,6 +269,8 @@ def _format_toml(saved: SavedContexts) -> str:
 
 def _quote_toml_string(text: str) -> str:
     """Quote text as a TOML basic string, which matches JSON except for DEL and surrogates."""
+    import json
+
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
