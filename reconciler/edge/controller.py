@@ -31,6 +31,7 @@ from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
 from reconciler.edge.incremental_config import IncrementalEdgeConfig, has_same_node_support
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
+    PublishedTcpUdpPort,
     acme_challenge_responses,
     exclude_endpoints_in_networks,
     service_spec_used_for_routing,
@@ -385,7 +386,7 @@ class EdgeController:
         }
         draining |= {
             (ip, port.target_port): service
-            for port in self._table.ports
+            for port in self._current_and_moved_ports()
             for (ip, _), service in list(draining.items())
             if service == port.service
         }
@@ -404,6 +405,9 @@ class EdgeController:
         else:
             self._has_drains.clear()
 
+    def _current_and_moved_ports(self) -> tuple[PublishedTcpUdpPort, ...]:
+        return (*self._table.ports, *self._builder.moved_ports)
+
     async def _watch_drains(self) -> None:
         """Poll which draining endpoints still have active requests.
 
@@ -417,7 +421,9 @@ class EdgeController:
             with contextlib.suppress(EnvoyError):
                 services = set(polled.values())
                 ports = {
-                    raw_port_resource_name(p) for p in self._table.ports if p.service in services
+                    raw_port_resource_name(p)
+                    for p in self._current_and_moved_ports()
+                    if p.service in services
                 }
                 busy = await self._supervisor.endpoint_ips_with_active_requests(
                     polled, services | ports

@@ -31,7 +31,12 @@ from reconciler.edge.listening_sockets import (
     socket_inodes,
     socket_owner_names,
 )
-from reconciler.edge.routing_table import EdgeRoutingTable, PublishedTcpUdpPort, UpstreamCluster
+from reconciler.edge.routing_table import (
+    EdgeRoutingTable,
+    PublishedTcpUdpPort,
+    UpstreamCluster,
+    UpstreamEndpoint,
+)
 
 log = structlog.get_logger()
 
@@ -140,10 +145,15 @@ def build_raw_port_envoy_cluster(port: PublishedTcpUdpPort) -> Any:
     return message
 
 
-def build_raw_port_endpoints(port: PublishedTcpUdpPort, upstream: UpstreamCluster) -> Any:
+def build_raw_port_endpoints(
+    port: PublishedTcpUdpPort,
+    upstream: UpstreamCluster,
+    previous: tuple[UpstreamEndpoint, ...] = (),
+) -> Any:
     """Build the Envoy endpoint list for a published TCP or UDP port, pointing at the containers'
     target port.
 
+    `previous` are draining endpoints from before the port moved.
     UDP traffic is never held (made to wait for a replica), unlike TCP connections.
     """
     endpoints = (
@@ -151,7 +161,8 @@ def build_raw_port_endpoints(port: PublishedTcpUdpPort, upstream: UpstreamCluste
     )
     held = upstream.held and port.protocol == "tcp"
     return build_cluster_load_assignment(
-        UpstreamCluster(upstream.service, tuple(endpoints), held), raw_port_resource_name(port)
+        UpstreamCluster(upstream.service, (*endpoints, *previous), held),
+        raw_port_resource_name(port),
     )
 
 

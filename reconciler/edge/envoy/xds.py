@@ -5,6 +5,7 @@ difference is sent in an order that leaves no dangling reference (make before br
 
 - Additions: secrets, filters, clusters, endpoints, listeners, routes, each after the ACKs of those
   before it.
+- Withdrawals: endpoints that leave a cluster with nothing to serve. A route may be moving away.
 - Removals: listeners, then clusters, once all additions are accepted. Envoy then unsubscribes from
   endpoints, routes and secrets itself.
 
@@ -54,13 +55,15 @@ class SerializedXdsResource(NamedTuple):
     hash of its bytes.
 
     `any_version_ok`: any version that Envoy already has will do. `fallback`: the same cluster for
-    an Envoy that cannot load the dynamic module.
+    an Envoy that cannot load the dynamic module. `is_withdrawal`: as an update, it is sent after
+    the routes.
     """
 
     version: str
     body: Any
     any_version_ok: bool = False
     fallback: SerializedXdsResource | None = None
+    is_withdrawal: bool = False
 
     def is_already_served_by(self, version: str | None) -> bool:
         """Return True if an Envoy that has `version` does not need this resource sent."""
@@ -90,6 +93,7 @@ class _Subscription(msgspec.Struct):
 class _ResourceBatch(NamedTuple):
     kind: str
     names: tuple[str, ...]
+    is_withdrawal: bool = False
 
 
 class DeltaXdsStream:
@@ -179,7 +183,8 @@ class DeltaXdsStream:
         addition = self._next_addition()
         if addition is not None:
             in_flight = {sent.kind for sent in self._pending.values()}
-            before = ADD_ORDER[: ADD_ORDER.index(addition.kind) + 1]
+            position = len(ADD_ORDER) if addition.is_withdrawal else ADD_ORDER.index(addition.kind)
+            before = ADD_ORDER[: position + 1]
             return (
                 responses
                 if in_flight.intersection(before)
@@ -271,15 +276,25 @@ class DeltaXdsStream:
         return [self._build_response(requested.kind, present, absent)] if present or absent else []
 
     def _next_addition(self) -> _ResourceBatch | None:
+        withdrawals = None
         for kind in ADD_ORDER:
             subscription = self._subscriptions.get(kind)
             if subscription is None:
                 continue
             if subscription.stale is None:
                 subscription.stale = self._stale_names(kind, subscription)
-            if subscription.stale or subscription.needs_initial_response:
-                return _ResourceBatch(kind, subscription.stale)
-        return None
+            names = subscription.stale
+            if kind == EDS and names:
+                withdrawals = _ResourceBatch(kind, names, is_withdrawal=True)
+                names = tuple(
+                    name
+                    for name in names
+                    if name not in subscription.versions
+                    or not self._desired[EDS][name].is_withdrawal
+                )
+            if names or subscription.needs_initial_response:
+                return _ResourceBatch(kind, names)
+        return withdrawals
 
     def _stale_names(self, kind: str, subscription: _Subscription) -> tuple[str, ...]:
         versions, desired = subscription.versions, self._desired.get(kind, {})

@@ -7,6 +7,7 @@ from collections.abc import Callable, Hashable, Iterable
 from typing import Any, NamedTuple
 
 from google.protobuf import any_pb2
+from msgspec.structs import replace
 
 from reconciler.edge.certificate_filter_chains import (
     ChainAssignments,
@@ -49,6 +50,7 @@ from reconciler.edge.envoy.upstreams import (
     build_http_cluster,
     build_node_api_cluster,
     build_tcp_cluster,
+    http_cluster_name,
 )
 from reconciler.edge.envoy.xds import (
     CDS,
@@ -66,6 +68,7 @@ from reconciler.edge.routing_table import (
     HostRoutes,
     PublishedTcpUdpPort,
     UpstreamCluster,
+    UpstreamEndpoint,
     UpstreamProtocol,
     VirtualAddress,
 )
@@ -110,6 +113,10 @@ class XdsResourceBuilder:
         """The HTTPS listener's default certificate. Set it to rotate it with the next build."""
         self.certificate_slots = TemporaryCertificateSlots()
         self._route_targets: dict[str, set[_RouteTarget]] = {}
+        self._endpoints: dict[str, SerializedXdsResource] = {}
+        self._ports: tuple[PublishedTcpUdpPort, ...] = ()
+        self.moved_ports: tuple[PublishedTcpUdpPort, ...] = ()
+        """The previous targets of raw ports, while those services have draining endpoints."""
         self._host_cache: dict[_VirtualHostKey, bytes] = {}
         self._site_cache: dict[CertificateWithHosts, SerializedXdsResource] = {}
         """Hosts and sites have separate caches, because not every build visits them."""
@@ -184,31 +191,61 @@ class XdsResourceBuilder:
                 for service, _ in path.split:
                     targets.setdefault(service, set()).add((path.protocol, path.port))
         for upstream in table.clusters:
-            before = self._route_targets.get(upstream.service)
+            before, unrouted = self._route_targets.get(upstream.service), set[_RouteTarget]()
             if (
                 before
                 and before != targets.get(upstream.service)
                 and any(item.draining for item in upstream.endpoints)
             ):
                 # The routes may be gone, but active requests are still counted in their cluster.
-                targets.setdefault(upstream.service, set()).update(before)
+                unrouted = before - targets.setdefault(upstream.service, set())
+                targets[upstream.service] |= unrouted
             key = upstream, tuple(sorted(targets.get(upstream.service, ())))
             for name, item, endpoints in self._memoize(
                 ("service", key), self._service_clusters, key
             ):
                 resources[CDS][name], resources[EDS][name] = item, endpoints
-        self._route_targets = targets
+            for protocol, port in unrouted:
+                # Keep the endpoints that suit the old route. Envoy uses it until the new routes
+                # arrive, and for requests that are still waiting for `forward_auth`.
+                name = http_cluster_name(upstream.service, protocol, port)
+                resources[EDS][name] = self._endpoints.get(name, resources[EDS][name])
+        self._route_targets, self._endpoints = targets, resources[EDS]
+        self._add_raw_ports(table, resources)
+
+    def _add_raw_ports(
+        self, table: EdgeRoutingTable, resources: dict[str, dict[str, SerializedXdsResource]]
+    ) -> None:
+        """Add the cluster and endpoints of each raw port.
+
+        A port that has moved keeps its previous target's draining endpoints, so that Envoy still
+        counts their connections.
+        """
         clusters = {upstream.service: upstream for upstream in table.clusters}
-        for port in table.ports:
-            name = raw_port_resource_name(port)
+        current = {raw_port_resource_name(port): port for port in table.ports}
+        draining: dict[str, list[UpstreamEndpoint]] = {}
+        moved = {}
+        for old in (*self.moved_ports, *self._ports):
+            name, target = raw_port_resource_name(old), (old.service, old.target_port)
+            new = current.get(name)
+            if not new or (new.service, new.target_port) == target or (name, target) in moved:
+                continue
+            endpoints = clusters[old.service].endpoints if old.service in clusters else ()
+            for endpoint in endpoints:
+                if endpoint.draining:
+                    draining.setdefault(name, []).append(replace(endpoint, port=old.target_port))
+                    moved[name, target] = old
+        self._ports, self.moved_ports = table.ports, tuple(moved.values())
+        for name, port in current.items():
             resources[CDS][name] = self._pack_cached(CDS, port, build_raw_port_envoy_cluster)
-            target = port, clusters[port.service]
-            resources[EDS][name] = self._pack_cached(EDS, target, _build_port_endpoints)
+            key = port, clusters[port.service], tuple(draining.get(name, ()))
+            resources[EDS][name] = self._pack_cached(EDS, key, _build_port_endpoints)
 
     def _service_clusters(
         self, key: tuple[UpstreamCluster, tuple[_RouteTarget, ...]]
     ) -> list[tuple[str, SerializedXdsResource, SerializedXdsResource]]:
         upstream, targets = key
+        is_withdrawal = not upstream.held and all(item.draining for item in upstream.endpoints)
         clusters = [(build_tcp_cluster(upstream.service), 0)]
         clusters += [
             (build_http_cluster(upstream.service, protocol, port), port)
@@ -220,7 +257,7 @@ class XdsResourceBuilder:
                 _pack_cluster(cluster),
                 serialize_xds_resource(
                     EDS, build_cluster_load_assignment(upstream, cluster.name, port)
-                ),
+                )._replace(is_withdrawal=is_withdrawal),
             )
             for cluster, port in clusters
         ]
@@ -392,7 +429,9 @@ def _pack_cluster(message: Any) -> SerializedXdsResource:
     return packed._replace(fallback=serialize_xds_resource(CDS, message))
 
 
-def _build_port_endpoints(key: tuple[PublishedTcpUdpPort, UpstreamCluster]) -> Any:
+def _build_port_endpoints(
+    key: tuple[PublishedTcpUdpPort, UpstreamCluster, tuple[UpstreamEndpoint, ...]],
+) -> Any:
     return build_raw_port_endpoints(*key)
 
 
