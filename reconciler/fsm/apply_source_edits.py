@@ -11,46 +11,15 @@ from reconciler.fsm.apply_helpers import CommandRejectedError, copy_mapping_with
 from reconciler.fsm.apply_sources import require_source, update_repository_tracking
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.secret_encryption import deploy_key_secret_name, generated_secret_names
+from reconciler.fsm.source_settings import (
+    CHANGEABLE_SETTINGS,
+    CONNECTION_SETTINGS,
+    HISTORY_SETTINGS,
+    INHERITED_SETTINGS,
+    MANIFEST_SETTINGS,
+)
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import GateApprovalsAndVerdict, Source
-
-CONNECTION_SETTINGS = frozenset(
-    {
-        "poll_ms",
-        "secret_ref",
-        "known_hosts",
-        "no_rewrites",
-        "forge_kind",
-        "forge_url",
-        "forge_secret",
-    }
-)
-"""The settings that cannot change what a commit deploys. A change of any other redeploys it."""
-HISTORY_SETTINGS = frozenset({"url", "branch", "tags"})
-"""The settings that select the commits that a source follows."""
-MANIFEST_SETTINGS = frozenset({"path", "variables", "environment_host", "shared_secrets"})
-"""The settings that make the same commit deploy other versions."""
-INHERITED_SETTINGS = frozenset(
-    {
-        "url",
-        "path",
-        "variables",
-        "known_hosts",
-        "require_signed",
-        "forge_kind",
-        "forge_url",
-        "forge_secret",
-        "environment_host",
-        "shared_secrets",
-    }
-)
-"""The settings that a preview copies from its source."""
-CHANGEABLE_SETTINGS = (
-    CONNECTION_SETTINGS
-    | HISTORY_SETTINGS
-    | MANIFEST_SETTINGS
-    | {"services", "hosts", "require_signed", "privileged"}
-)
 
 
 def update_source(state: State, command: c.UpdateSource) -> State:

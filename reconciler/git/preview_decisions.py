@@ -19,8 +19,9 @@ from reconciler.fsm.apply_sources import (
 )
 from reconciler.fsm.commands import BeginPreview
 from reconciler.fsm.secret_encryption import deploy_key_secret_name
+from reconciler.fsm.source_settings import copy_inherited_settings
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import GateApprovalsAndVerdict, Preview, PreviewSettings, Source
+from reconciler.fsm.state_records import Preview, PreviewSettings, Source
 from reconciler.git.reader_messages import CommitManifests, CommitRejected, PollResult
 from reconciler.git.repository_url import parse_location
 from reconciler.language.suffixed_names import suffixed_name
@@ -189,39 +190,14 @@ def preview_secret_ref(source: Source) -> str:
 
 
 def _make_preview_source(source: Source, ref: str, name: str) -> Source:
-    """Return a preview's source: the same repository with another branch.
-
-    A preview is never privileged, because a user who may push a branch may not be allowed to push
-    the source's own.
-    """
-    return replace(
-        source,
+    """Return a preview's source: the same repository with another branch."""
+    return Source(
         name=name,
+        **copy_inherited_settings(source),
         secret_ref=preview_secret_ref(source),
         branch=ref if is_pull_request_ref(ref) else ref.removeprefix(BRANCH_PREFIX),
         poll_ms=PREVIEW_POLL_INTERVAL_MS,
-        services=(),
-        hosts=(),
-        no_rewrites=False,
-        privileged=False,
-        status="waiting",
-        reason="",
-        since_ms=0,
-        head="",
-        applied="",
-        quarantined=(),
-        rewritten="",
-        rewritten_ms=0,
-        hold=None,
-        resumed=(),
-        redeploy_index=0,
-        history_changed=False,
-        has_deploy_key=False,
-        moves=(),
-        tags="",
-        seen_tags=(),
-        gates=None,
-        gate_progress=GateApprovalsAndVerdict(),
+        followed=source.followed,
     )
 
 

@@ -7,11 +7,13 @@ import msgspec
 import pytest
 
 from reconciler.api.types.edit_source_settings import UpdateSourceRequest
-from reconciler.api.types.sources import AddSourceRequest
+from reconciler.api.types.sources import AddSourceRequest, SourceRow
 from reconciler.cli.commands.git_set import _build_change_body, change_source
 from reconciler.cli.commands.sources import add_git_source
 from reconciler.fsm import commands as c
+from reconciler.fsm.source_settings import SOURCE_SETTINGS
 from reconciler.fsm.state_records import Preview, Source
+from reconciler.git.preview_decisions import make_commit_preview_command
 from tests.api.cluster import ApiTestCluster, upgrade_node_format
 
 URL = "https://git.test/team/app.git"
@@ -117,3 +119,48 @@ def test_every_setting_of_a_new_source_can_be_given_to_git_set() -> None:
     body = msgspec.to_builtins(_build_change_body({**given, "unset_var": ("b",)}))
     assert body.keys() == {*UpdateSourceRequest.__struct_fields__} - {"services", "hosts"}
     assert body["variables"] == {"a": "1", "b": None}
+
+
+def test_every_setting_has_a_row_in_the_table_and_a_field_in_the_api_types() -> None:
+    stored = set(Source.__struct_fields__)
+    assert stored & set(UpdateSourceRequest.__struct_fields__) <= set(SOURCE_SETTINGS) <= stored
+    unconverted = {name for name, setting in SOURCE_SETTINGS.items() if not setting.converted}
+    for kind in (AddSourceRequest, UpdateSourceRequest, SourceRow):
+        assert unconverted - set(kind.__struct_fields__) == set(), kind.__name__
+
+
+async def test_change_of_one_setting_keeps_the_others_and_old_previews_match_new_ones(
+    cluster: ApiTestCluster, admin: httpx.AsyncClient
+) -> None:
+    node = cluster.nodes[0]
+    await admin.post("/v1/sources", json={"name": "app", "url": URL, "environment": "staging"})
+    await admin.put("/v1/sources/app/previews", json={"host": "*.preview.test"})
+    await node.ledger.propose_command(
+        make_commit_preview_command(node.state.sources["app"], "a" * 40)
+    )
+    flags = {
+        name: True for name in SOURCE_SETTINGS if getattr(Source(name="", url=""), name) is False
+    }
+    await change(
+        admin,
+        **flags,
+        url="https://git.test/team/shop.git",
+        branch="trunk",
+        path="/deploy",
+        secret_ref="token",
+        services=["web"],
+        hosts=["a.test"],
+        variables={"a": "1"},
+        known_hosts="git.test ssh-ed25519 AAAA",
+        forge={"secret_ref": "token", "kind": "gitea"},
+        environment_host="staging.test",
+        secrets=["smtp.*"],
+    )
+    before = node.state.sources["app"]
+    await change(admin, poll="1m")
+    assert node.state.sources["app"] == msgspec.structs.replace(before, poll_ms=60_000)
+
+    old, new = node.state.sources["app-aaaaaaa"], make_commit_preview_command(before, "a" * 40)
+    for name in SOURCE_SETTINGS.keys() - {"branch"}:
+        assert getattr(old, name) == getattr(new.source, name), name
+    assert (old.path, old.environment, old.privileged) == ("/deploy", "staging", False)

@@ -26,6 +26,7 @@ from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version, deploy_key_secret_name
 from reconciler.fsm.service_handover_between_sources import list_pending_moves
 from reconciler.fsm.source_deploy_holds import origin_of_last_service_change
+from reconciler.fsm.source_settings import copy_unconverted_settings
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, GateState, Source, hosted_repository_name
 from reconciler.git.ssh_keys import format_public_key
@@ -41,16 +42,11 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
     is_environment = bool(source.environment) and source.name not in state.previewed
     return SourceRow(
         name=source.name,
-        url=source.url,
-        branch=source.branch,
+        **copy_unconverted_settings(source),
         tags=source.tags or UNSET,
         tag=tag.name if tag else UNSET,
         applied_tag=applied_tag.name if applied_tag else UNSET,
-        path=source.path,
         poll=format_duration(source.poll_ms),
-        secret_ref=source.secret_ref,
-        services=source.services,
-        hosts=source.hosts,
         variables=dict(source.variables),
         status=source.status,
         reason=format_stored_reason_for_display(source.reason),
@@ -63,9 +59,6 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         rewritten_at=responses.format_optional_timestamp(source.rewritten_ms),
         forge=source.forge_url,
         forge_problem=backend.sources.commit_status_error(source.name) or UNSET,
-        no_rewrites=source.no_rewrites,
-        require_signed=source.require_signed,
-        privileged=source.privileged,
         environment=source.environment if is_environment else UNSET,
         environment_host=source.environment_host if is_environment else UNSET,
         secrets=source.shared_secrets if is_environment else UNSET,

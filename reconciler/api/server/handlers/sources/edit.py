@@ -22,10 +22,14 @@ from reconciler.api.types.edit_source_settings import (
 )
 from reconciler.api.types.sources import AddSourceRequest, CommitStatusSettings, GitSourceResponse
 from reconciler.errors import Conflict, Unprocessable
-from reconciler.fsm.apply_source_edits import CHANGEABLE_SETTINGS
 from reconciler.fsm.commands import RollBackDeploy, UpdateSource
 from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.secret_encryption import webhook_secret_name
+from reconciler.fsm.source_settings import (
+    CHANGEABLE_SETTINGS,
+    SOURCE_SETTINGS,
+    copy_unconverted_settings,
+)
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, Source
 from reconciler.git.cancel_outdated_builds import find_deploy_still_building_images
@@ -39,14 +43,6 @@ SOURCE_CHANGES_FORMAT = 7
 MAX_SUMMARY_VALUE_CHARS = 200
 _BUILD_CONTEXT_SETTINGS = frozenset({"url", "path", "variables"})
 """The settings with which a running deploy reads its build contexts."""
-_SETTING_LABELS = {
-    "poll_ms": "poll",
-    "no_rewrites": "no-force-push",
-    "forge_kind": "forge",
-    "forge_secret": "forge-token",
-    "shared_secrets": "secrets",
-}
-"""The option names of the settings that are stored under another name."""
 
 
 async def change_source(ctx: RequestContext, call: calls.ChangeSource) -> GitSourceResponse:
@@ -104,24 +100,18 @@ def _validate_change(state: State, current: Source, change: UpdateSourceRequest)
     """Return the source's settings after the change, validated like those of a new source."""
     body = AddSourceRequest(
         name=current.name,
-        url=current.url,
-        branch="main" if change.tags else current.branch,
+        **copy_unconverted_settings(current),
         tags="" if change.branch else current.tags,
-        path=current.path,
         poll=format_duration(current.poll_ms),
-        secret_ref=current.secret_ref,
-        services=current.services,
-        hosts=current.hosts,
         variables=_merge_variables(current, change.variables or {}),
         known_hosts=current.known_hosts,
         forge=_merge_forge(current, change),
-        no_rewrites=current.no_rewrites,
-        require_signed=current.require_signed,
-        privileged=current.privileged,
         environment=current.environment,
         environment_host=current.environment_host,
         secrets=current.shared_secrets,
     )
+    if change.tags:
+        body = replace(body, branch="main")
     given = {
         name: value
         for name, value in msgspec.structs.asdict(change).items()
@@ -214,7 +204,7 @@ def _check_dependent_features(state: State, desired: Source) -> None:
 
 def _describe_change(setting: str, old: Source, new: Source) -> str:
     """Describe the change of one setting for its event. Variables appear by name only."""
-    label = _SETTING_LABELS.get(setting, setting.replace("_", "-"))
+    label = SOURCE_SETTINGS[setting].option or setting.replace("_", "-")
     if setting == "variables":
         names = sorted({name for name, _ in set(old.variables) ^ set(new.variables)})
         return f"{label} {' '.join(names)[:MAX_SUMMARY_VALUE_CHARS]}"

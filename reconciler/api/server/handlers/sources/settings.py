@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from reconciler.api.server.endpoint_definitions import RequestContext, parse_bounded_duration_ms
 from reconciler.api.server.handlers.sources.environments import with_validated_environment
 from reconciler.api.server.handlers.sources.webhooks import store_generated_secret
@@ -10,6 +12,7 @@ from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.fsm.commands import CreateHostedRepository, DeleteHostedRepository
 from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.secret_encryption import deploy_key_secret_name
+from reconciler.fsm.source_settings import copy_unconverted_settings
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ForgeKind, ObjectFormat, Source
 from reconciler.git.allowed_commit_signers import normalize_allowed_signers
@@ -139,26 +142,21 @@ def validate_source(state: State, body: AddSourceRequest) -> Source:
             hint=f"use at most {MAX_SOURCE_ENTRIES}, each of at most {MAX_SOURCE_ENTRY_CHARS} "
             "characters",
         )
-    source = Source(
-        name=body.name,
-        url=body.url,
+    source = replace(
+        Source(name=body.name, **copy_unconverted_settings(body)),
         branch=validate_branch_name(body.branch),
         tags=validate_tag_settings(body.tags or "", body.branch, body.url),
-        path=body.path,
         poll_ms=poll_ms,
-        secret_ref=body.secret_ref,
         services=tuple(sorted(set(body.services))),
         hosts=tuple(sorted({host.lower() for host in body.hosts})),
         variables=tuple(sorted(body.variables.items())),
         known_hosts=body.known_hosts.strip(),
         forge_kind=kind,
         forge_url=api,
-        no_rewrites=body.no_rewrites,
         require_signed=normalize_allowed_signers(body.require_signed)
         if body.require_signed
         else "",
         forge_secret=body.forge.secret_ref if body.forge else "",
-        privileged=body.privileged,
     )
     return with_validated_environment(
         state, source, body.environment or "", body.environment_host or "", body.secrets or ()
