@@ -9,15 +9,17 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from reconciler.errors import Malformed
-from reconciler.importers import coolify, ports, unconverted_keys
+from reconciler.importers import coolify, dokploy, unconverted_keys
 from reconciler.importers.compose_container_settings import (
     VariableInterpolator,
     interpolate_variables,
     parse_dotenv,
 )
 from reconciler.importers.compose_to_manifest import assemble_manifest, convert_services
+from reconciler.importers.dockerfiles import dockerfile_base_images
 from reconciler.importers.known_images import (
     DATASTORE_PORTS,
+    image_base_name,
     lookup_image_defaults,
     mill_alternative_to_docker_tool,
 )
@@ -32,6 +34,7 @@ from reconciler.importers.manifest_writer import (
     ProjectImportContext,
     to_valid_mill_name,
 )
+from reconciler.importers.mounts import read_mounts
 from reconciler.importers.yaml_loader import (
     ProjectFiles,
     YamlMapping,
@@ -61,6 +64,8 @@ def import_compose(
         options,
         given=parse_dotenv(project_files.read_text(".env") or ""),
     )
+    template_urls = dokploy.apply_template(project)
+    _add_compose_file_todo(project, [name for name, _ in files])
     loader = _ComposeLoader(project)
     parsed = [(name, entry) for name, text in files for entry in load_yaml_documents(text, name)]
     project_names = [
@@ -71,7 +76,7 @@ def import_compose(
     project.given.setdefault(
         "COMPOSE_PROJECT_NAME", project_names[-1] if project_names else options.project
     )
-    public_urls = coolify.assign_template_variables(
+    public_urls = template_urls | coolify.assign_template_variables(
         project,
         "\n".join(text for _, text in files),
         [_normalize_services(document) for _, document in parsed],
@@ -81,6 +86,7 @@ def import_compose(
         config = as_mapping(
             merge_compose_yaml_nodes(config, loader.resolve_document(document, name, config))
         )
+    config = as_mapping(_remove_reset_entries(config))
     services = as_mapping(config.entries.get("services"))
     if not services.entries:
         raise _no_services_error(config, files[-1][0])
@@ -88,6 +94,7 @@ def import_compose(
         project.top[key] = as_mapping(config.entries.get(key))
     selected, skipped = _select_services(project, services)
     for service in selected:
+        _inherit_build(service, selected)
         _resolve_volumes_from(service, selected)
         service.public_urls = tuple(public_urls.get(service.name, ()))
     _register_hostnames(selected)
@@ -97,6 +104,40 @@ def import_compose(
         *unconverted_keys.unconverted_file_key_comments(config, project, selected),
     ]
     return assemble_manifest(project, selected, notes, skipped)
+
+
+def _add_compose_file_todo(project: ProjectImportContext, imported: list[str]) -> None:
+    separator = project.given.get("COMPOSE_PATH_SEPARATOR") or ":"
+    listed = list(filter(None, project.given.get("COMPOSE_FILE", "").split(separator)))
+    if any(posixpath.basename(path) not in imported for path in listed):
+        project.add_todo(
+            "COMPOSE_FILE in .env lists files that were not imported. To import them all:\n"
+            f"  mill import {' '.join(listed)}"
+        )
+
+
+def _remove_reset_entries(node: YamlNode) -> YamlNode:
+    """Remove the entries tagged `!reset` that had nothing to reset. Their values are ignored."""
+    if not isinstance(node, YamlMapping):
+        return node
+    entries = {
+        key: _remove_reset_entries(value)
+        for key, value in node.entries.items()
+        if value.tag != "!reset"
+    }
+    return YamlMapping(entries, node.line, node.tag)
+
+
+def _inherit_build(service: ImportedService, services: list[ImportedService]) -> None:
+    """Give a service the `build` of the one that builds its image, which is in no registry."""
+    image = service.get_setting_text("image").removesuffix(":latest")
+    project_name = service.project.given["COMPOSE_PROJECT_NAME"]
+    for other in services if image and service.get_yaml_node("build") is None else ():
+        name = other.get_setting_text("image").removesuffix(":latest")
+        names = [name] if name else [f"{project_name}{mark}{other.name}" for mark in "-_"]
+        if (build := other.get_yaml_node("build")) is not None and image in names:
+            service.table.entries["build"] = build
+            return
 
 
 def _no_services_error(config: YamlMapping, name: str) -> Malformed:
@@ -139,6 +180,8 @@ def _select_services(
             image if lookup_image_defaults(image).port else _database_base_image(service) or image
         )
         service.known = lookup_image_defaults(service.base)
+        if not service.known.port:
+            service.known = lookup_image_defaults(_infer_database_kind(service))
         if profiles and not profiles & active_profiles and "*" not in active_profiles:
             skipped[name] = (
                 f"it is only in profile {', '.join(sorted(profiles))}; include it "
@@ -159,10 +202,40 @@ def _database_base_image(service: ImportedService) -> str:
     """Return the base image of the service's Dockerfile if it is a known database, so that its
     defaults apply.
     """
-    images = ports.dockerfile_base_images(service)
+    images = dockerfile_base_images(service)
     return (
         images[-1] if images and lookup_image_defaults(images[-1]).port in DATASTORE_PORTS else ""
     )
+
+
+_DATABASE_BY_DATA_DIR = {"/var/lib/postgresql": "postgres", "/var/lib/mysql": "mysql"}
+_POSTGRES_NAME_RE = re.compile(r"(^|[-_])(pg\d*|postgres(ql)?\d*|postgis)([-_]|$)")
+_DATABASE_TOOL_RE = re.compile(r"backup|backrest|dump|export|admin|bouncer|pool|upgrade$|proxy")
+
+
+def _infer_database_kind(service: ImportedService) -> str:
+    """Return the official image that an unknown one behaves like, judging by its data directory
+    and variables, or "".
+    """
+    variables = service.get_setting_mapping("environment")
+    name = image_base_name(service.base)
+    if (
+        service.get_yaml_node("entrypoint") is not None
+        or variables.keys() & {"POSTGRES_HOST", "MYSQL_HOST", "DB_HOST"}
+        or (_DATABASE_TOOL_RE.search(f"{service.name} {name}") and name != "pgautoupgrade")
+    ):
+        return ""
+    targets = [
+        f"{mount.target.rstrip('/')}/" for mount in read_mounts(service) if not mount.read_only
+    ]
+    for directory, kind in _DATABASE_BY_DATA_DIR.items():
+        if any(target.startswith(f"{directory}/") for target in targets):
+            return kind
+    has_server_variables = variables.keys() & {"POSTGRES_PASSWORD", "POSTGRES_USER", "POSTGRES_DB"}
+    is_postgres = f"{variables.get('PGDATA')}/".startswith(tuple(targets)) or (
+        has_server_variables and _POSTGRES_NAME_RE.search(name)
+    )
+    return "postgres" if is_postgres else ""
 
 
 def _uses_docker_api(service: ImportedService) -> bool:
@@ -364,7 +437,9 @@ def name_value_list_to_mapping(node: YamlNode) -> YamlNode:
             name, equals, value = item.text.partition("=")
             if not equals and ": " in name:  # a common variant: - "NAME: value"
                 name, equals, value = name.partition(": ")
-            entries[name.strip()] = YamlScalar(value if equals else None, item.line)
+            entries[name.strip()] = msgspec.structs.replace(
+                item, text=value if equals else None, plain=False
+            )
         elif isinstance(item, YamlMapping):
             entries |= item.entries
     return YamlMapping(entries, node.line, node.tag)
@@ -493,7 +568,8 @@ class _ComposeLoader:
         fields = as_mapping(extends).entries or {"service": extends}
         name = "".join(as_string_list(fields.get("service"))[:1])
         rest = YamlMapping(
-            {key: value for key, value in service.entries.items() if key != "extends"}, service.line
+            {key: value for key, value in service.entries.items() if key != "extends"},
+            service.line,
         )
         location = f"{file}:{extends.line}"
         for path in as_string_list(fields.get("file"))[:1]:

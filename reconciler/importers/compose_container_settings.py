@@ -9,12 +9,13 @@ import re
 import shlex
 from collections.abc import Callable, Mapping
 from decimal import Decimal, InvalidOperation
-from typing import assert_never
+from functools import partial
+from typing import NamedTuple, assert_never
 
 import msgspec
 
 from reconciler.importers import coolify
-from reconciler.importers.known_images import image_base_name
+from reconciler.importers.known_images import DATASTORE_PORTS, image_base_name
 from reconciler.importers.manifest_writer import (
     PLACEHOLDER_END,
     PLACEHOLDER_RE,
@@ -23,6 +24,7 @@ from reconciler.importers.manifest_writer import (
     ImportedService,
     ManifestOutputBlock,
     ProjectImportContext,
+    SecretOrigin,
     is_connection_string_variable,
     looks_like_secret_variable,
     may_be_secret_variable,
@@ -30,7 +32,7 @@ from reconciler.importers.manifest_writer import (
     scalar_entries,
     variable_placeholder,
 )
-from reconciler.importers.mounts import add_tmpfs_options_todo, is_global_mode_service
+from reconciler.importers.mounts import add_tmpfs_todo, is_global_mode_service
 from reconciler.importers.yaml_loader import (
     YamlMapping,
     YamlNode,
@@ -63,7 +65,7 @@ _COMMON_SUBCOMMANDS = frozenset(
 programs.
 """
 _UNSET_VARIABLE_ARG_RE = re.compile(
-    rf"(?<!\S)({PLACEHOLDER_START}var\.\w+{PLACEHOLDER_END})+(?!\S)"
+    rf"(?<!\S)(?P<option>--?[\w-]+\s+)?({PLACEHOLDER_START}var\.\w+{PLACEHOLDER_END})+(?!\S)"
 )
 _ARG_SEPARATOR = "\x1f"
 """Joins arguments for pattern matching: it counts as whitespace, but does not occur in an argument.
@@ -83,6 +85,12 @@ def convert_image(service: ImportedService) -> None:
                 "Set the image here.",
                 "image",
             )
+        if raw and service.get_setting_text("pull_policy") == "never":
+            service.block.add_todo(
+                "this image was never pulled (pull_policy: never), so it may exist only on the old "
+                f"machine. Upload it with `mill push {raw}`, and write the name that it prints.",
+                "image",
+            )
         if not raw:
             service.block.add_todo(
                 "the file sets no image for this service. If it overrides another "
@@ -93,6 +101,11 @@ def convert_image(service: ImportedService) -> None:
     block = convert_build(service)
     if block is not None:
         service.block.blocks.insert(0, block)
+        if is_valid and re.search(r"/|:v?\d", raw):
+            block.add_comment(
+                "The Compose file also names an image. To pull it instead of building, replace "
+                f'this block with:\n  image = "{raw}"'
+            )
         return
     service.block.attributes["image"] = name
     service.block.add_todo(
@@ -103,26 +116,59 @@ def convert_image(service: ImportedService) -> None:
     )
 
 
-def convert_environment(service: ImportedService) -> None:
-    """Convert `env_file` (in order) and `environment` (which overrides it), replacing secrets
-    with references.
+class _EnvValue(NamedTuple):
+    """A container variable's value. `variable` is the Compose variable that supplied all of it."""
+
+    text: str | None
+    origin: SecretOrigin = SecretOrigin("")
+    variable: str = ""
+
+
+def convert_environment(services: list[ImportedService]) -> None:
+    """Convert each service's variables to an `env` block, replacing secrets with references.
+
+    A variable without a value is left unset, as in Compose, unless it is a database's password.
     """
+    environments = [(service, _read_environment(service)) for service in services]
+    required = {
+        key
+        for service, variables in environments
+        if service.known.port in DATASTORE_PORTS
+        for key in variables
+        if _DATABASE_PASSWORD_RE.fullmatch(key)
+    }
+    for service, variables in environments:
+        service.variables = {key: value.text for key, value in variables.items()}
+        env = ManifestOutputBlock("env")
+        for key, value in variables.items():
+            if not key or key in RESERVED_ENV_VARS or re.search(r'[=$%"\\\x00-\x1f]', key):
+                continue
+            if value.text is not None or key in required:
+                env.attributes[key] = _convert_env_value(service, key, value)
+        if env.attributes:
+            service.block.blocks.append(env)
+
+
+_DATABASE_PASSWORD_RE = re.compile(r"(POSTGRES|MYSQL|MARIADB|MONGO_INITDB)(_ROOT)?_PASSWORD")
+
+
+def _read_environment(service: ImportedService) -> dict[str, _EnvValue]:
+    """Read `env_file` (in order) and `environment`, which overrides it."""
     dotenv, project_files = service.project.given, service.project.beside
     inline = {
-        key.strip(): (
-            dotenv.get(key.strip()) if value.text is None else value.text,
-            service.yaml_node_location(value),
-        )
+        key.strip(): _EnvValue(dotenv.get(key.strip()), SecretOrigin(f".env: {key}"), key.strip())
+        if value.text is None
+        else _EnvValue(value.text, service.secret_origin(value), value.variable)
         for key, value in as_mapping(service.get_yaml_node("environment")).entries.items()
         if isinstance(value, YamlScalar)
     }
-    variables: dict[str, tuple[str | None, str]] = {}
+    variables: dict[str, _EnvValue] = {}
 
     def lookup(name: str) -> str | None:
-        return dotenv.get(name, inline.get(name, (None, ""))[0])
+        return dotenv.get(name, inline.get(name, _EnvValue(None)).text)
 
     def lookup_previous(name: str) -> str | None:
-        return variables.get(name, (None, ""))[0]
+        return variables.get(name, _EnvValue(None)).text
 
     for node in service.get_setting_list("env_file"):
         fields = (
@@ -130,34 +176,29 @@ def convert_environment(service: ImportedService) -> None:
             if isinstance(node, YamlMapping)
             else {"path": (node.text or "") if isinstance(node, YamlScalar) else ""}
         )
-        path = fields.get("path", "").removeprefix("./")
+        path = posixpath.normpath(fields["path"]) if fields.get("path") else ""
         text = project_files.read_text(path) if path else None
         if text is not None:
             is_raw = fields.get("format") == "raw"
             parsed = (
                 _parse_raw_env_file(text) if is_raw else parse_dotenv(text, lookup, lookup_previous)
             )
-            variables |= {key: (value, f"{path}: {key}") for key, value in parsed.items()}
+            aliases = {} if is_raw else _find_aliases(text)
+            for key, value in parsed.items():
+                name = aliases.get(key, key)
+                is_dotenv = dotenv.get(name) == value and (path == ".env" or key in aliases)
+                variables[key] = _EnvValue(value, SecretOrigin(f"{path}: {key}"), name * is_dotenv)
         elif path and fields.get("required") != "false":
             service.block.add_todo(
                 f"could not read {path} (env_file). Add its variables to `env`, and "
                 'write secrets as "${secret(NAME)}".'
             )
-    variables |= inline
-    service.variables = {key: value for key, (value, _) in variables.items()}
-    env = ManifestOutputBlock("env")
-    for key, (value, origin) in variables.items():
-        if not key or key in RESERVED_ENV_VARS or re.search(r'[=$%"\\\x00-\x1f]', key):
-            continue
-        if value is None and not may_be_secret_variable(key):
-            service.block.add_comment(
-                f"{key} is unset, because Compose took its value from the shell. If "
-                "it needs a value, set it in `env`."
-            )
-        else:
-            env.attributes[key] = _convert_env_value(service, key, value, origin)
-    if env.attributes:
-        service.block.blocks.append(env)
+    return variables | inline
+
+
+def _find_aliases(text: str) -> dict[str, str]:
+    """Return the lines of an env file that only repeat another variable, as in `A=${B}`."""
+    return dict(re.findall(r'(?m)^(?:export )?(\w+)="?\$\{?(\w+)\}?"?\s*$', text))
 
 
 def _parse_raw_env_file(text: str) -> dict[str, str]:
@@ -170,24 +211,42 @@ def _parse_raw_env_file(text: str) -> dict[str, str]:
     return {name.strip(): value for name, equals, value in pairs if equals}
 
 
-def _convert_env_value(service: ImportedService, key: str, value: str | None, origin: str) -> str:
-    secrets, label = service.project.secrets, service.block.label
+def _convert_env_value(service: ImportedService, key: str, source: _EnvValue) -> str:
+    project, label, value = service.project, service.block.label, source.text
     if value and is_connection_string_variable(key):
         value = service.hostname_map.rewrite_hostnames(value, key)
     if (value is None or looks_like_secret_variable(key, value)) and not (
         value and PLACEHOLDER_RE.search(value)
     ):
-        return secrets.placeholder_for_value(label, key, value, origin)
+        if source.variable:
+            return project.secrets.placeholder_for_variable(
+                label, source.variable, value, is_default=source.variable not in project.given
+            )
+        return project.secrets.placeholder_for_value(label, key, value, source.origin)
+    origin = SecretOrigin(f"${{{source.variable}}}") if source.variable else source.origin
     return service.hostname_map.rewrite_hostnames(
-        secrets.extract_passwords(label, value or "", origin), key
+        project.secrets.extract_passwords(label, value or "", origin), key
     )
 
 
 def convert_command(service: ImportedService) -> None:
     """Convert `command` and `entrypoint`. Like Compose, split a string into arguments without a
-    shell.
+    shell. An empty value removes the image's default, and null keeps it.
     """
     entrypoint, command = _read_argv(service, "entrypoint"), _read_argv(service, "command")
+    if service.get_yaml_node("entrypoint") is not None and not any(entrypoint):
+        entrypoint = []
+        if command:
+            service.block.attributes["entrypoint"] = []
+        else:
+            service.block.add_todo(
+                "the image's entrypoint was removed, but no command was given. Set `entrypoint` to "
+                "the program to run."
+            )
+    elif service.get_yaml_node("command") is not None and not (
+        command or entrypoint or PLACEHOLDER_RE.search(service.get_setting_text("command"))
+    ):
+        service.block.attributes["command"] = []
     if command and _has_secret(service, command):
         if entrypoint:  # the shell that expands the secret must run both
             entrypoint, command = entrypoint + command, []
@@ -200,7 +259,7 @@ def convert_command(service: ImportedService) -> None:
 
 def _read_argv(service: ImportedService, name: str) -> list[str]:
     """Return a command as arguments. An unset variable yields no argument, since Compose
-    interpolates first.
+    interpolates first, unless it is the value of an option.
     """
     if isinstance(service.get_yaml_node(name), YamlSequence):
         return [
@@ -209,10 +268,10 @@ def _read_argv(service: ImportedService, name: str) -> list[str]:
             if isinstance(item, YamlScalar)
         ]
     raw = service.get_setting_text(name)
-    text = _UNSET_VARIABLE_ARG_RE.sub("", raw)
+    text = _UNSET_VARIABLE_ARG_RE.sub(lambda match: match[0] if match["option"] else "", raw)
     if text != raw:
-        service.block.add_comment(
-            "Variables without a value were removed. Original: "
+        service.block.add_todo(
+            "variables without a value were removed. Add those that you need. Original: "
             f"{replace_placeholders_with_readable_text(raw)}",
             name,
         )
@@ -260,7 +319,11 @@ def _extract_arg_passwords(service: ImportedService, argv: list[str], name: str)
     """Replace passwords in arguments with placeholders, including a value that follows
     its option.
     """
-    origin = f"{service.project.file}: {service.name}, {name}"
+    origin = service.secret_origin(
+        service.get_yaml_node("healthcheck", "test")
+        if name == "healthcheck"
+        else service.get_yaml_node("command") or service.get_yaml_node("entrypoint")
+    )
     joined_args = _ARG_SEPARATOR.join(argv)
     return service.project.secrets.extract_passwords(
         service.block.label, joined_args, origin
@@ -291,6 +354,8 @@ def _env_var_for_secret(service: ImportedService, placeholder: str, name: str) -
         if value == placeholder and re.fullmatch(r"\w+", key):
             return key
     key = re.sub(r"\W", "_", name).upper()
+    while key in env.attributes:
+        key += "_ARG"
     env.attributes[key] = placeholder
     return key
 
@@ -310,6 +375,8 @@ def convert_runtime_options(service: ImportedService) -> None:
             "user = "
             '"1000:1000".'
         )
+    if groups := service.get_setting_strings("group_add"):
+        block.attributes["groups"] = list(dict.fromkeys(groups))
     _convert_hostname(service)
     if service.get_setting_text("pull_policy") == "always" or service.is_setting_enabled(
         "build", "pull"
@@ -325,7 +392,7 @@ def convert_runtime_options(service: ImportedService) -> None:
             block.attributes["no_new_privileges"] = True
         elif re.fullmatch(r"seccomp[:=]unconfined", option):
             block.attributes["seccomp"] = "unconfined"
-        else:
+        elif not re.fullmatch(r"no-new-privileges[:=]false", option):
             block.add_todo(
                 f"security_opt {replace_placeholders_with_readable_text(option)} is not converted."
             )
@@ -342,8 +409,7 @@ def convert_runtime_options(service: ImportedService) -> None:
         block.attributes["tmpfs"] = list(dict.fromkeys(directories))
     for mount in service.get_setting_strings("tmpfs"):
         path, _, options = mount.partition(":")
-        if options:
-            add_tmpfs_options_todo(block, path, options)
+        add_tmpfs_todo(block, path, options)
     if size := convert_docker_size(service.get_setting_text("shm_size")):
         block.attributes["shm_size"] = size
     _convert_ulimits_and_hosts(service)
@@ -377,15 +443,20 @@ def _convert_hostname(service: ImportedService) -> None:
     service.block.attributes["hostname"] = hostname
 
 
+_DEFAULT_CPU_PERIOD_US = 100_000
+
+
 def _convert_resources(service: ImportedService) -> None:
     """Convert the CPU reservation and the CPU and memory limits."""
     resources = ("deploy", "resources")
     cpu_limit = _parse_cores(
         service.get_setting_text(*resources, "limits", "cpus") or service.get_setting_text("cpus")
     )
-    cpu_reserved = (
-        _parse_cores(service.get_setting_text(*resources, "reservations", "cpus")) or cpu_limit
-    )
+    quota, period = (service.get_setting_text(key) for key in ("cpu_quota", "cpu_period"))
+    if not cpu_limit and quota.isdecimal():
+        period_us = (int(period) if period.isdecimal() else 0) or _DEFAULT_CPU_PERIOD_US
+        cpu_limit = _parse_cores(str(Decimal(quota) / period_us))
+    cpu_reserved = _parse_cores(service.get_setting_text(*resources, "reservations", "cpus"))
     if cpu_reserved:
         service.block.attributes["cpu"] = min(cpu_reserved, cpu_limit or cpu_reserved)
     if cpu_limit:
@@ -451,19 +522,27 @@ def _convert_sysctls(service: ImportedService) -> None:
 
 
 def _parse_cores(text: str) -> Decimal | None:
+    """Parse a number of cores. Return None if it is invalid, or zero, which means no limit."""
     try:
-        cores = min(max(Decimal(text), Decimal("0.01")), Decimal(1024)) if text else None
+        if Decimal(text) <= 0:
+            return None
     except InvalidOperation:
         return None
-    return cores.quantize(Decimal("0.001")).normalize() + 0 if cores else None
+    cores = min(max(Decimal(text), Decimal("0.01")), Decimal(1024))
+    return cores.quantize(Decimal("0.001")).normalize() + 0
+
+
+def means_no_limit(text: str) -> bool:
+    """Return True for the values by which Docker disables a limit: zero in any unit, and -1."""
+    return re.fullmatch(r"-1|0+(\.0*)?\s*[a-z]{0,3}", text.lower()) is not None
 
 
 def convert_docker_size(text: str, min_bytes: int = 1) -> str:
     """Convert a Docker size such as `512m` to `512Mi` (Docker's units are binary). Return "" if
-    invalid.
+    invalid, or zero, which means that it is not set.
     """
     match = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([bkmgt]?)i?b?", text.strip().lower())
-    if not match:
+    if not match or not Decimal(match[1]):
         return ""
     size = int(Decimal(match[1]) * 1024 ** "bkmgt".index(match[2] or "b"))
     size = max(size, min_bytes)
@@ -483,7 +562,7 @@ def _convert_ulimits_and_hosts(service: ImportedService) -> None:
         if not name.isalpha() or not name.isascii():
             continue
         if isinstance(value, YamlScalar) and re.fullmatch(r"-?\d+", value.text or ""):
-            limits.attributes[name] = int(value.text or -1)
+            limits.attributes[name] = _convert_ulimit(value.text or "")
         elif isinstance(value, YamlMapping):
             numbers = {
                 key: item
@@ -492,11 +571,19 @@ def _convert_ulimits_and_hosts(service: ImportedService) -> None:
             }
             soft, hard = numbers.get("soft"), numbers.get("hard")
             same = soft == hard or not soft or not hard
-            limits.attributes[name] = int(soft or hard or -1) if same else f"{soft}:{hard}"
+            limits.attributes[name] = (
+                _convert_ulimit(soft or hard or "-1")
+                if same
+                else f"{_convert_ulimit(soft or '')}:{_convert_ulimit(hard or '')}"
+            )
     hosts = ManifestOutputBlock("hosts")
     for name, address in service.get_setting_mapping("extra_hosts").items():
         _convert_extra_host(service, hosts, name, address or "")
     service.block.blocks += [item for item in (limits, hosts) if item.attributes]
+
+
+def _convert_ulimit(text: str) -> int | str:
+    return "unlimited" if text.startswith("-") else int(text)
 
 
 def _convert_extra_host(
@@ -601,10 +688,14 @@ VariableLookup = Callable[[str], str | None]
 
 
 def interpolate_variables(
-    text: str, lookup: VariableLookup, on_unset: Callable[[str], str], depth: int = 0
+    text: str,
+    lookup: VariableLookup,
+    on_unset: Callable[[str], str],
+    on_default: Callable[[str, str], str] = lambda _, default: default,
+    depth: int = 0,
 ) -> str:
     """Interpolate variables as Compose does. `on_unset` supplies the text for a variable without a
-    value.
+    value, and `on_default` for one that takes its default.
     """
     if "$" not in text or depth > MAX_INTERPOLATION_DEPTH:
         return text
@@ -617,7 +708,8 @@ def interpolate_variables(
             parts.append("$")
             offset = dollar + 2
         elif next_char == "{" and (end := _find_closing_brace(text, dollar + 1)) > 0:
-            parts.append(_expand_braced_variable(text[dollar + 2 : end], lookup, on_unset, depth))
+            inner = text[dollar + 2 : end]
+            parts.append(_expand_braced_variable(inner, lookup, on_unset, on_default, depth))
             offset = end + 1
         elif name := _VARIABLE_NAME_RE.match(text, dollar + 1):
             value = lookup(name[0])
@@ -640,7 +732,11 @@ def _find_closing_brace(text: str, start: int) -> int:
 
 
 def _expand_braced_variable(
-    inner: str, lookup: VariableLookup, on_unset: Callable[[str], str], depth: int
+    inner: str,
+    lookup: VariableLookup,
+    on_unset: Callable[[str], str],
+    on_default: Callable[[str, str], str],
+    depth: int,
 ) -> str:
     name = _VARIABLE_NAME_RE.match(inner)
     if name is None:
@@ -653,11 +749,16 @@ def _expand_braced_variable(
     fallback = modifier[2:] if modifier[0] == ":" else modifier[1:]
     missing = value is None or (modifier[0] == ":" and value == "")
     if operator == "+":
-        return "" if missing else interpolate_variables(fallback, lookup, on_unset, depth + 1)
+        return (
+            ""
+            if missing
+            else interpolate_variables(fallback, lookup, on_unset, on_default, depth + 1)
+        )
     if not missing:
         return value or ""
     if operator == "-":
-        return interpolate_variables(fallback, lookup, on_unset, depth + 1)
+        default = interpolate_variables(fallback, lookup, on_unset, on_default, depth + 1)
+        return on_default(name[0], default)
     return on_unset(name[0])
 
 
@@ -735,28 +836,50 @@ class VariableInterpolator:
 
     def __init__(self, project: ProjectImportContext) -> None:
         self.project = project
+        self.aliases = _find_aliases(project.beside.read_text(".env") or "")
 
     def interpolate(self, definition: YamlMapping, owner: str) -> YamlMapping:
         """Return a service's definition with all values interpolated."""
+        entries = {
+            key: _interpolate_node(node, partial(self._interpolate_text, owner, key))
+            for key, node in definition.entries.items()
+        }
+        return YamlMapping(entries, definition.line, definition.tag)
+
+    def _interpolate_text(self, owner: str, key: str, text: str) -> str:
+        """Interpolate a text below the service's top-level `key`."""
+        given, secrets = self.project.given, self.project.secrets
 
         def lookup(name: str) -> str | None:
-            value = self.project.given.get(name)
+            self.project.interpolated.setdefault(owner, set()).add(name)
+            value = given.get(name, "." if name == "PWD" and key in _PATH_KEYS else None)
             if value is not None and looks_like_secret_variable(name, value):
-                return self.project.secrets.placeholder_for_variable(owner, name, value)
+                original = self.aliases.get(name, name)
+                return secrets.placeholder_for_variable(
+                    owner, original if given.get(original) == value else name, value
+                )
             return value
 
         def on_unset(name: str) -> str:
             if recipe := coolify.describe_random_variable(name):
-                return self.project.secrets.placeholder_for_random_variable(owner, name, *recipe)
+                return secrets.placeholder_for_random_variable(owner, name, *recipe)
             if may_be_secret_variable(name):
-                return self.project.secrets.placeholder_for_variable(owner, name, None)
+                return secrets.placeholder_for_variable(owner, name, None)
             return variable_placeholder(name)
 
-        return as_mapping(
-            _interpolate_node(
-                definition, lambda text: interpolate_variables(text, lookup, on_unset)
-            )
-        )
+        def on_default(name: str, value: str) -> str:
+            if key in _KEYS_WITH_SECRETS and looks_like_secret_variable(name, value):
+                return secrets.placeholder_for_variable(owner, name, value, is_default=True)
+            return value
+
+        return interpolate_variables(text, lookup, on_unset, on_default)
+
+
+_PATH_KEYS = ("volumes", "build", "env_file", "configs", "secrets")
+"""The keys in which the shell's `$PWD` is the project's directory."""
+_KEYS_WITH_SECRETS = ("environment", "command", "entrypoint", "healthcheck", "configs")
+_SINGLE_VARIABLE_RE = re.compile(r"(?:[\w.-]+=)?(?:\$(\w+)|\$\{(\w+)(?::?[-?][^${}]*)?\})")
+"""A value that is one variable, also as an item `NAME=${VARIABLE}` of a list."""
 
 
 def _interpolate_node(node: YamlNode, fill: Callable[[str], str]) -> YamlNode:
@@ -764,7 +887,11 @@ def _interpolate_node(node: YamlNode, fill: Callable[[str], str]) -> YamlNode:
         case YamlScalar():
             if not node.text or "$" not in node.text:
                 return node
-            return msgspec.structs.replace(node, text=fill(node.text), plain=False)
+            single = _SINGLE_VARIABLE_RE.fullmatch(node.text)
+            variable = (single[1] or single[2]) if single else ""
+            return msgspec.structs.replace(
+                node, text=fill(node.text), plain=False, variable=variable
+            )
         case YamlSequence():
             return YamlSequence(
                 tuple(_interpolate_node(item, fill) for item in node.items), node.line, node.tag

@@ -7,17 +7,20 @@ import re
 from collections.abc import Mapping
 
 from reconciler.importers import (
+    addresses,
+    backups,
     compose_container_settings,
+    jobs,
     mounts,
     placement_constraints,
     ports,
     unconverted_keys,
+    unreached_variables,
 )
 from reconciler.importers.compose_container_settings import move_secrets_to_env
 from reconciler.importers.gpus import convert_gpus
-from reconciler.importers.known_images import DATASTORE_PORTS, image_base_name
+from reconciler.importers.known_images import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
-    SECRET_PLACEHOLDER_RE,
     TODO_PREFIX,
     ImportedService,
     ImportResult,
@@ -31,11 +34,13 @@ from reconciler.importers.manifest_writer import (
 )
 from reconciler.importers.mounts import is_global_mode_service
 from reconciler.importers.ports import find_upstream_services
-from reconciler.importers.yaml_loader import ProjectFiles, YamlScalar, YamlSequence, as_mapping
+from reconciler.importers.secret_merging import merge_secrets
+from reconciler.importers.yaml_loader import ProjectFiles, YamlScalar, YamlSequence
 from reconciler.language.formatter import format_manifest
-from reconciler.language.read import read_manifest
+from reconciler.language.read import ManifestReadResult, read_manifest
 from reconciler.language.source_text_and_errors import Problem
 from reconciler.language.top_level_blocks import find_referenced_files
+from reconciler.language.value_formatting import format_approximate_size, format_cores
 
 
 def convert_services(services: list[ImportedService]) -> None:
@@ -43,25 +48,38 @@ def convert_services(services: list[ImportedService]) -> None:
 
     Each step runs for all services before any step that depends on it.
     """
-    convert_one_off_services_to_tasks(services)
+    if not services:
+        return
+    compose_container_settings.convert_environment(services)
+    mounts.assign_volume_names(services)
+    jobs.convert_jobs_to_tasks(services)
     for service in services:
         compose_container_settings.convert_image(service)
-        compose_container_settings.convert_environment(service)
-    for service in services:
         ports.infer_container_ports(service, services)
-    mounts.assign_volume_names(services)
     for service in services:
         compose_container_settings.convert_command(service)
         compose_container_settings.convert_runtime_options(service)
         mounts.convert_mounts(service)
-        add_database_backup(service)
+        unreached_variables.add_dotenv_todo(service)
+        unreached_variables.add_missing_value_todos(service)
     mounts.mark_shared_volumes(services)
+    backups.add_backups(services)
     placement_constraints.add_folder_registration_todos(services)
     dependencies = infer_dependencies(services)
     for service in services:
         ports.convert_ingress(service)
         convert_lifecycle_settings(service, dependencies[service.block.label])
         add_comments_for_unsupported_keys(service)
+    jobs.schedule_tasks(services, dependencies)
+    addresses.add_renamed_host_todos(services)
+    addresses.add_skipped_dependency_todos(services)
+    addresses.convert_local_urls(services)
+    services[0].project.notes += [
+        *merge_secrets(services),
+        *unreached_variables.unset_variable_comments(services),
+        *unreached_variables.empty_secret_comments(services),
+        *addresses.missing_route_comments(services),
+    ]
 
 
 def assemble_manifest(
@@ -88,32 +106,50 @@ def assemble_manifest(
         for item in needed
         if item.generated_chars
     ]
-    unset = sorted(set(re.findall(r"(?<!\$)\$\{var\.(\w+)\}", manifest_text)))
+    unset = sorted(
+        set(re.findall(r"(?<!\$)\$\{var\.(\w+)\}", manifest_text)) - {*project.host_variables}
+    )
+    block = ManifestOutputBlock("variables", attributes=dict(project.host_variables))
     if unset:
-        block = ManifestOutputBlock(
-            "variables",
-            attributes={name: _default_for_variable(name, manifest_text) for name in unset},
-        )
+        block.attributes |= {name: _default_for_variable(name, manifest_text) for name in unset}
         block.add_todo(
             "these variables have no value. Set them here"
             + (
                 "."
                 if project.beside.read_text(".env") is not None
                 else ", or import again with a .env file next to the original file."
-            )
+            ),
+            unset[0],
         )
+    if block.attributes:
         blocks.insert(0, block)
     header = [f"Generated from {project.file} by mill import. Review the lines marked TODO."]
     header += secret_setup_comments(secrets)
-    header += notes
-    if any(inner.blocks for item in blocks for inner in item.blocks):
+    header += [*project.notes, *notes]
+    if any(inner.kind == "volume" and inner.blocks for item in blocks for inner in item.blocks):
         header.append("Backups require a location. Set it once with: mill volume store LOCATION")
-    header += [f"{name} was skipped: {reason}." for name, reason in skipped.items()]
+    header += [
+        f"{TODO_PREFIX * jobs.is_job_name(name)}{name} was skipped: {reason}."
+        for name, reason in skipped.items()
+    ]
     tasks = sum(item.is_task for item in services)
-    text = comment_out_invalid_manifest_parts(
+    text, parsed = comment_out_invalid_manifest_parts(
         render_manifest(blocks, header), project.beside, project.wishes.folder
     )
-    return ImportResult(text, secrets, len(services) - tasks, tasks, tuple(skipped))
+    return ImportResult(
+        text, secrets, len(services) - tasks, tasks, tuple(skipped), _format_reservations(parsed)
+    )
+
+
+def _format_reservations(parsed: ManifestReadResult) -> str:
+    """Describe what all replicas of a manifest's services reserve, or return "" if it has none."""
+    services = parsed.manifest.services
+    if not services:
+        return ""
+    cpu_milli = sum(service.cpu_milli * service.replicas for service in services)
+    memory_bytes = sum(service.memory_bytes * service.replicas for service in services)
+    cores = f"{format_cores(cpu_milli)} {'core' if cpu_milli == 1000 else 'cores'}"
+    return f"{cores} and {format_approximate_size(memory_bytes)} of memory"
 
 
 _VARIABLE_DEFAULTS_BY_CONTEXT = (
@@ -122,6 +158,7 @@ _VARIABLE_DEFAULTS_BY_CONTEXT = (
     (r'route "', "app.example.com"),
     (r'route "[^"]*', "example"),
     (r'user += "[^"]*', "1000"),
+    (r"groups += \[[^\]]*", "1000"),
     (r'(path|workdir) += "', "/data"),
 )
 """Patterns for the text before a variable, each with a default value that keeps the manifest valid.
@@ -145,68 +182,7 @@ def _default_for_variable(name: str, manifest_text: str) -> str:
 
 # Tasks, dependencies and health checks.
 
-_ONE_OFF_JOB_RE = re.compile(
-    r"(?i)(^|[^a-z])(migrat\w*|migrator|seed(er)?|init(ialize)?|setup|bootstrap|"
-    r"provision\w*|collectstatic|create-?buckets?|createbuckets?|one-?shot|"
-    r"db[:_-]prepare|upgrade)([^a-z]|$)"
-)
-_LONG_RUNNING_COMMAND_RE = re.compile(r"(?i)&&|;|\bserve|runserver|gunicorn|uvicorn|start|nginx")
 _SERVICE_ONLY_ATTRIBUTES = ("port", "replicas", "watch", "stop_timeout")
-
-
-def convert_one_off_services_to_tasks(services: list[ImportedService]) -> None:
-    """Mark a service as a task if another waits for its completion, or if it looks like a one-off
-    job.
-    """
-    awaited: set[str] = set()
-    needed: set[str] = set()
-    for service in services:
-        for name, condition in _declared_dependencies(service).items():
-            (awaited if condition == "service_completed_successfully" else needed).add(name)
-    for service in services:
-        restart = service.get_setting_text("restart") or service.get_setting_text(
-            "deploy", "restart_policy", "condition"
-        )
-        serves = any(service.get_yaml_node(key) for key in ("ports", "expose", "healthcheck"))
-        command = " ".join(
-            [*service.get_setting_strings("command"), *service.get_setting_strings("entrypoint")]
-        )
-        is_one_off = _ONE_OFF_JOB_RE.search(service.name) or (
-            _ONE_OFF_JOB_RE.search(command) and not _LONG_RUNNING_COMMAND_RE.search(command)
-        )
-        is_standalone = not serves and service.name not in needed
-        is_on_demand = (
-            is_standalone
-            and service.get_setting_strings("profiles")
-            and restart in ("no", "false", "none")
-        )
-        if (
-            service.name in awaited
-            or is_on_demand
-            or (
-                is_one_off
-                and is_standalone
-                and restart in ("", "no", "false", "none", "on-failure")
-            )
-        ):
-            service.project.tasks.add(service.name)
-            service.block.kind = "task"
-        if is_on_demand and not is_one_off and service.name not in awaited:
-            service.project.on_demand.add(service.name)
-
-
-def _declared_dependencies(service: ImportedService) -> dict[str, str]:
-    shared = service.get_setting_text("network_mode").partition("service:")[2]
-    entries = [
-        *as_mapping(service.get_yaml_node("depends_on")).entries,
-        *service.get_setting_strings("links"),
-        shared,
-    ]
-    return {
-        name: service.get_setting_text("depends_on", name, "condition")
-        for name in (entry.split(":")[0] for entry in entries)
-        if name
-    }
 
 
 def infer_dependencies(services: list[ImportedService]) -> dict[str, set[str]]:
@@ -220,10 +196,18 @@ def infer_dependencies(services: list[ImportedService]) -> dict[str, set[str]]:
     }
     graph = {
         dependent.block.label: {
-            labels[name] for name in _declared_dependencies(dependent) if name in labels
+            labels[name] for name in jobs.declared_dependencies(dependent) if name in labels
         }
         - {dependent.block.label}
         for dependent in services
+    }
+    # Unlike `graph`, this includes the tasks, so that none depends on a service that awaits it.
+    all_labels = {service.name: service.block.label for service in services}
+    waits = {
+        service.block.label: {
+            all_labels[name] for name in jobs.declared_dependencies(service) if name in all_labels
+        }
+        for service in services
     }
     datastores = {
         dependent.block.label for dependent in services if dependent.known.port in DATASTORE_PORTS
@@ -237,21 +221,10 @@ def infer_dependencies(services: list[ImportedService]) -> dict[str, set[str]]:
     for dependent, name in sorted(
         dict.fromkeys(references), key=lambda pair: pair[1] not in datastores
     ):
-        if dependent not in _transitive_dependencies(name, graph):
+        if dependent not in jobs.transitive_dependencies(name, waits):
+            waits[dependent].add(name)
             graph[dependent].add(name)
     return graph
-
-
-def _transitive_dependencies(label: str, graph: dict[str, set[str]]) -> set[str]:
-    """Return a service together with all its direct and indirect dependencies."""
-    seen: set[str] = set()
-    pending = [label]
-    while pending:
-        current = pending.pop()
-        if current not in seen:
-            seen.add(current)
-            pending += graph.get(current, ())
-    return seen
 
 
 def convert_lifecycle_settings(service: ImportedService, dependencies: set[str]) -> None:
@@ -262,14 +235,6 @@ def convert_lifecycle_settings(service: ImportedService, dependencies: set[str])
     if service.is_task:
         for name in _SERVICE_ONLY_ATTRIBUTES:
             block.attributes.pop(name, None)
-        if service.name in service.project.on_demand:
-            block.attributes.pop("depends_on", None)
-            block.add_todo(
-                f"this task runs on demand, with `mill run {block.label}`. If cron started "
-                'it, add its schedule:\n  schedule = "0 3 * * *"'
-            )
-        else:
-            block.attributes["run"] = "before"
         return
     if is_global_mode_service(service):
         if any(child.kind == "volume" and "size" in child.attributes for child in block.blocks):
@@ -282,9 +247,13 @@ def convert_lifecycle_settings(service: ImportedService, dependencies: set[str])
             block.attributes["per_node"] = True
     elif service.replicas != 1:
         block.attributes["replicas"] = service.replicas
-    if stop := convert_duration(service.get_setting_text("stop_grace_period")):
+    grace_period = service.get_setting_text("stop_grace_period")
+    if stop := convert_duration(grace_period):
         block.attributes["stop_timeout"] = stop
+    elif grace_period.startswith("0"):
+        block.attributes["stop_timeout"] = "1ms"
     _convert_healthcheck(service)
+    ports.add_udp_health_check(service)
 
 
 _MAX_HEALTH_RETRIES = 100
@@ -315,7 +284,7 @@ def _convert_healthcheck(service: ImportedService) -> None:
     if interval := convert_duration(service.get_setting_text(*check, "interval")):
         attributes["interval"] = interval
     attributes["timeout"] = convert_duration(service.get_setting_text(*check, "timeout")) or "30s"
-    retries = service.get_setting_text(*check, "retries")
+    retries = service.get_setting_text(*check, "retries").lstrip("0")  # 0 means the default
     if retries.isdecimal() and int(retries) != 3:
         attributes["unhealthy"] = min(max(int(retries), 1), _MAX_HEALTH_RETRIES)
     start_period_s, interval_s = (
@@ -331,8 +300,8 @@ def _convert_healthcheck(service: ImportedService) -> None:
     service.block.blocks.append(block)
 
 
-_DURATION_PART_RE = re.compile(r"(\d+(?:\.\d+)?)(ms|us|h|m|s)?")
-_SECONDS_PER_UNIT = {"h": 3600, "m": 60, "s": 1, "": 1, "ms": 0.001, "us": 0.000001}
+_DURATION_PART_RE = re.compile(r"(\d+(?:\.\d+)?)(ms|us|ns|h|m|s)?")
+_SECONDS_PER_UNIT = {"h": 3600, "m": 60, "s": 1, "": 1, "ms": 0.001, "us": 1e-6, "ns": 1e-9}
 
 
 def _parse_duration_s(text: str) -> float:
@@ -363,34 +332,35 @@ _MAX_VALIDATION_PASSES = 10
 
 def comment_out_invalid_manifest_parts(
     text: str, project_files: ProjectFiles, directory: str
-) -> str:
-    """Comment out each invalid part of a generated manifest. `directory` prefixes the paths of
-    referenced files.
+) -> tuple[str, ManifestReadResult]:
+    """Comment out each invalid part of a generated manifest, and return its text and its content.
+
+    `directory` prefixes the paths of referenced files.
     """
     for _ in range(_MAX_VALIDATION_PASSES):
-        problems = _validate_manifest(text, project_files, directory)
-        if not problems:
+        parsed = _validate_manifest(text, project_files, directory)
+        if not parsed.problems:
             break
         lines = text.split("\n")
         last = len(lines)
-        for problem in sorted(problems, key=lambda item: -item.line):
+        for problem in sorted(parsed.problems, key=lambda item: -item.line):
             first = problem.line - 1
             if first < last:  # otherwise it was commented out with its enclosing block
                 _comment_out(lines, first, problem)
                 last = first
         text = format_manifest("\n".join(lines))
-    return text
+    return text, parsed
 
 
 def _validate_manifest(
     text: str, project_files: ProjectFiles, directory: str
-) -> tuple[Problem, ...]:
+) -> ManifestReadResult:
     files = {VALIDATION_FILENAME: text.encode()}
     for reference in find_referenced_files(files, {}):
         path = posixpath.relpath(reference.path, directory or ".")
         if project_files.has_file(path):
             files[reference.path] = (project_files.read_text(path) or "").encode()
-    return read_manifest(files).problems
+    return read_manifest(files)
 
 
 def _comment_out(lines: list[str], first: int, problem: Problem) -> None:
@@ -411,84 +381,6 @@ def _comment_out(lines: list[str], first: int, problem: Problem) -> None:
     ]
 
 
-# Nightly backups for well-known databases.
-
-
-NIGHTLY_BACKUP_SCHEDULE, BACKUP_RETENTION_COUNT = "0 3 * * *", 14
-_POSTGRES_IMAGE_RE = re.compile(r"post(gres(ql)?|gis)|pgvector|timescaledb.*|pgvecto-rs")
-_MYSQL_IMAGE_RE = re.compile(r"mysql(-server)?|mariadb|percona")
-_DATABASE_DATA_DIRS = (
-    "/var/lib/postgresql",
-    "/var/lib/mysql",
-    "/bitnami",
-    "/data/db",
-    "/home/postgres",
-)
-
-
-def add_database_backup(service: ImportedService) -> None:
-    """Add a nightly `backup` block to the volume that holds a known database's data."""
-    data_volumes = [
-        block
-        for block in service.block.blocks
-        if block.kind == "volume"
-        and "size" in block.attributes
-        and str(block.attributes["path"]).startswith(_DATABASE_DATA_DIRS)
-    ]
-    env = next((block.attributes for block in service.block.blocks if block.kind == "env"), {})
-    commands = _dump_and_restore_commands(image_base_name(service.base), env)
-    if not data_volumes or commands is None:
-        return
-    dump, restore = commands
-    attributes: dict[str, OutputValue] = {
-        "schedule": NIGHTLY_BACKUP_SCHEDULE,
-        "keep": BACKUP_RETENTION_COUNT,
-        "command": dump,
-    }
-    if restore:
-        attributes["restore_command"] = restore
-    data_volumes[0].blocks.append(ManifestOutputBlock("backup", attributes=attributes))
-
-
-def _dump_and_restore_commands(
-    image: str, env: dict[str, OutputValue]
-) -> tuple[list[str], list[str]] | None:
-    """Return a database's (dump, restore) commands, or None. The restore command is empty if mill
-    can infer it.
-    """
-    if _POSTGRES_IMAGE_RE.fullmatch(image):
-        user = str(env.get("POSTGRES_USER") or "postgres")
-        return None if SECRET_PLACEHOLDER_RE.search(user) else (["pg_dumpall", "-U", user], [])
-    if _MYSQL_IMAGE_RE.fullmatch(image):
-        password_variable = next(
-            (name for name in ("MARIADB_ROOT_PASSWORD", "MYSQL_ROOT_PASSWORD") if name in env), ""
-        )
-        tool, client = ("mariadb-dump", "mariadb") if image == "mariadb" else ("mysqldump", "mysql")
-        credentials = f'-uroot -p"${password_variable}"'
-        return (
-            (
-                _shell_command(f"{tool} {credentials} --all-databases --single-transaction"),
-                _shell_command(f"{client} {credentials}"),
-            )
-            if password_variable
-            else None
-        )
-    if image == "mongo":
-        credentials = (
-            ' -u "$MONGO_INITDB_ROOT_USERNAME" -p "$MONGO_INITDB_ROOT_PASSWORD"'
-            if "MONGO_INITDB_ROOT_PASSWORD" in env
-            else ""
-        )
-        return _shell_command(f"mongodump --archive{credentials}"), _shell_command(
-            f"mongorestore --drop --archive{credentials}"
-        )
-    return None
-
-
-def _shell_command(line: str) -> list[str]:
-    return ["/bin/sh", "-c", f"exec {line}"]
-
-
 # Keys without an equivalent: advice on what to do instead, or "" if none is needed.
 
 
@@ -502,13 +394,13 @@ _UNSUPPORTED_KEY_ADVICE = {
     "pid": "each container has its own PID namespace.",
     "ipc": "each container has its own shared memory; set its size with `shm_size`.",
     "stop_signal": "set STOPSIGNAL in the image.",
-    "group_add": "groups come from the image's /etc/group.",
     "userns_mode": "containers use the node's user namespace.",
     "cgroup": "each container has its own cgroup.",
     "runtime": "containers run with runc; to use a GPU, list its CDI name in `devices`.",
     "device_cgroup_rules": "list the devices in `devices`.",
     "credential_spec": "Windows containers cannot run on the nodes.",
     "storage_opt": "set the size of each `volume` instead.",
+    "pre_start": 'run each step in a `task` with run = "before".',
     "post_start": 'run the command in the image\'s entrypoint, or in a `task` with run = "after".',
     "pre_stop": "do this in the program's SIGTERM handler.",
     "provider": "run the provider as a separate service.",
@@ -521,6 +413,9 @@ _KEYS_NEEDING_TODO = frozenset(
         "runtime",
         "device_cgroup_rules",
         "credential_spec",
+        "pid",
+        "ipc",
+        "pre_start",
         "post_start",
         "provider",
         "models",
@@ -555,6 +450,12 @@ def add_comments_for_unsupported_keys(service: ImportedService) -> None:
                 f"{key}{f': {value}' if value else ''} is not supported: "
                 f"{_UNSUPPORTED_KEY_ADVICE[key]}"
             )
+        elif value == "none":
+            service.block.add_todo(
+                "this service had no network (network_mode: none). Here it can make outbound "
+                "connections. To isolate it from other services, add:\n"
+                f'  network = "{service.block.label}"'
+            )
         elif value.startswith(("service:", "container:")):
             service.block.add_todo(
                 "this service shared another container's network (network_mode: "
@@ -562,7 +463,7 @@ def add_comments_for_unsupported_keys(service: ImportedService) -> None:
                 "its name."
             )
         elif (
-            value != "host" or service.is_task
+            value not in ("host", "bridge", "default") or service.is_task
         ):  # `ports.convert_ingress` comments on host networking
             continue
         explained.append(key)

@@ -87,12 +87,14 @@ def convert_public_urls(service: ImportedService) -> dict[tuple[str, str], int]:
     for url in dict.fromkeys(service.public_urls):
         if not service.ports:
             service.block.add_todo(
-                f"Coolify published this service, but its port is unknown. Set `port`, and add:\n"
+                "the template published this service, but its port is unknown. Set `port`, and "
+                "add:\n"
                 f'  route "{url.host}" {{ }}'
             )
         elif url.port and ports.get((url.host, url.path), url.port) != url.port:
             service.block.add_todo(
-                f"Coolify also published port {url.port}. To do the same, add on another host:\n"
+                f"the template also published port {url.port}. To do the same, add on another "
+                "host:\n"
                 f'  route "{url.host}" {{ port = {url.port} }}'
             )
         elif (url.host, url.path) not in ports:

@@ -146,6 +146,7 @@ NON_HTTP_PORTS = frozenset(
         139,
         143,
         161,
+        162,
         389,
         445,
         465,
@@ -169,6 +170,7 @@ NON_HTTP_PORTS = frozenset(
         3306,
         3478,
         4222,
+        4317,
         5044,
         5060,
         5222,
@@ -178,7 +180,10 @@ NON_HTTP_PORTS = frozenset(
         5672,
         6379,
         6380,
+        6432,
+        6543,
         6667,
+        7233,
         7687,
         8883,
         9042,
@@ -195,10 +200,11 @@ NON_HTTP_PORTS = frozenset(
         27018,
         29092,
         33060,
+        50051,
         51820,
     }
 )
-"""Well-known ports of protocols other than HTTP."""
+"""Well-known ports of protocols other than HTTP/1.1, which a route speaks by default."""
 
 DATASTORE_PORTS = frozenset(
     {
@@ -213,6 +219,8 @@ DATASTORE_PORTS = frozenset(
         5672,
         6379,
         6380,
+        6432,
+        6543,
         7687,
         9042,
         9092,
@@ -258,7 +266,13 @@ _DOCKER_TOOL_ALTERNATIVES = {
 def lookup_image_defaults(image: str) -> ImageDefaults:
     """Return the defaults of a well-known image, looked up by the last component of its name."""
     name = "mssql" if "/mssql/" in image else image_base_name(image)
-    return _DEFAULTS_BY_IMAGE.get(name, ImageDefaults())
+    defaults = _DEFAULTS_BY_IMAGE.get(name, ImageDefaults())
+    tag = image.rsplit("/", 1)[-1].partition(":")[2]
+    if "fpm" in tag:
+        return defaults._replace(port=9000)
+    if name == "php" and "apache" in tag:
+        return defaults._replace(port=80)
+    return ImageDefaults() if name in ("php", "wordpress") and "cli" in tag else defaults
 
 
 def image_data_dir(image: str) -> str:

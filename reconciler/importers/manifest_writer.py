@@ -7,10 +7,9 @@ from __future__ import annotations
 import re
 import shlex
 import textwrap
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from decimal import Decimal
-from typing import assert_never
-from urllib.parse import unquote
+from typing import NamedTuple, assert_never
 
 import msgspec
 
@@ -22,6 +21,7 @@ from reconciler.importers.yaml_loader import (
     YamlScalar,
     as_sequence,
     as_string_list,
+    first_scalar,
     scalar_text,
 )
 from reconciler.language.formatter import format_manifest
@@ -57,6 +57,14 @@ class ManifestOutputBlock(msgspec.Struct):
     def add_todo(self, text: str, above: str = "") -> None:
         """Add a TODO comment for something that the user must do."""
         self.add_comment(TODO_PREFIX + text, above)
+
+    def rewrite_strings(self, rewrite: Callable[[str], str]) -> None:
+        """Apply `rewrite` to each string attribute of this block and the blocks in it."""
+        for name, value in self.attributes.items():
+            if isinstance(value, str):
+                self.attributes[name] = rewrite(value)
+        for block in self.blocks:
+            block.rewrite_strings(rewrite)
 
 
 def render_manifest(blocks: list[ManifestOutputBlock], header: list[str]) -> str:
@@ -386,6 +394,10 @@ _NON_SECRET_SUFFIXES = frozenset(
 _NON_SECRET_VALUES = frozenset(
     {"", "true", "false", "yes", "no", "on", "off", "none", "null", "0", "1"}
 )
+_FILE_PATH_RE = re.compile(
+    r"(\.{1,2}|/[a-z_-]{2,})(/[\w.@-]+)+/?|/[\w.-]+\.(key|pem|crt|json|txt)|sqlite3?:\S+", re.ASCII
+)
+"""A file's path. A random value in base64 may also start with a slash, but hardly with a word."""
 
 _CONNECTION_VARIABLE_RE = re.compile(
     r"(?i)(database|db|redis|mongo(db)?|postgres(ql)?|mysql|maria(db)?|amqp"
@@ -409,7 +421,16 @@ _MYSQL_PASSWORD_RE = re.compile(r"(?P<before>\bmysql(?:admin|dump)?\b.*?\s-p)(?P
 _AUTHORIZATION_HEADER_RE = re.compile(
     r"(?i)(?P<before>authorization:\s*(?:bearer|basic)\s+)(?P<value>[^\s'\"]+)"
 )
+_YAML_PASSWORD_RE = re.compile(
+    r"(?im)(?P<before>^[ \t]*\w*(?:password|secret|(?:secret|api|hmac)_key): +['\"]?)"
+    r"(?P<value>[^\s'\"{|>][^\s'\"]*)(?=['\"]?[ \t]*$)"
+)
+_MINIO_ALIAS_RE = re.compile(
+    r"(?P<before>\bmc (?:alias set|config host add) \S+ https?://\S+ \S+ )(?P<value>[^\s'\";&]+)"
+)
 _EMBEDDED_SECRET_PATTERNS = (
+    _YAML_PASSWORD_RE,
+    _MINIO_ALIAS_RE,
     _URL_PASSWORD_RE,
     _CONNECTION_PASSWORD_RE,
     _PASSWORD_OPTION_RE,
@@ -420,9 +441,11 @@ _EMBEDDED_SECRET_PATTERNS = (
 
 def looks_like_secret_variable(name: str, value: str | None = None) -> bool:
     """Return True if a variable's name indicates a secret, unless `value` is trivial, such as
-    "true".
+    "true", or a path.
     """
-    if value is not None and value.strip().lower() in _NON_SECRET_VALUES:
+    if value is not None and (
+        value.strip(" \t\n\"'").lower() in _NON_SECRET_VALUES or _FILE_PATH_RE.fullmatch(value)
+    ):
         return False
     name_parts = [part.lower() for part in _NAME_WORD_RE.findall(name)]
     while name_parts and name_parts[-1].isdecimal():
@@ -452,7 +475,7 @@ class ImportedSecret(msgspec.Struct, frozen=True):
 
     `value` is None if the files do not contain it, `origin` says where it came from, and `file`
     names a file whose whole content is the secret. With `generated_chars`, the cluster generates a
-    value of that length instead.
+    value of that length instead. `variable` is the Compose variable that it stands for, if any.
     """
 
     name: str
@@ -460,6 +483,7 @@ class ImportedSecret(msgspec.Struct, frozen=True):
     origin: str
     file: str = ""
     generated_chars: int = 0
+    variable: str = ""
 
     @property
     def secret_set_command(self) -> str:
@@ -470,44 +494,49 @@ class ImportedSecret(msgspec.Struct, frozen=True):
         )
 
 
+class SecretOrigin(NamedTuple):
+    """Where a value was written. `column` tells the values on one line apart."""
+
+    location: str
+    column: int = 0
+
+
 class SecretCollector:
     """Collects the secrets found during an import, and creates the placeholders that replace their
     values.
 
-    Each variable becomes one secret, and so does a password that appears in several places, such as
-    a database's environment and its clients' URLs.
+    Each origin becomes one secret, however many services use it: a Compose variable, a name in an
+    env file, or a YAML node. `secret_merging` later joins the origins that must stay equal.
     """
 
     def __init__(self) -> None:
         self.by_name: dict[str, ImportedSecret] = {}
-        self._variables: dict[str, str] = {}
-        self._passwords: dict[str, str] = {}
+        self._by_origin: dict[tuple[object, ...], str] = {}
 
-    def placeholder_for_variable(self, owner: str, name: str, value: str | None) -> str:
+    def placeholder_for_variable(
+        self, owner: str, name: str, value: str | None, *, is_default: bool = False
+    ) -> str:
         """Register a Compose variable `${NAME}` as a secret, and return a placeholder that refers
         to it.
 
-        `value` is None if it is unknown.
+        `value` is None if it is unknown. It is from `.env`, unless `is_default` is set.
         """
-        if name not in self._variables:
-            origin = f"${{{name}}}" if value is None else f"{name} in .env"
-            self._variables[name] = self._register(owner, name, value, origin)
-        return _secret_placeholder(self._variables[name])
+        if value is not None and PLACEHOLDER_RE.search(value):
+            return value
+        origin = f"${{{name}}}" if value is None or is_default else f"{name} in .env"
+        secret = ImportedSecret(name, value, origin, variable=name)
+        return secret_placeholder(self._register(owner, secret, (name, value)))
 
     def placeholder_for_random_variable(self, owner: str, name: str, chars: int, hint: str) -> str:
         """Register a variable that needs a random value as a secret, and return its placeholder.
 
         The cluster generates `chars` characters. If that is 0, `hint` says how to create the value.
         """
-        placeholder = self.placeholder_for_variable(owner, name, None)
-        secret_name = self._variables[name]
-        self.by_name[secret_name] = ImportedSecret(
-            secret_name, None, f"${{{name}}}: {hint}", generated_chars=chars
-        )
-        return placeholder
+        secret = ImportedSecret(name, None, f"${{{name}}}: {hint}", generated_chars=chars)
+        return secret_placeholder(self._register(owner, secret, (name, None)))
 
     def placeholder_for_value(
-        self, owner: str, variable: str, value: str | None, origin: str
+        self, owner: str, variable: str, value: str | None, origin: SecretOrigin
     ) -> str:
         """Register a service's variable as a secret, and return a placeholder to write instead of
         its value.
@@ -516,9 +545,8 @@ class SecretCollector:
         """
         if value is not None and PLACEHOLDER_RE.search(value):
             return value
-        if value in self._passwords and _is_password(variable):
-            return _secret_placeholder(self._passwords[value])
-        return _secret_placeholder(self._register(owner, variable, value, origin))
+        secret = ImportedSecret(variable, value, origin.location)
+        return secret_placeholder(self._register(owner, secret, (origin, variable, value)))
 
     def declare_secret(self, name: str, origin: str) -> None:
         """Register a secret that the user must set, without creating a placeholder for it.
@@ -529,11 +557,10 @@ class SecretCollector:
 
     def placeholder_for_file(self, owner: str, name: str, file: str) -> str:
         """Register a file's content as a secret, and return its placeholder."""
-        secret_name = self._register(owner, name, None, file)
-        self.by_name[secret_name] = ImportedSecret(secret_name, None, file, file)
-        return _secret_placeholder(secret_name)
+        secret = ImportedSecret(name, None, file, file)
+        return secret_placeholder(self._register(owner, secret, (file,)))
 
-    def extract_passwords(self, owner: str, text: str, origin: str) -> str:
+    def extract_passwords(self, owner: str, text: str, origin: SecretOrigin) -> str:
         """Replace passwords in URLs, connection strings and command options with secret
         placeholders.
         """
@@ -543,38 +570,37 @@ class SecretCollector:
             )
         return text
 
-    def _replace_password(self, owner: str, match: re.Match[str], origin: str) -> str:
+    def _replace_password(self, owner: str, match: re.Match[str], origin: SecretOrigin) -> str:
         value = match["value"]
         if (
             PLACEHOLDER_START in value
             or value.startswith("$")
             or value.lower() in _NON_SECRET_VALUES
+            or _FILE_PATH_RE.fullmatch(value)
         ):
             return value
-        decoded = unquote(value)
-        return self.placeholder_for_value(
-            owner, "password", decoded if decoded in self._passwords else value, origin
-        )
+        return self.placeholder_for_value(owner, "password", value, origin)
 
-    def _register(self, owner: str, variable: str, value: str | None, origin: str) -> str:
-        slug = re.sub(r"[^a-z0-9]+", "-", variable.lower()).strip("-") or "secret"
+    def _register(self, owner: str, secret: ImportedSecret, key: tuple[object, ...]) -> str:
+        """Return the name of the secret for the origin `key`. If it is new, add `secret` under a
+        unique name that starts with `owner`.
+        """
+        if key in self._by_origin:
+            return self._by_origin[key]
+        slug = re.sub(r"[^a-z0-9]+", "-", secret.name.lower()).strip("-") or "secret"
         slug = slug.removeprefix(f"{owner}-") or slug
         base_name = name = f"{owner}.{slug}"[:120]
         number = 2
-        while name in self.by_name and (self.by_name[name].value != value or value is None):
+        while name in self.by_name:
             name = f"{base_name}-{number}"
             number += 1
-        self.by_name.setdefault(name, ImportedSecret(name, value, origin))
-        if value is not None and _is_password(variable):
-            self._passwords.setdefault(value, name)
+        self.by_name[name] = msgspec.structs.replace(secret, name=name)
+        self._by_origin[key] = name
         return name
 
 
-def _is_password(variable: str) -> bool:
-    return re.search(r"(?i)pass|pwd|(^|_)pw(_|$)", variable) is not None
-
-
-def _secret_placeholder(name: str) -> str:
+def secret_placeholder(name: str) -> str:
+    """Return a marker string that becomes `${secret(NAME)}` when the manifest is written."""
     return f"{PLACEHOLDER_START}secret({name}){PLACEHOLDER_END}"
 
 
@@ -620,6 +646,8 @@ class ImportResult(msgspec.Struct, frozen=True):
     service_count: int = 0
     task_count: int = 0
     skipped: tuple[str, ...] = msgspec.field(default=())
+    reservations: str = ""
+    """What the services reserve in total, such as `0.5 cores, 768M of memory`."""
 
     @property
     def todo_count(self) -> int:
@@ -684,10 +712,22 @@ class ProjectImportContext(msgspec.Struct):
     """The tasks that no deploy runs: they were started with `docker compose run`, manually or by
     cron.
     """
+    notes: list[str] = msgspec.field(default_factory=list)
+    """Comments for the top of the manifest."""
+    host_variables: dict[str, str] = msgspec.field(default_factory=dict)
+    """The manifest variables that hold the host of a route."""
+    interpolated: dict[str, set[str]] = msgspec.field(default_factory=dict)
+    """The variables that each service's definition refers to, keyed by its mill name."""
+    written_directories: set[str] = msgspec.field(default_factory=set)
+    """The host directories that some service mounts for writing."""
+
+    def add_todo(self, text: str) -> None:
+        """Add a TODO comment at the top of the manifest."""
+        self.notes.append(TODO_PREFIX + text)
 
 
 class PublicUrl(msgspec.Struct, frozen=True):
-    """A public URL that a Coolify service template asks to have routed to a container.
+    """A public URL that a Coolify or Dokploy template asks to have routed to a container.
 
     `port` is the container's, or 0 if unknown.
     """
@@ -720,6 +760,13 @@ class ImportedService(msgspec.Struct):
     public_urls: tuple[PublicUrl, ...] = ()
     used_labels: set[str] = msgspec.field(default_factory=set)
     """The keys of the labels that were converted, in lower case."""
+    routed_host_ports: list[int] = msgspec.field(default_factory=list)
+    """The published ports that a route with a placeholder host replaces."""
+
+    @property
+    def env(self) -> Mapping[str, OutputValue]:
+        """The attributes of the `env` block written so far."""
+        return next((block.attributes for block in self.block.blocks if block.kind == "env"), {})
 
     @property
     def hostname_map(self) -> HostnameMap:
@@ -739,7 +786,14 @@ class ImportedService(msgspec.Struct):
 
     def yaml_node_location(self, node: YamlNode) -> str:
         """Return a YAML node's location as `FILE:LINE`, for comments."""
-        return f"{self.project.file}:{node.line}"
+        return f"{first_scalar(node).file or self.project.file}:{node.line}"
+
+    def secret_origin(self, node: YamlNode | None) -> SecretOrigin:
+        """Return the origin of the secrets in a YAML node."""
+        scalar = first_scalar(node)
+        if not scalar.file:
+            return SecretOrigin(f"{self.project.file}: {self.name}")
+        return SecretOrigin(self.yaml_node_location(scalar), scalar.column)
 
     def get_yaml_node(self, *path: str) -> YamlNode | None:
         """Return the YAML node at a key path such as `deploy`, `resources`, or None if it is

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import posixpath
 import re
+from collections.abc import Iterator
+from itertools import islice
 from typing import NamedTuple
 
 from reconciler.importers.coolify import is_inline_file_mount
+from reconciler.importers.dockerfiles import build_context, is_copied_to, read_dockerfile
 from reconciler.importers.known_images import (
     DATASTORE_PORTS,
     POSTGRES_PRE_18_DATA_DIR,
@@ -17,6 +20,7 @@ from reconciler.importers.manifest_writer import (
     ImportedService,
     ManifestOutputBlock,
     OutputValue,
+    SecretOrigin,
     looks_like_secret_variable,
     replace_placeholders_with_readable_text,
     scalar_entries,
@@ -26,7 +30,7 @@ from reconciler.importers.placement_constraints import (
     add_host_folder_block,
     should_keep_host_directory,
 )
-from reconciler.importers.yaml_loader import YamlMapping, YamlNode, YamlScalar
+from reconciler.importers.yaml_loader import YamlMapping, YamlNode, YamlScalar, scalar_text
 
 DEFAULT_VOLUME_SIZE = "10Gi"
 MAX_FILES_PER_DIRECTORY = 30
@@ -47,6 +51,10 @@ _CONFIG_FILENAME_RE = re.compile(
 _PLACEHOLDER_FILES = frozenset({".gitkeep", ".keep", ".gitignore", ".DS_Store", "README.md"})
 """Files that exist only to keep a directory in git."""
 _DATA_DIR_RE = re.compile(r"(^|/)\.?(data|db|volumes?|uploads?|media|storage|backups?)([/_-]|$)")
+_STATE_FILE_RE = re.compile(r".*\.(db|sqlite3?|rdb|aof|log|pid)|PG_VERSION|ibdata1|acme\.json")
+"""Files that a program writes, so their directory must stay writable."""
+_MAX_DIRECTORY_DEPTH = 8
+_TRUE_VALUES = ("true", "yes", "on")
 
 
 class ComposeMount(NamedTuple):
@@ -76,6 +84,8 @@ def assign_volume_names(services: list[ImportedService]) -> None:
     for service in services:
         names, label = service.project.volumes, service.block.label
         for mount in read_mounts(service):
+            if mount.kind == "bind" and not mount.read_only:
+                service.project.written_directories.add(posixpath.normpath(mount.source))
             if mount.kind == "volume" and mount.source and _volume_key(mount) not in names:
                 has_prefix = re.match(rf"{label}([^a-z0-9]|$)", mount.source.replace("_", "-"))
                 name = _volume_key(mount) if has_prefix else f"{label}-{_volume_key(mount)}"
@@ -93,17 +103,13 @@ def mark_shared_volumes(services: list[ImportedService]) -> None:
     `recreate` strategy.
     """
     persistent = [
-        (volume, service.replicas)
-        for service in services
-        for volume in _persistent_volumes(service)
+        (volume, service.replicas) for service in services for volume in persistent_volumes(service)
     ]
     for block, replicas in persistent:
         if replicas > 1 or sum(other.label == block.label for other, _ in persistent) > 1:
             block.attributes["shared"] = True
     for service in services:
-        shared = [
-            volume for volume in _persistent_volumes(service) if "shared" in volume.attributes
-        ]
+        shared = [volume for volume in persistent_volumes(service) if "shared" in volume.attributes]
         if service.is_task or service.replicas > 1 or is_global_mode_service(service):
             continue
         if any("read_only" not in volume.attributes for volume in shared):
@@ -114,7 +120,7 @@ def mark_shared_volumes(services: list[ImportedService]) -> None:
                 'uploads, set strategy = "surge"',
                 "strategy",
             )
-        for block in _persistent_volumes(service):
+        for block in persistent_volumes(service):
             if service.ports and service.get_yaml_node("build") is not None and not shared:
                 block.add_comment(
                     "Updates stop the old container before starting the new one, because "
@@ -123,7 +129,7 @@ def mark_shared_volumes(services: list[ImportedService]) -> None:
                 )
 
 
-def _persistent_volumes(service: ImportedService) -> list[ManifestOutputBlock]:
+def persistent_volumes(service: ImportedService) -> list[ManifestOutputBlock]:
     """Return the service's persistent `volume` blocks."""
     return [
         block
@@ -140,6 +146,8 @@ def is_global_mode_service(service: ImportedService) -> bool:
 def convert_mounts(service: ImportedService) -> None:
     """Convert a Compose service's volumes, bind mounts, configs and secrets to manifest blocks."""
     mounted_paths = {str(path) for path in _as_string_list(service.block.attributes.get("tmpfs"))}
+    # A file that is mounted into a mounted directory replaces the directory's own.
+    explicit = {posixpath.normpath(mount.target) for mount in read_mounts(service)}
     for mount in read_mounts(service):
         target = posixpath.normpath(mount.target) if mount.target else ""
         if not target.startswith("/") and not PLACEHOLDER_RE.match(target):
@@ -151,8 +159,8 @@ def convert_mounts(service: ImportedService) -> None:
                 "container path. Add a `volume` or a `file` for it."
             )
             continue
-        if mount.size:
-            add_tmpfs_options_todo(service.block, target, f"size={mount.size}")
+        if mount.kind == "tmpfs":
+            add_tmpfs_todo(service.block, target, f"size={mount.size}" if mount.size else "")
         if target in mounted_paths:
             continue
         mounted_paths.add(target)
@@ -174,7 +182,7 @@ def convert_mounts(service: ImportedService) -> None:
                 f"/{mount.subpath} {target}"
             )
         elif mount.kind in ("bind", "file"):
-            _convert_bind_mount(service, mount, target, mounted_paths)
+            _convert_bind_mount(service, mount, target, mounted_paths, explicit)
         else:
             service.block.add_todo(
                 f"the mount of type {replace_placeholders_with_readable_text(mount.kind)} at "
@@ -234,14 +242,18 @@ def _as_string_list(value: object) -> list[str]:
     return [str(item) for item in value] if isinstance(value, list | tuple) else []
 
 
-def add_tmpfs_options_todo(block: ManifestOutputBlock, path: str, options: str) -> None:
-    """Add a TODO comment that lists a tmpfs mount's options, because a manifest cannot set them."""
-    block.add_todo(
-        f"the tmpfs {replace_placeholders_with_readable_text(path)} had "
-        f"{replace_placeholders_with_readable_text(options)}, which is not "
-        "converted: here its "
-        "size is 64 MiB. If it needs more, use a `volume` with ephemeral = true."
-    )
+def add_tmpfs_todo(block: ManifestOutputBlock, path: str, options: str) -> None:
+    """Add a TODO about a tmpfs mount's size and options, because a manifest cannot set them.
+
+    Without a size, Docker allows half of the machine's memory. Directories for sockets and PID
+    files never need that.
+    """
+    if options or not re.match(r"(/var)?/(run|lock)(/|$)", path):
+        had = f"{options}, which is not converted" if options else "no size limit"
+        block.add_todo(
+            f"the tmpfs {path} had {had}: here its size is 64 MiB. If it needs more, use a "
+            "`volume` with ephemeral = true."
+        )
 
 
 def read_mounts(service: ImportedService) -> list[ComposeMount]:
@@ -259,7 +271,7 @@ def read_mounts(service: ImportedService) -> list[ComposeMount]:
                     kind,
                     fields.get("source", ""),
                     fields.get("target", ""),
-                    fields.get("read_only") == "true",
+                    fields.get("read_only", "").lower() in _TRUE_VALUES,
                     service.yaml_node_location(node),
                     subpath.strip("/"),
                     fields.get("mode", ""),
@@ -299,6 +311,13 @@ def _convert_volume_mount(service: ImportedService, mount: ComposeMount, target:
     if not mount.source and target == image_data_dir(service.base):
         _add_implicit_data_volume(service, set())
         return
+    if not mount.source and _is_data_directory(service, target) and not service.is_task:
+        # Compose passes an anonymous volume on to the container that replaces its owner.
+        name = project.volumes[f"{service.name}:{target}"] = to_valid_mill_name(
+            f"{service.block.label}-{posixpath.basename(target)}", project.volumes.values()
+        )
+        _add_persistent_volume(service, name, target, read_only=False)
+        return
     if not mount.source:
         name = to_valid_mill_name(
             f"{service.block.label}-{posixpath.basename(target)}",
@@ -323,11 +342,10 @@ def _convert_volume_mount(service: ImportedService, mount: ComposeMount, target:
         )
     declared = project.top.get("volumes", YamlMapping()).entries.get(mount.source)
     options = declared.entries if isinstance(declared, YamlMapping) else {}
-    if "external" in options:
-        block.add_todo(
-            f"{mount.source} was an external volume. Copy its data with `mill cp` once the "
-            "service is running."
-        )
+    external = options.get("external")
+    if isinstance(external, YamlMapping) or scalar_text(external).lower() in _TRUE_VALUES:
+        advice = _advise_on_copying(service, "DIRECTORY", target, read_only=mount.read_only)
+        block.add_todo(f"{mount.source} was an external volume. To keep its data, {advice}")
     elif isinstance(options.get("driver_opts"), YamlMapping):
         block.add_todo(
             f"{mount.source} had driver options (driver_opts), such as an NFS share. Here it "
@@ -356,10 +374,14 @@ def _add_persistent_volume(
 
 
 def _convert_bind_mount(
-    service: ImportedService, mount: ComposeMount, target: str, mounted_paths: set[str]
+    service: ImportedService,
+    mount: ComposeMount,
+    target: str,
+    mounted_paths: set[str],
+    explicit: set[str],
 ) -> None:
     """Convert a bind mount: a file is submitted with the manifest, and a data directory becomes a
-    volume.
+    volume. `explicit` has the targets of all the service's mounts.
     """
     block, source = service.block, mount.source
     project_files = service.project.beside
@@ -387,19 +409,16 @@ def _convert_bind_mount(
         )
     elif source.startswith(".") and project_files.has_file(path):
         _add_file_block(service, path, target, mount)
-    elif service.get_yaml_node("build") is not None and _is_source_code_mount(service, path):
+    elif _is_in_image(service, mount):
         block.add_comment(
-            f"{replace_placeholders_with_readable_text(source)} was mounted at {target} for live "
-            "code editing. Here "
-            "the code "
-            "is part of the image."
+            f"{source} was mounted at {target} for live code editing. Here the code is part of "
+            "the image, and files written there are lost at each deploy."
         )
-    elif source.startswith(".") and (names := project_files.list_directory(path)):
-        _convert_directory_mount(service, path, names, mount, target, mounted_paths)
-    elif mount.kind == "file" or (
-        _CONFIG_FILENAME_RE.fullmatch(posixpath.basename(target))
-        and "." in posixpath.basename(source)
-    ):
+    elif names := list_mounted_files(service, mount):
+        _convert_directory_mount(service, mount, names, mounted_paths, explicit)
+    elif _needs_image(service, mount):
+        _add_copy_todo(service, path, target)
+    elif _looks_like_file(mount):
         block.add_todo(
             f"could not read {replace_placeholders_with_readable_text(source)}, which was mounted "
             f"at {target}. Put it "
@@ -434,19 +453,116 @@ def _should_stay_on_host(service: ImportedService, mount: ComposeMount, target: 
     )
 
 
-def _is_source_code_mount(service: ImportedService, path: str) -> bool:
-    """Return True if `path` is the build context, or a subdirectory of it that does not look like
-    data.
+def _is_data_directory(service: ImportedService, path: str) -> bool:
+    """Return True if a directory's name, or the service's image, says that it holds data."""
+    return bool(_DATA_DIR_RE.match(posixpath.basename(path))) or path in (
+        image_data_dir(service.base),
+        POSTGRES_PRE_18_DATA_DIR,
+    )
+
+
+def _walk_directory(service: ImportedService, path: str, depth: int = 0) -> Iterator[str]:
+    """Yield the relative paths of the files below a directory, including those that are too large
+    to submit.
     """
-    context = posixpath.normpath(service.get_setting_text("build", "context") or ".")
-    name = posixpath.basename(path)
-    if (
-        path.startswith(("/", "~"))
-        or _DATA_DIR_RE.search(path)
-        or _CONFIG_FILENAME_RE.fullmatch(name)
-    ):
-        return False
-    return context in (path, ".") or path.startswith(f"{context}/")
+    files = service.project.beside
+    for name in files.list_directory(path) or ():
+        inner = posixpath.normpath(f"{path}/{name}")
+        if name in _PLACEHOLDER_FILES or name in ("__pycache__", ".git"):
+            continue
+        if depth < _MAX_DIRECTORY_DEPTH and files.list_directory(inner) is not None:
+            yield from (f"{name}/{rest}" for rest in _walk_directory(service, inner, depth + 1))
+        else:
+            yield name
+
+
+def _list_source_files(service: ImportedService, mount: ComposeMount) -> list[str]:
+    """Return the first files of a mounted project directory, or none if it holds data."""
+    if not mount.source.startswith("."):
+        return []
+    path, target = posixpath.normpath(mount.source), posixpath.normpath(mount.target)
+    names = list(islice(_walk_directory(service, path), MAX_FILES_PER_DIRECTORY + 1))
+    holds_data = not _is_project_root(service, path) and (
+        _is_data_directory(service, path)
+        or _is_data_directory(service, target)
+        or any(_STATE_FILE_RE.fullmatch(name) for name in names)
+    )
+    is_written = path in service.project.written_directories and not target.endswith("initdb.d")
+    return [] if holds_data and is_written else names
+
+
+def _is_project_root(service: ImportedService, path: str) -> bool:
+    return path in (".", "..") or (
+        service.get_yaml_node("build") is not None and path == build_context(service)
+    )
+
+
+def _is_in_image(service: ImportedService, mount: ComposeMount) -> bool:
+    """Return True if a mount only overlays the files that the Dockerfile put at the same path."""
+    path = posixpath.normpath(mount.source)
+    return (
+        service.get_yaml_node("build") is not None
+        and (_is_project_root(service, path) or bool(_list_source_files(service, mount)))
+        and is_copied_to(service, path, posixpath.normpath(mount.target))
+    )
+
+
+def list_mounted_files(service: ImportedService, mount: ComposeMount) -> list[str]:
+    """Return the files of a mounted directory if it becomes `file` blocks, and otherwise none."""
+    path = posixpath.normpath(mount.source)
+    if _is_project_root(service, path):
+        return []
+    names = _list_source_files(service, mount)
+    can_submit = len(names) <= MAX_FILES_PER_DIRECTORY and all(
+        service.project.beside.has_file(f"{path}/{name}") for name in names
+    )
+    return names if can_submit and not _is_in_image(service, mount) else []
+
+
+def _needs_image(service: ImportedService, mount: ComposeMount) -> bool:
+    """Return True if a project directory must be there when the container starts, but cannot be
+    submitted as files.
+    """
+    path = posixpath.normpath(mount.source)
+    return mount.source.startswith(".") and bool(
+        _is_project_root(service, path)
+        or _list_source_files(service, mount)
+        or (path not in service.project.written_directories and not _looks_like_file(mount))
+    )
+
+
+def _looks_like_file(mount: ComposeMount) -> bool:
+    """Return True if the names of a mount's source and target suggest a file."""
+    source, target = (posixpath.basename(path) for path in (mount.source, mount.target))
+    extension = posixpath.splitext(target)[1]
+    return (
+        mount.kind == "file"
+        or bool(_CONFIG_FILENAME_RE.fullmatch(target) and ("." in source or source == target))
+        or (bool(re.fullmatch(r"\.[a-z]{2,}\d?", extension)) and source.endswith(extension))
+        or target.startswith(".env")
+    )
+
+
+def _add_copy_todo(service: ImportedService, path: str, target: str) -> None:
+    if not service.project.beside.list_directory(path) and not _is_project_root(service, path):
+        service.block.add_todo(
+            f"could not read {path}, which was mounted read-only at {target}. Create it and import "
+            "again, or add a `file` block for each of its files."
+        )
+    elif service.get_yaml_node("build") is None:
+        service.block.add_todo(
+            f"{path} was mounted at {target}, and is too large for `file` blocks. Replace `image` "
+            "with `build { }`, and write this Dockerfile:\n"
+            f"  FROM {service.get_setting_text('image')}\n  COPY {path} {target}"
+        )
+    else:
+        cause = "does not copy it there" if read_dockerfile(service) else "could not be read"
+        context = build_context(service)
+        source = "." if path == context else path.removeprefix(f"{context}/")
+        service.block.add_todo(
+            f"{path} was mounted at {target}, and the Dockerfile {cause}. If the program needs "
+            f"these files, the Dockerfile must have:\n  COPY {source} {target}"
+        )
 
 
 def _add_file_block(service: ImportedService, path: str, target: str, mount: ComposeMount) -> None:
@@ -461,9 +577,11 @@ def _add_file_block(service: ImportedService, path: str, target: str, mount: Com
         looks_like_secret_variable(name.partition(".")[0])
         or "PRIVATE KEY-----" in text
         or name.endswith(".key")
+        or _is_env_file_with_secrets(name, text)
     ):
         placeholder = service.project.secrets.placeholder_for_file(service.block.label, name, path)
-        block.attributes = {"content": placeholder, "mode": "0440"}
+        block.attributes = {"content": placeholder}
+        block.attributes |= {} if ".env" in name else {"mode": "0440"}
     if re.fullmatch(r"0?[0-7]{3}", mount.mode):
         block.attributes["mode"] = f"0{mount.mode[-3:]}"
     if mount.owner:
@@ -476,10 +594,17 @@ def _add_file_block(service: ImportedService, path: str, target: str, mount: Com
     service.block.blocks.append(block)
 
 
+def _is_env_file_with_secrets(name: str, text: str) -> bool:
+    return (name.startswith(".env") or name.endswith(".env")) and any(
+        looks_like_secret_variable(*pair)
+        for pair in re.findall(r"(?m)^(?:export )?(\w+)=(.*)", text)
+    )
+
+
 def _add_inline_file_block(service: ImportedService, mount: ComposeMount, target: str) -> None:
     """Add a `file` block for a mount whose content is in the Compose file."""
     content = service.project.secrets.extract_passwords(
-        service.block.label, mount.content, mount.location
+        service.block.label, mount.content, SecretOrigin(mount.location)
     )
     block = ManifestOutputBlock("file", target, {"content": content})
     for old, new in service.hostname_map.find_renamed_hosts(content):
@@ -504,49 +629,68 @@ def _file_content_attributes(service: ImportedService, path: str) -> dict[str, O
 
 def _convert_directory_mount(
     service: ImportedService,
-    path: str,
-    names: tuple[str, ...],
     mount: ComposeMount,
-    target: str,
+    names: list[str],
     mounted_paths: set[str],
+    explicit: set[str],
 ) -> None:
-    """Convert a mounted directory to `file` blocks if all its files can be submitted, and otherwise
-    to a volume.
-    """
-    names = tuple(name for name in names if name not in _PLACEHOLDER_FILES)
-    readable = [name for name in names if service.project.beside.has_file(f"{path}/{name}")]
-    if not names or len(readable) != len(names) or len(readable) > MAX_FILES_PER_DIRECTORY:
-        _convert_data_directory(service, mount, target)
-        return
+    """Convert the files of a mounted directory to `file` blocks."""
+    path, target = posixpath.normpath(mount.source), posixpath.normpath(mount.target)
+    if not mount.read_only and not target.endswith(".d"):
+        service.block.add_todo(
+            f"{mount.source} was writable at {target}. Here its files are read-only, and new ones "
+            "are lost at each deploy. If the program writes there, use a `volume` instead."
+        )
+    default_site = "/etc/nginx/conf.d/default.conf"
+    if target == posixpath.dirname(default_site) and not (
+        "default.conf" in names or default_site in explicit
+    ):
+        block = ManifestOutputBlock("file", default_site, {"content": ""})
+        block.add_comment("Hides the image's default site, as the mounted directory did.")
+        service.block.blocks.append(block)
     for name in names:
         file_target = f"{target}/{name}"
-        if file_target not in mounted_paths:
+        is_hidden = any(
+            f"{file_target}/".startswith(f"{other}/") and other.startswith(f"{target}/")
+            for other in explicit
+        )
+        if file_target not in mounted_paths and not is_hidden:
             mounted_paths.add(file_target)
             _add_file_block(service, f"{path}/{name}", file_target, mount)
 
 
 def _convert_data_directory(service: ImportedService, mount: ComposeMount, target: str) -> None:
     project = service.project
-    volume_key = f"bind:{mount.source}"
+    volume_key = f"bind:{posixpath.normpath(mount.source)}"
     if volume_key not in project.volumes:
         name = f"{service.block.label}-{posixpath.basename(target) or 'data'}"
         project.volumes[volume_key] = to_valid_mill_name(name, project.volumes.values())
+    if any(block.label == project.volumes[volume_key] for block in persistent_volumes(service)):
+        service.block.add_todo(
+            f"{mount.source} was also mounted at {target}, but a volume can be mounted only once "
+            "per container."
+        )
+        return
     block = _add_persistent_volume(service, project.volumes[volume_key], target, mount.read_only)
-    prefix = (
-        "this was the host directory "
-        f"{replace_placeholders_with_readable_text(mount.source)}. If it contains data, "
+    if not mount.read_only or posixpath.normpath(mount.source) not in project.written_directories:
+        advice = _advise_on_copying(service, mount.source, target, read_only=mount.read_only)
+        block.add_todo(f"this was the host directory {mount.source}. If it contains data, {advice}")
+
+
+def _advise_on_copying(
+    service: ImportedService, source: str, target: str, *, read_only: bool
+) -> str:
+    """Return the end of a sentence that says how to move existing data into a volume."""
+    if service.known.port in DATASTORE_PORTS and not read_only:
+        return (
+            "create a dump there and load it here with `mill exec`. Do not replace the files of a "
+            "running database."
+        )
+    condition = "deploy once without `read_only`, and " if read_only else ""
+    return (
+        f"{condition}copy it once the service is running:\n"
+        f"  mill cp {source.rstrip('/')}/. {service.block.label}:{target}"
     )
-    if service.known.port in DATASTORE_PORTS:
-        block.add_todo(
-            f"{prefix}create a dump there and load it here with `mill exec`. Do not replace "
-            "the files of a running database."
-        )
-    else:
-        block.add_todo(
-            f"{prefix}copy it once the service is running:\n  mill cp "
-            f"{replace_placeholders_with_readable_text(mount.source).rstrip('/')}/. "
-            f"{service.block.label}:{target}"
-        )
 
 
 def _convert_config_or_secret(
@@ -577,18 +721,18 @@ def _convert_config_or_secret(
         )
         if name not in placeholders and path:
             placeholders[name] = secrets.placeholder_for_file(label, name, path)
+        elif name not in placeholders and (variable := origin.get("environment")):
+            value = service.project.given.get(variable)
+            placeholders[name] = secrets.placeholder_for_variable(label, variable, value)
         elif name not in placeholders:
-            description = (
-                f"${origin['environment']}"
-                if "environment" in origin
-                else service.yaml_node_location(node)
+            placeholders[name] = secrets.placeholder_for_value(
+                label, name, None, service.secret_origin(node)
             )
-            placeholders[name] = secrets.placeholder_for_value(label, name, None, description)
         block.attributes["content"] = placeholders[name]
     elif "content" in origin:
         hide = service.project.secrets.extract_passwords
         block.attributes["content"] = hide(
-            service.block.label, origin["content"], service.yaml_node_location(node)
+            service.block.label, origin["content"], service.secret_origin(declared)
         )
     elif path and service.project.beside.read_text(path) is not None:
         block.attributes |= _file_content_attributes(service, path)

@@ -10,10 +10,12 @@ from typing import NamedTuple
 
 from reconciler.importers import coolify
 from reconciler.importers.compose_container_settings import parse_dotenv
+from reconciler.importers.dockerfiles import dockerfile_base_images, read_dockerfile
 from reconciler.importers.known_images import (
     DATASTORE_PORTS,
     DEBUGGER_PORTS,
     NON_HTTP_PORTS,
+    image_base_name,
     lookup_image_defaults,
 )
 from reconciler.importers.manifest_writer import (
@@ -22,7 +24,7 @@ from reconciler.importers.manifest_writer import (
     ManifestOutputBlock,
     scalar_entries,
 )
-from reconciler.importers.mounts import MAX_FILES_PER_DIRECTORY, read_mounts, runs_database_client
+from reconciler.importers.mounts import list_mounted_files, read_mounts, runs_database_client
 from reconciler.importers.yaml_loader import YamlMapping, YamlScalar, as_mapping, scalar_text
 from reconciler.language.shared_limits_and_parsers import parse_duration_ms
 
@@ -42,6 +44,8 @@ class PublishedPort(NamedTuple):
     host_port: int
     protocol: str
     is_loopback: bool
+    has_both_protocols: bool = False
+    """True if it is published for TCP and UDP, as is usual for protocols other than HTTP."""
 
 
 def infer_container_ports(service: ImportedService, others: list[ImportedService]) -> None:
@@ -60,14 +64,16 @@ def infer_container_ports(service: ImportedService, others: list[ImportedService
     tcp_ports = [entry.container_port for entry in published if entry.protocol == "tcp"]
     candidates = [url.port for url in service.public_urls if url.port]
     candidates += [port for port in _proxy_target_ports(service) if port] + http_ports[:1]
-    if not runs_database_client(service) or _is_referenced_by_others(service, others):
+    if not _runs_another_program(service) or is_referenced_by_others(service, others):
         # A client that uses the server's image would never pass a health check on its port.
-        candidates += [service.known.port] if service.known.port else []
+        candidates += (
+            [_configured_port(service) or service.known.port] if service.known.port else []
+        )
     candidates += tcp_ports
     candidates += [
         int(port)
         for entry in service.get_setting_strings("expose")
-        if (port := entry.split("/")[0].split("-")[0]).isdecimal()
+        if (port := entry.split("/")[0].split("-")[0]).isdecimal() and not entry.endswith("/udp")
     ]
     candidates += _ports_used_by_clients(service, others)
     candidates += [
@@ -77,15 +83,61 @@ def infer_container_ports(service: ImportedService, others: list[ImportedService
             repr(service.get_yaml_node("healthcheck", "test")),
         )
     ]
-    if not service.get_yaml_node("command") or _is_referenced_by_others(service, others):
+    if not service.get_yaml_node("command") or is_referenced_by_others(service, others):
         # A worker often shares the web service's image, but does not listen on its port.
         env_port = service.variables.get("PORT") or ""
         candidates += [int(env_port)] if env_port.isdecimal() else []
         candidates += _exposed_ports(service)
-    candidates += [entry.container_port for entry in published]
+    # A service's `port` is probed over TCP, so a UDP port is the last choice.
+    udp_only = [
+        entry.container_port for entry in published if entry.container_port not in tcp_ports
+    ]
+    candidates = [port for port in candidates if port not in udp_only] + udp_only
     service.ports = [port for port in dict.fromkeys(candidates) if 0 < port < 65536]
     if service.ports and not service.is_task:
         service.block.attributes["port"] = service.ports[0]
+
+
+def add_udp_health_check(service: ImportedService) -> None:
+    """Replace the default TCP probe if the service's `port` is for UDP only."""
+    protocols = {
+        port.protocol
+        for port in _parse_published_ports(service)
+        if port.container_port in service.ports[:1]
+    }
+    if protocols == {"udp"} and not any(block.kind == "health" for block in service.block.blocks):
+        block = ManifestOutputBlock("health", attributes={"command": ["true"]})
+        block.add_todo(
+            "the port is for UDP, so the default TCP check would fail. Write a command that the "
+            "image has, and that passes while the service works."
+        )
+        service.block.blocks.append(block)
+
+
+def _runs_another_program(service: ImportedService) -> bool:
+    """Return True if a service uses a server's image for something else, such as cron."""
+    if runs_database_client(service):
+        return True
+    command = " ".join(
+        [*service.get_setting_strings("entrypoint"), *service.get_setting_strings("command")]
+    )
+    server = re.escape(service.known.program or image_base_name(service.base))
+    return bool(
+        command
+        and service.known.port not in DATASTORE_PORTS
+        and not re.search(rf"^-|{server}|\b(serve|server|start|apache2|php-fpm|run)\b", command)
+    )
+
+
+def _configured_port(service: ImportedService) -> int:
+    """Return the port that a database was told to use instead of its default, or 0."""
+    if service.known.port not in DATASTORE_PORTS:
+        return 0
+    command = " ".join(service.get_setting_strings("command"))
+    option = re.search(r"(?:^|\s)(?:--port[= ]|-p |-c port=)(\d{2,5})\b", command)
+    name = {5432: "PGPORT", 3306: "MYSQL_TCP_PORT"}.get(service.known.port, "")
+    port = option[1] if option else service.variables.get(name) or ""
+    return int(port) if port.isdecimal() else 0
 
 
 def _ports_used_by_clients(service: ImportedService, others: list[ImportedService]) -> list[int]:
@@ -99,7 +151,7 @@ def _ports_used_by_clients(service: ImportedService, others: list[ImportedServic
     ]
 
 
-def _is_referenced_by_others(service: ImportedService, others: list[ImportedService]) -> bool:
+def is_referenced_by_others(service: ImportedService, others: list[ImportedService]) -> bool:
     """Return True if another service refers to this one by host name, as in `http://web/`."""
     return any(
         name == service.block.label
@@ -118,15 +170,20 @@ def find_upstream_services(service: ImportedService) -> list[tuple[str, int]]:
     references = [
         reference
         for key, value in service.variables.items()
+        # A database that shares the application's env file connects to nothing in it.
+        if service.known.port not in DATASTORE_PORTS or service.get_yaml_node("environment", key)
         for reference in hosts.find_service_references(value or "", key)
     ]
-    contents = [" ".join(service.get_setting_strings("command")), *_read_mounted_files(service)]
+    contents = [
+        *(" ".join(service.get_setting_strings(key)) for key in ("entrypoint", "command")),
+        *read_mounted_files(service),
+    ]
     return references + [
         reference for text in contents for reference in hosts.find_service_references(text)
     ]
 
 
-def _read_mounted_files(service: ImportedService) -> list[str]:
+def read_mounted_files(service: ImportedService) -> list[str]:
     """Read the files that a service gets by bind mounts, mounted directories and `configs`."""
     project_files = service.project.beside
     paths = [
@@ -134,15 +191,12 @@ def _read_mounted_files(service: ImportedService) -> list[str]:
         for mount in read_mounts(service)
         if mount.kind in ("bind", "file") and not mount.source.startswith(("/", "~"))
     ]
-    if (
-        service.get_yaml_node("build") is None
-    ):  # with `build`, a mounted directory is mostly source code
-        paths += [
-            f"{path}/{name}"
-            for path in paths
-            if len(names := project_files.list_directory(path) or ()) <= MAX_FILES_PER_DIRECTORY
-            for name in names
-        ]
+    paths += [
+        f"{mount.source}/{name}"
+        for mount in read_mounts(service)
+        if mount.kind == "bind"
+        for name in list_mounted_files(service, mount)
+    ]
     contents = [mount.content for mount in read_mounts(service)]
     for node in service.get_setting_list("configs"):
         name = scalar_text(as_mapping(node).entries.get("source", node))
@@ -151,38 +205,20 @@ def _read_mounted_files(service: ImportedService) -> list[str]:
         )
         contents.append(config.get("content", ""))
         paths += [posixpath.normpath(config["file"])] if config.get("file") else []
-    return [*contents, *(project_files.read_text(path) or "" for path in paths)]
+    return [*contents, *(project_files.read_text(posixpath.normpath(path)) or "" for path in paths)]
 
 
 def _exposed_ports(service: ImportedService) -> list[int]:
     """Return the port from the EXPOSE of the service's Dockerfile, or the default port of its base
     image.
     """
-    ports = re.findall(r"(?mi)^\s*EXPOSE\s+(\d+)", _read_dockerfile(service))
+    ports = re.findall(r"(?mi)^\s*EXPOSE\s+(\d+)\b(?!/udp)", read_dockerfile(service))
     if ports:
         return [int(ports[-1])]
     last = dockerfile_base_images(service)[-1:]
     return [
         lookup_image_defaults(image).port for image in last if lookup_image_defaults(image).port
     ]
-
-
-def dockerfile_base_images(service: ImportedService) -> list[str]:
-    """Return the FROM images of the service's Dockerfile, if it can be read."""
-    return re.findall(r"(?mi)^\s*FROM\s+(?:--\S+\s+)?(\S+)", _read_dockerfile(service))
-
-
-def _read_dockerfile(service: ImportedService) -> str:
-    if service.get_yaml_node("build") is None:
-        return ""
-    inline = service.get_setting_text("build", "dockerfile_inline")
-    path = posixpath.normpath(
-        posixpath.join(
-            service.get_setting_text("build", "context") or ".",
-            service.get_setting_text("build", "dockerfile") or "Dockerfile",
-        )
-    )
-    return inline or service.project.beside.read_text(path) or ""
 
 
 def _parse_published_ports(service: ImportedService) -> list[PublishedPort]:
@@ -223,7 +259,13 @@ def _parse_published_ports(service: ImportedService) -> list[PublishedPort]:
                 "published. "
                 "Add a `listen` block for each port that you need."
             )
-    return published
+    udp_ports = {port.container_port for port in published if port.protocol == "udp"} - {80, 443}
+    return [
+        port._replace(
+            has_both_protocols=port.protocol == "tcp" and port.container_port in udp_ports
+        )
+        for port in published
+    ]
 
 
 def _is_loopback(address: str) -> bool:
@@ -259,6 +301,7 @@ def _is_http_port(port: PublishedPort) -> bool:
     return (
         port.container_port not in NON_HTTP_PORTS | DATASTORE_PORTS
         and port.host_port not in NON_HTTP_PORTS
+        and not port.has_both_protocols
     )
 
 
@@ -269,7 +312,12 @@ def _read_labels(service: ImportedService) -> dict[str, str]:
     labels |= service.get_setting_mapping("labels") | service.get_setting_mapping(
         "deploy", "labels"
     )
-    return {key.lower(): value or "" for key, value in labels.items()}
+    is_disabled = (labels.get("traefik.enable") or "").lower() == "false"
+    return {
+        key.lower(): value or ""
+        for key, value in labels.items()
+        if not (is_disabled and key.startswith("traefik."))
+    }
 
 
 def _proxy_target_ports(service: ImportedService) -> list[int]:
@@ -308,7 +356,8 @@ def convert_ingress(service: ImportedService) -> None:
     if service.get_setting_text("network_mode") == "host":
         service.block.add_todo(
             "this service used the host network (network_mode: host). Expose each "
-            'public port with `listen "tcp" { port = N }`.'
+            'public port with `listen "tcp" { port = N }`, and replace localhost with a '
+            "service's name wherever its settings and files mean another container."
         )
 
 
@@ -336,7 +385,7 @@ def _add_listen_block(service: ImportedService, published_port: PublishedPort) -
         )
         return
     block = ManifestOutputBlock("listen", published_port.protocol, {"port": host_port})
-    if service.ports and published_port.container_port != service.ports[0]:
+    if published_port.container_port not in service.ports[:1]:
         block.attributes["to"] = published_port.container_port
     service.block.blocks.append(block)
 
@@ -392,6 +441,11 @@ def _add_routes(
     ):
         host = f"{block.label}.{service.project.wishes.domain}"
         host_paths = {(host, "/"): main_port}
+        service.routed_host_ports = [
+            port.host_port
+            for port in published
+            if main_port and port not in others and port.host_port
+        ]
         host_port = next(
             (published_port.host_port for published_port in published if published_port.host_port),
             main_port,
@@ -405,7 +459,6 @@ def _add_routes(
             route = ManifestOutputBlock("route", host, {"path": path} if path != "/" else {})
             if port not in (0, main_port):
                 route.attributes["port"] = port
-            route.attributes["websocket"] = True
             apply_traefik_middlewares(service, route, _read_labels(service))
             block.blocks.append(route)
         block.attributes["watch"] = "1m"

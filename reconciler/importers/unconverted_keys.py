@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from reconciler.importers import coolify, gpus
-from reconciler.importers.compose_container_settings import convert_docker_size
+from reconciler.importers.compose_container_settings import convert_docker_size, means_no_limit
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
     ImportedService,
@@ -22,7 +22,6 @@ from reconciler.importers.mounts import read_mounts
 from reconciler.importers.yaml_loader import (
     YamlMapping,
     YamlNode,
-    YamlScalar,
     YamlSequence,
     as_mapping,
     scalar_text,
@@ -109,7 +108,7 @@ _HARMLESS_SERVICE_KEYS_RE = compile_key_prefix_pattern("""
     deploy.rollback_config deploy.update_config deploy.resources.reservations
     ports.name ports.mode ports.app_protocol volumes.bind volumes.consistency volumes.volume
     exclude_from_hc volumes.is_directory volumes.isDirectory
-    gpus credential_spec storage_opt post_start pre_stop provider models
+    gpus pre_start credential_spec storage_opt post_start pre_stop provider models
 """)
 """Keys whose loss rarely changes how a service works, or that have a comment of their own."""
 _HARMLESS_FILE_KEYS_RE = re.compile(
@@ -196,6 +195,7 @@ def _service_rules(service: ImportedService) -> CoverageRule:
     }
     return patterns_of_converted_keys("""
         command entrypoint user working_dir cap_add cap_drop devices tmpfs security_opt links
+        group_add
     """) | {
         "image": "image" in attributes,
         "build": "build" in inner
@@ -203,30 +203,36 @@ def _service_rules(service: ImportedService) -> CoverageRule:
         | {"pull": "pull" in attributes},
         "pull_policy": "pull" in attributes,
         "gpus": gpu_rules,
-        "environment": keys_of("env"),
+        "environment": keys_of("env")
+        | {key: True for key, value in service.variables.items() if value is None},
         "env_file": patterns_of_converted_keys("path format required"),
         **{name: flag(name) for name in ("read_only", "init", "privileged")},
         "hostname": "hostname" in attributes,
         "domainname": "hostname" in attributes,
-        "shm_size": "shm_size" in attributes,
+        "shm_size": _is_size,
         "ulimits": {name: patterns_of_converted_keys("soft hard") for name in keys_of("ulimits")},
         "extra_hosts": keys_of("hosts"),
-        "cpus": "cpu_max" in attributes,
+        **dict.fromkeys(("cpus", "cpu_quota"), "cpu_max" in attributes or _is_unlimited),
+        "pids_limit": _is_unlimited,
         "mem_limit": _is_size,
         "mem_reservation": _is_size,
         "sysctls": dict.fromkeys(service.get_setting_mapping("sysctls"), True),
         "scale": has_replicas,
         "deploy": {
             "replicas": has_replicas,
-            "mode": is_service
-            and service.get_setting_text("deploy", "mode") in ("global", "replicated"),
+            "mode": service.get_setting_text("deploy", "mode")
+            in (("global", "replicated") if is_service else ("replicated-job",)),
             "placement": patterns_of_converted_keys("constraints"),
             "labels": labels,
             "resources": {
-                "limits": {"cpus": "cpu_max" in attributes, "memory": _is_size},
+                "limits": {
+                    "cpus": "cpu_max" in attributes or _is_unlimited,
+                    "memory": _is_size,
+                    "pids": _is_unlimited,
+                },
                 "reservations": {
                     "devices": reserved_device_rules,
-                    "cpus": "cpu" in attributes,
+                    "cpus": "cpu" in attributes or _is_unlimited,
                     "memory": _is_size,
                 },
             },
@@ -268,4 +274,8 @@ def _mount_rules(node: YamlNode) -> CoverageRule:
 
 
 def _is_size(node: YamlNode) -> CoverageRule:
-    return isinstance(node, YamlScalar) and bool(convert_docker_size(scalar_text(node)))
+    return bool(convert_docker_size(scalar_text(node))) or _is_unlimited(node)
+
+
+def _is_unlimited(node: YamlNode) -> CoverageRule:
+    return means_no_limit(scalar_text(node))

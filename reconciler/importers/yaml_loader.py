@@ -39,6 +39,11 @@ class YamlScalar(msgspec.Struct, frozen=True):
     """True if unquoted, so that it may be a number, boolean or date:
     see `coerce_scalar_like_compose`.
     """
+    file: str = ""
+    column: int = 0
+    """With `file` and `line`, identifies the scalar, also in each alias of it."""
+    variable: str = ""
+    """The variable that supplied the whole text, after interpolation."""
 
 
 class YamlSequence(msgspec.Struct, frozen=True):
@@ -149,7 +154,10 @@ class _YamlTreeBuilder:
         node: YamlNode
         if isinstance(event, yaml.ScalarEvent):
             is_null = event.style is None and event.value in _NULL_SPELLINGS
-            node = YamlScalar(None if is_null else event.value, line, tag, event.implicit[0])
+            text = None if is_null else event.value
+            node = YamlScalar(
+                text, line, tag, event.implicit[0], self.name, event.start_mark.column
+            )
         elif isinstance(event, yaml.SequenceStartEvent):
             node = YamlSequence(
                 tuple(
@@ -232,7 +240,7 @@ def coerce_scalar_like_compose(node: YamlNode) -> YamlNode:
     """
     if not isinstance(node, YamlScalar) or not node.plain or not node.text:
         return node
-    return YamlScalar(_coerce_scalar_text(node.text), node.line, node.tag)
+    return msgspec.structs.replace(node, text=_coerce_scalar_text(node.text), plain=False)
 
 
 def _coerce_scalar_text(text: str) -> str:
@@ -266,6 +274,14 @@ def _coerce_scalar_text(text: str) -> str:
             )
         return f"{Decimal(repr(float(digits_text))).normalize():f}"
     return text
+
+
+def first_scalar(node: YamlNode | None) -> YamlScalar:
+    """Return the first scalar in a node, which says where the node was written."""
+    if isinstance(node, YamlScalar):
+        return node
+    items = node.entries.values() if isinstance(node, YamlMapping) else as_sequence(node)
+    return next(map(first_scalar, items), YamlScalar(None))
 
 
 def as_mapping(node: YamlNode | None) -> YamlMapping:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 from dataclasses import dataclass, field
 
@@ -68,6 +69,15 @@ def import_specs(
     }
     manifest = read_manifest(manifest_files).require_valid()
     return {item.name: item for item in (*manifest.services, *manifest.tasks)}
+
+
+def import_todos(
+    text: str, files: dict[str, str] | None = None, options: ImportOptions | None = None
+) -> str:
+    """Import a file and return its TODO comments, each on one line."""
+    manifest = run_import(text, files=files, options=options).text
+    todos = re.findall(r"# TODO: .*(?:\n *#(?:  | Write).*)*", manifest)
+    return "\n".join(re.sub(r"\n *# +", " ", todo) for todo in todos)
 
 
 def import_service(text: str, name: str = "web", **kwargs: dict[str, str]) -> ServiceSpec:

@@ -91,7 +91,6 @@ def test_traefik_middlewares_become_route_options_or_todos() -> None:
     assert route == Route(
         host="a.test",
         path="/api",
-        websocket=True,
         strip_prefix=True,
         tls=True,
         auth="web.users",
@@ -785,12 +784,12 @@ def test_non_compose_file_is_rejected_with_reason(text: str, expected: str) -> N
                 '$MYSQL_ROOT_PASSWORD" --all-databases --single-transaction',
             ),
         ),
-        ("mysql:8", "{MYSQL_ROOT_PASSWORD_FILE: /run/x}", None),
-        ("redis:7", "{}", None),
+        ("mysql:8", "{MYSQL_ROOT_PASSWORD_FILE: /run/x}", ()),
+        ("redis:7", "{}", ()),
     ],
 )
 def test_known_database_gets_nightly_backup(
-    image: str, variables: str, dump: tuple[str, ...] | None
+    image: str, variables: str, dump: tuple[str, ...]
 ) -> None:
     data_dir = "/var/lib/mysql" if "mysql" in image else "/var/lib/postgresql/data"
     db = import_service(
@@ -799,7 +798,8 @@ def test_known_database_gets_nightly_backup(
         "db",
     )
     backup = db.volumes[0].backup
-    assert (backup.command if backup else None) == dump
+    assert backup is not None
+    assert backup.command == dump
 
 
 @pytest.mark.parametrize(

@@ -73,13 +73,14 @@ def test_coolify_inline_file_keeps_its_text() -> None:
 
 
 def test_url_variable_outside_a_coolify_template_publishes_nothing() -> None:
-    text = run_import(f"{WEB}    expose: [80]\n    environment: [SERVICE_URL_BILLING]\n").text
-    assert "route" not in text
+    web = import_service(f"{WEB}    expose: [80]\n    environment: [SERVICE_URL_BILLING]\n")
+    assert web.routes == ()
 
 
 def test_settings_without_an_effect_need_no_todo() -> None:
     result = run_import(
-        f"{WEB}    exclude_from_hc: true\n    volumes:\n      - /dev/urandom:/dev/random:ro\n"
+        f"{WEB}    ports: ['25:25']\n    exclude_from_hc: true\n"
+        "    volumes:\n      - /dev/urandom:/dev/random:ro\n"
         "      - {type: volume, source: data, target: /data, is_directory: true}\n"
     )
     assert result.todo_count == 0

@@ -79,8 +79,8 @@ def test_alias_bomb_and_deep_nesting_are_rejected_quickly() -> None:
 
 def test_multi_document_file_yields_each_non_empty_document() -> None:
     assert load_yaml_documents("a: 1\n---\n---\nb: 2\n", "x") == (
-        YamlMapping({"a": YamlScalar("1", 1, plain=True)}, 1),
-        YamlMapping({"b": YamlScalar("2", 4, plain=True)}, 4),
+        YamlMapping({"a": YamlScalar("1", 1, plain=True, file="x", column=3)}, 1),
+        YamlMapping({"b": YamlScalar("2", 4, plain=True, file="x", column=3)}, 4),
     )
 
 
@@ -158,7 +158,8 @@ def test_unquoted_scalars_are_coerced_like_compose() -> None:
         "\n".join(f"k{index}: {item}" for index, item in enumerate(expected)), "a.yml"
     )
     assert [coerce_scalar_like_compose(item) for item in document.entries.values()] == [
-        YamlScalar(item, index) for index, item in enumerate(expected.values(), 1)
+        YamlScalar(item, index + 1, file="a.yml", column=len(f"k{index}: "))
+        for index, item in enumerate(expected.values())
     ]
     (quoted,) = load_yaml_documents("a: '022'", "a.yml")
     assert coerce_scalar_like_compose(quoted.entries["a"]) == quoted.entries["a"]

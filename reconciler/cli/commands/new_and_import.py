@@ -230,6 +230,8 @@ def _print_import_summary(result: ImportResult, output: str | None, settings: Cl
     parts += [f"{result.todo_count} TODO"] if result.todo_count else []
     location = f" in {sanitize_line(output)}" if output and output != os.devnull else ""
     click.echo(f"  imported: {', '.join(parts)}{location}", err=True)
+    if result.reservations:
+        click.echo(f"  reserves: {result.reservations} in total", err=True)
     for name in result.skipped:
         warn(f"{sanitize_line(name)} was not imported: see the comment in the manifest", settings)
     for secret in result.secrets:

@@ -1,0 +1,189 @@
+"""Find the addresses that an import invalidates: renamed services, and `localhost` in URLs."""
+
+from __future__ import annotations
+
+import re
+
+from reconciler.importers.jobs import declared_dependencies
+from reconciler.importers.manifest_writer import (
+    TODO_PREFIX,
+    ImportedService,
+    ManifestOutputBlock,
+    variable_placeholder,
+)
+from reconciler.importers.ports import find_upstream_services, read_mounted_files
+from reconciler.importers.yaml_loader import as_mapping
+
+_LOCAL_URL_RE = re.compile(
+    r"(?P<scheme>\b(?:http|ws)s?://|^|(?<=[,\s]))(?:localhost|127\.0\.0\.1)"
+    r"(?::(?P<port>\d{1,5}))?(?![\w.:-])"
+)
+_LOCAL_HOST_RE = re.compile(r"\blocalhost\b|://127\.0\.0\.1\b|\bhost\.docker\.internal\b")
+_SAMPLE_HOST_RE = re.compile(r"(?i)\bexample\.(com|org|net)\b|\.(local|test)\b|\byour[.-]?domain")
+_PUBLIC_HOST_VARIABLE_RE = re.compile(
+    r"(?i)(?!.*(mail|smtp|ldap)).*(url|domain|host|origin)(name|s)?$"
+)
+_INTERNAL_VARIABLE_RE = re.compile(r"(?i)internal|health|listen|bind|no_proxy|^ASPNETCORE_URLS$")
+"""Variables whose address is used inside the container, and so stays local."""
+
+
+def add_renamed_host_todos(services: list[ImportedService]) -> None:
+    """Add a TODO if a service lost a host name and no setting of its clients could be rewritten.
+
+    The name is then likely to be a default in the client's image.
+    """
+    upstreams = {
+        service.name: {label for label, _ in find_upstream_services(service)}
+        for service in services
+    }
+    for server in services:
+        label = server.block.label
+        others = [service for service in services if service is not server]
+        clients = [other for other in others if server.name in declared_dependencies(other)]
+        if server.is_task:
+            continue
+        names = _lost_hostnames(server)
+        for client in clients:
+            links = [alias for alias, target in client.links.items() if target == label != alias]
+            is_own_worker = not server.ports and client.base == server.base
+            if (names or links) and label not in upstreams[client.name] and not is_own_worker:
+                client.block.add_todo(
+                    f"{' or '.join([*names, *links])} is now {label}, but no setting here names "
+                    f"that host. If the image defaults to the old name, set its host to {label}."
+                )
+        is_reached = clients or any(label in upstreams[other.name] for other in others)
+        is_public = any(block.kind == "route" for block in server.block.blocks)
+        # An alias exists only because something uses it, maybe without `depends_on`.
+        lost = [
+            name
+            for name in names
+            if not _is_mentioned(name, others)
+            and (name != server.name or (server.ports and not is_reached and not is_public))
+        ]
+        if lost and others:
+            server.block.add_todo(
+                f"{' or '.join(lost)} is now {label}, but no other service's settings name that "
+                f"host. If an image defaults to the old name, set its host to {label}."
+            )
+
+
+def _is_mentioned(host: str, services: list[ImportedService]) -> bool:
+    pattern = re.compile(rf"(?<![\w.-]){re.escape(host)}(?![\w.-])")
+    return any(
+        pattern.search(value or "")
+        and any(service.hostname_map.find_service_references(value or "", key))
+        for service in services
+        for key, value in service.variables.items()
+    )
+
+
+def _lost_hostnames(service: ImportedService) -> list[str]:
+    aliases = [
+        alias
+        for network in as_mapping(service.get_yaml_node("networks")).entries
+        for alias in service.get_setting_strings("networks", network, "aliases")
+    ]
+    return [
+        name
+        for name in dict.fromkeys([service.name, *aliases])
+        if name.lower() != service.block.label
+    ]
+
+
+def add_skipped_dependency_todos(services: list[ImportedService]) -> None:
+    """Add a TODO to each service that requires one that was not imported."""
+    imported = {service.name for service in services}
+    for service in services:
+        for name in declared_dependencies(service):
+            is_optional = service.get_setting_text("depends_on", name, "required") == "false"
+            if name not in imported and not is_optional:
+                service.block.add_todo(
+                    f"this depended on {name}, which was not imported. Check that it works without."
+                )
+
+
+def convert_local_urls(services: list[ImportedService]) -> None:
+    """Replace `localhost` and a published port with the host of the route that took its place.
+
+    The route and the URLs share a variable. Any other value that names the local host gets a TODO.
+    """
+    routed = {port: service for service in services for port in service.routed_host_ports}
+    for service in services:
+        build_args = [
+            inner
+            for block in service.block.blocks
+            for inner in block.blocks
+            if inner.kind == "args"
+        ]
+        for block in [*(item for item in service.block.blocks if item.kind == "env"), *build_args]:
+            _convert_block_urls(block, routed)
+        samples = [
+            key
+            for key, value in service.variables.items()
+            if _PUBLIC_HOST_VARIABLE_RE.match(key) and _SAMPLE_HOST_RE.search(value or "")
+        ]
+        if samples and routed:
+            service.block.add_todo(
+                f"a sample host is named in {', '.join(samples)}. If it is the public address, "
+                "write the route's host, without a port."
+            )
+        for text in read_mounted_files(service):
+            ports = {
+                int(match["port"])
+                for match in _LOCAL_URL_RE.finditer(text)
+                if match["port"] and match["scheme"]
+            }
+            if stale := sorted(ports & routed.keys()):
+                service.block.add_todo(
+                    f"a mounted file has URLs with the local host and port "
+                    f"{', '.join(map(str, stale))}. If browsers use them, write the route's host."
+                )
+
+
+def _convert_block_urls(block: ManifestOutputBlock, routed: dict[int, ImportedService]) -> None:
+    def replace_host(match: re.Match[str]) -> str:
+        default_port = {"http://": 80, "ws://": 80, "https://": 443}.get(match["scheme"], 0)
+        server = routed.get(int(match["port"] or default_port))
+        return match["scheme"] + _share_route_host(server) if server else match[0]
+
+    remaining = []
+    for key, value in block.attributes.items():
+        if isinstance(value, str) and not _INTERNAL_VARIABLE_RE.search(key):
+            block.attributes[key] = converted = _LOCAL_URL_RE.sub(replace_host, value)
+            remaining += [key] if _LOCAL_HOST_RE.search(converted) else []
+    if remaining:
+        block.add_todo(
+            f"localhost or the Docker host is named in {', '.join(remaining)}. Write the public "
+            "host if browsers use the value, or a service's name if it means another container."
+        )
+
+
+def _share_route_host(service: ImportedService) -> str:
+    """Move the host of a service's route to a variable, and return the variable's placeholder."""
+    name = f"{service.block.label.replace('-', '_')}_host"
+    route = next(block for block in service.block.blocks if block.kind == "route")
+    service.project.host_variables.setdefault(name, route.label)
+    route.label = variable_placeholder(name)
+    service.block.notes = [
+        note.replace("Replace it with", f"Set the variable {name} to")
+        if " is a placeholder." in note
+        else note
+        for note in service.block.notes
+    ]
+    return route.label
+
+
+def missing_route_comments(services: list[ImportedService]) -> list[str]:
+    """Return a TODO if nothing in the stack can be reached from outside the cluster."""
+    blocks = [service.block for service in services if not service.is_task]
+    if not blocks or any(
+        any(inner.kind in ("route", "listen") for inner in block.blocks)
+        or any('route "' in note for note in block.notes)
+        for block in blocks
+    ):
+        return []
+    return [
+        f"{TODO_PREFIX}no service has a route, so none can be reached from outside the cluster. "
+        "To publish one, set its `port` and add:\n"
+        f'  route "app.{services[0].project.wishes.domain}" {{ }}'
+    ]
