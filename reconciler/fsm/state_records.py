@@ -1001,6 +1001,7 @@ class VolumeRecord(ImmutableRecord, frozen=True, kw_only=True):
     - `size_bytes`: the size requested by the last service placed on it; see `plan/volumes.py`.
     - `fault`: why its last move failed.
     - `preview`: the preview that it was created for, and is deleted with.
+    - `environment`: the environment that used it last; "" for production, or if unknown.
     """
 
     name: str
@@ -1013,6 +1014,7 @@ class VolumeRecord(ImmutableRecord, frozen=True, kw_only=True):
     copies: tuple[InactiveVolumeCopy, ...] = ()
     fault: str = ""
     preview: str = added_in_format(4, "")
+    environment: str = added_in_format(8, "")
 
 
 def persistent_volumes(spec: Workload | None) -> tuple[Volume, ...]:

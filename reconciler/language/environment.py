@@ -7,16 +7,17 @@ preview, it keeps its replicas, schedules and backups, and has its own secrets.
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping
-from itertools import chain, count, takewhile
+from itertools import chain, count
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from reconciler.language.host_replacement import common_domain, is_at_or_below
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.routes import normalize_host
 from reconciler.language.source_text_and_errors import Problem
-from reconciler.language.spec import EnvironmentAlias, HeaderField, Manifest, Route, Workload
+from reconciler.language.spec import EnvironmentAlias, Manifest, Workload
 from reconciler.language.spec_rewriter import SpecRewriter, WorkloadT, redirects_to_other_host
 from reconciler.language.suffixed_names import environment_secret_name, matches_any_pattern
 
@@ -81,9 +82,9 @@ def map_environment_hosts(manifest_hosts: Iterable[str], environment_host: str) 
     catch-all host `*` takes the first free name, and never catches production's requests.
     """
     hosts = set(manifest_hosts)
-    mapping = {host: host for host in hosts if f".{host}".endswith(f".{environment_host}")}
+    mapping = {host: host for host in hosts if is_at_or_below(host, environment_host)}
     labels = {host: host.split(".")[::-1] for host in hosts - {*mapping, CATCH_ALL_HOST}}
-    common_count = _count_common_labels(labels.values())
+    common_count = len(domain.split(".")) if (domain := common_domain(labels)) else 0
     for host, parts in sorted(labels.items()):
         prefix = "".join(f"{label}." for label in reversed(parts[common_count:]))
         # A host that a variable has set may have taken the short name.
@@ -97,12 +98,6 @@ def map_environment_hosts(manifest_hosts: Iterable[str], environment_host: str) 
 
 def _first_unused_host(prefixes: Iterable[str], domain: str, used_hosts: Container[str]) -> str:
     return next(prefix + domain for prefix in prefixes if prefix + domain not in used_hosts)
-
-
-def _count_common_labels(hosts: Iterable[list[str]]) -> int:
-    """Count the labels at the start of all lists that are equal, and not a wildcard."""
-    columns = map(set, zip(*hosts, strict=False))
-    return len(list(takewhile(lambda labels: len(labels) == 1 and "*" not in labels, columns)))
 
 
 def unshared_build_secret_problems(
@@ -169,17 +164,3 @@ class _EnvironmentSpecRewriter(SpecRewriter):
             network=environment_network_name(environment, spec.network),
             folders=tuple(replace(mount, name=self.rename(mount.name)) for mount in spec.folders),
         )
-
-    def rewrite_route(self, route: Route) -> Route | None:
-        """Also replace the hosts in headers, such as an allowed CORS origin."""
-        rewritten = super().rewrite_route(route)
-        if rewritten is None:
-            return None
-        return replace(
-            rewritten,
-            headers=self._rewrite_headers(route.headers),
-            request_headers=self._rewrite_headers(route.request_headers),
-        )
-
-    def _rewrite_headers(self, headers: tuple[HeaderField, ...]) -> tuple[HeaderField, ...]:
-        return tuple(replace(header, value=self.replace_hosts(header.value)) for header in headers)

@@ -7,7 +7,6 @@ here.
 
 from __future__ import annotations
 
-import re
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import TypeVar
@@ -15,11 +14,13 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from reconciler.language.build_block import built_image_name
+from reconciler.language.host_replacement import HostReplacer
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.routes import parse_redirect_target
 from reconciler.language.source_text_and_errors import Problem
 from reconciler.language.spec import (
     EnvVar,
+    HeaderField,
     ImageBuildSpec,
     LiteralTextPart,
     Manifest,
@@ -33,8 +34,11 @@ from reconciler.language.spec import (
     Volume,
 )
 from reconciler.language.suffixed_names import suffixed_name
+from reconciler.language.value_parsers import normalize_string_template
 
 WorkloadT = TypeVar("WorkloadT", ServiceSpec, TaskSpec)
+_REFERENCE_PLACEHOLDER = "{\ud800}"
+"""Stands for a secret or an address while a template is rewritten. UTF-8 text has no surrogate."""
 
 
 class SpecRewriter(ABC):
@@ -56,15 +60,7 @@ class SpecRewriter(ABC):
         self._suffix = suffix
         self._hosts = hosts
         self._default_env = default_env
-        # Match longer hosts first: one host may be a suffix of another.
-        literal_hosts = sorted((host for host in hosts if "*" not in host), key=len, reverse=True)
-        self._host_re = (
-            re.compile(
-                rf"(?<![\w.@-])(?:{'|'.join(map(re.escape, literal_hosts))})(?![\w-]|\.\w)", re.I
-            )
-            if literal_hosts
-            else None
-        )
+        self._host_replacer = HostReplacer(manifest, hosts)
 
     @abstractmethod
     def rename_secret(self, name: str) -> str:
@@ -120,6 +116,11 @@ class SpecRewriter(ABC):
             self._rewrite_workload(spec),
             routes=tuple(routes[key] for key in sorted(routes)),
             listens=(),
+            health=replace(
+                spec.health,
+                path=self._host_replacer.replace(spec.health.path, is_command=True),
+                command=self._rewrite_command(spec.health.command),
+            ),
         )
 
     def rewrite_task(self, spec: TaskSpec) -> TaskSpec:
@@ -136,6 +137,10 @@ class SpecRewriter(ABC):
             tls_secret=self._rename_optional_secret(route.tls_secret),
             auth=self._rename_optional_secret(route.auth),
             redirect=self.replace_hosts(route.redirect),
+            headers=self._rewrite_headers(route.headers),
+            request_headers=self._rewrite_headers(route.request_headers),
+            maintenance=self.replace_hosts(route.maintenance),
+            error_page=self.replace_hosts(route.error_page),
             forward_auth=replace(auth_target, service=self.rename(auth_target.service)).url
             if auth_target
             else "",
@@ -148,9 +153,13 @@ class SpecRewriter(ABC):
 
     def replace_hosts(self, text: str) -> str:
         """Replace the manifest's host names in a text. Email addresses are unchanged."""
-        if self._host_re is None:
-            return text
-        return self._host_re.sub(lambda match: self._hosts.get(match[0].lower(), match[0]), text)
+        return self._host_replacer.replace(text)
+
+    def _rewrite_headers(self, headers: tuple[HeaderField, ...]) -> tuple[HeaderField, ...]:
+        return tuple(replace(header, value=self.replace_hosts(header.value)) for header in headers)
+
+    def _rewrite_command(self, command: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(self._host_replacer.replace(word, is_command=True) for word in command)
 
     def _rewrite_workload(self, spec: WorkloadT) -> WorkloadT:
         env = {
@@ -162,6 +171,8 @@ class SpecRewriter(ABC):
             name=self.rename(spec.name),
             image=built_image_name(build) if build else spec.image,
             build=build,
+            command=spec.command and self._rewrite_command(spec.command),
+            entrypoint=spec.entrypoint and self._rewrite_command(spec.entrypoint),
             registry_auth=self._rename_optional_secret(spec.registry_auth),
             env=tuple(env[key] for key in sorted(env)),
             files=tuple(
@@ -193,20 +204,32 @@ class SpecRewriter(ABC):
             return volume
         backup = volume.backup
         if backup is not None:
-            backup = replace(backup, secret=self._rename_optional_secret(backup.secret))
+            backup = replace(
+                backup,
+                secret=self._rename_optional_secret(backup.secret),
+                command=self._rewrite_command(backup.command),
+                restore_command=self._rewrite_command(backup.restore_command),
+                check=self._rewrite_command(backup.check),
+            )
         return replace(volume, name=self.rename(volume.name), backup=backup)
 
     def _rewrite_template(self, template: Template) -> Template:
-        return tuple(map(self._rewrite_template_part, template))
-
-    def _rewrite_template_part(self, part: TemplatePart) -> TemplatePart:
-        match part:
-            case ServiceAddressRef():
-                return ServiceAddressRef(self.rename(part.service))
-            case SecretRef():
-                return SecretRef(self.rename_secret(part.name))
-            case LiteralTextPart():
-                return LiteralTextPart(self.replace_hosts(part.text))
+        """Rewrite a template as one text, because a secret may stand inside a URL."""
+        text = "".join(
+            part.text if isinstance(part, LiteralTextPart) else _REFERENCE_PLACEHOLDER
+            for part in template
+        )
+        literals = iter(self.replace_hosts(text).split(_REFERENCE_PLACEHOLDER))
+        parts: list[TemplatePart] = [LiteralTextPart(next(literals))]
+        for part in template:
+            if isinstance(part, ServiceAddressRef):
+                parts += (
+                    ServiceAddressRef(self.rename(part.service)),
+                    LiteralTextPart(next(literals)),
+                )
+            elif isinstance(part, SecretRef):
+                parts += SecretRef(self.rename_secret(part.name)), LiteralTextPart(next(literals))
+        return normalize_string_template(parts)
 
     def _rename_optional_secret(self, name: str) -> str:
         return self.rename_secret(name) if name else ""

@@ -208,11 +208,13 @@ class GitSourceResponse(SourceRow, frozen=True, kw_only=True):
     """The API response that describes one git source.
 
     `webhook_secret` is returned only once, when it is created. `deploy_key` is the public key that
-    was generated for the source, to be added at the git host.
+    was generated for the source, to be added at the git host. `warnings` names the values of an
+    environment or a preview that may lead to production.
     """
 
     webhook_secret: str | UnsetType = UNSET
     deploy_key: str | UnsetType = UNSET
+    warnings: tuple[str, ...] | UnsetType = UNSET
     index: int
     stale: bool | UnsetType = UNSET
 

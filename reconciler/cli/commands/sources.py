@@ -598,6 +598,7 @@ def _format_source_details(source: GitSourceResponse) -> list[str]:
         f"{sanitize_line(move.to)} deploys it"
         for move in source.moving or ()
     ]
+    output += [f"  warning    {sanitize_line(warning)}" for warning in source.warnings or ()]
     output += format_gates(source)
     output += [f"  stored on  {', '.join(source.kept_on)}"] if source.kept_on else []
     output += [f"  images     {sanitize_line(source.images)}"] if source.images else []

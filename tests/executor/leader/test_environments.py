@@ -11,11 +11,15 @@ from reconciler.edge.routing_table import private_network_members
 from reconciler.errors import MillError, NotFound, Unprocessable
 from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
 from reconciler.executor.leader.admission.environments import find_environment_source
+from reconciler.executor.leader.admission.production_host_warnings import (
+    running_production_host_warnings,
+)
 from reconciler.executor.leader.volumes.backup_scheduler import build_backup_job_request
 from reconciler.executor.leader.volumes.restore_from_other_volume import (
     check_can_restore_from_other_volume,
     restore_from_other_volume_warnings,
 )
+from reconciler.executor.requests import DeployRequest
 from reconciler.executor.rpc.messages import VolumeRestoreRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import (
@@ -302,3 +306,71 @@ async def test_environment_keeps_its_secret_if_production_starts_to_use_it(
     await deploy_both(harness)
     await harness.deploy(service_manifest("job", extra='env { A = "${secret(password-staging)}" }'))
     await deploy_commit(harness, STAGING.name, WEB + DB.replace("0.1", "0.2"), "2" * 40)
+
+
+async def test_hosts_of_other_manifests_and_in_secrets_are_named_without_values(
+    harness: AdmissionHarness,
+) -> None:
+    await harness.deploy(service_manifest("billing", extra='route "pay.other.test" { }'))
+    harness.cluster.submit(c.PutSource(STAGING))
+    harness.set_secret("password-staging", "https://u:hunter2@shop.test")
+    text = DB + WEB.replace("env {", 'env { PAY = "https://u:hunter2@pay.other.test";')
+    _, value, secret = (await deploy_commit(harness, STAGING.name, text)).view.warnings
+    assert value.startswith(
+        "env PAY of web-staging may lead to production: it names pay.other.test"
+    )
+    assert secret.startswith("secret password-staging may lead to production")
+    assert "hunter2" not in value + secret
+
+    state = harness.cluster.state
+    assert running_production_host_warnings(state, replace(STAGING, applied="1" * 40)) == (
+        value,
+        secret,
+    )
+    assert running_production_host_warnings(replace(state, deploys={}), STAGING) == (value,)
+    request = DeployRequest(files={"a.mill": text.encode()}, environment_source=STAGING.name)
+    assert value in (warnings := (await harness.admission.plan(request)).warnings)
+    assert secret not in warnings, "a plan must not help to guess a secret"
+
+
+def with_volume(name: str, volume: str) -> str:
+    return service_manifest(name, extra=f'volume "{volume}" {{ path = "/data"; size = "1G" }}')
+
+
+async def test_only_an_admin_hands_an_unused_volume_of_production_to_an_environment(
+    harness: AdmissionHarness,
+) -> None:
+    await harness.deploy(with_volume("old", "db-staging"))
+    await harness.deploy(service_manifest("other"), prune=True)
+    harness.cluster.submit(c.PutSource(STAGING))
+    with pytest.raises(InvalidManifestError, match="may not take over the existing volume db-sta"):
+        await deploy_commit(harness, STAGING.name, with_volume("db", "db"))
+    with pytest.raises(InvalidManifestError, match="may not take over"):
+        await harness.deploy(with_volume("db", "db"), environment_source=STAGING.name)
+
+    taken = await harness.deploy(
+        with_volume("db", "db"), environment_source=STAGING.name, privileged=True
+    )
+    assert any("starts to use the existing volume" in text for text in taken.view.warnings)
+    await harness.deploy(service_manifest("other"), prune=True)
+    assert not any(spec.volumes for spec in harness.cluster.state.specs.values())
+    await deploy_commit(harness, STAGING.name, with_volume("db", "db"))
+
+
+async def test_secret_of_an_earlier_production_revision_is_not_taken_over(
+    harness: AdmissionHarness,
+) -> None:
+    harness.set_secret("password-staging", "not staging's")
+    await harness.deploy(service_manifest("job", extra='env { A = "${secret(password-staging)}" }'))
+    await harness.deploy(service_manifest("job"))
+    harness.cluster.submit(c.PutSource(STAGING))
+    with pytest.raises(InvalidManifestError, match="secret password-staging: it was used by job"):
+        await deploy_commit(harness, STAGING.name, DB)
+
+
+async def test_first_use_of_a_manually_set_secret_is_named(harness: AdmissionHarness) -> None:
+    harness.set_secret("password-staging", "word")
+    harness.cluster.submit(c.PutSource(STAGING))
+    (warning,) = (await deploy_commit(harness, STAGING.name, DB)).view.warnings
+    assert "starts to use the existing secret password-staging" in warning
+    assert (await deploy_commit(harness, STAGING.name, DB, "2" * 40)).view.warnings == ()

@@ -20,6 +20,9 @@ from reconciler.api.types.sources import (
     SourceDeployHoldRow,
     SourceRow,
 )
+from reconciler.executor.leader.admission.production_host_warnings import (
+    running_production_host_warnings,
+)
 from reconciler.fsm.apply_release_gates import find_approval, find_gate_verdict_of_waiting_commit
 from reconciler.fsm.apply_sources import git_ref_display_name, workloads_owned_by_source
 from reconciler.fsm.display_messages import format_stored_reason_for_display
@@ -89,6 +92,7 @@ def build_git_source_response(
         stale=responses.stale_read_response_field(ctx),
         webhook_secret=secret or UNSET,
         deploy_key=_public_deploy_key(ctx, name) or UNSET,
+        warnings=running_production_host_warnings(state, state.sources[name]) or UNSET,
     )
 
 

@@ -27,6 +27,7 @@ from reconciler.executor.leader.admission.declared_secrets import (
     changed_route_secret_problems,
     plan_declared_secrets,
 )
+from reconciler.executor.leader.admission.environment_adoption import check_adopted_resources
 from reconciler.executor.leader.admission.environments import (
     check_manual_deploy_includes_all_routed_services,
     environment_collision_problems,
@@ -59,6 +60,7 @@ from reconciler.executor.leader.admission.manifest_checks import (
     route_certificate_problems,
     unresolved_image_problems,
 )
+from reconciler.executor.leader.admission.production_host_warnings import production_host_warnings
 from reconciler.executor.leader.admission.rebuild_decisions import (
     check_nodes_support_build_options,
     choose_images_to_rebuild_or_reuse,
@@ -437,6 +439,19 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         raise_if_problems(rewritten.problems)
         return rewritten.reading
 
+    async def _rewriting_warnings(
+        self, request: DeployRequest, rewritten: Manifest, state: State
+    ) -> list[str]:
+        """Return what the rewrite for a preview or an environment has omitted or left as it was."""
+        environment = environment_of_request(state, request)
+        if environment is None and request.preview is None:
+            return []
+        original = (await self._parse(request)).manifest
+        warnings = production_host_warnings(original, rewritten, state, request, self.unseal)
+        if environment is not None:
+            warnings += omitted_from_environment_warnings(original, state, environment)
+        return warnings
+
     async def _plan(
         self,
         request: DeployRequest,
@@ -456,6 +471,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         alarms = reading.manifest.alarms
         names = {spec.name for spec in specs}
         removed = services_to_prune(names, state, request.owner) if request.prune else ()
+        adoption_problems, adoption_warnings = check_adopted_resources(reading, state, request)
         raise_if_problems(
             [
                 *missing_build_context_problems(reading),
@@ -469,13 +485,11 @@ class DeployAdmission(msgspec.Struct, frozen=True):
                 *find_unauthorized_alarm_blocks(reading, state, request),
             ]
         )
+        raise_if_problems(adoption_problems)
         check_manifest_within_caller_scope(reading, state, request)
         _check_nodes_support(reading.manifest, state)
         check_nodes_support_build_options([*specs, *tasks], state, request.origin)
         port_warnings = self.port_checker.check(specs, state)
-        if environment := environment_of_request(state, request):
-            original = (await self._parse(request)).manifest
-            port_warnings += tuple(omitted_from_environment_warnings(original, state, environment))
         route_warnings = tuple(missing_certificate_warnings(reading, state))
         if not request.is_untrusted:
             cert_problems, cert_warnings = route_certificate_problems(
@@ -560,6 +574,8 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             owner=request.owner,
             prune=request.prune,
             warnings=(
+                *adoption_warnings,
+                *await self._rewriting_warnings(request, reading.manifest, state),
                 *promoted.warnings,
                 *resolved.warnings,
                 *image_warnings,

@@ -1,0 +1,114 @@
+"""Warn about the values of a preview or an environment that may still lead to production."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from reconciler.executor.leader.admission.image_resolver import UnsealSecret
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Source
+from reconciler.language.host_replacement import is_at_or_below
+from reconciler.language.production_hosts import (
+    HOST_WARNING_MARKER,
+    MAX_HOST_WARNINGS,
+    ProductionHostDetector,
+)
+from reconciler.language.spec import Manifest, ServiceSpec, Workload, container_secret_names
+
+
+def production_host_warnings(
+    original: Manifest,
+    rewritten: Manifest,
+    state: State,
+    request: DeployRequest,
+    unseal: UnsealSecret,
+) -> list[str]:
+    """Return the warnings for a manifest that was rewritten for a preview or an environment."""
+    source = state.sources.get(request.environment_source or request.owner)
+    if request.preview is not None:
+        own_domain = request.preview.domain
+    elif source is not None and source.environment:
+        own_domain = source.environment_host
+    else:
+        return []
+    detector = _build_detector(state, own_domain, original.services)
+    specs = (*rewritten.services, *rewritten.tasks)
+    warnings = detector.describe_remaining_hosts(specs)
+    # In a mere plan, the result would let its author guess a secret by choosing routes.
+    if request.origin.kind == "git" and request.origin.commit and not request.is_untrusted:
+        warnings += list(_secret_warnings(specs, state, detector, unseal))[:MAX_HOST_WARNINGS]
+    return warnings
+
+
+def running_production_host_warnings(state: State, source: Source) -> tuple[str, ...]:
+    """Return the warnings about what a preview or an environment runs now.
+
+    Those of its last deploy are included, because only a deploy sees the manifest's original hosts
+    and the secrets. The rest is found again, because other sources may have added hosts since.
+    """
+    if preview := state.previewed.get(source.name):
+        settings = state.previews.get(preview.of)
+        own_domain = settings.host if settings else ""
+    elif source.environment:
+        own_domain = source.environment_host
+    else:
+        return ()
+    specs = [
+        *(state.live_spec(s.name) for s in state.services.values() if s.owner == source.name),
+        *(
+            state.task_specs.get(t.spec_hash)
+            for t in state.tasks.values()
+            if t.owner == source.name
+        ),
+    ]
+    last_deploy = max(
+        (
+            deploy
+            for deploy in state.deploys.values()
+            if (deploy.origin.source, deploy.origin.commit) == (source.name, source.applied)
+            and deploy.outcome == "deployed"
+        ),
+        key=lambda deploy: (len(deploy.id), deploy.id),
+        default=None,
+    )
+    warnings = (
+        *(last_deploy.warnings if last_deploy else ()),
+        *_build_detector(state, own_domain, ()).describe_remaining_hosts(filter(None, specs)),
+    )
+    by_value = {
+        warning.partition(HOST_WARNING_MARKER)[0]: warning
+        for warning in warnings
+        if HOST_WARNING_MARKER in warning
+    }
+    return tuple(by_value.values())
+
+
+def _build_detector(
+    state: State, own_domain: str, declared: Iterable[ServiceSpec]
+) -> ProductionHostDetector:
+    """Build a detector for the hosts that a manifest declares, and those that production serves."""
+    live = [
+        spec
+        for spec in map(state.live_spec, state.services)
+        if spec is not None and not spec.guise and not spec.environment
+    ]
+    hosts = {route.host for spec in live for route in spec.routes}
+    ports = {listen.port for spec in live for listen in spec.listens}
+    for spec in declared:
+        # A variable may have moved a host out of production already.
+        hosts.update(r.host for r in spec.routes if not is_at_or_below(r.host, own_domain))
+        ports.update(listen.port for listen in spec.listens)
+    return ProductionHostDetector(hosts, own_domain, ports)
+
+
+def _secret_warnings(
+    specs: Iterable[Workload], state: State, detector: ProductionHostDetector, unseal: UnsealSecret
+) -> Iterator[str]:
+    for name in sorted({name for spec in specs for name in container_secret_names(spec)}):
+        secret = state.secrets.get(name)
+        if secret is not None and detector.find(unseal(secret)):
+            yield (
+                f"secret {name}{HOST_WARNING_MARKER}: its value names a host in a domain of "
+                "production, and secrets are never rewritten"
+            )

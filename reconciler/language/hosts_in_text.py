@@ -1,0 +1,154 @@
+"""Find host names in free text, however they are escaped. Pure.
+
+A text may be a URL, a regular expression, JSON or a configuration file, and nothing says which. So
+all common escapes are decoded at once, and each host keeps its position in the original text.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_right
+from collections.abc import Collection, Iterator
+from typing import Literal, NamedTuple
+
+from reconciler.language.routes import normalize_host
+
+HostContext = Literal["host", "domain", "wildcard", "path", "login", "mail"]
+"""What the surrounding text makes of a name such as `example.com`.
+
+`domain`: `.example.com`. `wildcard`: `*.example.com` or `(a|b).example.com`. `path`: part of a
+file's path. `login`: after an `@`, in what may or may not be a mail address.
+"""
+
+_CONTEXT_CHARS = 300
+"""How far to look around a host. The limit keeps the search linear in a text without spaces."""
+_MAX_ESCAPE_LAYERS = 4
+"""A URL may be in a query, in JSON, in another query, and so on."""
+_ESCAPE_RE = re.compile(
+    r"(?P<utf8>%[c-f][0-9a-f](?:%[89ab][0-9a-f]){1,3})|(?:%|\\{1,8}x)(?P<byte>[0-7][0-9a-f])"
+    r"|\\{1,8}u(?P<unicode>[0-9a-f]{4})|&#x(?P<hex>[0-9a-f]{1,4});|&#(?P<decimal>[0-9]{1,4});"
+    r"|(?P<dot>\[\\{0,8}\.\]|[\u3002\uff0e\uff61])|\\{1,8}(?P<sign>[./:@-])"
+    r"|\\{1,8}(?-i:[nrtbsAQ])",
+    re.IGNORECASE,
+)
+_NAME_RE = re.compile(r"[^\W_][\w-]*+(?:\.\w[\w-]*+)*+")
+_USER_INFO_RE = re.compile(r"//[^\s/?#\"<>]*@\Z")
+_MORE_USER_INFO_RE = re.compile(r"(?::[^\s/?#\"<>,]*)?@")
+_MAIL_USER_RE = re.compile(r"(?:mailto:|from:|to:)[^\s:@]*@\Z", re.IGNORECASE)
+_PASSWORD_RE = re.compile(r"\w:(?!//)[^\s\"',<>]*@\Z")
+_SSH_RE = re.compile(r"\b(?:ssh|scp|sftp|rsync)\b[^\n]*\Z")
+_FILE_PATH_RE = re.compile(r"(?:\A|[\s\"'=:<>])[.~]{0,2}/(?:[\w.-]+/)*\.?\Z")
+_PORT_RE = re.compile(r"\.?:([0-9]{1,5})\b")
+
+
+class HostInText(NamedTuple):
+    """A host name, normalized like a route's. `start` and `end` index the decoded text."""
+
+    host: str
+    start: int
+    end: int
+    context: HostContext
+    port: int
+
+
+class _DecodedLayer:
+    """A text with one layer of escapes decoded, as `plain`."""
+
+    def __init__(self, raw: str) -> None:
+        self._plain_offsets, self._raw_offsets = [0], [0]
+        self.plain = _ESCAPE_RE.sub(self._decode_escape, raw)
+
+    def _decode_escape(self, match: re.Match[str]) -> str:
+        character = _escaped_character(match)
+        if len(character) != 1:
+            return match[0]
+        gap = match.start() - self._raw_offsets[-1]
+        self._plain_offsets.append(self._plain_offsets[-1] + gap + 1)
+        self._raw_offsets.append(match.end())
+        return character
+
+    def raw_offset(self, offset: int) -> int:
+        index = bisect_right(self._plain_offsets, offset) - 1
+        return self._raw_offsets[index] + offset - self._plain_offsets[index]
+
+
+class DecodedText:
+    """A text with all its escapes decoded, as `plain`."""
+
+    def __init__(self, raw: str) -> None:
+        self.raw = self.plain = raw
+        self._layers: list[_DecodedLayer] = []
+        for _ in range(_MAX_ESCAPE_LAYERS):
+            layer = _DecodedLayer(self.plain)
+            if layer.plain == self.plain:
+                break
+            self._layers.append(layer)
+            self.plain = layer.plain
+
+    def raw_offset(self, offset: int) -> int:
+        """Convert an offset in `plain` to one in `raw`."""
+        for layer in reversed(self._layers):
+            offset = layer.raw_offset(offset)
+        return offset
+
+    def spell_like(self, original: HostInText, host: str) -> str:
+        """Return `host` with its dots escaped like those of the host that it replaces."""
+        dot = self.plain.find(".", original.start, original.end)
+        if dot < 0:
+            return host
+        return host.replace(".", self.raw[self.raw_offset(dot) : self.raw_offset(dot + 1)])
+
+    def find_hosts(self, top_level_domains: Collection[str]) -> Iterator[HostInText]:
+        """Yield each name whose last label is one of `top_level_domains`."""
+        for match in _NAME_RE.finditer(self.plain):
+            host = match[0].lower()
+            if not host.isascii() and "." in host:
+                host = _to_ascii(host, top_level_domains)
+            if host.rpartition(".")[2] in top_level_domains:
+                start, end = match.span()
+                before = self.plain[max(0, start - _CONTEXT_CHARS) : start]
+                after = self.plain[end : end + _CONTEXT_CHARS]
+                port = _PORT_RE.match(after)
+                context = _classify_context(before, after)
+                yield HostInText(host, start, end, context, int(port[1]) if port else 0)
+
+
+def _to_ascii(host: str, top_level_domains: Collection[str]) -> str:
+    """Return the punycode of a name that may be in one of the domains, or "". Encoding is slow."""
+    label = host.rpartition(".")[2]
+    is_candidate = label in top_level_domains or any(
+        domain.startswith("xn--") for domain in top_level_domains
+    )
+    return normalize_host(host)[0] if is_candidate else ""
+
+
+def _escaped_character(match: re.Match[str]) -> str:
+    """Return the character that an escape stands for, or "" if it is invalid."""
+    if match["utf8"]:
+        return bytes.fromhex(match["utf8"].replace("%", "")).decode(errors="ignore")
+    if digits := match["byte"] or match["unicode"] or match["hex"]:
+        return chr(int(digits, 16))
+    if match["decimal"]:
+        return chr(int(match["decimal"]))
+    return "." if match["dot"] else match["sign"] or "\n"
+
+
+def _classify_context(before: str, after: str) -> HostContext:
+    if before.endswith("@"):
+        return _classify_after_at_sign(before, after)
+    if after.startswith("@"):
+        return "mail"
+    if before.endswith(("/", "/.")) and _FILE_PATH_RE.search(before):
+        return "path"
+    if before.endswith(".") and not before.endswith(".."):
+        return "wildcard" if before[:-1].endswith(tuple("*+?)]}>%")) else "domain"
+    return "host"
+
+
+def _classify_after_at_sign(before: str, after: str) -> HostContext:
+    if _MORE_USER_INFO_RE.match(after) or _MAIL_USER_RE.search(before):
+        return "mail"  # also as the user of a URL: smtp://ada@example.com:PASSWORD@HOST
+    if _USER_INFO_RE.search(before):
+        return "host"
+    is_login = re.match(r"\.?(?:/|:\S)", after) or _PASSWORD_RE.search(before)
+    return "login" if is_login or _SSH_RE.search(before) else "mail"
