@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import string
 from collections.abc import Callable
 from typing import Protocol
 
@@ -22,7 +21,6 @@ NONCE_BYTES = 12
 KEY_BYTES = 32
 MAX_SECRET_VALUE_BYTES = 256 * 1024
 """Half the size limit of a log entry."""
-_GENERATED_ALPHABET = string.ascii_letters + string.digits
 _AGE_KEY_PREFIX = "age key of "
 
 
@@ -55,16 +53,6 @@ class SecretEncryptor(msgspec.Struct, frozen=True):
 
     def encrypt(self, name: str, value: str) -> EncryptedText:
         return encrypt_with_new_nonce(self.cluster_key, self.random_bytes, name, value)
-
-    def generate_encrypted_random_value(self, name: str, length: int) -> EncryptedText:
-        """Encrypt a new value of `length` random letters and digits."""
-        base = len(_GENERATED_ALPHABET)
-        number = int.from_bytes(self.random_bytes(length + 16))  # the surplus removes any bias
-        characters = []
-        for _ in range(length):
-            number, digit = divmod(number, base)
-            characters.append(_GENERATED_ALPHABET[digit])
-        return self.encrypt(name, "".join(characters))
 
     def __repr__(self) -> str:
         return "SecretSealer(***)"

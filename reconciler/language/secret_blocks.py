@@ -5,22 +5,30 @@ Everything that needs no key is checked here, so that `mill validate` finds it t
 
 from __future__ import annotations
 
+import posixpath
+import re
 from collections.abc import Iterable
+from typing import get_args
 
 import msgspec
 
 from reconciler.language.env_file import read_referenced_file, resolve_referenced_path
+from reconciler.language.generated_secret_formats import GeneratedFormat
 from reconciler.language.schema import AttributeSchema, BlockSchema, read_block, read_block_label
 from reconciler.language.shared_limits_and_parsers import SECRET_NAME_RE
-from reconciler.language.sops_file import SopsFile, SopsFileError, SopsValue, parse_sops_file
+from reconciler.language.sops_file import SopsFile, SopsValue, parse_sops_file
+from reconciler.language.sops_formats import SopsFileError
 from reconciler.language.source_text_and_errors import DiagnosticError, Problem, quote_for_message
 from reconciler.language.symbol_table import FileOffset, ManifestReadCursor
 from reconciler.language.syntax_tree import Attribute, Block
 from reconciler.language.top_level_blocks import TopLevelBlock
-from reconciler.language.value_parsers import make_integer_parser
+from reconciler.language.value_parsers import make_choice_parser, make_integer_parser
 
 MAX_DECLARED_SECRETS = 1_000
 MIN_GENERATED_CHARS, MAX_GENERATED_CHARS = 8, 1_024
+WHOLE_FILE_ENTRY = "data"
+"""The only entry of a file that SOPS has encrypted as binary."""
+_STRUCTURED_NAME_RE = re.compile(r"(?:\A|[./])(yaml|yml|json|env|ini)(?=\.[^/]*\Z|\Z)", re.I)
 
 SECRET_SCHEMA = BlockSchema(
     "a secret",
@@ -28,24 +36,48 @@ SECRET_SCHEMA = BlockSchema(
         "generate": AttributeSchema(
             "generated_chars", make_integer_parser(MIN_GENERATED_CHARS, MAX_GENERATED_CHARS), "32"
         ),
+        "format": AttributeSchema(
+            "generated_format", make_choice_parser(*get_args(GeneratedFormat)), '"hex"'
+        ),
         "from": AttributeSchema("sops_file", resolve_referenced_path, '"secrets.yaml"'),
     },
 )
 
 
 class SecretDeclaration(msgspec.Struct, frozen=True, kw_only=True):
-    """A `secret` block and its position. Either `generated_chars` or `sops_file` is set."""
+    """A `secret` block and its position. Either `generated_chars` or `sops_file` is set.
+
+    In a format other than the default, `generated_chars` counts bytes. `sops_entry` is the entry
+    of the file that holds the value.
+    """
 
     name: str
     file: str
     line: int
     column: int
     generated_chars: int = 0
+    generated_format: GeneratedFormat = "alphanumeric"
     sops_file: str = ""
+    sops_entry: str = ""
 
     def to_problem(self, message: str, hint: str) -> Problem:
         """Create a `Problem` at the block's position."""
         return Problem(self.file, self.line, self.column, message, hint)
+
+
+def describe_file_encrypted_as_whole(path: str) -> tuple[str, str]:
+    """Return the message and the hint for a file with entries that SOPS has encrypted as binary."""
+    match = _STRUCTURED_NAME_RE.search(path)
+    new_path = posixpath.join(
+        posixpath.dirname(path), f"secrets.enc.{match[1].lower() if match else 'yaml'}"
+    )
+    return (
+        f"{path} has no entries: SOPS encrypted it as one value, because it chooses the format by "
+        "the last extension",
+        f"encrypt it under another name: sops decrypt {path} | sops encrypt --filename-override "
+        f"{new_path} > {new_path}. To use the whole file as one secret, give that secret a name "
+        "that is not a key in the file",
+    )
 
 
 def read_secret_blocks(
@@ -84,13 +116,20 @@ class _SecretBlockReader:
         name = self._declare_name(cursor, block)
         if len(cursor.symbols.diagnostics) > errors_before:
             return
-        if len(contents.values) != 1:
+        origins = contents.values.keys() - {"generated_format"}
+        if len(origins) != 1:
             raise DiagnosticError(
                 block.start,
                 "a secret cannot have both `generate` and `from`"
-                if contents.values
+                if origins
                 else "a secret requires `generate` or `from`",
                 'write either generate = 32 or from = "secrets.yaml"',
+            )
+        if {"sops_file", "generated_format"} <= contents.values.keys():
+            raise DiagnosticError(
+                block.start,
+                "`format` applies only to a generated secret",
+                "remove it: the format of a SOPS file is detected",
             )
         line, column = cursor.source.line_and_column(block.start)
         position = {"file": cursor.source.file, "line": line, "column": column}
@@ -102,8 +141,19 @@ class _SecretBlockReader:
                 self._load_file(cursor, block, path)
             if path not in self.sops_files:
                 return
+            entry = self._choose_entry(block, path, name)
+            declaration = msgspec.structs.replace(declaration, sops_entry=entry)
             _check_entry(cursor, block, declaration, self._values_by_file[path])
         self.declarations.append(declaration)
+
+    def _choose_entry(self, block: Block, path: str, name: str) -> str:
+        """Return the entry that holds a secret: the one with its name, or the whole file."""
+        if self.sops_files[path].format != "binary":
+            return name
+        is_second_use = any(other.sops_file == path for other in self.declarations)
+        if is_second_use and _STRUCTURED_NAME_RE.search(path):
+            raise DiagnosticError(block.start, *describe_file_encrypted_as_whole(path))
+        return WHOLE_FILE_ENTRY
 
     def _declare_name(self, cursor: ManifestReadCursor, block: Block) -> str:
         label = block.labels[0]
@@ -136,7 +186,8 @@ class _SecretBlockReader:
                 block.start, f"cannot read {path}: {error.what}", error.hint.replace("FILE", path)
             ) from None
         for value in self.sops_files[path].values:
-            values.setdefault(value.name, []).append(value)
+            if value.name:
+                values.setdefault(value.name, []).append(value)
 
 
 def _check_entry(
@@ -146,7 +197,7 @@ def _check_entry(
     values_by_name: dict[str, list[SopsValue]],
 ) -> None:
     """Raise DiagnosticError unless the file has exactly one encrypted value for the secret."""
-    name, path = declaration.name, declaration.sops_file
+    name, path = declaration.sops_entry, declaration.sops_file
     values, edit = values_by_name.get(name, []), f"sops edit {path}"
     entry = f"entry `{name}` of {path}"
     if not values and any(other.startswith(f"{name}.") for other in values_by_name):

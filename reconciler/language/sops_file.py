@@ -1,4 +1,4 @@
-"""Parse a YAML file that SOPS encrypted with age. Pure; the leader decrypts it at admission.
+"""Parse a file that SOPS encrypted with age. Pure; the leader decrypts it at admission.
 
 No error quotes a value from the file, because a file that is committed by mistake holds plain text.
 """
@@ -6,22 +6,31 @@ No error quotes a value from the file, because a file that is committed by mista
 from __future__ import annotations
 
 import base64
-import binascii
+import math
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from decimal import Decimal
-from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
-from reconciler.errors import Unprocessable
+from reconciler.language.sops_formats import (
+    RESTORE_FILE_HINT,
+    SopsFileError,
+    SopsFormat,
+    SopsNode,
+    SopsScalar,
+    load_sops_tree,
+)
 from reconciler.language.source_text_and_errors import transcode_to_utf8
 
 MAX_SOPS_VALUES = 10_000
 """The leader decrypts every value of a file to check its MAC."""
-MAX_SOPS_DEPTH = 40
 
-_OTHER_FORMATS = {".json": "JSON", ".env": "dotenv", ".ini": "INI"}
+__all__ = ["SopsFile", "SopsFileError", "SopsValue", "parse_sops_file"]
+
+_MERGE_KEY = "<<"
 _OTHER_KEY_TYPES = ("pgp", "kms", "gcp_kms", "azure_kv", "hc_vault", "hckms")
 _ENCRYPTED_PREFIX = "ENC[AES256_GCM,"
 _ENCRYPTED_VALUE_RE = re.compile(
@@ -39,20 +48,14 @@ _MAC_TEXT_BY_SPELLING = {
 }
 _NULL_SPELLINGS = frozenset({"", "~", "null", "Null", "NULL"})
 _GCM_IV_BYTES, _GCM_TAG_BYTES = 32, 16
-RESTORE_FILE_HINT = "restore the file from git, and change it only with: sops edit FILE"
-
-
-class SopsFileError(Unprocessable):
-    """A SOPS file cannot be read or decrypted."""
-
-    problem_type = "invalid-sops-file"
 
 
 class SopsValue(msgspec.Struct, frozen=True):
     """One scalar of a SOPS file, below the mapping keys in `path`.
 
     If it is encrypted, `data` is its ciphertext and tag, and `type` is its SOPS type. Otherwise
-    `iv` is empty, `data` is the text that the MAC covers, and `type` is `plain` or `null`.
+    `iv` is empty, `data` is the text that the MAC covers, and `type` is `plain` or `null`. `name`
+    is the name by which a `secret` block refers to it, or "" if another key overrides it.
     """
 
     path: tuple[str, ...]
@@ -60,11 +63,7 @@ class SopsValue(msgspec.Struct, frozen=True):
     data: bytes
     iv: bytes = b""
     is_in_list: bool = False
-
-    @property
-    def name(self) -> str:
-        """The name by which a `secret` block refers to the value."""
-        return ".".join(self.path)
+    name: str = ""
 
 
 class SopsFile(msgspec.Struct, frozen=True):
@@ -78,44 +77,36 @@ class SopsFile(msgspec.Struct, frozen=True):
     mac: SopsValue
     last_modified: str
     mac_only_encrypted: bool
-
-
-class _Scalar(msgspec.Struct, frozen=True):
-    text: str
-    line: int
-    is_unquoted: bool = False
-    is_binary: bool = False
-
-
-_Node = _Scalar | list["_Node"] | dict[str, "_Node"]
+    format: SopsFormat = "yaml"
 
 
 def parse_sops_file(path: str, data: bytes) -> SopsFile:
-    """Parse the file at `path`. Raises SopsFileError unless it is SOPS YAML with age recipients."""
-    documents = _load_documents(_decode_text(path, data))
-    metadata = documents[0].get("sops") if documents else None
+    """Parse the file at `path`. Raises SopsFileError unless SOPS has encrypted it with age."""
+    text = _decode_text(path, data)
+    tree = load_sops_tree(path, text)
+    metadata = tree.metadata
     if not isinstance(metadata, dict):
         raise SopsFileError(
             "it is not encrypted with SOPS: it has no `sops` section",
-            hint=f"encrypt it with: sops encrypt --in-place --age KEY {path}; `mill git key "
-            "SOURCE` prints the key. Replace any value that was committed in plain text",
+            hint="add the key that `mill git key SOURCE` prints to the recipients in .sops.yaml, "
+            f"beside your own, then run: sops encrypt --in-place {path}. Replace any value that "
+            "was committed in plain text",
         )
     data_keys = _read_data_keys(metadata)
     mac, last_modified = metadata.get("mac"), _text_of(metadata.get("lastmodified"))
     if (
-        not isinstance(mac, _Scalar)
+        not isinstance(mac, SopsScalar)
         or not mac.text.startswith(_ENCRYPTED_PREFIX)
         or not last_modified
     ):
         raise SopsFileError(
             "its `sops` section lacks the encrypted `mac` or `lastmodified`", hint=RESTORE_FILE_HINT
         )
+    reader = _ValueReader(tree.format, metadata, text)
     values = tuple(
         value
-        for document in documents
-        for key, node in document.items()
-        if key != "sops"
-        for value in _iter_values(node, (key,), is_in_list=False)
+        for document in tree.documents
+        for value in reader.iter_values(document, (), ())
         if value.type != "comment"  # a comment in a list is stored as an item
     )
     if len(values) > MAX_SOPS_VALUES:
@@ -125,9 +116,10 @@ def parse_sops_file(path: str, data: bytes) -> SopsFile:
     return SopsFile(
         values,
         data_keys,
-        _read_value(mac, ("sops", "mac"), is_in_list=False),
+        reader.read_encrypted(mac, ("sops", "mac")),
         last_modified,
         _text_of(metadata.get("mac_only_encrypted")) == "true",
+        tree.format,
     )
 
 
@@ -143,76 +135,18 @@ def _decode_text(path: str, data: bytes) -> str:
             hint="check out one side of the merge, and repeat the other side's change with: "
             f"sops edit {path}",
         )
-    other_format = next(
-        (name for suffix, name in _OTHER_FORMATS.items() if path.lower().endswith(suffix)),
-        "JSON" if text.lstrip().startswith("{") else "dotenv" if "\nsops_mac=" in text else "",
-    )
-    if other_format:
-        raise SopsFileError(
-            f"it is in {other_format} format, but only YAML is supported",
-            hint=f"convert it with: sops decrypt --output-type yaml {path} | sops encrypt "
-            "--filename-override secrets.yaml > secrets.yaml",
-        )
-    return text
+    return text.removeprefix("\ufeff")
 
 
-def _load_documents(text: str) -> list[dict[str, _Node]]:
-    import yaml  # only the parser process and the CLI get here
-
-    events = iter(yaml.parse(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader)))
-    try:
-        roots = [
-            _build_node(next(events), events, 0)
-            for event in events
-            if isinstance(event, yaml.DocumentStartEvent)
-        ]
-    except yaml.YAMLError as error:
-        mark = getattr(error, "problem_mark", None)
-        location = f" at line {mark.line + 1}" if mark else ""
-        raise SopsFileError(f"it is not valid YAML{location}", hint=RESTORE_FILE_HINT) from None
-    return [root for root in roots if isinstance(root, dict)]
+def _text_of(node: SopsNode | None) -> str:
+    return node.text if isinstance(node, SopsScalar) else ""
 
 
-def _build_node(event: Any, events: Iterator[Any], depth: int) -> _Node:
-    """Build the node that starts with `event`. Scalars keep their text, which the MAC covers."""
-    kind, line = type(event).__name__, event.start_mark.line + 1
-    if kind == "ScalarEvent":
-        is_binary = event.tag == "tag:yaml.org,2002:binary"
-        return _Scalar(event.value, line, not event.style and not event.tag, is_binary)
-    if kind == "AliasEvent":
-        raise SopsFileError(
-            f"it has a YAML alias at line {line}, which SOPS never writes", hint=RESTORE_FILE_HINT
-        )
-    if depth > MAX_SOPS_DEPTH:
-        raise SopsFileError(
-            f"it is nested more than {MAX_SOPS_DEPTH} levels deep", hint="use fewer levels"
-        )
-    children = []
-    while not type(child := next(events)).__name__.endswith("EndEvent"):
-        children.append(_build_node(child, events, depth + 1))
-    if kind == "SequenceStartEvent":
-        return children
-    mapping: dict[str, _Node] = {}
-    for key, value in zip(children[::2], children[1::2], strict=True):
-        if not isinstance(key, _Scalar):
-            raise SopsFileError(
-                f"the mapping at line {line} has a key that is not text", hint=RESTORE_FILE_HINT
-            )
-        if key.text in mapping:
-            raise SopsFileError(f"it repeats a key at line {key.line}", hint=RESTORE_FILE_HINT)
-        mapping[key.text] = value
-    return mapping
-
-
-def _text_of(node: _Node | None) -> str:
-    return node.text if isinstance(node, _Scalar) else ""
-
-
-def _mappings_in(node: _Node | None) -> list[dict[str, _Node]]:
+def _mappings_in(node: SopsNode | None) -> list[dict[str, SopsNode]]:
     return [item for item in node if isinstance(item, dict)] if isinstance(node, list) else []
 
 
-def _read_data_keys(metadata: dict[str, _Node]) -> dict[str, str]:
+def _read_data_keys(metadata: dict[str, SopsNode]) -> dict[str, str]:
     groups = _mappings_in(metadata.get("key_groups")) or [metadata]
     if len(groups) > 1:
         raise SopsFileError(
@@ -236,37 +170,98 @@ def _read_data_keys(metadata: dict[str, _Node]) -> dict[str, str]:
     return data_keys
 
 
-def _iter_values(node: _Node, path: tuple[str, ...], *, is_in_list: bool) -> Iterator[SopsValue]:
-    if isinstance(node, _Scalar):
-        yield _read_value(node, path, is_in_list=is_in_list)
-    elif isinstance(node, list):
-        for item in node:
-            yield from _iter_values(item, path, is_in_list=True)
-    else:
-        for key, child in node.items():
-            yield from _iter_values(child, (*path, key), is_in_list=is_in_list)
+class _ValueReader:
+    """Reads the values of one file, in the order in which its MAC covers them."""
 
+    def __init__(self, format: SopsFormat, metadata: dict[str, SopsNode], text: str) -> None:
+        self._format = format
+        self._metadata = metadata
+        self._text = text
 
-def _read_value(scalar: _Scalar, path: tuple[str, ...], *, is_in_list: bool) -> SopsValue:
-    if scalar.is_unquoted and scalar.text in _NULL_SPELLINGS:
-        return SopsValue(path, "null", b"", is_in_list=is_in_list)
-    try:
-        if not scalar.text.startswith(_ENCRYPTED_PREFIX):
-            return SopsValue(path, "plain", _mac_input(scalar), is_in_list=is_in_list)
+    def iter_values(
+        self, node: SopsNode, path: tuple[str, ...], names: tuple[str, ...] | None
+    ) -> Iterator[SopsValue]:
+        """Yield the values below `path`. `names` omits merge keys, and is None if overridden."""
+        if isinstance(node, SopsScalar):
+            yield replace(self._read_value(node, path), name=self._join_names(names or ()))
+        elif isinstance(node, list):
+            for item in node:
+                for value in self.iter_values(item, path, names):
+                    yield replace(value, is_in_list=True)
+        else:
+            yield from self._iter_mapping(node, path, names, set())
+
+    def _iter_mapping(
+        self,
+        mapping: dict[str, SopsNode],
+        path: tuple[str, ...],
+        names: tuple[str, ...] | None,
+        overridden: set[str],
+    ) -> Iterator[SopsValue]:
+        """Yield a mapping's values. Its own keys override merged ones, as do earlier merges."""
+        own_keys = mapping.keys() - overridden
+        overridden |= own_keys
+        for key, child in mapping.items():
+            if key == _MERGE_KEY and self._format == "yaml" and not isinstance(child, SopsScalar):
+                for merged in child if isinstance(child, list) else [child]:
+                    if isinstance(merged, dict):
+                        yield from self._iter_mapping(merged, (*path, key), names, overridden)
+                    else:
+                        yield from self.iter_values(merged, (*path, key), None)
+            else:
+                is_visible = names is not None and key in own_keys
+                child_names = (*(names or ()), key) if is_visible else None
+                yield from self.iter_values(child, (*path, key), child_names)
+
+    def _join_names(self, names: tuple[str, ...]) -> str:
+        name = ".".join(names)
+        if self._format == "dotenv":  # SOPS keeps everything before the `=` as the key
+            return name.strip().removeprefix("export ").lstrip()
+        return name.removeprefix("DEFAULT.") if self._format == "ini" else name
+
+    def _read_value(self, scalar: SopsScalar, path: tuple[str, ...]) -> SopsValue:
+        if scalar.is_unquoted and scalar.text in _NULL_SPELLINGS:
+            return SopsValue(path, "null", b"")
+        if scalar.text.startswith(_ENCRYPTED_PREFIX) and not self._is_left_plain(scalar, path):
+            return self.read_encrypted(scalar, path)
+        try:
+            return SopsValue(path, "plain", _mac_input(scalar))
+        except ValueError:
+            raise self._damage_error(scalar) from None
+
+    def read_encrypted(self, scalar: SopsScalar, path: tuple[str, ...]) -> SopsValue:
         if match := _ENCRYPTED_VALUE_RE.fullmatch(scalar.text):
-            data, iv, tag = (base64.b64decode(part, validate=True) for part in match.groups()[:3])
-            if (len(iv), len(tag)) == (_GCM_IV_BYTES, _GCM_TAG_BYTES):
-                return SopsValue(path, match[4], data + tag, iv, is_in_list)
-    except (binascii.Error, ValueError):
-        pass  # reported below, like any other damage
-    raise SopsFileError(f"the value at line {scalar.line} is damaged", hint=RESTORE_FILE_HINT)
+            with suppress(ValueError):  # reported below, like any other damage
+                data, iv, tag = (
+                    base64.b64decode(part, validate=True) for part in match.groups()[:3]
+                )
+                if (len(iv), len(tag)) == (_GCM_IV_BYTES, _GCM_TAG_BYTES):
+                    return SopsValue(path, match[4], data + tag, iv)
+        raise self._damage_error(scalar)
+
+    def _is_left_plain(self, scalar: SopsScalar, path: tuple[str, ...]) -> bool:
+        """Return True if the file's settings exclude a value that only looks encrypted."""
+        for prefix, is_plain_if_matched in (("unencrypted", True), ("encrypted", False)):
+            if suffix := _text_of(self._metadata.get(f"{prefix}_suffix")):
+                return any(key.endswith(suffix) for key in path) == is_plain_if_matched
+            # Go reads some patterns differently, so they never overrule a well-formed value.
+            pattern = _text_of(self._metadata.get(f"{prefix}_regex"))
+            if pattern and not _ENCRYPTED_VALUE_RE.fullmatch(scalar.text):
+                with suppress(re.error):
+                    return any(re.search(pattern, key) for key in path) == is_plain_if_matched
+        return False
+
+    def _damage_error(self, scalar: SopsScalar) -> SopsFileError:
+        line = scalar.line or self._text.count("\n", 0, max(self._text.find(scalar.text), 0)) + 1
+        return SopsFileError(f"the value at line {line} is damaged", hint=RESTORE_FILE_HINT)
 
 
-def _mac_input(scalar: _Scalar) -> bytes:
+def _mac_input(scalar: SopsScalar) -> bytes:
     """Return an unencrypted value as SOPS passes it to the MAC: floats have no exponent."""
     text = scalar.text
     if scalar.is_binary:
         return base64.b64decode(text)
-    if scalar.is_unquoted and not _INTEGER_RE.fullmatch(text) and _FLOAT_RE.fullmatch(text):
+    is_float = scalar.is_unquoted and not _INTEGER_RE.fullmatch(text) and _FLOAT_RE.fullmatch(text)
+    if is_float and math.isfinite(float(text)):  # SOPS reads `1.5e+400` as a string
         return format(Decimal(text).normalize(), "f").encode()
     return (_MAC_TEXT_BY_SPELLING.get(text, text) if scalar.is_unquoted else text).encode()

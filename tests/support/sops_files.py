@@ -84,7 +84,7 @@ def encrypt_with_sops(text: str, recipient: str, rule: str = "", name: str = "a.
     settings = rule if "key_groups" in rule else f"age: '{recipient}', {rule}"
     with tempfile.TemporaryDirectory() as directory:
         Path(directory, ".sops.yaml").write_text(f"creation_rules: [{{{settings}}}]")
-        Path(directory, name).write_text(text)
+        Path(directory, name).write_bytes(text.encode())
         return subprocess.run(
             [require_program("sops"), "encrypt", name],
             cwd=directory,

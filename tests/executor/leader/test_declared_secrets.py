@@ -46,6 +46,7 @@ from reconciler.fsm.state_records import (
 from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.node.hosted_git_access import GitPushManifestValidator
+from reconciler.pki.age_keys import age_public_key
 from reconciler.plan.diff import outdated_secret_warnings
 from reconciler.plan.plan_json import SecretPlan
 from reconciler.versioned_structs import min_data_format_version_for
@@ -54,6 +55,7 @@ from tests.executor.leader.test_same_image import SAME, build_in_deploy, install
 from tests.support.sops_files import (
     ROTATION_VALUES,
     encrypt_for_fixture_key,
+    encrypt_with_sops,
     fixture_private_key,
     read_fixture,
 )
@@ -520,3 +522,45 @@ async def test_password_list_that_would_lock_a_route_of_another_manifest_is_reje
     with pytest.raises(InvalidManifestError, match=r"route a\.test/: secret.*app\.mill:1:1"):
         await shop.admit(FROM_FILE + OTHER, FILES[FIRST])
     await shop.push(FROM_FILE + OTHER, encrypt_for_fixture_key("api.key: joe:new"))
+
+
+@pytest.mark.parametrize(
+    ("format", "pattern"),
+    [("hex", "[0-9a-f]{64}"), ("base64", "[A-Za-z0-9+/]{43}="), ("base64url", r"[\w-]{43}=")],
+)
+async def test_generated_value_has_its_format_and_survives_another_one(
+    harness: AdmissionHarness, shop: SourceUnderTest, format: str, pattern: str
+):
+    block = f'secret "api.key" {{ generate = 32; format = "{format}" }}\n'
+    await shop.push(block + WEB)
+    value = current_value(harness)
+    assert re.fullmatch(pattern, value)
+    assert (await shop.push(block + WEB)).view.warnings == ()
+
+    other = block.replace(format, "base64" if format == "hex" else "hex")
+    (warning,) = (await shop.push(other + WEB)).view.warnings
+    assert warning.startswith("secret api.key keeps its value, which is not 32 bytes in")
+    assert current_value(harness) == value
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "message"),
+    [("a.yaml", "api: {key: 012345}", "is a number"), ("a.env", 'api.key="x"', "is in quotes")],
+)
+async def test_entry_that_sops_may_have_misread_gets_a_warning(
+    shop: SourceUnderTest, name: str, text: str, message: str
+):
+    file = encrypt_with_sops(text, age_public_key(fixture_private_key()), name=name)
+    (warning,) = (await shop.push(FROM_FILE + WEB, file)).view.warnings
+    assert warning.startswith(f"entry `api.key` of secrets.yaml {message}")
+
+
+async def test_binary_file_is_one_secret_unless_the_block_names_a_key_in_it(
+    harness: AdmissionHarness, shop: SourceUnderTest
+):
+    recipient = age_public_key(fixture_private_key())
+    await shop.push(FROM_FILE + WEB, encrypt_with_sops("one\ntwo\n", recipient, name="a.key"))
+    assert live_value(harness) == "one\ntwo\n"
+    file = encrypt_with_sops("api:\n  key: hunter2\n", recipient, name="a.yaml.enc")
+    with pytest.raises(InvalidManifestError, match="SOPS encrypted it as one value"):
+        await shop.push(FROM_FILE + WEB, file)

@@ -45,9 +45,13 @@ from reconciler.fsm.state_records import (
     SecretChange,
     SecretVersion,
 )
+from reconciler.language.generated_secret_formats import (
+    generate_secret_value,
+    is_in_generated_format,
+)
 from reconciler.language.read import ManifestReadResult, SourcePosition
-from reconciler.language.secret_blocks import SecretDeclaration
-from reconciler.language.sops_file import SopsFileError
+from reconciler.language.secret_blocks import SecretDeclaration, describe_file_encrypted_as_whole
+from reconciler.language.sops_formats import SopsFileError
 from reconciler.language.source_text_and_errors import Problem
 from reconciler.language.spec import Workload, referenced_resources
 from reconciler.language.suffixed_names import environment_secret_name, matches_any_pattern
@@ -58,6 +62,8 @@ from reconciler.versioned_structs import DataFormatRequirement
 _RESERVED_NAME_RE = re.compile(r"git\.[^.]+\.(?:webhook|key)")
 """The names of the webhook secrets and deploy keys of present and future sources."""
 _CERTIFICATE_SUFFIXES = (".crt", ".key")
+_NORMALIZED_TYPES = {"int": "a number", "float": "a number", "time": "a date"}
+"""The SOPS types that lose their spelling before they are encrypted."""
 _PLACEHOLDER_VALUE = EncryptedText(b"", b"")
 """Stands for a value in a plan that may not decrypt. Such a plan is never deployed."""
 
@@ -170,6 +176,7 @@ class _DeclaredSecretsPlanner:
         self._changes: list[SecretChange] = []
         self._versions: list[PinnedSecretVersion] = []
         self._problems: list[Problem] = []
+        self._warnings: list[str] = []
         self._undecrypted_files: set[str] = set()
         self._entries_by_file: dict[str, dict[str, bytes] | None] = {}
 
@@ -185,8 +192,10 @@ class _DeclaredSecretsPlanner:
                 continue
             if declaration.generated_chars:
                 self._plan_generated(name, declaration)
+                self._warn_if_format_differs(name, declaration)
             elif self._source:
                 self._plan_from_file(name, declaration)
+                self._warn_if_normalized(declaration)
             else:
                 self._require_current_value(name, declaration)
         raise_if_problems(self._problems)
@@ -201,7 +210,8 @@ class _DeclaredSecretsPlanner:
                 f"{path} is not decrypted here, so changes to its values are not "
                 + ("shown" if self._source else "deployed; only a git source deploys them")
                 for path in sorted(self._undecrypted_files)
-            ),
+            )
+            + tuple(self._warnings),
         )
 
     def _declarations_by_stored_name(self) -> Iterator[tuple[str, SecretDeclaration]]:
@@ -267,7 +277,7 @@ class _DeclaredSecretsPlanner:
             value = (
                 _PLACEHOLDER_VALUE
                 if request.is_untrusted
-                else self._sealer.generate_encrypted_random_value(name, declaration.generated_chars)
+                else self._generate_value(name, declaration)
             )
             self._changes.append(
                 SecretChange(
@@ -287,6 +297,37 @@ class _DeclaredSecretsPlanner:
             )
         elif self._source and (secret.source == self._source or self._moves_here(secret)):
             self._keep_value(secret, file=declaration.file, generated=True)
+
+    def _generate_value(self, name: str, declaration: SecretDeclaration) -> EncryptedText:
+        size, format = declaration.generated_chars, declaration.generated_format
+        return self._sealer.encrypt(
+            name, generate_secret_value(self._sealer.random_bytes, size, format)
+        )
+
+    def _warn_if_format_differs(self, name: str, declaration: SecretDeclaration) -> None:
+        """Warn if a block asks for another format than its secret has. The value is kept."""
+        secret, request = self._state.secrets.get(name), self._request
+        if secret is None or request.is_untrusted:
+            return
+        # The warning reveals the value's length, which must not apply to a stranger's secret.
+        may_inspect = secret.source == self._source if self._source else request.privileged
+        size, format = declaration.generated_chars, declaration.generated_format
+        if (may_inspect or secret.generated) and not is_in_generated_format(
+            self._unseal(secret), size, format
+        ):
+            self._warnings.append(
+                f"secret {name} keeps its value, which is not {size} bytes in {format}; to get a "
+                "new value, declare a secret with another name"
+            )
+
+    def _warn_if_normalized(self, declaration: SecretDeclaration) -> None:
+        path, entry = declaration.sops_file, declaration.sops_entry
+        value = next(v for v in self._reading.sops_files[path].values if v.name == entry)
+        if kind := _NORMALIZED_TYPES.get(value.type):
+            self._warnings.append(
+                f"entry `{entry}` of {path} is {kind}, so SOPS may have changed its spelling, "
+                f"such as a leading zero; check it and put it in quotes with: sops edit {path}"
+            )
 
     def _require_current_value(self, name: str, declaration: SecretDeclaration) -> None:
         self._undecrypted_files.add(declaration.sops_file)
@@ -414,7 +455,16 @@ class _DeclaredSecretsPlanner:
         entries = self._entries_by_file[path]
         if entries is None:
             return None
-        data, entry = entries[declaration.name], f"entry `{declaration.name}` of {path}"
+        data, entry = entries[declaration.sops_entry], f"entry `{declaration.sops_entry}` of {path}"
+        if declaration.sops_entry != declaration.name and _has_key(data, declaration.name):
+            self._report(declaration, *describe_file_encrypted_as_whole(path))
+            return None
+        is_dotenv = self._reading.sops_files[path].format == "dotenv"
+        if is_dotenv and re.fullmatch(rb"([\"']).*\1", data, re.DOTALL):
+            self._warnings.append(
+                f"{entry} is in quotes, which SOPS treats as part of the value; if they are not, "
+                f"remove them with: sops edit {path}"
+            )
         if len(data) > MAX_SECRET_VALUE_BYTES:
             self._report(
                 declaration,
@@ -452,6 +502,17 @@ class _DeclaredSecretsPlanner:
                 error.hint.replace("FILE", path),
             )
             return None
+
+
+def _has_key(text: bytes, name: str) -> bool:
+    """Return True if a text looks like YAML, JSON, dotenv or INI with an entry for a secret."""
+
+    def has_part(key: str) -> bool:
+        escaped = re.escape(key).encode()
+        pattern = rb'(?:^(?:\xef\xbb\xbf)?[ \t]*(?:export )?|")%b"?[ \t]*[:=]|^\[%b\]'
+        return re.search(pattern % (escaped, escaped), text, re.MULTILINE) is not None
+
+    return has_part(name) or all(map(has_part, name.split(".")))
 
 
 def _uses_secret(spec: Workload, name: str) -> bool:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 import hmac
 
 from reconciler.fsm.secret_encryption import KEY_BYTES, decrypt_file_data
-from reconciler.language.sops_file import RESTORE_FILE_HINT, SopsFile, SopsFileError
+from reconciler.language.sops_file import SopsFile, SopsValue
+from reconciler.language.sops_formats import RESTORE_FILE_HINT, SopsFileError
 from reconciler.language.source_text_and_errors import quote_for_message
 from reconciler.pki.age_keys import age_public_key, decrypt_age_message
 
@@ -27,17 +29,20 @@ def decrypt_sops_file(file: SopsFile, private_key: str) -> dict[str, bytes]:
         if value.iv:
             key_path = "".join(f"{key}:" for key in value.path).encode()
             plain = decrypt_file_data(data_key, value.iv, key_path, value.data)
+            if plain is None and file.format == "dotenv" and value is file.values[0]:
+                # A byte-order mark that was there before encryption is part of the first key.
+                plain = decrypt_file_data(
+                    data_key, value.iv, codecs.BOM_UTF8 + key_path, value.data
+                )
         if plain is None:
             raise SopsFileError(
-                f"entry {quote_for_message(value.name)} was modified, renamed or copied from "
-                "another file, so the file fails its MAC check",
+                f"entry {quote_for_message('.'.join(value.path))} was modified, renamed or "
+                "copied from another file, so the file fails its MAC check",
                 hint=RESTORE_FILE_HINT,
             )
         if value.iv or not file.mac_only_encrypted:
             digest.update(plain)
-        # SOPS encrypts a boolean as `True`, but shows it as `true`.
-        is_boolean = value.type == "bool" and plain in (b"True", b"False")
-        entries[value.name] = plain.lower() if is_boolean else plain
+        entries[value.name] = _secret_value(file, value, plain)
     mac = decrypt_file_data(data_key, file.mac.iv, file.last_modified.encode(), file.mac.data)
     if mac is None or not hmac.compare_digest(mac, digest.hexdigest().upper().encode()):
         raise SopsFileError(
@@ -45,6 +50,14 @@ def decrypt_sops_file(file: SopsFile, private_key: str) -> dict[str, bytes]:
             hint=RESTORE_FILE_HINT,
         )
     return entries
+
+
+def _secret_value(file: SopsFile, value: SopsValue, plain: bytes) -> bytes:
+    if file.format == "dotenv":  # SOPS keeps the CR of a CRLF, and the space in `KEY = value`
+        plain = plain.removesuffix(b"\r")
+        return plain.lstrip(b" ") if value.path[0].endswith(" ") else plain
+    # SOPS encrypts a boolean as `True`, but shows it as `true`.
+    return plain.lower() if value.type == "bool" and plain in (b"True", b"False") else plain
 
 
 def _decrypt_data_key(file: SopsFile, private_key: str) -> bytes:
