@@ -21,4 +21,6 @@ def record_source_tag(state: State, command: c.RecordSourceTag) -> State:
     kept = tags[-MAX_SEEN_TAGS:]
     deployed = tuple(tag for tag in tags[:-MAX_SEEN_TAGS] if tag.commit == source.applied)[-1:]
     source = replace(source, seen_tags=(*deployed, *kept))
+    if command.redeploy:
+        source = replace(source, redeploy_index=state.index)
     return replace(state, sources=copy_mapping_with_key(state.sources, source.name, source))

@@ -125,9 +125,13 @@ class CommitRejected(msgspec.Struct, frozen=True, tag="refused"):
 
 
 class RefListing(msgspec.Struct, frozen=True, tag="refs"):
-    """The reply that lists a git repository's refs, mapping each full ref name to its commit id."""
+    """The reply that lists a git repository's refs, mapping each full ref name to its commit id.
+
+    If no tag matches a query's pattern, `other_tag` is an example of the tags that exist.
+    """
 
     commits: dict[str, str]
+    other_tag: str = ""
 
 
 class CommitTimestamps(msgspec.Struct, frozen=True, tag="times"):

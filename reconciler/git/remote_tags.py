@@ -5,6 +5,7 @@ The choice is made here, so that the reply stays small however many tags there a
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 from dulwich.refs import Ref
@@ -15,19 +16,37 @@ from reconciler.git.remote_fetch import PEELED_SUFFIX, list_remote_refs, open_lo
 from reconciler.git.repository_url import TAG_REF_PREFIX
 from reconciler.language.image_tags import newest_matching_tag
 
+MAX_EXAMPLE_TAG_CHARS = 80
+
 
 def read_highest_tag(target: GitQuery) -> RefListing:
     """Return the highest tag that matches `target.tags` with its commit, or an empty listing."""
     if target.location.kind == "local":
         with open_local_repo(target) as repo:
             local_refs = read_refs(repo)
-            ref = _find_highest_ref(target.tags, local_refs.allkeys())
+            names = list(local_refs.allkeys())
+            ref = _find_highest_ref(target.tags, names)
             commit = peel_tag(repo.object_store.__getitem__, local_refs[ref]) if ref else None
     else:
         refs = list_remote_refs(target, (TAG_REF_PREFIX + target.tags.partition("*")[0]).encode())
         ref = _find_highest_ref(target.tags, refs)
         commit = refs.get(Ref(ref + PEELED_SUFFIX), refs[ref]) if ref else None
-    return RefListing({ref.decode(): commit.decode()} if ref and commit else {})
+        names = list(refs)
+        if not ref and not _find_example_tag(names) and not target.tags.startswith("*"):
+            names = list(list_remote_refs(target, TAG_REF_PREFIX.encode()))
+    if ref and commit:
+        return RefListing({ref.decode(): commit.decode()})
+    return RefListing({}, _find_example_tag(names))
+
+
+def _find_example_tag(refs: Iterable[Ref]) -> str:
+    """Return the tag with the highest numbers, or ""."""
+    tags = (
+        ref.decode(errors="replace").removeprefix(TAG_REF_PREFIX)[:MAX_EXAMPLE_TAG_CHARS]
+        for ref in refs
+        if ref.startswith(TAG_REF_PREFIX.encode()) and not ref.endswith(PEELED_SUFFIX)
+    )
+    return max(tags, key=lambda tag: ([*map(int, re.findall("[0-9]+", tag))], tag), default="")
 
 
 def _find_highest_ref(pattern: str, refs: Iterable[Ref]) -> Ref | None:

@@ -11,14 +11,24 @@ from reconciler.git.reader_messages import (
     BranchUnchanged,
     CommitRejected,
     PollResult,
+    RefListing,
     RepositoryUnreachable,
 )
 from reconciler.git.repository_url import TAG_REF_PREFIX, GitCredentials, GitLocation
-from reconciler.git.tag_selection import choose_tag, describe_moved_tag, find_followed_tag
+from reconciler.git.tag_selection import (
+    choose_tag,
+    describe_missing_tag,
+    describe_moved_tag,
+    find_followed_tag,
+    is_new_name_of_running_commit,
+)
 from reconciler.ledger.replicated_state import Ledger
 
 if TYPE_CHECKING:
     from reconciler.git.repository_poller import RepositoryPoller
+
+TAG_REDEPLOY_FORMAT = 8
+"""The first format version with `RecordSourceTag.redeploy`."""
 
 
 class TagPoller:
@@ -36,17 +46,24 @@ class TagPoller:
         The tag is recorded before its commit is returned, so nothing is deployed that the next
         leader could not compare with. Raises MillError if it cannot be recorded.
         """
-        highest = await self._find_highest_tag(source, location, credentials)
-        if isinstance(highest, RepositoryUnreachable):
-            return highest
+        listing = await self._poller.find_highest_tag(
+            location, source.tags, credentials=credentials
+        )
+        if isinstance(listing, RepositoryUnreachable):
+            return listing
+        highest = _listed_tag(listing)
         tag = choose_tag(source, highest)
         if tag is None:
-            return BranchOrPathMissing(f"no tag matches {source.tags} yet; push one to deploy it")
+            return BranchOrPathMissing(describe_missing_tag(source, listing.other_tag))
         if reason := describe_moved_tag(source, tag):
             return CommitRejected(reason, tag.commit)
         if tag != find_followed_tag(source):
             # `last` may be this commit, rejected under a moved tag, so read it again.
-            await self._ledger.propose_command(RecordSourceTag(source.name, tag))
+            state = self._ledger.state
+            redeploy = state.all_nodes_support_format(
+                TAG_REDEPLOY_FORMAT
+            ) and is_new_name_of_running_commit(state, source, tag)
+            await self._ledger.propose_command(RecordSourceTag(source.name, tag, redeploy))
         elif tag.commit == last:
             return BranchUnchanged(last)
         if tag != highest and tag.commit != last and last:
@@ -71,24 +88,15 @@ class TagPoller:
         self, source: Source, location: GitLocation, credentials: GitCredentials | None
     ) -> GitTag | None:
         """Return the tag that the next poll would deploy, if any, without recording it."""
-        highest = await self._find_highest_tag(source, location, credentials)
-        if isinstance(highest, RepositoryUnreachable):
-            return None
-        tag = choose_tag(source, highest)
-        return tag if tag and not describe_moved_tag(source, tag) else None
-
-    async def _find_highest_tag(
-        self, source: Source, location: GitLocation, credentials: GitCredentials | None
-    ) -> GitTag | RepositoryUnreachable | None:
         listing = await self._poller.find_highest_tag(
             location, source.tags, credentials=credentials
         )
         if isinstance(listing, RepositoryUnreachable):
-            return listing
-        return next(
-            (
-                GitTag(ref.removeprefix(TAG_REF_PREFIX), commit)
-                for ref, commit in listing.commits.items()
-            ),
-            None,
-        )
+            return None
+        tag = choose_tag(source, _listed_tag(listing))
+        return tag if tag and not describe_moved_tag(source, tag) else None
+
+
+def _listed_tag(listing: RefListing) -> GitTag | None:
+    tags = (GitTag(ref.removeprefix(TAG_REF_PREFIX), sha) for ref, sha in listing.commits.items())
+    return next(tags, None)

@@ -11,9 +11,12 @@ from collections.abc import Iterable
 
 from reconciler.errors import NotFound, Unprocessable
 from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import GitTag, Source
 from reconciler.git.repository_url import TAG_REF_PREFIX
+from reconciler.language.git_references import GIT_VERSION, git_reference_values
 from reconciler.language.image_tags import FOLLOW_PATTERN, match_tag_numbers, newest_matching_tag
+from reconciler.language.spec import encode_canonical_spec
 
 
 def validate_tag_settings(pattern: str, branch: str, url: str) -> str:
@@ -118,6 +121,37 @@ def choose_tag(source: Source, highest: GitTag | None) -> GitTag | None:
         return highest or deployed
     winner = newest_matching_tag(source.tags, [highest.name, deployed.name])
     return highest if winner == highest.name else deployed
+
+
+def describe_missing_tag(source: Source, other_tag: str) -> str:
+    """Return why a source waits, given an example of the tags that do not match its pattern."""
+    if not other_tag:
+        return f"no tag matches {source.tags} yet; push one to deploy it"
+    reason = (
+        f"no tag matches {source.tags} yet: the repository has tags such as {other_tag}, but each "
+        "* stands for exactly one number"
+    )
+    pattern = re.sub(r"[0-9]+", "*", other_tag.partition("+")[0])
+    if not re.fullmatch(r"[\w/-]*\*(?:\.\*)*", pattern, re.ASCII):  # such as a release candidate
+        return reason
+    return f"{reason}; to follow those, run: mill git set {source.name} --tags '{pattern}'"
+
+
+def is_new_name_of_running_commit(state: State, source: Source, tag: GitTag) -> bool:
+    """Return True if a source's specs may use `${git.tag}`, and their commit has a new tag."""
+    deployed = find_deployed_tag(source)
+    if deployed is None or deployed.commit != tag.commit or deployed.name == tag.name:
+        return False
+    version = git_reference_values("", deployed.name).get(GIT_VERSION, deployed.name).encode()
+    specs = (
+        *(state.live_spec(s.name) for s in state.services.values() if s.owner == source.name),
+        *(
+            state.task_specs.get(t.spec_hash)
+            for t in state.tasks.values()
+            if t.owner == source.name
+        ),
+    )
+    return any(version in encode_canonical_spec(spec) for spec in specs if spec)
 
 
 def describe_moved_tag(source: Source, tag: GitTag) -> str:

@@ -32,6 +32,7 @@ from reconciler.language.value_parsers import (
     InvalidValueError,
     make_pattern_parser,
     read_printable_line,
+    read_source_path,
     read_string,
     read_string_list,
     record_secret_use,
@@ -99,7 +100,7 @@ def read_dockerfile_path(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
 def _read_relative_path(
     cursor: ManifestReadCursor, value: SyntaxValue, expected: str, examples: str
 ) -> str:
-    raw = read_string(cursor, value)
+    raw = read_source_path(cursor, value)
     normalized = posixpath.normpath(raw) if raw else "."
     if "\\" in raw:
         raise InvalidValueError(

@@ -28,7 +28,7 @@ from reconciler.language.syntax_tree import ListLiteral, SyntaxValue, try_parse_
 from reconciler.language.value_parsers import (
     InvalidValueError,
     normalize_string_template,
-    read_string,
+    read_source_path,
     resolve_reference,
 )
 
@@ -222,7 +222,7 @@ def resolve_referenced_path(cursor: ManifestReadCursor, value: SyntaxValue) -> s
     """Resolve a file reference to a path. Raises InvalidValueError if it is outside the manifest's
     directory.
     """
-    raw = read_string(cursor, value)
+    raw = read_source_path(cursor, value)
     normalized = posixpath.normpath(raw) if raw else "."
     hint = 'use a path relative to this file, such as "conf/nginx.conf"'
     if "\\" in raw:

@@ -13,6 +13,8 @@ from functools import cache
 
 FOLLOW_PATTERN = r"(?=[^*]*\*)(?!.*\*\*)[A-Za-z0-9_*][A-Za-z0-9_.*-]{0,127}"
 _NUMBER_PATTERN = r"([0-9]{1,32})"
+_BUILD_METADATA_PATTERN = r"(?:\+[0-9A-Za-z.-]{1,64})?"
+"""A git tag such as `v1.2.0+build.5` is a release (SemVer 2.0.0, item 10). Image tags have no +."""
 
 
 def image_tag(image: str) -> str:
@@ -34,14 +36,18 @@ def newest_matching_tag(follow: str, tags: Iterable[str]) -> str:
     """Return the highest image tag that matches a version pattern such as `1.4.*`, or "" if none
     does.
 
-    The numbers are compared from left to right.
+    The numbers are compared from left to right, and those after a `+` only break a tie.
     """
     candidates = [
-        (version, tag) for tag in tags if (version := match_tag_numbers(follow, tag)) is not None
+        (version, [int(digits) for digits in re.findall(r"[0-9]+", tag.partition("+")[2])], tag)
+        for tag in tags
+        if (version := match_tag_numbers(follow, tag)) is not None
     ]
-    return max(candidates, default=((), ""))[1]
+    return max(candidates, default=((), [], ""))[2]
 
 
 @cache
 def _compile_follow_pattern(follow: str) -> re.Pattern[str]:
-    return re.compile(_NUMBER_PATTERN.join(map(re.escape, follow.split("*"))))
+    return re.compile(
+        _NUMBER_PATTERN.join(map(re.escape, follow.split("*"))) + _BUILD_METADATA_PATTERN
+    )

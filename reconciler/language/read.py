@@ -91,7 +91,8 @@ class ManifestReadResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     if `problems` is empty: see `require_valid`. `problems` holds the first 50 in file order, and
     `omitted` counts the rest. `positions` maps a block name to the positions of its fields; the
     field "" is the block header. `secrets` holds the valid `secret` blocks, and `sops_files` the
-    files that they refer to, still encrypted.
+    files that they refer to, still encrypted. `git_references` holds the first use of `${git.tag}`
+    and of each other git reference; those that no variable has set were read as placeholders.
     """
 
     manifest: Manifest
@@ -101,6 +102,7 @@ class ManifestReadResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     references: tuple[ManifestReference, ...] = ()
     secrets: tuple[SecretDeclaration, ...] = ()
     sops_files: dict[str, SopsFile] = {}
+    git_references: dict[str, SourcePosition] = {}
 
     def require_valid(self) -> Manifest:
         """Return the manifest. Raises InvalidManifestError if it has problems."""
@@ -281,6 +283,7 @@ def _build_result(symbols: SymbolTable, manifest: Manifest) -> ManifestReadResul
         },
         tuple(reference("secret", usage) for usage in symbols.secrets)
         + tuple(reference("service", usage) for usage in symbols.addresses),
+        git_references={name: position(at) for name, at in symbols.git_references.items()},
     )
 
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Literal, NamedTuple
 
+from reconciler.language.git_references import GIT_PLACEHOLDERS
 from reconciler.language.source_text_and_errors import (
     MAX_PROBLEMS,
     DiagnosticError,
@@ -75,6 +76,8 @@ class SymbolTable:
             False  # if set, an undefined name may be declared in an unparsed file
         )
         self.variables: dict[str, str] = {}
+        self.git_values = dict(GIT_PLACEHOLDERS)
+        self.git_references: dict[str, FileOffset] = {}  # the first use of each
         self.declarations: dict[str, BlockDeclaration] = {}
         self.field_offsets: dict[str, dict[str, FileOffset]] = {}
         self.dependencies: list[NameReference] = []
@@ -171,6 +174,10 @@ class ManifestReadCursor(NamedTuple):
     def resolve_variable(self, name: str, offset: int) -> str:
         """Return a variable's value. Raises DiagnosticError if the variable is not declared."""
         symbols = self.symbols
+        if name in symbols.git_values:
+            symbols.git_references.setdefault(name, self.to_file_offset(offset))
+            self.enforce_expanded_size_limit(len(symbols.git_values[name]), offset)
+            return symbols.git_values[name]
         if name not in symbols.variables:
             if symbols.has_unparsed_files:
                 return ""

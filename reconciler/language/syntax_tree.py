@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from reconciler.language import error_suggestions
+from reconciler.language.git_references import GIT_PLACEHOLDERS
 from reconciler.language.scanner import (
     INNER_REFERENCE_PATTERN,
     REFERENCE_PATTERN,
@@ -408,11 +409,16 @@ class InterpolationRef(msgspec.Struct, frozen=True):
 
     The forms are `${secret(NAME)}`, `${service.NAME.address}` and `${var.NAME}`, and `offset` is
     that of the `$`. Secret and service names may contain variables: `${secret(db-${var.env})}`.
+    `${git.tag}` and the other git references are variables whose names include `git.`.
     """
 
     kind: Literal["secret", "service", "variable"]
     name: str
     offset: int
+
+    @property
+    def is_git_reference(self) -> bool:
+        return self.kind == "variable" and self.name in GIT_PLACEHOLDERS
 
 
 _STRING_TOKEN_RE = re.compile(
@@ -451,9 +457,11 @@ def try_parse_reference(token: str, offset: int) -> InterpolationRef | None:
     other `${…}`.
     """
     try:
-        return _parse_reference(token, offset)
+        reference = _parse_reference(token, offset)
     except DiagnosticError:
         return None
+    # Other tools, such as Maven and Spring, have their own `${git.commit}`.
+    return None if reference.is_git_reference else reference
 
 
 def expand_reference_name(
@@ -581,8 +589,13 @@ def _parse_reference(token: str, offset: int) -> InterpolationRef:
         return InterpolationRef("service", match[1], offset)
     if match := _VARIABLE_REFERENCE_RE.fullmatch(inner):
         return InterpolationRef("variable", match[1], offset)
+    if inner.strip() in GIT_PLACEHOLDERS:
+        return InterpolationRef("variable", inner.strip(), offset)
+    hint = REFERENCE_SYNTAX_HINT
+    if inner.strip().startswith("git."):
+        hint = "write one of " + ", ".join(f"${{{name}}}" for name in GIT_PLACEHOLDERS)
     raise DiagnosticError(
         offset,
         f"unknown reference {quote_for_message(token)}",
-        f"{REFERENCE_SYNTAX_HINT}; `$${{` is a literal `${{`",
+        f"{hint}; `$${{` is a literal `${{`",
     )

@@ -213,6 +213,7 @@ def declare_variables(
         if (
             name not in symbols.variables
             and name not in PREVIEW_VARIABLES
+            and name not in symbols.git_values
             and not symbols.has_unparsed_files
             and symbols.sources
         ):
@@ -230,6 +231,8 @@ def declare_variables(
                 "or contains a NUL character",
                 "use a shorter value without NUL characters",
             )
+        elif name in symbols.git_values and value and "${" not in value:  # admission expands it
+            symbols.git_values[name] = value
 
 
 def _read_variable(

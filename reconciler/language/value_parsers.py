@@ -76,6 +76,16 @@ def read_string(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
     return "".join(parts)
 
 
+def read_source_path(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
+    """Read a path in the repository. The files are chosen before the tag and commit are known."""
+    for part in _string_parts(cursor, value):
+        if isinstance(part, InterpolationRef) and part.is_git_reference:
+            raise InvalidValueError(
+                part.offset, f"must not contain ${{{part.name}}}", "use a fixed path or a variable"
+            )
+    return read_string(cursor, value)
+
+
 def read_string_template(cursor: ManifestReadCursor, value: SyntaxValue) -> Template:
     """Read a string as a template, expanding variables but keeping secret and
     address references.

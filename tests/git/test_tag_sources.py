@@ -243,3 +243,40 @@ async def test_gated_tag_source_finds_a_new_tag_and_redeploys_its_running_one(
         await leader.sources.suspend("app")
         newest = release(repository, "v1.2.0", "ok3")
         assert (await leader.sources.read_commit("app", "", "", poller.read_commit)).sha == newest
+
+
+@pytest.mark.parametrize("pattern", ["v*", "release-*"])
+async def test_reason_suggests_a_pattern_for_the_existing_tags(
+    leader: LeaderHarness, repository: GitWorkTree, server: GitServer, pattern: str
+) -> None:
+    release(repository, "v1.9.0", "ok9")
+    release(repository, "v1.10.0", "ok10", annotated=True)
+    await leader.add_source(server.url(repository), tags=pattern)
+    await leader.wait_until(lambda state: state.sources["app"].reason)
+    assert "such as v1.10.0, but each * stands for exactly one number" in leader.app_source.reason
+    assert leader.app_source.reason.endswith("mill git set app --tags 'v*.*.*'")
+
+
+async def test_tag_with_build_metadata_is_a_release(
+    leader: LeaderHarness, repository: GitWorkTree
+) -> None:
+    release(repository, "v1.10.0", "ok1")
+    release(repository, "v1.11.0+build.9", "ok2")
+    highest = release(repository, "v1.11.0+build.10", "ok3")
+    release(repository, "v1.12.0-rc1+build.11", "ok4")
+    await leader.add_source(repository.url, tags=PATTERN)
+    await leader.wait_for_status("synced", highest)
+
+
+async def test_new_tag_of_running_commit_deploys_it_again_if_a_service_names_the_old_one(
+    leader: LeaderHarness, repository: GitWorkTree
+) -> None:
+    sha = release(repository, "v1.0.0", "ok1.0.0")
+    await leader.add_source(repository.url, tags=PATTERN)
+    await leader.wait_for_status("synced", sha)
+    deploy_count = len(leader.ledger.state.deploys)
+    git(repository.directory, "tag", "v1.0.1")
+    await leader.wait_until(
+        lambda state: len(state.deploys) > deploy_count and not state.sources["app"].redeploy_index
+    )
+    assert find_deployed_tag(leader.app_source) == GitTag("v1.0.1", sha)

@@ -39,6 +39,7 @@ from reconciler.executor.leader.admission.git_commit_safety_checks import (
     check_git_commit_is_deployable,
     record_spec_hash_from_git,
 )
+from reconciler.executor.leader.admission.git_reference_values import resolve_git_references
 from reconciler.executor.leader.admission.image_promotion import find_promoted_images
 from reconciler.executor.leader.admission.image_resolver import (
     ImageVolumeCache,
@@ -187,6 +188,14 @@ class AdmittedDeploy(msgspec.Struct, frozen=True):
     unbuilt_specs: tuple[Workload, ...] = ()
 
 
+class _ValidatedManifest(msgspec.Struct, frozen=True):
+    """A valid manifest with the cluster's names, and its request with the git references set."""
+
+    request: DeployRequest
+    reading: ManifestReadResult
+    warnings: tuple[str, ...]
+
+
 class DeployAdmission(msgspec.Struct, frozen=True):
     """Validates and plans deploys on the leader. `read_state` is a linearizable read."""
 
@@ -210,8 +219,8 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         """
         await self._parse(request)  # parsing may be slow, so read the state after it
         state = await self.read_state()
-        reading = await self._parse_and_validate(request, state)
-        plan = await self._plan(request, reading, state, inspect_images=True)
+        validated = await self._parse_and_validate(request, state)
+        plan = await self._plan(validated, state, inspect_images=True)
         return add_git_commits_to_plan(plan.view, state, request.origin)
 
     async def admit(
@@ -226,16 +235,16 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         InvalidManifestError and Unprocessable (422), OwnershipConflictError, RouteConflictError and
         InsufficientCapacityError (409).
         """
-        reading = await self._parse_and_validate(request, state)
+        validated = await self._parse_and_validate(request, state)
         while True:
-            plan = await self._plan(request, reading, state, built_digests=built_digests)
+            plan = await self._plan(validated, state, built_digests=built_digests)
             newest = await self.read_state()
             if newest.deploys.keys() == state.deploys.keys():
                 admitted = _build_admitted_deploy(
                     plan, state, request.origin, request.pull_budget_ms
                 )
                 check_build_contexts_uploaded(
-                    admitted.start, reading.specs_in_source_order(), newest
+                    admitted.start, validated.reading.specs_in_source_order(), newest
                 )
                 return admitted
             # Another deploy started during the registry lookups and may have taken routes or
@@ -246,7 +255,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         """Validate and plan a deploy for a rehearsal (simulated deploy). Unlike `admit`, this does
         not need uploaded build contexts.
         """
-        plan = await self._plan(request, await self._parse_and_validate(request, state), state)
+        plan = await self._plan(await self._parse_and_validate(request, state), state)
         return _build_admitted_deploy(plan, state, request.origin, request.pull_budget_ms)
 
     async def admit_scale(
@@ -420,11 +429,14 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             request.files, request.variables, request.origin.source or request.origin.token
         )
 
-    async def _parse_and_validate(self, request: DeployRequest, state: State) -> ManifestReadResult:
+    async def _parse_and_validate(self, request: DeployRequest, state: State) -> _ValidatedManifest:
         """Parse the manifest, raise if it is invalid, and rewrite it if it is for a preview or an
         environment.
         """
         reading = await self._parse(request)
+        request, warnings = resolve_git_references(reading, state, request)
+        if reading.git_references:
+            reading = await self._parse(request)
         reading.require_valid()
         if environment := environment_of_request(state, request):
             reading, problems = rewrite_for_environment(reading, environment)
@@ -433,11 +445,10 @@ class DeployAdmission(msgspec.Struct, frozen=True):
                 check_manual_deploy_includes_all_routed_services(
                     reading.manifest, state, environment
                 )
-        if request.preview is None:
-            return reading
-        rewritten = rewrite_for_preview(reading, request.preview)
-        raise_if_problems(rewritten.problems)
-        return rewritten.reading
+        if request.preview is not None:
+            reading, problems, _ = rewrite_for_preview(reading, request.preview)
+            raise_if_problems(problems)
+        return _ValidatedManifest(request, reading, warnings)
 
     async def _rewriting_warnings(
         self, request: DeployRequest, rewritten: Manifest, state: State
@@ -454,8 +465,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
 
     async def _plan(
         self,
-        request: DeployRequest,
-        reading: ManifestReadResult,
+        validated: _ValidatedManifest,
         state: State,
         *,
         inspect_images: bool = False,
@@ -465,6 +475,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
 
         With `inspect_images`, also read the `VOLUME` declarations of images that do not run yet.
         """
+        request, reading = validated.request, validated.reading
         secrets = plan_declared_secrets(reading, state, request, self.unseal, self.sealer)
         state = state_with_secret_changes(state, secrets.changes, self.now_ms())
         specs, tasks = reading.manifest.services, reading.manifest.tasks
@@ -574,6 +585,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             owner=request.owner,
             prune=request.prune,
             warnings=(
+                *validated.warnings,
                 *adoption_warnings,
                 *await self._rewriting_warnings(request, reading.manifest, state),
                 *promoted.warnings,
