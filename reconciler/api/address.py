@@ -1,7 +1,6 @@
 """Convert API addresses (host:port) to URLs.
 
-The host determines the scheme: the API uses TLS on every address except loopback (contracts: Ports
-and files).
+The host determines the scheme: the API uses TLS on every address except loopback.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import socket
 from collections.abc import Sequence
 
 API_PORT = 4400
-"""The API port of a node installed on a machine (contracts: Ports and files)."""
+"""The API port of a node installed on a machine."""
 QueryParams = Sequence[tuple[str, str]]
 
 

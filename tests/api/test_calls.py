@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import importlib
 import pkgutil
+import re
 import subprocess
 import sys
 from graphlib import TopologicalSorter
@@ -108,3 +109,17 @@ def test_request_has_escaped_parameters_and_is_stale_only_if_its_route_allows_it
 
 def test_declared_limits_equal_those_of_the_components_behind_them():
     assert (logs.MAX_TAIL, backups.MAX_FILE_BYTES) == (MAX_TAIL_LINES, MAX_FILE_BYTES)
+
+
+async def test_invalid_body_is_reported_after_scope_and_existence_and_writes_nothing(cluster, api):
+    created = await api.post("/v1/tokens", json={"role": "deploy", "services": ["web"]})
+    limited, invalid = cluster.client(token=created.json()["token"]), {"unknown": 1}
+    index = cluster.nodes[0].state.index
+    assert (await limited.post("/v1/services/db/scale", json=invalid)).status_code == 403
+    assert (await api.put("/v1/sources/nowhere/gates", json=invalid)).status_code == 404
+    for endpoint in CALLS:
+        if endpoint.body_type is not None:
+            path = re.sub(r"{\w+}", "web", endpoint.path)
+            response = await api.request(endpoint.method, path, json=invalid)
+            assert response.status_code in (404, 422), path
+    assert cluster.nodes[0].state.index == index

@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 
 import httpx
+import pytest
 
+from reconciler.api.calls.tasks import ShowTaskOrRun
+from reconciler.api.client import Client
+from reconciler.errors import NotFound
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, TaskChange
 from reconciler.language.spec import TaskSpec, encode_canonical_spec, spec_hash
 from reconciler.ledger.replicated_state import Ledger
-from tests.api.cluster import ApiTestCluster, upgrade_node_format
+from tests.api.cluster import TOKENS, ApiTestCluster, upgrade_node_format
 
 REPORT_TASK = TaskSpec(
     name="report", image="registry.test/report:v1", schedule="0 7 * * *", command=("rake", "report")
@@ -99,3 +103,16 @@ async def test_stopping_or_spawning_a_run_requires_access_to_its_task(
     missing = await api.delete("/v1/tasks/report-2")
     assert (missing.status_code, missing.json()["hint"]) == (404, "list them with: mill tasks")
     assert (await api.post("/v1/tasks/spawn", json={"tusk": "report"})).status_code == 422
+
+
+async def test_client_gets_a_task_or_a_run_from_one_call(
+    cluster: ApiTestCluster,
+) -> None:
+    await _deploy_task(cluster.nodes[0].ledger)
+    await _start_run(cluster.nodes[0].ledger, "report-1")
+    async with Client([cluster.nodes[0].url], TOKENS["admin"]) as client:
+        task = await client.call(ShowTaskOrRun("report"))
+        assert [run.id for run in task.runs] == ["report-1"]
+        assert (await client.run("report-1")).status == "running"
+        with pytest.raises(NotFound, match="report is a task"):
+            await client.run("report")

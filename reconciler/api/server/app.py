@@ -394,7 +394,7 @@ class ApiApp:
         if unchecked:
             # This node has become the leader since it left the token for the leader to check.
             token = ctx.request.scope["mill.token"] = self._authenticator.token(ctx.request)
-            assert token is not None, "on the leader, the guard finds the token or raises"
+            assert token is not None, "on the leader, the token is found or rejected"
             check_token_may_call_endpoint(endpoint, token)
             ctx = msgspec.structs.replace(ctx, token=token)
         try:

@@ -262,7 +262,7 @@ async def _relay_frames(
             yield message.get("bytes") or message["text"].encode()
 
     peers = server_context.backend.peers
-    assert peers is not None, "else nobody is admitted"
+    assert peers is not None, "a node that authorizes exec sessions has a peer client"
     with contextlib.suppress(OSError):  # the client has disconnected
         try:
             async with contextlib.aclosing(

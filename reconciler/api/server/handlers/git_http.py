@@ -245,7 +245,7 @@ class GitServer:
         a ref that has moved continues.
         """
         backend = self._server_context.backend
-        assert backend.read_commit is not None, "it comes with the repositories"
+        assert backend.read_commit is not None, "a node that hosts repositories can read commits"
         repository = repositories.get_record(name)
         async with AsyncExitStack() as slot:
             await self._acquire_slot("receive", slot)

@@ -101,7 +101,7 @@ async def configure_encryption(
         raise Conflict("encryption does not apply to mill dev: all its nodes run on one machine")
     await (nodes.keep_node_traffic_unencrypted() if call.off else nodes.rotate_tunnel_keys())
     row = build_node_encryption_status(ctx.local_cluster_state)
-    assert row, "nodes do not come together"
+    assert row, "the nodes still run on separate machines"
     return NodeTrafficEncryptionResponse(
         **msgspec.structs.asdict(row), index=ctx.local_cluster_state.index
     )

@@ -329,7 +329,7 @@ async def show_caller_token(
 ) -> CallerTokenResponse:
     """Return the name and permissions of the caller's token."""
     token = ctx.token
-    assert token is not None, "no open call"
+    assert token is not None, "the call is not public"
     return CallerTokenResponse(
         index=ctx.local_cluster_state.index,
         id=token.id,
