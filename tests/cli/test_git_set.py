@@ -1,6 +1,8 @@
-"""Tests of `mill git set`."""
+"""`mill git set` and `mill git previews` change only the given settings."""
 
 from __future__ import annotations
+
+import json
 
 from tests.api.cluster import ApiTestCluster
 from tests.cli.conftest import CliRunner
@@ -19,3 +21,11 @@ async def test_git_set_changes_only_the_given_options(
     added = await offline.run_async("git", "add", "prod", "/srv/app", "--suspended")
     assert "to start deploying, run: mill git resume prod" in added.out, added.err
     assert two_node_cluster.nodes[0].state.sources["prod"].status == "suspended"
+
+
+async def test_git_previews_changes_only_the_given_options(mill: CliRunner) -> None:
+    await mill.run_async("git", "add", "app", "/srv/app")
+    first = ("--host", "*.preview.example.com", "--branches", "fix/*", "--lifetime", "2d")
+    before = json.loads((await mill.run_async("git", "previews", "app", *first, "--json")).out)
+    after = json.loads((await mill.run_async("git", "previews", "app", "--max=3", "--json")).out)
+    assert after["previews"] == before["previews"] | {"most": 3}

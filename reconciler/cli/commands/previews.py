@@ -195,9 +195,10 @@ def _merge_preview_settings(
                 "a preview host is required, for example: --host '*.preview.example.com'"
             )
         return msgspec.convert(updates, ConfigurePreviewsRequest)
-    kept = msgspec.convert(current, ConfigurePreviewsRequest, from_attributes=True)
-    # An omitted `auth` is kept by the server, which then need not validate its secret again.
-    return msgspec.structs.replace(kept, **{"auth": msgspec.UNSET, **updates})
+    kept = msgspec.structs.asdict(current)
+    # The server keeps an omitted `auth`, and then need not validate its secret again.
+    names = set(ConfigurePreviewsRequest.__struct_fields__) - {"auth"}
+    return msgspec.convert({name: kept[name] for name in names} | updates, ConfigurePreviewsRequest)
 
 
 def _format_previews(
