@@ -187,10 +187,11 @@ async def benchmark_cluster(
             async with Client(addresses, bootstrap.token) as client:
                 await client.set_secret("db.url", "postgres://db.example.com/app")
                 mill = DeployTimer(client, registry)
+                # Four services per node, so that each pulls both images.
                 everywhere = (
                     *small_workloads(12),
                     *BASE_WORKLOADS,
-                )  # Four services per node, so that each pulls both images.
+                )
                 await mill.deploy(
                     [*everywhere, Workload("fill", "api:v1", 8080, 3, 0.02, 16, "/health")]
                 )

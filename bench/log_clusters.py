@@ -20,9 +20,8 @@ from tests.raft.cluster import ROOT, free_members
 
 WAIT_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.005
-NO_SNAPSHOT_BYTES = (
-    256 << 20
-)  # A journal size that is never reached, so a restart replays every entry.
+# A journal size that is never reached, so a restart replays every entry.
+NO_SNAPSHOT_BYTES = 256 << 20
 ETCD_FILL_CONCURRENCY = 64
 
 
@@ -280,9 +279,8 @@ class EtcdCluster(ConsensusCluster):
     async def _status(self, name: str) -> kv_pb2.StatusResponse:
         connection = await loops.connect_grpc(self.client_ports[name])
         try:
-            async with asyncio.timeout(
-                1.0
-            ):  # etcd may accept a connection long before it responds.
+            async with asyncio.timeout(1.0):
+                # etcd may accept a connection long before it responds.
                 return kv_pb2.StatusResponse.FromString(
                     await connection.call(loops.STATUS_HEADERS, b"")
                 )

@@ -118,8 +118,7 @@ async def measure_follow_lag(
     )
     print(
         f"mill logs -f: {count / elapsed_s:.0f} lines a second, {1000 * max(lag_s):.0f} ms late at "
-        "the "
-        f"end; of a core: {cores}",
+        f"the end; of a core: {cores}",
         flush=True,
     )
     return max(lag_s)

@@ -98,9 +98,8 @@ async def main() -> None:
                     await time_skopeo_push(directory / "image", url.removeprefix("http://"))
                 )
                 pushed = resource.getrusage(resource.RUSAGE_CHILDREN)
-            ended = resource.getrusage(
-                resource.RUSAGE_CHILDREN
-            )  # Now includes the registry, which has exited.
+            # Now includes the registry, which has exited.
+            ended = resource.getrusage(resource.RUSAGE_CHILDREN)
             response_s, _, mill_cpu_s = await time_push_to_mill(
                 directory / "1", directory / "image", 1
             )
@@ -123,8 +122,7 @@ async def main() -> None:
     )
     print(
         f"processor time: mill, one node {mill_cpu_s:.2f} s, docker-registry "
-        f"{registry_cpu_s:.2f} s: "
-        f"{mill_cpu_s / registry_cpu_s:.2f} times"
+        f"{registry_cpu_s:.2f} s: {mill_cpu_s / registry_cpu_s:.2f} times"
     )
     for size in ("one node", "two nodes"):
         publish(

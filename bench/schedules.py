@@ -55,8 +55,7 @@ async def main() -> None:
             await asyncio.sleep(2 * CLOCK_CHECK_INTERVAL_S)
             print(
                 f"{TASKS} schedules, none due: {await _measure_idle_cpu():.1%} of a core for three "
-                "nodes, "
-                f"{baseline:.1%} without any"
+                f"nodes, {baseline:.1%} without any"
             )
             start_cpu_s, runs = time.process_time(), 0
             for minute in range(1, 61):

@@ -224,13 +224,11 @@ async def main(rounds: int, nodes: int) -> int:
     )
     print(
         f"one changed line: {mill_s:.2f} s, by hand {baseline_s:.2f} s: {ratio:.2f} times, aim "
-        f"{TARGET_RATIO}; "
-        f"and {TARGET_S:g} s where two processors have nothing else to do"
+        f"{TARGET_RATIO}; and {TARGET_S:g} s where two processors have nothing else to do"
     )
     print(
         f"{CONCURRENT_PUSHES} new services by {CONCURRENT_PUSHES} pushes at once: "
-        f"{concurrent_s:.1f} s, "
-        f"{concurrent_s / mill_s:.1f} times one changed line"
+        f"{concurrent_s:.1f} s, {concurrent_s / mill_s:.1f} times one changed line"
     )
     manual_samples_s, mill_samples_s = zip(*elapsed, strict=True)
     publish(

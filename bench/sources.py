@@ -65,8 +65,7 @@ async def main() -> None:
                 await eventually(all_seen, 300.0)
                 share = await _measure_idle_cpu(cluster) - baseline
                 print(
-                    f"{IDLE_SOURCES} unchanged sources, polled every 10 s: "
-                    f"{share:.1%} of "
+                    f"{IDLE_SOURCES} unchanged sources, polled every 10 s: {share:.1%} of "
                     f"a core beside the {baseline:.1%} of the node without them"
                 )
         finally:

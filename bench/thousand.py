@@ -57,9 +57,8 @@ async def measure_deploy_size(size: int) -> None:
             assert deploy.outcome == "deployed", deploy.failure
             each_ms = (time.process_time() - cpu_s) * 1e3 / size
             each_kb = (rss_bytes() - memory) / 1e3 / size
-            idle = (
-                await measure_cpu_s(asyncio.sleep(IDLE_S)) / IDLE_S
-            )  # Health checks run continuously.
+            # Health checks run continuously.
+            idle = await measure_cpu_s(asyncio.sleep(IDLE_S)) / IDLE_S
             started_at = time.monotonic()
             cpu_s = await measure_cpu_s(
                 cluster.has_ended(await cluster.deploy(service("last")), DEPLOY_TIMEOUT_S)
@@ -94,8 +93,7 @@ def main() -> int:
         )
     print(
         f"a service of {SIZES[-1]:,} beside one of {SIZES[0]}: "
-        f"{per_service_ms[-1] / per_service_ms[0]:.2f} times "
-        f"the time, aim {TARGET_RATIO}"
+        f"{per_service_ms[-1] / per_service_ms[0]:.2f} times the time, aim {TARGET_RATIO}"
     )
     publish(
         compare_durations(

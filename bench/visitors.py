@@ -101,8 +101,7 @@ async def main(count: int) -> None:
             extra_mb = memory_mb(bench.envoy.pid) - baseline_mb
             print(
                 f"Envoy: {baseline_mb} MB, and {extra_mb} MB for them, "
-                f"{1024 * extra_mb / count:.0f} "
-                "KB each"
+                f"{1024 * extra_mb / count:.0f} KB each"
             )
         finally:
             await bench.stop()

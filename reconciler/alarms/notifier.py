@@ -154,9 +154,8 @@ class AlarmNotifier(msgspec.Struct):
         settings = self._receiver_settings(receiver)
         while True:
             if settings != (settings := self._receiver_settings(receiver)):
-                self.delivery_errors.pop(
-                    str(receiver), None
-                )  # the error was about the previous settings
+                # The error was about the previous settings.
+                self.delivery_errors.pop(str(receiver), None)
             if str(receiver) not in self.delivery_errors:
                 undelivered, delay_s = None, RETRY_DELAY_S
             spec = self._alarm_spec(receiver)

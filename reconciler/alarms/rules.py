@@ -226,10 +226,8 @@ def _machine_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[A
             AlarmKind.ENCRYPTION,
             state.cluster,
             "soon",
-            "container traffic between nodes is not "
-            "encrypted: encryption starts a day after the "
-            "last node was upgraded, or start it now with: "
-            "mill encrypt",
+            "container traffic between nodes is not encrypted: encryption starts a day after the "
+            "last node was upgraded, or start it now with: mill encrypt",
             line="mill encrypt",
         )
 
@@ -274,8 +272,7 @@ def evaluate_resource_usage_alarms(name: str, usage: MachineUsage) -> Iterator[A
             AlarmKind.DISK,
             name,
             "soon",
-            f"{name}: its disk is "
-            f"{'nearly full' if full else 'small'}: "
+            f"{name}: its disk is {'nearly full' if full else 'small'}: "
             f"{format_approximate_size(usage.disk_free_bytes)} of "
             f"{format_approximate_size(usage.disk_bytes)} are free",
             hint="free up space or enlarge the disk; "
@@ -327,8 +324,7 @@ def _node_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alar
                 what=f"{name} is down{': ' * bool(connection_error)}{connection_error}",
                 told=(f"{status_line}{': ' * bool(connection_error)}{connection_error}",),
                 hint=f"start the node{_UNREACHABLE_AGENT_HINT if connection_error else ''}; if it "
-                "is permanently "
-                "lost, remove it",
+                "is permanently lost, remove it",
                 line=f"mill remove {name}",
             )
         error = observed.nodes[name].edge_error if name in observed.nodes else ""
@@ -356,10 +352,8 @@ def _node_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alar
             AlarmKind.MAJORITY,
             state.cluster,
             "soon",
-            f"only {len(voters) - len(lost)} of "
-            f"{len(voters)} voting nodes are up: if one "
-            "more fails, the cluster loses quorum and "
-            "accepts no changes",
+            f"only {len(voters) - len(lost)} of {len(voters)} voting nodes are up: if one "
+            "more fails, the cluster loses quorum and accepts no changes",
             since_ms=state.nodes[lost[0]].since_ms,
             cause=f"node:{lost[0]}",
             hint="restore the nodes that are down, or add a node",
@@ -492,8 +486,7 @@ def _backup_alarms(state: State, observed: AlarmEvaluationInputs, now_ms: int) -
             "images",
             "soon",
             f"the images of {format_name_list(images_without_backup)} exist only in "
-            "this cluster and have no backup: "
-            f"{backups.NO_STORE_MESSAGE}; {backups.NO_STORE_HINT}",
+            f"this cluster and have no backup: {backups.NO_STORE_MESSAGE}; {backups.NO_STORE_HINT}",
             who="these images are lost if all nodes are lost",
         )
 

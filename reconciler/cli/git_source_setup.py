@@ -63,8 +63,7 @@ def format_webhook_instructions(name: str, secret: str) -> list[str]:
     return [
         "  to deploy pushes immediately, add a webhook in the repository's settings:",
         f"    URL           https://HOST/.well-known/mill/hooks/{sanitize_line(name)}, with any "
-        "HOST that "
-        "resolves to this cluster",
+        "HOST that resolves to this cluster",
         "    content type  application/json, push events only",
         f"    secret        {sanitize_line(secret)}",
         "  the secret is shown only once; create a new one with: mill git webhook "

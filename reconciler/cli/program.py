@@ -19,9 +19,8 @@ def main() -> None:
     try:
         carry_out()
     finally:
-        signal.signal(
-            signal.SIGINT, _exit_interrupted
-        )  # no traceback during interpreter shutdown either
+        # No traceback during interpreter shutdown either.
+        signal.signal(signal.SIGINT, _exit_interrupted)
 
 
 def _exit_interrupted(_signal: int, _frame: object) -> None:

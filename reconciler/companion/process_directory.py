@@ -107,8 +107,7 @@ class CompanionProcessDirectory(msgspec.Struct, frozen=True):
                     os.close(lock)
                     raise TimeoutError(
                         "timed out waiting for a helper process's runtime "
-                        f"directory: {self.path} is locked by another "
-                        "process"
+                        f"directory: {self.path} is locked by another process"
                     ) from None
                 time.sleep(LOCK_POLL_INTERVAL_S)
 
@@ -130,9 +129,8 @@ class CompanionProcessDirectory(msgspec.Struct, frozen=True):
         if os.fork():
             os._exit(0)  # locks and sockets live on in the child
         os.setsid()
-        os.chdir(
-            self.path
-        )  # identifies the directory in /proc; a path argument would name the node
+        # Identifies the directory in /proc; a path argument would name the node.
+        os.chdir(self.path)
         devnull = os.open(os.devnull, os.O_RDWR)
         stderr_fd = os.open(
             self.path / self.stderr_name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600

@@ -72,8 +72,7 @@ def check_all_nodes_support_format(
         feature = f"{requirement.feature} of {subject}" if subject else requirement.feature
         raise OutdatedNodeError(
             f"{feature} requires a newer version: {older[0].name} runs mill "
-            f"{node_mill_version(older[0])}, "
-            "which does not support it",
+            f"{node_mill_version(older[0])}, which does not support it",
             hint=f"upgrade first: {names} (list versions with: mill nodes; remove a permanently "
             "lost node with: mill remove NODE)",
         )

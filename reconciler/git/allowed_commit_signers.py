@@ -39,7 +39,6 @@ def normalize_allowed_signers(text: str) -> str:
         raise Unprocessable(
             "invalid list of allowed signers",
             hint="use a file with one signer per line, such as "
-            "ada@example.com ssh-ed25519 AAAA…, or the "
-            "output of gpg --armor --export",
+            "ada@example.com ssh-ed25519 AAAA…, or the output of gpg --armor --export",
         )
     return "\n".join(entries) + "\n"

@@ -263,8 +263,7 @@ class CommitBuildContexts:
                 if is_outside_context(name):
                     raise TreeRejectedError(
                         f"{reference.file}:{reference.line}:{reference.column}: {name} is outside "
-                        "the "
-                        "repository; a build can only use paths inside it"
+                        "the repository; a build can only use paths inside it"
                     )
         tree_dir = self._find_directory(path)
         if tree_dir is None:
@@ -364,8 +363,7 @@ class CommitBuildContexts:
         except KeyError as error:
             raise TreeRejectedError(
                 f"{entry.path} exceeds the limit of "
-                f"{self._checkout.limits.file_bytes >> 20} MiB for a file in a build "
-                "context"
+                f"{self._checkout.limits.file_bytes >> 20} MiB for a file in a build context"
             ) from error
         lfs_pointer = _parse_lfs_pointer(blob)
         if lfs_pointer is None:

@@ -70,8 +70,7 @@ def read_manifests(
             if visited > limits.entries:
                 raise TreeRejectedError(
                     f"the commit has more than {limits.entries:,} files and "
-                    "directories; point the source's path at the directory with the "
-                    "manifests"
+                    "directories; point the source's path at the directory with the manifests"
                 )
             if name.lower() in _FORBIDDEN_NAMES or b"/" in name:
                 raise TreeRejectedError(
@@ -238,9 +237,7 @@ class CommitCheckout(NamedTuple):
         except Exception as error:
             raise ContentUnavailableError(
                 f"cannot fetch submodule {path}: {remote_fetch.describe_git_error(error, target)}; "
-                "add "
-                "it to "
-                ".dockerignore if the image does not need it"
+                "add it to .dockerignore if the image does not need it"
             ) from error
         commit = fetched[1].get(fetched[0]) if fetched else None
         if fetched is None or not isinstance(commit, Commit):
@@ -268,8 +265,7 @@ class CommitCheckout(NamedTuple):
                 if parent.kind not in ("http", "ssh"):
                     raise TreeRejectedError(
                         f"submodule {path} has the relative URL {url}, which "
-                        "requires a source on a git server; write its full URL in "
-                        ".gitmodules"
+                        "requires a source on a git server; write its full URL in .gitmodules"
                     )
                 resolved_path = posixpath.normpath(posixpath.join(parent.path, url))
                 return GitLocation(parent.kind, parent.origin, resolved_path)

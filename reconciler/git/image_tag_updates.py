@@ -206,8 +206,7 @@ class ImageUpdateController:
         ]
         messages += [
             f"{update.name}: {update.new_tag} is newer, but was reverted; commit it yourself to "
-            "deploy "
-            "it again"
+            "deploy it again"
             for update in updates
             if update.reverted
         ]

@@ -143,8 +143,7 @@ class PreviewController:
         if name in self._commit_previews:
             raise Conflict(
                 f"commit {commit.sha[:SHORT_COMMIT_CHARS]} of {source.name} already has a "
-                "temporary "
-                "preview",
+                "temporary preview",
                 hint="wait until the command that created it has finished",
             )
         self._commit_previews.add(name)
@@ -293,9 +292,8 @@ class PreviewController:
         for offset in range(0, len(new), MAX_COMMITS_PER_TIME_QUERY):
             batch = new[offset : offset + MAX_COMMITS_PER_TIME_QUERY]
             result = await self._poller.read_commit_times(location, batch, credentials=credentials)
-            if isinstance(
-                result, RepositoryUnreachable
-            ):  # treating old branches as new would be worse
+            if isinstance(result, RepositoryUnreachable):
+                # Treating old branches as new would be worse.
                 raise Unavailable(result.reason)
             poll_state.commit_times_ms |= {sha: result.made_ms.get(sha, now_ms) for sha in batch}
 

@@ -232,8 +232,7 @@ def reject_unapproved_commit(state: State, source: Source, poll_result: PollResu
         return poll_result
     return CommitRejected(
         f"{git_ref_display_name(preview.ref)} has a new commit, "
-        f"{poll_result.sha[:SHORT_COMMIT_CHARS]}, "
-        "which needs approval; "
+        f"{poll_result.sha[:SHORT_COMMIT_CHARS]}, which needs approval; "
         f"review it, then run: mill git allow {preview.of} {preview.ref.split('/')[2]}",
         poll_result.sha,
     )

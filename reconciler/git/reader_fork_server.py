@@ -186,7 +186,8 @@ def serve(control_fd: int) -> None:
     with (
         contextlib.suppress(Exception),
         hide_modules(*TERMINAL_LIBRARIES),
-    ):  # a child reports import errors
+    ):
+        # A child reports import errors.
         from reconciler.git import reader_process as errands  # noqa: F401
         from reconciler.language.read import warm_parser_cache
 
@@ -256,9 +257,8 @@ def _run_child(message: _ControlMessage, jobs: BinaryIO, replies: BinaryIO) -> N
     if message.cpu_s:
         _set_soft_limit(resource.RLIMIT_CPU, message.cpu_s)
     signal.alarm(message.alarm_s)  # exit even if the parent was killed and cannot kill this child
-    threading.stack_size(
-        _THREAD_STACK_BYTES
-    )  # the default of 8 MiB counts against the memory limit
+    # The default of 8 MiB counts against the memory limit.
+    threading.stack_size(_THREAD_STACK_BYTES)
     if message.mode == "heads":
         _serve_head_jobs(jobs, replies)
     else:
@@ -329,9 +329,8 @@ def _run_job_and_reply(
 
         result = errands.run_query(job.target, job.bounds, mode)
     except MemoryError:
-        os._exit(
-            3
-        )  # other threads may be affected too: the parent retries all jobs in new children
+        # Other threads may be affected too: the parent retries all jobs in new children.
+        os._exit(3)
     except Exception as error:  # noqa: BLE001  # reported, so that the parent can log it
         result = RepositoryUnreachable(
             f"the git reader failed: {type(error).__name__}: {error}"[:300]

@@ -200,8 +200,7 @@ def decide_sync_action(
                     source,
                     "waiting",
                     f"nothing was pushed to {source.branch} yet; in "
-                    "your app's directory, run: mill git remote "
-                    f"{source.name}",
+                    f"your app's directory, run: mill git remote {source.name}",
                 )
             )
         case BranchOrPathMissing(reason, head) | CommitRejected(reason, head):
@@ -271,8 +270,7 @@ def _observe_held(source: Source, sha: str, reason: str) -> RecordSourcePoll | N
         source,
         "held",
         f"{sha[:SHORT_COMMIT_CHARS]} would remove every service of this source: {reason}; to "
-        "confirm, run: mill "
-        f"git sync {source.name} --allow-empty",
+        f"confirm, run: mill git sync {source.name} --allow-empty",
         head=sha,
     )
 
@@ -313,8 +311,7 @@ def make_sync_result_command(
                 source,
                 "held",
                 f"{sha[:SHORT_COMMIT_CHARS]} is not deployed: {reason}; to confirm, "
-                f"run: mill git sync {source.name} "
-                "--discard-hotfix",
+                f"run: mill git sync {source.name} --discard-hotfix",
                 head=sha,
             )
         case _:

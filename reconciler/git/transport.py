@@ -232,8 +232,7 @@ def describe_ssh_error(stderr: str, host: str) -> str:
         (
             "Host key verification failed",
             f"the ssh host key of {host} does not match the known "
-            "key; verify it with the server's administrator, then add "
-            "the source again",
+            "key; verify it with the server's administrator, then add the source again",
         ),
         (
             "Permission denied",

@@ -48,9 +48,8 @@ def is_webhook_authentic(
     """Return True if the webhook's sender knows the secret. Header names must be lower case."""
     if _has_valid_signature(headers, body, secret, now_s):
         return True
-    payload = _extract_json_payload(
-        headers, body
-    )  # GitHub signs a whole form; Gitea and Forgejo only its payload
+    # GitHub signs a whole form; Gitea and Forgejo only its payload.
+    payload = _extract_json_payload(headers, body)
     return payload != body and _has_valid_signature(headers, payload, secret, now_s)
 
 

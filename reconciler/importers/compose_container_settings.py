@@ -304,8 +304,7 @@ def move_secrets_to_env(service: ImportedService, argv: list[str], name: str) ->
     if argv[0].startswith("-") or (name == "command" and argv[0] in _COMMON_SUBCOMMANDS):
         service.block.add_todo(
             "a secret was replaced by CHANGE-ME, because commands cannot contain "
-            "secrets. Pass it in `env` or a `file`, whichever the image "
-            "supports.",
+            "secrets. Pass it in `env` or a `file`, whichever the image supports.",
             name,
         )
         return [SECRET_PLACEHOLDER_RE.sub("CHANGE-ME", arg) for arg in argv]
@@ -371,8 +370,7 @@ def convert_runtime_options(service: ImportedService) -> None:
     elif user := service.get_setting_text("user"):
         block.add_todo(
             f"could not convert the user {replace_placeholders_with_readable_text(user)}. Set it "
-            "explicitly, such as "
-            "user = "
+            "explicitly, such as user = "
             '"1000:1000".'
         )
     if groups := service.get_setting_strings("group_add"):
@@ -514,8 +512,7 @@ def _convert_sysctls(service: ImportedService) -> None:
         else:
             service.block.add_todo(
                 f"the sysctl {replace_placeholders_with_readable_text(name)} applies to the whole "
-                "machine. Set it on "
-                "the nodes."
+                "machine. Set it on the nodes."
             )
     if block.attributes:
         service.block.blocks.append(block)
@@ -664,8 +661,7 @@ def add_build_args(block: ManifestOutputBlock, values: Mapping[str, str | None])
         ):
             block.add_todo(
                 f"the build argument {name} could not be imported. Set it in `args`; if it "
-                "is a secret, list it in `secrets` and read it with RUN "
-                "--mount=type=secret."
+                "is a secret, list it in `secrets` and read it with RUN --mount=type=secret."
             )
         else:
             args.attributes[name] = value

@@ -459,12 +459,10 @@ def add_comments_for_unsupported_keys(service: ImportedService) -> None:
         elif value.startswith(("service:", "container:")):
             service.block.add_todo(
                 "this service shared another container's network (network_mode: "
-                f"{value}), which is not supported. Connect to the other service by "
-                "its name."
+                f"{value}), which is not supported. Connect to the other service by its name."
             )
-        elif (
-            value not in ("host", "bridge", "default") or service.is_task
-        ):  # `ports.convert_ingress` comments on host networking
+        elif value not in ("host", "bridge", "default") or service.is_task:
+            # `ports.convert_ingress` comments on host networking.
             continue
         explained.append(key)
     placement_constraints.convert_placement_constraints(service)

@@ -152,10 +152,8 @@ def convert_mounts(service: ImportedService) -> None:
         target = posixpath.normpath(mount.target) if mount.target else ""
         if not target.startswith("/") and not PLACEHOLDER_RE.match(target):
             service.block.add_todo(
-                "the mount "
-                f"{replace_placeholders_with_readable_text(mount.source)}:"
-                f"{replace_placeholders_with_readable_text(mount.target)} has no "
-                "absolute "
+                f"the mount {replace_placeholders_with_readable_text(mount.source)}:"
+                f"{replace_placeholders_with_readable_text(mount.target)} has no absolute "
                 "container path. Add a `volume` or a `file` for it."
             )
             continue
@@ -176,8 +174,7 @@ def convert_mounts(service: ImportedService) -> None:
         elif mount.kind == "image":
             service.block.add_todo(
                 f"the image {replace_placeholders_with_readable_text(mount.source)} was mounted at "
-                f"{target}. Copy its "
-                "files into this service's image with this Dockerfile line:\n  "
+                f"{target}. Copy its files into this service's image with this Dockerfile line:\n  "
                 f"COPY --from={replace_placeholders_with_readable_text(mount.source)} "
                 f"/{mount.subpath} {target}"
             )
@@ -186,9 +183,7 @@ def convert_mounts(service: ImportedService) -> None:
         else:
             service.block.add_todo(
                 f"the mount of type {replace_placeholders_with_readable_text(mount.kind)} at "
-                f"{target} is not "
-                "supported. "
-                "Replace it with a `volume` or a `file`."
+                f"{target} is not supported. Replace it with a `volume` or a `file`."
             )
     for kind in ("configs", "secrets"):
         for node in service.get_setting_list(kind):
@@ -388,8 +383,7 @@ def _convert_bind_mount(
     path = posixpath.normpath(source) if source.startswith(".") else source
     if _RUNTIME_SOCKET_RE.fullmatch(source):
         block.add_todo(
-            "the Docker socket was mounted, but the cluster does not use Docker. Disable "
-            "the "
+            "the Docker socket was mounted, but the cluster does not use Docker. Disable the "
             "features that need it, or remove the service."
         )
     elif (source, target) == ("/dev/urandom", "/dev/random"):
@@ -403,9 +397,7 @@ def _convert_bind_mount(
     elif _HOST_SYSTEM_PATH_RE.fullmatch(source):
         block.add_todo(
             f"the host path {replace_placeholders_with_readable_text(source)} was mounted at "
-            f"{target}, but host "
-            "mounts are "
-            "not supported."
+            f"{target}, but host mounts are not supported."
         )
     elif source.startswith(".") and project_files.has_file(path):
         _add_file_block(service, path, target, mount)
@@ -421,8 +413,7 @@ def _convert_bind_mount(
     elif _looks_like_file(mount):
         block.add_todo(
             f"could not read {replace_placeholders_with_readable_text(source)}, which was mounted "
-            f"at {target}. Put it "
-            "next to "
+            f"at {target}. Put it next to "
             f'this file and add:\n  file "{target}" {{ from = '
             f'"{posixpath.basename(replace_placeholders_with_readable_text(source))}" }}'
         )

@@ -256,8 +256,7 @@ def _parse_published_ports(service: ImportedService) -> list[PublishedPort]:
         if ports and last and ports[-1].container_port < int(last):
             service.block.add_todo(
                 f"ports {ports[-1].container_port + 1}-{last} ({ports[-1].protocol}) were also "
-                "published. "
-                "Add a `listen` block for each port that you need."
+                "published. Add a `listen` block for each port that you need."
             )
     udp_ports = {port.container_port for port in published if port.protocol == "udp"} - {80, 443}
     return [
@@ -367,8 +366,7 @@ def _add_listen_block(service: ImportedService, published_port: PublishedPort) -
     if published_port.protocol not in ("tcp", "udp"):
         service.block.add_todo(
             f"{published_port.protocol} port {published_port.container_port} was published, but "
-            "only tcp and udp "
-            "are supported."
+            "only tcp and udp are supported."
         )
         return
     if (

@@ -119,8 +119,7 @@ class AlarmKind(StrEnum):
     )
     VOLUME = "volume", AlarmTraits("a volume is nearly full, or could not be moved", "/volumes#{}")
     DATA = "data", AlarmTraits(
-        "an image stores data outside any volume, so a new container starts without that "
-        "data",
+        "an image stores data outside any volume, so a new container starts without that data",
         _NODE,
         notifies=False,
     )

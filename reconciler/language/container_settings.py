@@ -472,8 +472,7 @@ def validate_mounts(
                 cursor,
                 field,
                 f"cannot mount {quote_for_message(path)} inside {quote_for_message(parent_file)}, "
-                "which is a "
-                "file",
+                "which is a file",
                 "change one of the paths",
             )
     for file in files:

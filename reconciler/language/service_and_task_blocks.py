@@ -301,11 +301,12 @@ def render_spec_fields(spec: ServiceSpec | TaskSpec) -> dict[str, str]:
     display order.
     """
     schema = SERVICE_SCHEMA if isinstance(spec, ServiceSpec) else TASK_SCHEMA
+    # Its variables are already merged into `env`.
     rendered = {
         name: attribute.formatter(getattr(spec, attribute.spec_field))
         for name, attribute in schema.attributes.items()
         if name != "env_file"
-    }  # its variables are already merged into `env`
+    }
     for block in schema.blocks.values():
         rendered |= block.formatter(getattr(spec, block.spec_field))
     return rendered

@@ -652,9 +652,10 @@ def _container_settings(spec: ServiceSpec) -> ServiceSpec:
         watch_ms=0,
         watch_errors=0,
         follow="",
+        # The size is a warning threshold, not a quota.
         volumes=tuple(
             msgspec.structs.replace(volume, backup=None, size_bytes=0) for volume in spec.volumes
-        ),  # the size is a warning threshold, not a quota
+        ),
     )
 
 

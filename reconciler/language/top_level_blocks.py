@@ -227,8 +227,7 @@ def declare_variables(
             symbols.report_error(
                 locations.get(name, default_location),
                 f"the value of variable {quote_for_message(name)} exceeds "
-                f"the limit of {_MAX_VARIABLE_CHARS} characters "
-                "or contains a NUL character",
+                f"the limit of {_MAX_VARIABLE_CHARS} characters or contains a NUL character",
                 "use a shorter value without NUL characters",
             )
         elif name in symbols.git_values and value and "${" not in value:  # admission expands it

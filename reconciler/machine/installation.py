@@ -158,8 +158,7 @@ def find_unmounted_disk_error(installation: NodeInstallation) -> Conflict | None
                     f"the file system for {mount_point} is not mounted",
                     at=str(installation.data_dir),
                     hint=f"run: mount {mount_point}; then, if this machine is already a node: "
-                    "systemctl "
-                    "start mill",
+                    "systemctl start mill",
                 )
     return None
 

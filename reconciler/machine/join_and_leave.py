@@ -294,8 +294,7 @@ async def _drain_and_remove(
                             hint="free up capacity on other nodes and try again, or stay with: "
                             f"mill undrain {config.name}; to leave anyway and stop the "
                             "remaining containers: mill leave --force, then mill remove "
-                            f"{config.name} on "
-                            "another node",
+                            f"{config.name} on another node",
                         )
             await api.remove_node(config.name)
         except (NoResponseError, RequestRejectedError):

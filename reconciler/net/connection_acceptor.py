@@ -117,9 +117,8 @@ class ConnectionAcceptor:
             sock.setblocking(False)
             if len(self._pending) >= self._max_pending:
                 self._evict_one(self._pending)
-            pending = PendingConnection(
-                sock, str(address[0]) if address else ""
-            )  # "" for a Unix socket
+            # "" for a Unix socket.
+            pending = PendingConnection(sock, str(address[0]) if address else "")
             self._pending[pending] = None
             self._spawn(self._admit(pending))
         if len(self._pending) >= self._max_pending:

@@ -64,9 +64,8 @@ async def ensure_machine_network(layout: NodeNetworkLayout, underlay: TunnelOver
     mtu = (await _find_underlay_interface(underlay)).mtu - TUNNEL_OVERHEAD_BYTES
     await _reject_second_node(layout)
     await _ensure_uplink(layout, mtu)
-    await _set_mtu(
-        layout, mtu, lambda current_mtu: current_mtu > mtu
-    )  # keep a lower MTU: a peer's path may need it
+    # Keep a lower MTU: a peer's path may need it.
+    await _set_mtu(layout, mtu, lambda current_mtu: current_mtu > mtu)
     await load_host_nft_table(layout)
     await asyncio.to_thread(Path("/proc/sys/net/ipv4/ip_forward").write_text, "1")
 
@@ -282,8 +281,7 @@ async def load_host_nft_table(
         f"add chain ip {table} tunnel {{ type filter hook input priority filter; }}",
         f"flush table ip {table}",
         f"{add} {table} outward ip saddr {local_sources} ip daddr != {cluster_networks} oifname != "
-        f"{uplink} "
-        "masquerade",
+        f"{uplink} masquerade",
         f"{add} {table} inward oifname {uplink} ct state != {{ established, related }} drop",
         # The VXLAN id, after 8 bytes of UDP header and 4 of flags.
         f"{add} {table} tunnel udp dport {VXLAN_PORT} @th,96,24 {VXLAN_ID} ip saddr != @peers drop",

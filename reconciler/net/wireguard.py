@@ -471,8 +471,7 @@ async def _create_vxlan_device(
             None,
             f"link add {temporary_name} netns {layout.node_netns} "
             f"address {mac_from_ipv4(layout.overlay_address)} type vxlan id {VXLAN_ID} local "
-            f"{address} "
-            f"dstport {VXLAN_PORT} nolearning",
+            f"{address} dstport {VXLAN_PORT} nolearning",
         )
     except NetworkSetupError as error:
         if "already exists" not in error.what:

@@ -133,8 +133,7 @@ async def check_dns() -> MachineFault | None:
     return MachineFault(
         "dns",
         f"no DNS server in {RESOLV_CONF} is responding ({listing}), so image pulls "
-        "and external lookups from containers fail: add a working DNS server to "
-        "that file",
+        "and external lookups from containers fail: add a working DNS server to that file",
     )
 
 
@@ -166,8 +165,7 @@ def find_port_conflicts(
             f"port-{usage.protocol}-{usage.port}",
             f"{usage.by or 'another program'} is using "
             f"{usage.protocol} port {usage.port}, which this "
-            "node needs: stop it, or move it to another "
-            "port",
+            "node needs: stop it, or move it to another port",
             f"ss -lnp sport = :{usage.port}",
         )
         for usage in ports_in_use
@@ -341,8 +339,7 @@ class NetworkOverlapMonitor:
                 routes = {}
             warnings = tuple(
                 f"host network {host_network} on {routes[host_network]} overlaps cluster network "
-                f"{cluster_network}: "
-                "addresses in both ranges are unreachable"
+                f"{cluster_network}: addresses in both ranges are unreachable"
                 for host_network, cluster_network in self._layout.addresses.find_overlapping_routes(
                     routes
                 )

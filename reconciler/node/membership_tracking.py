@@ -117,8 +117,7 @@ def check_raft_log_exists(config: NodeConfig) -> None:
         f"{config.cluster}",
         at=str(directory),
         hint=f"restore it from the other nodes with {REJOIN_COMMAND}; if there are none, put back "
-        "a copy "
-        "of the directory, or create a new cluster and run: mill restore FILE",
+        "a copy of the directory, or create a new cluster and run: mill restore FILE",
     )
 
 

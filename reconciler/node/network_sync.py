@@ -251,9 +251,8 @@ class TunnelController:
         """
         while self._ledger.state.keys < self._keys.active_generation:
             try:
-                return (
-                    await self._ledger.read_linearizable()
-                )  # authoritative, even if the log was truncated
+                # Authoritative, even if the log was truncated.
+                return await self._ledger.read_linearizable()
             except MillError:
                 await asyncio.sleep(TUNNEL_RETRY_DELAY_S)
         return self._ledger.state
@@ -400,8 +399,7 @@ class TunnelController:
                 else MachineFault(
                     f"tunnel-{port}",
                     f"{message}: no local firewall rule was found that drops them; open "
-                    f"that port to {hosts[self._layout.number]} in the network "
-                    "between the nodes",
+                    f"that port to {hosts[self._layout.number]} in the network between the nodes",
                 )
             )
         return tuple(faults)

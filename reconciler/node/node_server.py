@@ -706,9 +706,8 @@ class NodeServer:
             f"/mill-{self.config.tag}",
             self.cluster_key,
         )
-        await asyncio.to_thread(
-            self.builder.clean_up_previous_process_files
-        )  # builds do not survive the node's process
+        # Builds do not survive the node's process.
+        await asyncio.to_thread(self.builder.clean_up_previous_process_files)
         return self.builder
 
     def _create_disk_cleanup(self) -> DiskCleanup:

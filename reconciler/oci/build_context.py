@@ -382,9 +382,8 @@ def verify_and_repack_build_context(
         if path in (DOCKERIGNORE, dockerfile_ignore, dockerfile):
             text = normalize_text(b"".join(chunks))
             content = ContextFileContent(len(text), iter((text,)))
-            if (
-                path != dockerfile and not has_dockerfile_ignore
-            ):  # the Dockerfile's own file takes precedence
+            if path != dockerfile and not has_dockerfile_ignore:
+                # The Dockerfile's own file takes precedence.
                 ignored = DockerignoreMatcher(text.decode(errors="replace"), (dockerfile,))
                 has_dockerfile_ignore = path == dockerfile_ignore
         else:

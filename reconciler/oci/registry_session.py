@@ -127,9 +127,8 @@ class RegistrySession:
         self._notify = notify
         self._authorization = ""
         raw_token = self._login.raw_token if self._login else ""
-        self._raw_bearer_header = (
-            f"Bearer {raw_token}" if raw_token and raw_token.isascii() else ""
-        )  # headers must be ASCII
+        # Headers must be ASCII.
+        self._raw_bearer_header = f"Bearer {raw_token}" if raw_token and raw_token.isascii() else ""
 
     async def close(self) -> None:
         """Close all connections."""

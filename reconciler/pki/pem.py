@@ -77,8 +77,7 @@ def parse_host_certificate(text: str, source: str) -> HostCertificate:
                 else "no certificate found"
             ),
             hint="set the complete PEM file, starting at -----BEGIN CERTIFICATE-----; convert a "
-            ".pfx or .p12 file with: "
-            "openssl pkcs12 -nodes -in FILE",
+            ".pfx or .p12 file with: openssl pkcs12 -nodes -in FILE",
         )
     if not keys:
         raise CertificateError(

@@ -301,9 +301,8 @@ class ApiConnection:
                 failure = await read_response_as_error(response)
             except (httpx.ConnectError, httpx.ConnectTimeout) as error:
                 self._deprioritize_address(base)
-                if not isinstance(
-                    failure, RequestRejectedError
-                ):  # a node's error response is more informative
+                if not isinstance(failure, RequestRejectedError):
+                    # A node's error response is more informative.
                     failure = _connect_error(base, error)
                 continue
             except (httpx.HTTPError, TimeoutError) as error:
@@ -731,9 +730,8 @@ class JsonApiConnection:
         `resend` repeats the request for a queued deploy, which has no ID yet.
         """
         while True:
-            with suppress(
-                NoResponseError
-            ):  # the deploy continues, and any node can resume its stream
+            with suppress(NoResponseError):
+                # The deploy continues, and any node can resume its stream.
                 async with aclosing(iter_sse_messages(response)) as stream:
                     async for message in stream:
                         event = decode_deploy_event(message)
@@ -775,9 +773,8 @@ class JsonApiConnection:
         """
         while True:
             response = await open_stream()
-            with suppress(
-                NoResponseError
-            ):  # the job continues; repeating the request attaches to it
+            with suppress(NoResponseError):
+                # The job continues; repeating the request attaches to it.
                 async with aclosing(iter_sse_messages(response)) as stream:
                     async for message in stream:
                         event = decode_deploy_event(message)

@@ -132,10 +132,8 @@ async def _send_request(
             f"cannot connect to the node: {reason}",
             at=address,
             hint=clock_skew_hint(reason)
-            or "check that its agent is running and its "
-            "port (4400) is reachable from here; "
-            "machines cannot join a mill dev "
-            "cluster",
+            or "check that its agent is running and its port (4400) is reachable from here; "
+            "machines cannot join a mill dev cluster",
         ) from error
     if response.is_error:
         raise await read_response_as_error(response)

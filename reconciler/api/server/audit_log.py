@@ -128,9 +128,8 @@ class AuditLog:
 
     def _prune_files(self, files: Sequence[Path]) -> None:
         oldest_s = self._clock.wall_ms() / 1000 - RETENTION_DAYS * 86_400
-        for number, path in enumerate(
-            reversed(files), 2
-        ):  # the file about to be created counts as number 1
+        for number, path in enumerate(reversed(files), 2):
+            # The file about to be created counts as number 1.
             if number > MAX_FILES or path.stat().st_mtime < oldest_s:
                 path.unlink()
 

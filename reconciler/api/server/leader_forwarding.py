@@ -221,9 +221,8 @@ class LeaderForwarder:
         body, chunks = bytearray(), response.aiter_raw()
         try:
             while True:
-                async with asyncio.timeout(
-                    READ_RESPONSE_TIMEOUT_S
-                ):  # per chunk: the link may be slow
+                async with asyncio.timeout(READ_RESPONSE_TIMEOUT_S):
+                    # Per chunk: the link may be slow.
                     chunk = await _next_chunk(chunks)
                 if chunk is None:
                     break

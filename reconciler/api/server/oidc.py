@@ -295,8 +295,7 @@ def _explain_no_role(settings: SignInProvider, claims: Claims) -> tuple[str, str
     ):
         return (
             f"{issuer} left out `groups`, as Entra does for users with over 200 groups",
-            "ask an admin to limit the claim to groups assigned to the application, or to use "
-            "app "
+            "ask an admin to limit the claim to groups assigned to the application, or to use app "
             "roles: mill ui set --claim roles",
         )
     if present is None:

@@ -58,14 +58,12 @@ _STREAM_DESCRIPTIONS: dict[StreamKind | None, str] = {
     "deploy": "Server-sent events. `id` is the log index of the event, `event` is `progress`, "
     "`done` or `failed`, and `data` is one of these JSON objects; `done` and `failed` "
     "have no `phase`. Byte progress has no `id` and may be dropped. `waiting`, which is "
-    "sent before the deploy exists, has no `id` either. There is exactly one terminal "
-    "event.",
+    "sent before the deploy exists, has no `id` either. There is exactly one terminal event.",
     "drain": "Server-sent events without IDs. `event` is `progress`, `done` or `failed`; the last "
     "two have `success` instead of `phase`. If the stream is interrupted, the drain "
     "continues: repeat the request to keep watching it.",
     "backup": "Server-sent events without IDs, as for a drain. If the stream is interrupted, the "
-    "operation continues: repeat the request with the same `Idempotency-Key` to keep "
-    "watching it.",
+    "operation continues: repeat the request with the same `Idempotency-Key` to keep watching it.",
     "move": "Server-sent events without IDs, as for a drain. If the stream is interrupted, the "
     "move continues: repeat the request to keep watching it. A finished move returns "
     "`done` immediately.",

@@ -39,9 +39,8 @@ async def read_body(request: Request, max_bytes: int = MAX_BODY_BYTES) -> bytes:
     """Read the whole request body. Raises a 413 error as soon as it is known to
     exceed `max_bytes`.
     """
-    declared = request.headers.get("content-length", "").lstrip(
-        "0"
-    )  # int() limits the number of digits
+    # int() limits the number of digits.
+    declared = request.headers.get("content-length", "").lstrip("0")
     if declared.isdecimal() and int(declared) > max_bytes:
         raise _body_too_large_error(max_bytes)
     body = bytearray()

@@ -223,9 +223,8 @@ class StrictHttpProtocol(HttpToolsProtocol):
             or self.parser.get_method() == b"CONNECT"
             or len(self.pipeline) >= MAX_PIPELINED_REQUESTS
             or (b"transfer-encoding" in names and not self._is_chunked(version))
-            or (
-                self.parser.should_upgrade() and not _BODY_FRAMING_HEADERS.isdisjoint(names)
-            )  # body is unread
+            # Body is unread.
+            or (self.parser.should_upgrade() and not _BODY_FRAMING_HEADERS.isdisjoint(names))
         ):
             raise ValueError
         super().on_headers_complete()

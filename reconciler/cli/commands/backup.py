@@ -83,15 +83,13 @@ def back_up_cluster(
     if omitted_repositories:
         warn(
             f"the backup omits the git repositories {', '.join(omitted_repositories)}, which are "
-            "too large or "
-            "currently unreadable: keep a clone of each",
+            "too large or currently unreadable: keep a clone of each",
             settings,
         )
     if missing_images:
         warn(
             f"the images of {', '.join(missing_images)} exist only in this cluster and are not "
-            "backed "
-            "up: push them to a registry, or set a backup store with: mill volume store "
+            "backed up: push them to a registry, or set a backup store with: mill volume store "
             "LOCATION",
             settings,
         )
@@ -273,8 +271,7 @@ def _load_backup_key(settings: CliSettings, *, new: bool) -> str:
         temp_path.unlink()
         warn(
             f"created the backup key {path}: keep a copy elsewhere, because without it these "
-            "backups cannot be "
-            "restored",
+            "backups cannot be restored",
             settings,
         )
     if not path.exists():

@@ -82,8 +82,7 @@ def copy_files(settings: CliSettings, source: str, target: str, node: str, alloc
             direction, local = "out", target_path
         case _:
             raise click.UsageError(
-                "exactly one of the two paths must be in a container, for "
-                "example: "
+                "exactly one of the two paths must be in a container, for example: "
                 "mill cp web:/etc/app.conf app.conf"
             )
 

@@ -332,8 +332,7 @@ def _offer_hold(settings: CliSettings, services: tuple[str, ...]) -> bool:
     sources = {row.owner for row in rows if row.name in services} - {"manual"}
     return len(sources) == 1 and click.confirm(
         f"  Hold source {sanitize_line(sources.pop())}, so that its next commit does not replace "
-        "this "
-        "rollback?",
+        "this rollback?",
         default=True,
     )
 

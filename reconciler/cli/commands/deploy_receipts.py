@@ -138,8 +138,7 @@ def _format_receipts(response: DeployReceiptsResponse) -> Iterator[str]:
     for action in response.by_hand:
         yield (
             f"manual action: {action.at}, {sanitize_line(action.by) or 'unknown user'}: "
-            f"{sanitize_line(action.what)} in "
-            f"{sanitize_line(action.name)}"
+            f"{sanitize_line(action.what)} in {sanitize_line(action.name)}"
             + (f", {action.times} times" if action.times > 1 else "")
         )
 

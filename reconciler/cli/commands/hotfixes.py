@@ -74,7 +74,6 @@ def discard_hotfix(settings: CliSettings, service: str) -> None:
         DiscardHotfix(service),
         lambda response: (
             f"{sanitize_line(response.name)}: hotfix discarded, redeploying from its source; "
-            "check with: "
-            "mill deploys"
+            "check with: mill deploys"
         ),
     )

@@ -127,8 +127,7 @@ def _format_pruned(response: PruneImagesResponse) -> list[str]:
         *(f"  removed {sanitize_line(name)}" for name in names),
         *(
             f"  {sanitize_line(node.node)}: {format_count(node.unpacked, 'unpacked image')} "
-            "removed, "
-            f"{format_bytes(node.freed_bytes)} freed, {format_bytes(node.free_bytes)} free"
+            f"removed, {format_bytes(node.freed_bytes)} freed, {format_bytes(node.free_bytes)} free"
             for node in response.nodes
             if not node.error
         ),
@@ -228,8 +227,7 @@ def _export_image(settings: CliSettings, image: str, path: Path) -> None:
         raise NotFound(
             f"file {image} not found, and neither docker nor podman is installed",
             hint=f"on a machine that has the image, run: docker save {image} -o "
-            "image.tar; then here: "
-            "mill push image.tar",
+            "image.tar; then here: mill push image.tar",
         )
     failures: list[str] = []
     for engine in engines:

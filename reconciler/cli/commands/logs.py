@@ -62,10 +62,8 @@ def _parse_time_option(_context: click.Context, option: click.Parameter, value: 
         return _parse_datetime(text).astimezone(UTC).isoformat().replace("+00:00", "Z")
     except (ValueError, OverflowError):
         raise click.UsageError(
-            f"invalid --{option.name} value {value[:40]!r}: expected a time "
-            "such as 10m, 1h30m, "
-            "03:10 or "
-            "2026-01-31T08:15"
+            f"invalid --{option.name} value {value[:40]!r}: expected a time such as 10m, 1h30m, "
+            "03:10 or 2026-01-31T08:15"
         ) from None
 
 

@@ -416,8 +416,7 @@ def _check_build_paths(build: ReferencedFile) -> None:
         raise Unprocessable(
             error.what,
             hint="without a git repository, builds are limited to the "
-            "manifest's directory; run git init at the top of the "
-            "project",
+            "manifest's directory; run git init at the top of the project",
         ) from error
 
 

@@ -368,9 +368,7 @@ def leave_current_cluster(
         *(
             [
                 f"  kept context {config.cluster} in {contexts.contexts_file_path()}, which now "
-                "uses "
-                "the remaining "
-                "nodes"
+                "uses the remaining nodes"
             ]
             if has_other_nodes
             else []
@@ -445,9 +443,7 @@ def _confirm_recovery(installation: NodeInstallation, config: NodeConfig) -> Non
     asyncio.run(check_recovery_is_safe(installation, config))
     output.confirm_by_typing_name(
         f"{describe_last_raft_entry(config)}.\nIf several nodes survive, recover the one with the "
-        "highest "
-        "term, "
-        "then the highest index.\n"
+        "highest term, then the highest index.\n"
         f"This makes {config.name} the only voter of {config.cluster}. Writes that the lost nodes "
         "acknowledged\nbut this node never received will be lost. Never restart the other nodes "
         "with their old data:\non each of them, run mill leave --force, then mill join.",

@@ -192,8 +192,7 @@ def remove_node(settings: CliSettings, node: str) -> None:
             f"the data of volume {volume.name} is still on that machine, in "
             f"volumes/{volume.folder}: "
             "rejoin the machine under the same name, or abandon the data with: mill volume forget "
-            "--lost "
-            f"{volume.name}",
+            f"--lost {volume.name}",
             settings,
         )
 

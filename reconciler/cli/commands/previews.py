@@ -173,8 +173,7 @@ def approve_preview(
         AllowPreview(name, ref=pull_request, commit=commit or ""),
         lambda _: (
             f"{sanitize_line(pull_request)}: starting its preview; check it with: mill git "
-            "previews "
-            f"{sanitize_line(name)}"
+            f"previews {sanitize_line(name)}"
         ),
     )
 
@@ -213,8 +212,7 @@ def _format_previews(
     output = [
         f"{sanitize_line(source.name)}: previews at {sanitize_line(config.host)} for "
         f"{sanitize_line(', '.join(config.branches))}, {config.most} at a time, for "
-        f"{config.lifetime} after "
-        "the last commit",
+        f"{config.lifetime} after the last commit",
         f"  secrets  {sanitize_line(', '.join(config.secrets)) or 'none'}",
         "  volumes  "
         + ("start from the latest backup" if config.volumes == "backup" else "start empty"),

@@ -111,9 +111,8 @@ def print_secret_value(settings: CliSettings, name: str) -> None:
         print_json(raw)
     else:
         ends_with_newline = response.value.endswith("\n") and files.is_multiline(response.value)
-        click.echo(
-            response.value, nl=not ends_with_newline
-        )  # so that piping it back stores the same value
+        # So that piping it back stores the same value.
+        click.echo(response.value, nl=not ends_with_newline)
 
 
 @secret_command_group.command("list")

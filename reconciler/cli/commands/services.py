@@ -260,8 +260,7 @@ def _format_service_details(service: ServiceResponse, last: DeployRecord | None)
         reason = f": {sanitize_line(last.reason)}" if last.reason else ""
         output.append(
             f"  last deploy  {last.id} ({sanitize_line(format_deploy_origin(last))}), "
-            f"{format_age(last.started_at)} "
-            f"ago: {last.outcome.replace('_', ' ')}{reason}"
+            f"{format_age(last.started_at)} ago: {last.outcome.replace('_', ' ')}{reason}"
         )
     from_git = any(row.commit for row in service.revisions)
     headers = (*REVISION_HEADERS, "COMMIT") if from_git else REVISION_HEADERS

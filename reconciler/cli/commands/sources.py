@@ -278,8 +278,7 @@ def add_git_source(
     elif not settings.quiet and response.url.startswith(HOSTED_URL_SCHEME):
         click.echo(
             f"  {sanitize_line(response.name)}: follows {describe_followed_refs(response)} of a "
-            "repository in the "
-            "cluster; in your app's directory, run:"
+            "repository in the cluster; in your app's directory, run:"
         )
         print_lines(
             [
@@ -483,8 +482,7 @@ def resume_git_source(settings: CliSettings, name: str) -> None:
         ResumeSource(name),
         lambda response: (
             f"{sanitize_line(name)}: no longer suspended, but still held after a rollback, so "
-            "nothing is "
-            "deployed; to deploy the head of its branch, run again: mill git resume "
+            "nothing is deployed; to deploy the head of its branch, run again: mill git resume "
             f"{sanitize_line(name)}"
             if response.hold
             else f"{sanitize_line(name)}: sync requested; check it with: mill git show "

@@ -287,8 +287,7 @@ def _format_ui_settings(response: WebUiSettingsResponse) -> list[str]:
         return [*output, "  login requires a token; enable single sign-on with --issuer"]
     output.append(
         f"  single sign-on with {sanitize_line(sign_in.issuer)}; roles by the "
-        f"`{sanitize_line(sign_in.claim)}` "
-        "claim:"
+        f"`{sanitize_line(sign_in.claim)}` claim:"
     )
     output += [
         f"    {role}: {sanitize_line(', '.join(values))}" for role, values in sign_in.roles.items()

@@ -245,8 +245,7 @@ def mark_volume_as_lost(settings: CliSettings, name: str, lost: bool, yes: bool)
     if not lost:
         raise Malformed(
             "--lost is required: a volume can be forgotten only if its node is lost",
-            hint=f"if it is, run: mill volume forget --lost {name}; otherwise: mill "
-            "volume delete "
+            hint=f"if it is, run: mill volume forget --lost {name}; otherwise: mill volume delete "
             f"{name}",
         )
     _confirm_data_loss(
@@ -254,8 +253,7 @@ def mark_volume_as_lost(settings: CliSettings, name: str, lost: bool, yes: bool)
         yes,
         name,
         f"This abandons the data of volume {name}: its services start "
-        "with an empty volume. If its node returns, the data is kept "
-        "there as an older copy.",
+        "with an empty volume. If its node returns, the data is kept there as an older copy.",
     )
     _delete_volume(settings, name, lost=True, outcome="forgotten")
 
@@ -439,8 +437,7 @@ def configure_backup_store(
     """
     if (forget or password) and (location is not None or key_file or password_file):
         raise Malformed(
-            "--unset and --show-password cannot be combined with a location, key "
-            "file or "
+            "--unset and --show-password cannot be combined with a location, key file or "
             "password file",
             hint="omit them: the cluster has only one backup store",
         )

@@ -107,9 +107,8 @@ class ZoneResolver:
         cached = self._cache.get(key)
         if cached is None:
             cached = self._build_response(query, tcp)
-            if (
-                cached is None or len(cached) < question.end
-            ):  # an error response without the question
+            if cached is None or len(cached) < question.end:
+                # An error response without the question.
                 return cached
             if len(self._cache) >= MAX_CACHED_RESPONSES:
                 del self._cache[next(iter(self._cache))]

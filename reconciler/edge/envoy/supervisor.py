@@ -93,9 +93,8 @@ class EnvoySupervisor:
         self._newest = index, resources
         self._envoy.link_access_log_pipe()
         if self._envoy.pid is not None and self._draining is None:
-            self._http3.record_envoy_response(
-                resources, ()
-            )  # Envoy already has it; keep its connections
+            # Envoy already has it; keep its connections.
+            self._http3.record_envoy_response(resources, ())
         await self._ads.start(
             self._envoy.xds_socket, index, self._http3.keep_existing_listener_in_update(resources)
         )

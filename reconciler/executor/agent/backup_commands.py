@@ -87,9 +87,8 @@ class BackupCommandRunner:
                 raise _StdinClosedError
 
         try:
-            with contextlib.suppress(
-                _StdinClosedError
-            ):  # it exited or closed its input; the exit code tells which
+            with contextlib.suppress(_StdinClosedError):
+                # It exited or closed its input; the exit code tells which.
                 await produce(consume)
             await process.close_stdin()
             await stdout_task

@@ -101,8 +101,7 @@ class DriftCorrector:
         if strays > STRAY_REMOVAL_THRESHOLD and strays > total / 2:
             self.warning = (
                 f"{strays} of {total} containers belong to no known allocation, so "
-                "none were removed: check whether the node's data directory has "
-                "changed"
+                "none were removed: check whether the node's data directory has changed"
             )
         if self.warning != before:
             self._on_change()

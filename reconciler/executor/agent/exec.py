@@ -261,9 +261,8 @@ class ExecSessionManager:
             for _ in range(_MAX_EXIT_POLLS if code == KILLED_EXIT_CODE else 0):
                 if await find_running_pid(self._client, alloc) is None:
                     return f"the command was killed because {alloc} stopped"
-                await asyncio.sleep(
-                    _POLL_INTERVAL_S
-                )  # the container's exit may be reported just after the command's
+                # The container's exit may be reported just after the command's.
+                await asyncio.sleep(_POLL_INTERVAL_S)
         return ""
 
     async def _copy(
@@ -454,9 +453,8 @@ async def copy_into_container(
     """Extract a tar stream at `path` in the container. Return an error message, or ""."""
     async with _spawn_tar_worker("take", target, path) as process:
         assert process.stdin is not None, "asked for"
-        with contextlib.suppress(
-            BrokenPipeError, ConnectionResetError
-        ):  # the worker reports the reason itself
+        with contextlib.suppress(BrokenPipeError, ConnectionResetError):
+            # The worker reports the reason itself.
             async for data in chunks:
                 process.stdin.write(data)
                 await process.stdin.drain()

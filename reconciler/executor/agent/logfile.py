@@ -174,9 +174,8 @@ class LogFollower:
         if self._file is None:
             self._file = self._open_first_file()
         while self._file is not None:
-            rotated = self._is_rotated(
-                self._file
-            )  # check before reading, so that the end of a rotated file is final
+            # Check before reading, so that the end of a rotated file is final.
+            rotated = self._is_rotated(self._file)
             block = _read_complete_lines(self._file)
             lines = _lines_after(block, self._after)
             if lines:

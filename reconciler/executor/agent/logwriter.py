@@ -51,9 +51,8 @@ STREAMS = ("stdout", "stderr")
 READ_BYTES = 128 * 1024  # per stream and turn, so that a noisy stream cannot starve the others
 PIPE_BYTES = 1024 * 1024  # how much a container can write while this process restarts
 MAX_REQUEST_BYTES = 4096
-MAX_DRAIN_READS = (
-    4 * PIPE_BYTES // READ_BYTES
-)  # more than a pipe holds; stops a drain if a writer never pauses
+# More than a pipe holds; stops a drain if a writer never pauses.
+MAX_DRAIN_READS = 4 * PIPE_BYTES // READ_BYTES
 
 
 class _LogWriterRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -271,9 +270,8 @@ class LogWriter:
             for key, _ in self._selector.select(LEASE_CHECK_INTERVAL_S if self._leased else None):
                 if self._stopping:
                     break  # leave unread output for the next process
-                if (
-                    self._selector.get_map().get(key.fd) is key
-                ):  # not closed earlier in this iteration
+                if self._selector.get_map().get(key.fd) is key:
+                    # Not closed earlier in this iteration.
                     key.data()
             for alloc in self._leased:
                 kill_if_lease_expired(self._directory / alloc, time.monotonic())

@@ -265,9 +265,8 @@ class MetricsCollector:
             version = _read_file_version(self._access_log_dir / LOG_FILE_NAMES[0])
             block = await asyncio.to_thread(follower.read)
             for line in parse_log_lines(block):
-                with contextlib.suppress(
-                    msgspec.DecodeError, ValueError
-                ):  # a line truncated by a crash
+                with contextlib.suppress(msgspec.DecodeError, ValueError):
+                    # A line truncated by a crash.
                     request = decoder.decode(line.line)
                     at_s = datetime.fromisoformat(line.ts).timestamp()
                     if not self._is_network_failure(request):

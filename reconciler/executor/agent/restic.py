@@ -165,9 +165,8 @@ async def back_up_directory(
     args = ("backup", "--json", "--host", "mill", *_tag_args(tags), name)
     code, stdout, stderr_lines = await _run_restic(repository, args, cwd=parent)
     if code and not (in_use and code == _EXIT_INCOMPLETE):
-        if (
-            code == _EXIT_INCOMPLETE
-        ):  # restic keeps the partial snapshot, which would count as the newest
+        if code == _EXIT_INCOMPLETE:
+            # restic keeps the partial snapshot, which would count as the newest.
             await _run_checked(repository, "forget", _parse_summary(stdout).snapshot_id)
         raise _classify_error(repository, stderr_lines)
     return _parse_summary(stdout)
@@ -189,8 +188,7 @@ async def back_up_files(
         await _run_checked(repository, "forget", summary.snapshot_id)
         raise BackupStoreError(
             f"the backup is incomplete: {len(names) - summary.total_files_processed} of "
-            f"{len(names)} files could "
-            f"not be read at {parent}: {_select_error_line(stderr_lines)}"
+            f"{len(names)} files could not be read at {parent}: {_select_error_line(stderr_lines)}"
         )
     return summary
 
@@ -283,9 +281,8 @@ async def _run_checked(
         error = _classify_error(repository, stderr_lines)
         if not (may_retry and isinstance(error, StoreLockedError)):
             raise error
-        await _run_restic(
-            repository, ("unlock",), timeout_s=OPEN_TIMEOUT_S
-        )  # removes only stale locks
+        # Removes only stale locks.
+        await _run_restic(repository, ("unlock",), timeout_s=OPEN_TIMEOUT_S)
     raise AssertionError(
         "internal error: the restic backup command ran out of retries without a result"
     )
@@ -335,8 +332,7 @@ async def _run_restic(
         except TimeoutError:
             raise BackupStoreError(
                 f"backup store {redact_repository_location(repository.location)} did not respond "
-                "within "
-                f"{timeout_s:.0f} s" + (f": {stderr_lines[-1]}" if stderr_lines else ""),
+                f"within {timeout_s:.0f} s" + (f": {stderr_lines[-1]}" if stderr_lines else ""),
                 hint="check the address, and that this node can reach it",
             ) from None
         finally:

@@ -510,8 +510,7 @@ class BuildDisk:
         if usable_bytes < MIN_DISK_BYTES:
             raise PushRejectedError(
                 f"the disk of {self._node} is too full to build on: only "
-                f"{format_approximate_size(usable_bytes)} "
-                "is available for builds",
+                f"{format_approximate_size(usable_bytes)} is available for builds",
                 hint="free space with: mill images prune; or add a node",
             )
         temp_path = self.file.with_suffix(".new")

@@ -343,8 +343,7 @@ def translate_runc_error(message: str) -> str:
         quoted_args = ", ".join(f'"{arg}"' for arg in unsplit_match[1].split())
         return (
             f'executable "{unsplit_match[1]}" not found in the image: write each argument as a '
-            "separate "
-            f"string, [{quoted_args}]"
+            f"separate string, [{quoted_args}]"
         )
     for pattern, template in _ERROR_TRANSLATIONS:
         match = re.fullmatch(pattern, reason, re.DOTALL | re.IGNORECASE)
@@ -369,7 +368,6 @@ def format_start_error(error: MillError | OSError, volumes: Iterable[str] = ()) 
     if hiding_volume:
         return (
             f"the volume at {hiding_volume} has no file {file}, and hides the image's files at "
-            "that "
-            "path"
+            "that path"
         )
     return f"{translated}; {error.hint}" if error.hint else translated

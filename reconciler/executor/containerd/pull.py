@@ -296,9 +296,8 @@ async def fetch_image_blobs(
 
     Pass `already_protected` if the blobs that are already stored are safe from garbage collection.
     """
-    blobs_by_digest = {
-        blob.digest: blob for blob in (body.config, *body.layers)
-    }  # a layer may occur twice
+    # A layer may occur twice.
+    blobs_by_digest = {blob.digest: blob for blob in (body.config, *body.layers)}
     stored_digests: dict[str, str] = {}
     total, fetched_bytes = (
         sum(blob.size for blob in blobs_by_digest.values()),
@@ -383,9 +382,8 @@ async def write_manifest(
     expected = ExpectedBlobDigestAndSize(manifest.digest, len(manifest.body), labels)
     async with client.get_named_lock(f"blob {manifest.digest}"):
         stored_digest = await write_blob(client, lease, expected, chunks)
-        if (
-            not labels.items() <= (await get_blob_labels(client, stored_digest)).items()
-        ):  # it already existed
+        if not labels.items() <= (await get_blob_labels(client, stored_digest)).items():
+            # It already existed.
             await label_blob(client, stored_digest, labels, lease)
     return stored_digest
 
@@ -536,9 +534,8 @@ async def _unpack_layer(
             )
             raise LayerMismatchError(message, at=layer.digest)
         commit = pb.CommitSnapshotRequest(snapshotter=client.snapshotter, name=chain_id, key=key)
-        with contextlib.suppress(
-            RuntimeAlreadyExistsError
-        ):  # another pull committed this layer first
+        with contextlib.suppress(RuntimeAlreadyExistsError):
+            # Another pull committed this layer first.
             await client.call_ignoring_cancellation(
                 grpc_methods.SNAPSHOT_COMMIT, commit, lease=lease
             )

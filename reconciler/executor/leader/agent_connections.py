@@ -396,9 +396,8 @@ class AgentPool:
                     task = asyncio.current_task()
                     if task is None or task.cancelling():
                         raise
-                    log.warning(
-                        "session_cut", node=agent.node
-                    )  # the call was cancelled, not this task
+                    # The call was cancelled, not this task.
+                    log.warning("session_cut", node=agent.node)
                 except Exception:
                     # One undecodable message must not close the connections to all nodes.
                     log.exception("session_failed", node=agent.node)

@@ -92,11 +92,12 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
         """
         state = ctx.ledger.state
         missing_images = images_still_to_build(state, ctx.current_deploy_record)
+        # A node builds one image at a time.
         other_builds = sum(
             len(images_still_to_build(state, deploy))
             for deploy in state.running_deploys()
             if deploy.id != ctx.deploy_id
-        )  # a node builds one image at a time
+        )
         async with asyncio.TaskGroup() as group:
             for node_offset, (image, owner) in enumerate(
                 sorted(missing_images.items()), other_builds

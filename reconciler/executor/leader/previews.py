@@ -159,8 +159,7 @@ class PreviewOperations(msgspec.Struct, frozen=True):
                 f"cannot initialize volume {volume} from the backup of {original}: "
                 f"{last.error if last else 'the restore was abandoned'}",
                 hint="use empty volumes instead: mill git previews "
-                f"{request.preview.parent_source if request.preview else 'NAME'} --volumes "
-                "empty",
+                f"{request.preview.parent_source if request.preview else 'NAME'} --volumes empty",
             )
 
     async def remove(self, name: str) -> None:
@@ -193,9 +192,8 @@ class PreviewOperations(msgspec.Struct, frozen=True):
                 )
             )
         await self._wait_for_volumes_released(name)
-        for secret in secrets_generated_for_source(
-            self.ledger.state, name
-        ):  # created by `mill git webhook`
+        for secret in secrets_generated_for_source(self.ledger.state, name):
+            # Created by `mill git webhook`.
             await self.ledger.propose_command(c.DeleteSecret(secret))
         await self.ledger.propose_command(c.EndPreview(name))
 

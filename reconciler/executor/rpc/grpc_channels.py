@@ -71,10 +71,11 @@ class PeerCredentials:
                 # s.
                 ("grpc.min_reconnect_backoff_ms", 3_000),
                 ("grpc.max_reconnect_backoff_ms", 500),
+                # The machine's proxy is only for traffic that leaves the cluster.
                 (
                     "grpc.enable_http_proxy",
                     0,
-                ),  # the machine's proxy is only for traffic that leaves the cluster
+                ),
                 ("grpc.keepalive_time_ms", 5_000),
                 ("grpc.keepalive_timeout_ms", 5_000),
                 *(_LOW_VOLUME_OPTIONS if low_volume else ()),

@@ -228,9 +228,8 @@ class GrpcServerSideRelayProtocol(_RelayProtocol):
     def connection_lost(self, _error: Exception | None) -> None:
         """Close the peer's connection after sending it the remaining bytes."""
         self._on_close()
-        if (
-            not self.destination.is_closing()
-        ):  # a second close would detach the transport from its connection
+        if not self.destination.is_closing():
+            # A second close would detach the transport from its connection.
             self.destination.close()
         asyncio.get_running_loop().call_later(LINGER_TIMEOUT_S, self._peer.abort)
 

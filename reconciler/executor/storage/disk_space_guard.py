@@ -55,7 +55,6 @@ class DiskSpaceGuard(msgspec.Struct, frozen=True):
         free = shutil.disk_usage(self.directory).free if free_bytes is None else free_bytes
         return PushRejectedError(
             f"not enough disk space on {self.node} for {self.purpose}: "
-            f"{format_approximate_size(free)} free "
-            f"at {self.directory}",
+            f"{format_approximate_size(free)} free at {self.directory}",
             hint="free disk space, then push again",
         )

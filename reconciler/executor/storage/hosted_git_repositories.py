@@ -161,8 +161,7 @@ class HostedRepositories(msgspec.Struct, frozen=True):
                         if len(pack) > remaining_bytes:
                             raise PushRejectedError(
                                 "cannot back up the git repository: it exceeds the limit of "
-                                f"{remaining_bytes >> 20} MiB "
-                                "left in the cluster backup"
+                                f"{remaining_bytes >> 20} MiB left in the cluster backup"
                             )
             except MillError as error:
                 log.warning("repository_not_backed_up", repository=name, reason=str(error))
@@ -191,9 +190,8 @@ class HostedRepositories(msgspec.Struct, frozen=True):
         """
         records = self.ledger.state.repositories.values()
         for repository in records:
-            if (
-                self.node_name in repository.nodes
-            ):  # update the refs first, or new objects get pruned
+            if self.node_name in repository.nodes:
+                # Update the refs first, or new objects get pruned.
                 await self.ensure_up_to_date(repository.name)
         await self.store.collect_garbage(records)
 

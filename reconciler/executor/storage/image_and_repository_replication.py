@@ -146,8 +146,7 @@ async def replicate_push(
     except TimeoutError as error:
         raise PushRejectedError(
             "cannot complete the push: replication to another node timed out after "
-            f"{PUSH_REPLICATION_TIMEOUT_S / 60:g} "
-            "minutes",
+            f"{PUSH_REPLICATION_TIMEOUT_S / 60:g} minutes",
             hint="push again to resume the transfer",
         ) from error
     if len(replica_nodes) < REPLICA_COUNT and failures:
@@ -243,9 +242,8 @@ class ReplicationLoopBase(msgspec.Struct):
                 current = self.ledger.state
                 if current is state or name in self.names_to_replicate(current):
                     item = self.get_replication_status(current, name)
-                    if (
-                        previous_names is not None and name not in previous_names
-                    ):  # new, so its replicas are fresh
+                    if previous_names is not None and name not in previous_names:
+                        # New, so its replicas are fresh.
                         self._verified_until |= {
                             (name, node): started_at + VERIFY_INTERVAL_S for node in item.nodes
                         }

@@ -631,7 +631,8 @@ class GitPushSession(msgspec.Struct, frozen=True):
             case BranchOrPathMissing(reason) if source.applied and any(
                 other.url == source.url and other.path != source.path
                 for other in self.backend.ledger.state.sources.values()
-            ):  # its last service may be moving to the other source; if not, nothing is removed
+            ):
+                # Its last service may be moving to the other source; if not, nothing is removed.
                 self.hook.send_message(f"  {source.name}: {sanitize_line(reason)}")
                 return
             case BranchOrPathMissing(reason) | CommitRejected(reason):

@@ -115,9 +115,8 @@ async def _stream_logs(ctx: RequestContext, call: calls.LogCall, names: list[str
             ]
             continue
         if runs and query.previous:
-            history |= {
-                run.id: run for run in runs
-            }  # each task run has its own container, which runs once
+            # Each task run has its own container, which runs once.
+            history |= {run.id: run for run in runs}
             continue
         present: Sequence[AllocOrRun] = runs or _select_current_allocs(state, name)
         current |= {container.id: container for container in present}
@@ -399,9 +398,8 @@ async def _follow_with_resume(
     """
     ledger, error_reported = backend.ledger, False
     while True:
-        initial_status = status(
-            ledger.state
-        )  # check first: a read that starts after the end is complete
+        # Check first: a read that starts after the end is complete.
+        initial_status = status(ledger.state)
         try:
             async with aclosing(read(query)) as batches:
                 async for lines in batches:

@@ -100,9 +100,8 @@ async def start_task_run(ctx: RequestContext, call: task_run_calls.StartTaskRun)
         read_idempotency_key(ctx) or ctx.server_dependencies.random_bytes(16).hex(),
         idempotent_request_id(ctx),
     )
-    find_idempotent_request_result(
-        ctx, request_id
-    )  # only rejects a reused key; the run is deduplicated by name
+    # Only rejects a reused key; the run is deduplicated by name.
+    find_idempotent_request_result(ctx, request_id)
     run = await _task_operations(ctx).start_on_demand_run(
         body, ctx.token_id, f"{ctx.token_id} {key}", request_id
     )

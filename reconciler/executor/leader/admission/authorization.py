@@ -190,8 +190,7 @@ def _foreign_resource_problems(
             if owner:
                 yield _resource_position(reading, spec, resource, field).to_problem(
                     f"source {source.name} is not allowed to use {_describe_resource(resource)}, "
-                    "which belongs to "
-                    f"{owner}",
+                    f"which belongs to {owner}",
                     f"the source is limited to {', '.join(source.services)}; ask an admin to "
                     f"deploy {spec.name} with this reference first",
                 )
@@ -224,11 +223,9 @@ def _token_scope_problems(
             if not _can_use_resource(resource, spec, state, scope, in_use):
                 yield _resource_position(reading, spec, resource, field).to_problem(
                     f"this token is not allowed to use {_describe_resource(resource)}: none of its "
-                    "services "
-                    "uses it",
+                    "services uses it",
                     f"the token is limited to {', '.join(sorted(token_services))}; ask an admin to "
-                    "deploy "
-                    f"{spec.name} with this reference first, or remove it",
+                    f"deploy {spec.name} with this reference first, or remove it",
                 )
 
 

@@ -504,9 +504,8 @@ class DeployOperations(msgspec.Struct, frozen=True):
         if deploy is None:
             return False
         if deploy.outcome == "running" and not deploy.committed:
-            with contextlib.suppress(
-                ProposalRejectedError
-            ):  # it has just committed, and finishes soon
+            with contextlib.suppress(ProposalRejectedError):
+                # It has just committed, and finishes soon.
                 await self.ledger.propose_command(
                     c.RollBackDeploy(
                         deploy.id,

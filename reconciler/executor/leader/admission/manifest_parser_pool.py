@@ -89,9 +89,8 @@ class ParserPool:
         async with self._scheduler.reserve_parser_process(
             caller, sum(map(len, files.values()))
         ) as lane:
-            cached = self._get_cached(
-                digest
-            )  # another caller may have parsed the same files meanwhile
+            # Another caller may have parsed the same files meanwhile.
+            cached = self._get_cached(digest)
             return cached or await self._parse(digest, lane, *inputs)
 
     async def close(self) -> None:
@@ -227,9 +226,8 @@ class ParserScheduler:
         except BaseException as error:
             if waiter in self._waiting:
                 self._waiting.remove(waiter)
-            elif (
-                not waiter.lane.cancelled()
-            ):  # the lane was assigned just as the wait was abandoned
+            elif not waiter.lane.cancelled():
+                # The lane was assigned just as the wait was abandoned.
                 self._free.add(waiter.lane.result())
                 self._assign_free_lanes()
             if isinstance(error, TimeoutError):

@@ -358,9 +358,8 @@ def certificate_renewal_id(chain_pem: str) -> str:
     if signer.key_identifier is None:
         return ""
     number = leaf.serial_number
-    serial = number.to_bytes(
-        number.bit_length() // 8 + 1, "big"
-    )  # DER encoding, with room for the sign bit
+    # DER encoding, with room for the sign bit.
+    serial = number.to_bytes(number.bit_length() // 8 + 1, "big")
     return f"{_base64url(signer.key_identifier)}.{_base64url(serial)}"
 
 
@@ -562,9 +561,8 @@ def translate_acme_errors(directory: str, network: AcmeTransport) -> Iterator[No
             hint="check this machine's outbound connectivity: proxy, firewall, DNS",
         ) from error
     except (errors.Error, JoseError, MsgspecError) as error:
-        if (
-            network.status in _BUSY_STATUSES or network.status >= _MIN_SERVER_ERROR_STATUS
-        ):  # probably from a proxy in front of the server
+        if network.status in _BUSY_STATUSES or network.status >= _MIN_SERVER_ERROR_STATUS:
+            # Probably from a proxy in front of the server.
             raise AcmeUnavailableError(
                 f"{host} is unavailable: HTTP {network.status}", wait_s=network.requested_delay_s
             ) from error

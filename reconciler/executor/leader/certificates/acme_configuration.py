@@ -55,8 +55,7 @@ class CertificateOperations(msgspec.Struct, frozen=True):
         if (settings.customer is None) != (settings.customer_key is None):
             raise Unprocessable(
                 "External Account Binding (EAB) requires both a key ID and a key",
-                hint="pass both --eab-kid and --eab-key-file (in the API: customer "
-                "and "
+                hint="pass both --eab-kid and --eab-key-file (in the API: customer and "
                 "customer_key)",
             )
         old = self.ledger.state.acme

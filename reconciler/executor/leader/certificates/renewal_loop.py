@@ -221,9 +221,8 @@ class CertificateRenewalLoop(msgspec.Struct):
             log.info("order_is_slow", host=host, reason=error.what)
             self._start_cooldown(host, SLOW_ORDER_RETRY_DELAY_S)
         except Unavailable as error:
-            log.info(
-                "order_waits", host=host, reason=error.what
-            )  # the log is unavailable, as during an election
+            # The log is unavailable, as during an election.
+            log.info("order_waits", host=host, reason=error.what)
             self._start_cooldown(host, self.poll_interval_s)
         except MillError as error:
             await self._record_host_failure(host, error)
@@ -329,9 +328,8 @@ class CertificateRenewalLoop(msgspec.Struct):
         try:
             async with asyncio.timeout(ORDER_TIMEOUT_S):
                 while True:
-                    with contextlib.suppress(
-                        AcmeRateLimitedError
-                    ):  # ZeroSSL also rate-limits polling
+                    with contextlib.suppress(AcmeRateLimitedError):
+                        # ZeroSSL also rate-limits polling.
                         chain = await run_in_daemon_thread(
                             lambda: client.perform_next_order_step(url, host, key)
                         )
@@ -395,9 +393,8 @@ class CertificateRenewalLoop(msgspec.Struct):
         if now_ms is None or (not delay_ms and message == record.error):
             return
         log.warning("no_certificate", host=host or "authority", reason=message)
-        with contextlib.suppress(
-            MillError
-        ):  # leadership or the order changed: the next pass handles it
+        with contextlib.suppress(MillError):
+            # Leadership or the order changed: the next pass handles it.
             await self.ledger.propose_command(
                 c.FailCertificateOrder(
                     host=host,
@@ -433,9 +430,8 @@ class CertificateRenewalLoop(msgspec.Struct):
         client = await self._create_client(account)
         for host, record in state.certificates.items():
             if record.pair is not None and record.directory == account.directory:
-                with contextlib.suppress(
-                    AcmeRejectedError
-                ):  # the server does not know this certificate
+                with contextlib.suppress(AcmeRejectedError):
+                    # The server does not know this certificate.
                     at_ms = await self._fetch_renewal_time(client, host, record.pair)
                     if at_ms is not None:
                         self._suggested_renewal_ms[record.pair.nonce] = at_ms

@@ -189,9 +189,8 @@ class DrainController(msgspec.Struct):
         state = self.ledger.state
         spec = state.spec_of_alloc(alloc)
         if spec is not None and spec.per_node:
-            if not _has_movable_allocs(
-                state, alloc.node
-            ):  # stop it last: the node's other allocations may depend on it
+            if not _has_movable_allocs(state, alloc.node):
+                # Stop it last: the node's other allocations may depend on it.
                 await self._stop(alloc)
             return
         target = find_replacement_node(state, alloc)

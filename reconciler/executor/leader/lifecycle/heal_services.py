@@ -249,9 +249,8 @@ class AllocHealingController(msgspec.Struct):
             self._restart_baseline[alloc.id] = alloc.restarts + 1
             await self._restart(alloc, agent, PLANNED_EXIT_REASON, report.exit_code)
         elif alloc.status == "healthy" and current in ("sick", "ended"):
-            await self._set_status(
-                alloc, "running", self._failure_reason(alloc, report)
-            )  # remove it from the routes first
+            # Remove it from the routes first.
+            await self._set_status(alloc, "running", self._failure_reason(alloc, report))
         elif current == "ended" or (
             current == "sick"
             and alloc.status == "running"

@@ -204,8 +204,7 @@ class PostDeployWatchController(msgspec.Struct):
         desired = state.desired_replicas(spec) if spec else 0
         return DeployFailure(
             reason=f"{failed_alloc.id} on {failed_alloc.node} {reason}; {healthy_count} of "
-            f"{desired} replicas remained healthy "
-            "after the switch",
+            f"{desired} replicas remained healthy after the switch",
             service=failed_alloc.service,
             alloc=failed_alloc.id,
             node=failed_alloc.node,

@@ -92,9 +92,8 @@ class NodeOperations(msgspec.Struct, frozen=True):
         async with self._removal_lock:
             await self._wait_for_previous_removal()
             await self.ledger.propose_command(c.RemoveNode(name, by))
-            await completes_within(
-                RAFT_REMOVAL_TIMEOUT_S, self.wait_for_raft_removal(name)
-            )  # the membership loop completes it in any case
+            # The membership loop completes it in any case.
+            await completes_within(RAFT_REMOVAL_TIMEOUT_S, self.wait_for_raft_removal(name))
 
     async def _wait_for_previous_removal(self) -> None:
         """Wait briefly until no removed node is still a voter, or raise Conflict.

@@ -57,9 +57,8 @@ async def bootstrap_ca(
         return
     nonce = os.urandom(NONCE_BYTES)
     sealed = encrypt_file_data(cluster_key, nonce, CA_ASSOCIATED_DATA + ca_pem, ca_key_pem)
-    with contextlib.suppress(
-        ProposalRejectedError
-    ):  # another node stored its CA first, which then applies
+    with contextlib.suppress(ProposalRejectedError):
+        # Another node stored its CA first, which then applies.
         await ledger.propose_command(SetClusterCa(EncryptedClusterCa(ca_pem, nonce, sealed)))
 
 

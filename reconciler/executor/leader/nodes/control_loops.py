@@ -56,9 +56,8 @@ class _DrainReporter(msgspec.Struct):
     """Maps each volume on the node to its destination, or "" if that is not known yet."""
     _started_at: float = 0.0
     _remaining: dict[str, str] = msgspec.field(default_factory=dict)  # allocation → its service
-    _replacement_nodes: dict[str, str] = msgspec.field(
-        default_factory=dict
-    )  # allocation → its replacement's node
+    # Allocation → its replacement's node.
+    _replacement_nodes: dict[str, str] = msgspec.field(default_factory=dict)
     _warned: set[str] = msgspec.field(default_factory=set)
     _was_leader: bool = False
     _next_capacity_check_at: float = 0.0

@@ -406,9 +406,8 @@ class DeployRehearsalScenario:
                 if cluster.held
                 else "down"
             )
-            if availability != (
-                transitions[-1][1] if transitions else "down"
-            ):  # a service has no clients before its first response
+            if availability != (transitions[-1][1] if transitions else "down"):
+                # A service has no clients before its first response.
                 transitions.append((self.now_s, availability))
 
     def _client_impact(self) -> dict[str, ClientImpact]:

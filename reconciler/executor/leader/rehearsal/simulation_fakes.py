@@ -113,8 +113,7 @@ class VirtualTimeEventLoop(base_events.BaseEventLoop):
                 base._run_once()
             raise SimulationStuckError(
                 f"the deploy simulation is stuck: it made no progress in {MAX_ITERATIONS_PER_PUMP} "
-                "iterations at "
-                f"{self._now():.2f} s"
+                f"iterations at {self._now():.2f} s"
             )
         finally:
             events._set_running_loop(None)

@@ -79,9 +79,8 @@ def estimate_container_and_pull_times(
                 case ImagePulledEvent(image=image, cached=False) if image:
                     pulls[strip_image_tag(image)].append(duration_s)
                 case AllocStoppedEvent(service=service):
-                    stops[service].append(
-                        max(0.0, duration_s - 0.1)
-                    )  # minus the time to leave the routes
+                    # Minus the time to leave the routes.
+                    stops[service].append(max(0.0, duration_s - 0.1))
                 case (
                     ImagePullProgressEvent()
                     | ImagePulledEvent(image="")
@@ -120,11 +119,12 @@ def list_faults_to_inject(
     """Return the faults to inject, one per scenario, interleaved so that each kind is
     tried early.
     """
+    # New services have no clients yet.
     new = [
         change.service
         for change in _changes_with_new_containers(start)
         if change.action == "update"
-    ]  # new services have no clients yet
+    ]
     up = sorted(name for name, node in inputs.state.nodes.items() if node.status != "down")
     if 2 * (len(up) - 1) <= len(inputs.state.nodes):
         # Losing another node would cost the quorum, with or without a deploy. In a two-node cluster

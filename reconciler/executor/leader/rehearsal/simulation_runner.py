@@ -96,9 +96,8 @@ async def run_rehearsal(
         assert child.stdin is not None
         assert child.stdout is not None
         try:
-            with contextlib.suppress(
-                OSError
-            ):  # the worker has died, which its exit code reports below
+            with contextlib.suppress(OSError):
+                # The worker has died, which its exit code reports below.
                 child.stdin.write(msgspec.msgpack.encode(request))
                 await child.stdin.drain()
                 child.stdin.close()

@@ -239,9 +239,8 @@ class TaskRunController(msgspec.Struct):
             pull.failure_count, pull.requested_on = pull.failure_count + 1, None
         if pull.requested_on is not agent.requests and now >= pull.retry_at:
             pull.requested_on = agent.requests
-            if (
-                report is None or report.state != "pulling"
-            ):  # otherwise a pull is already in progress
+            if report is None or report.state != "pulling":
+                # Otherwise a pull is already in progress.
                 agent.pulls.pop(key, None)
                 agent.send(image_pull_request_for(self.ledger.state, run, self.ledger.raft_term))
         return False
@@ -325,9 +324,8 @@ class TaskScheduleController(msgspec.Struct):
             return  # it was just removed
         try:
             if not task.last_due_ms or task.last_due_ms > now_ms + MAX_FUTURE_SKEW_MS:
-                await self._advance_schedule(
-                    task, spec, now_ms, now_ms
-                )  # start the schedule from now
+                # Start the schedule from now.
+                await self._advance_schedule(task, spec, now_ms, now_ms)
             else:
                 await self._start_due_run(task, spec, now_ms)
         except ProposalRejectedError as rejection:

@@ -104,16 +104,14 @@ class VolumeOperations(msgspec.Struct, frozen=True):
 
     async def _delete_copy(self, record: VolumeRecord, copy: InactiveVolumeCopy) -> None:
         backups = self.ledger.state.backups.get(record.name)
-        if (
-            backups and backups.job and backups.job.kind == "restore"
-        ):  # it may be restoring from this copy
+        if backups and backups.job and backups.job.kind == "restore":
+            # It may be restoring from this copy.
             raise Conflict(
                 f"volume {record.name} is being restored", hint="wait for the restore to finish"
             )
         await self.loop.client.delete_copy(copy.node, copy.folder)
-        with suppress(
-            ProposalRejectedError
-        ):  # the loop has already noticed that the directory is gone
+        with suppress(ProposalRejectedError):
+            # The loop has already noticed that the directory is gone.
             await self.ledger.propose_command(c.RecordVolumeCopyRemoved(record.name, copy.folder))
 
     def list_orphaned_data(self) -> list[tuple[str, OrphanedVolumeReport]]:

@@ -88,9 +88,8 @@ async def _ensure_hosted_repository(
                 f"repository {name} already exists and uses {existing.object_format}",
                 hint="omit --object-format, or choose another name",
             )
-        await ctx.server_dependencies.ledger.propose_command(
-            DeleteHostedRepository(name)
-        )  # nothing was pushed to it
+        # Nothing was pushed to it.
+        await ctx.server_dependencies.ledger.propose_command(DeleteHostedRepository(name))
     if name != source.name:
         raise NotFound(
             f"repository {name} not found in the cluster",
