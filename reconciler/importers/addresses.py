@@ -127,17 +127,29 @@ def convert_local_urls(services: list[ImportedService]) -> None:
                 f"a sample host is named in {', '.join(samples)}. If it is the public address, "
                 "write the route's host, without a port."
             )
-        for text in read_mounted_files(service):
-            ports = {
-                int(match["port"])
-                for match in _LOCAL_URL_RE.finditer(text)
-                if match["port"] and match["scheme"]
-            }
-            if stale := sorted(ports & routed.keys()):
-                service.block.add_todo(
-                    f"a mounted file has URLs with the local host and port "
-                    f"{', '.join(map(str, stale))}. If browsers use them, write the route's host."
-                )
+        _add_local_address_todos(service, set(routed))
+
+
+def _add_local_address_todos(service: ImportedService, routed_ports: set[int]) -> None:
+    """Add TODOs for the local addresses outside of variables, which are not safe to rewrite."""
+    for place, texts in (
+        ("the command", service.get_setting_strings("command")),
+        ("a mounted file", read_mounted_files(service)),
+    ):
+        ports = {
+            int(match["port"])
+            for text in texts
+            for match in _LOCAL_URL_RE.finditer(text)
+            if match["port"] and match["scheme"]
+        }
+        if stale := sorted(ports & routed_ports):
+            service.block.add_todo(
+                f"{place} has URLs with localhost and port {', '.join(map(str, stale))}. If "
+                "browsers use them, write the route's host."
+            )
+    for route in service.block.blocks:
+        if route.kind == "route" and route.label.rpartition(".")[2] == "localhost":
+            route.add_todo(f"{route.label} works only on one machine. Write the public host name.")
 
 
 def _convert_block_urls(block: ManifestOutputBlock, routed: dict[int, ImportedService]) -> None:

@@ -17,8 +17,7 @@ NIGHTLY_BACKUP_SCHEDULE, BACKUP_RETENTION_COUNT = "0 3 * * *", 14
 _MYSQL_IMAGE_RE = re.compile(r"mysql(-server)?|mariadb|percona")
 _DATABASE_DATA_DIRS = ("/var/lib/postgresql", "/var/lib/mysql", "/data/db", "/home/postgres")
 _CACHE_PATH_RE = re.compile(
-    r"(^|/)[._]?(\w+[-_])?(caches?|tmp|temp|logs?|node_modules|staticfiles)(/(nginx|\w+\.log))?$"
-    r"|^/(var/)?(cache|log|run)(/|$)|/\.cache/"
+    r"/[._]?(\w+[-_])?(caches?|tmp|temp|node_modules)$|^/(var/)?(cache|run)(/|$)|/\.cache/"
 )
 
 
@@ -43,7 +42,7 @@ def add_backups(services: list[ImportedService]) -> None:
         )
         dump = _dump_settings(service, volume)
         if not dump and _is_cache(service, volume):
-            volume.add_comment("No backup, because this looks like a cache or logs.")
+            volume.add_comment("No backup, because this looks like a cache.")
         elif service.is_task:
             volume.add_todo(
                 "this volume has no backup, because only a service's volume can have a schedule. "

@@ -16,6 +16,7 @@ _ONE_OFF_JOB_RE = re.compile(
 )
 _EXITING_COMMAND_RE = re.compile(
     r"(\S*/)?(true|echo|exit|chown|chmod|mkdir|cp|touch|mc|psql|createdb|pg_restore)(\s|$)"
+    r"(?!.*\s[|&]\s)"
 )
 _LONG_RUNNING_RE = re.compile(
     r"(?i)(?<![a-z])(serve|server|runserver|gunicorn|uvicorn|puma|start|nginx|\w*worker|work|"
@@ -80,6 +81,8 @@ def _classify_by_hints(service: ImportedService, *, is_needed: bool, has_permane
         (has_job_name or _ONE_OFF_JOB_RE.search(command)) and not is_long_running
     ):
         _mark_as_task(service)
+        if is_needed and not (restart or has_job_name):
+            _add_guess_todo(service, "command")
     elif not is_started_with_stack and restart in _NO_RESTART and not is_needed:
         _mark_as_task(service)
         service.project.on_demand.add(service.name)
@@ -89,16 +92,20 @@ def _classify_by_hints(service: ImportedService, *, is_needed: bool, has_permane
         restart and has_permanent and command and not profiles and not is_long_running
     ):
         _mark_as_task(service)
-        service.block.add_todo(
-            f"this is a task because its restart policy ({restart}) suggests that it exits. If it "
-            "keeps running, change `task` to `service` and remove `run`."
-        )
+        _add_guess_todo(service, f"restart policy ({restart})")
     elif has_job_name or (has_permanent and not profiles) or re.search(r"\bbuild\b", command):
         service.block.add_todo(
             "this service has no port and was not always restarted, so it may exit, which fails "
             'the deploy. If it is a job, change `service` to `task` and add run = "before". If it '
             "only holds settings for other services, remove it."
         )
+
+
+def _add_guess_todo(service: ImportedService, evidence: str) -> None:
+    service.block.add_todo(
+        f"this is a task because its {evidence} suggests that it exits. If it keeps running, "
+        "change `task` to `service` and remove `run`."
+    )
 
 
 def _mark_as_task(service: ImportedService) -> None:

@@ -179,7 +179,9 @@ def _service_rules(service: ImportedService) -> CoverageRule:
         return {key: key.lower() in service.used_labels for key in as_mapping(node).entries}
 
     def has_replicas(node: YamlNode) -> CoverageRule:
-        return is_service and scalar_text(node).isdecimal() and "per_node" not in attributes
+        if not is_service:
+            return scalar_text(node) in ("0", "1")
+        return scalar_text(node).isdecimal() and "per_node" not in attributes
 
     gpu_rules, reserved_device_rules = (
         gpus.are_gpu_requests_convertible(service, key)
@@ -221,7 +223,7 @@ def _service_rules(service: ImportedService) -> CoverageRule:
         "deploy": {
             "replicas": has_replicas,
             "mode": service.get_setting_text("deploy", "mode")
-            in (("global", "replicated") if is_service else ("replicated-job",)),
+            in (("global", "replicated") if is_service else ("replicated", "replicated-job")),
             "placement": patterns_of_converted_keys("constraints"),
             "labels": labels,
             "resources": {

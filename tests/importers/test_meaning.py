@@ -48,6 +48,7 @@ def test_job_in_plain_depends_on_becomes_task(keys: str) -> None:
         "command: bin/worker, restart: 'no', profiles: [jobs]",
         "command: sh -c 'bin/migrate && bin/consume', restart: always",
         "command: dumb-init bin/loop",
+        "command: sh -c 'echo yes | bin/loop'",
         "command: celery worker, restart: on-failure",
     ],
 )
@@ -301,6 +302,8 @@ def test_cpu_limit_reserves_nothing_and_total_is_reported() -> None:
     [
         ("", "no service has a route"),
         ("ports: ['53:53/udp']", "default TCP check would fail"),
+        ("ports: ['81:80'], command: 'a --url http://localhost:81'", "the command has URLs"),
+        ("expose: [80], labels: {caddy: a.localhost}", "a.localhost works only"),
         ("tmpfs: [/tmp]", "64 MiB"),
         ("volumes: ['./a.hjson:/b.hjson']", "could not read ./a.hjson"),
         ("volumes: ['./gone:/gone:ro']", "could not read gone"),
