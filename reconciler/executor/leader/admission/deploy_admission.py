@@ -70,6 +70,10 @@ from reconciler.executor.leader.admission.rebuild_decisions import (
 from reconciler.executor.leader.admission.release_gate_validation import (
     find_image_updates_conflicting_with_check_gates,
 )
+from reconciler.executor.leader.admission.shared_forward_auth import (
+    share_production_auth_services,
+    shared_auth_service_warnings,
+)
 from reconciler.executor.leader.admission.tag_source_validation import (
     find_image_updates_conflicting_with_tag_source,
 )
@@ -439,8 +443,11 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             reading = await self._parse(request)
         reading.require_valid()
         if environment := environment_of_request(state, request):
-            reading, problems = rewrite_for_environment(reading, environment)
+            rewritten, problems = rewrite_for_environment(reading, environment)
             raise_if_problems(problems)
+            reading = share_production_auth_services(
+                reading.manifest, rewritten, state, request, environment.name
+            )
             if request.environment_source:
                 check_manual_deploy_includes_all_routed_services(
                     reading.manifest, state, environment
@@ -461,6 +468,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         warnings = production_host_warnings(original, rewritten, state, request, self.unseal)
         if environment is not None:
             warnings += omitted_from_environment_warnings(original, state, environment)
+            warnings += shared_auth_service_warnings(rewritten, state, environment.name)
         return warnings
 
     async def _plan(
