@@ -6,8 +6,18 @@ from __future__ import annotations
 
 import msgspec
 
+from reconciler.api.types.rows import NodeRow, RevisionRow, ServiceResponse, TaskRow
+from reconciler.api.types.sources import SourceRow
+from reconciler.api.types.tokens import CallerTokenResponse
+from reconciler.api.types.volumes import VolumeResponse
+from reconciler.ui.capacity import (
+    count_extra_replicas_that_fit,
+    find_capacity_shortages_after_node_loss,
+    services_with_volumes_on_node,
+)
+from reconciler.ui.cluster_snapshot import ClusterSnapshot
+from reconciler.ui.deploy_views import DeployView
 from reconciler.ui.formatting import (
-    Json,
     choose_singular_or_plural,
     format_count,
     format_size,
@@ -50,35 +60,37 @@ class ActionButton(msgspec.Struct, frozen=True, kw_only=True):
     """The source that the form offers to hold."""
 
 
-def is_action_allowed(action: ActionButton, user: Json) -> bool:
+def is_action_allowed(action: ActionButton, user: CallerTokenResponse) -> bool:
     """Return whether the user may perform the action.
 
     Pages hide buttons that the API would reject.
     """
     role_rank = {"read": 0, "deploy": 1, "admin": 2}
     section, name = action.path.strip("/").split("/")[:2]
-    return role_rank[user["role"]] >= role_rank[action.role] and (
-        not user["services"] or (section == "services" and name in user["services"])
+    return role_rank.get(user.role, 0) >= role_rank[action.role] and (
+        not user.services or (section == "services" and name in user.services)
     )
 
 
-def can_exec_in_service(name: str, user: Json) -> bool:
+def can_exec_in_service(name: str, user: CallerTokenResponse) -> bool:
     """Return whether the user may open a shell in the service's containers."""
     return (
-        user["role"] != "read"
-        and "exec" not in user.get("without", ())
-        and (not user["services"] or name in user["services"])
+        user.role in ("deploy", "admin")
+        and "exec" not in (user.without or ())
+        and (not user.services or name in user.services)
     )
 
 
-def build_service_action_buttons(state: Json, service: Json) -> list[ActionButton]:
+def build_service_action_buttons(
+    state: ClusterSnapshot, service: ServiceResponse
+) -> list[ActionButton]:
     """Return the rollback, restart and scale actions that apply to a service."""
     name, base_path, count = (
-        service["name"],
-        f"/services/{service['name']}",
-        service["replicas"]["desired"],
+        service.name,
+        f"/services/{service.name}",
+        service.replicas.desired,
     )
-    has_volume = any(name in volume["services"] for volume in state["volumes"])
+    has_volume = any(name in volume.services for volume in state.volumes)
     strategy_text = STOP_FIRST_EXPLANATION if has_volume else START_FIRST_EXPLANATION
     actions = [
         ActionButton(
@@ -93,8 +105,8 @@ def build_service_action_buttons(state: Json, service: Json) -> list[ActionButto
             ),
         )
     ]
-    if service["allocations"]:
-        item = service["allocations"][0]
+    if service.allocations:
+        item = service.allocations[0]
         actions.append(
             ActionButton(
                 name="Scale",
@@ -104,8 +116,8 @@ def build_service_action_buttons(state: Json, service: Json) -> list[ActionButto
                 number=count,
                 can_rehearse=True,
                 steps=(
-                    f"Each replica reserves {item['cpu']:g} cores "
-                    f"and {format_size(item['memory'])}. "
+                    f"Each replica reserves {item.cpu:g} cores "
+                    f"and {format_size(item.memory)}. "
                     f"The cluster has capacity for {count_extra_replicas_that_fit(state, item)} "
                     "more.",
                     "Scaling up keeps the running replicas. Scaling down stops the newest.",
@@ -113,56 +125,48 @@ def build_service_action_buttons(state: Json, service: Json) -> list[ActionButto
             )
         )
     previous = next(
-        (item for item in reversed(service["revisions"]) if item["digest"] != service["digest"]),
+        (item for item in reversed(service.revisions) if item.digest != service.digest),
         None,
     )
     return [_rollback_action(service, previous, strategy_text), *actions] if previous else actions
 
 
-def _rollback_action(service: Json, previous: Json, strategy_text: str) -> ActionButton:
-    name, source = service["name"], "" if service["owner"] == "manual" else service["owner"]
-    live = next(
-        (
-            revision
-            for revision in service["revisions"]
-            if revision["number"] == service["revision"]
-        ),
-        service,
-    )
+def _rollback_action(
+    service: ServiceResponse, previous: RevisionRow, strategy_text: str
+) -> ActionButton:
+    name, source = service.name, "" if service.owner == "manual" else service.owner
+    live = next((item for item in service.revisions if item.number == service.revision), service)
     drift_warning = (
         f"The service is then out of sync with {source}. Without a hold, the next commit "
         "that changes it replaces the rollback."
     )
     commit = (
-        (("commit", _format_commit(live), _format_commit(previous)),)
-        if "commit" in previous
-        else ()
+        (("commit", _format_commit(live), _format_commit(previous)),) if previous.commit else ()
     )
     return ActionButton(
         name="Roll back",
         path=f"/services/{name}/rollback",
         command=f"mill rollback {name}",
-        submit_label="Roll back to "
-        f"{previous.get('commit', '')[:7] or image_tag(previous['image'])}",
+        submit_label=f"Roll back to {(previous.commit or '')[:7] or image_tag(previous.image)}",
         can_rehearse=True,
-        changes=(*commit, ("image", image_tag(service["image"]), image_tag(previous["image"]))),
+        changes=(*commit, ("image", image_tag(service.image), image_tag(previous.image))),
         steps=(strategy_text, drift_warning) if source else (strategy_text,),
         holdable_source=source,
     )
 
 
-def _format_commit(revision: Json) -> str:
-    return f"{revision['commit'][:7]} {revision['subject']}" if "commit" in revision else "none"
+def _format_commit(revision: RevisionRow | ServiceResponse) -> str:
+    return f"{revision.commit[:7]} {revision.subject or ''}" if revision.commit else "none"
 
 
-def build_node_action_buttons(state: Json, node: Json) -> list[ActionButton]:
+def build_node_action_buttons(state: ClusterSnapshot, node: NodeRow) -> list[ActionButton]:
     """Return the web UI's drain or undrain button for a node, or an empty list if the node
     is down.
     """
-    name, count = node["name"], node["allocations"]
-    if node["status"] == "down":
+    name, count = node.name, node.allocations
+    if node.status == "down":
         return []
-    if node["status"] == "draining":
+    if node.status == "draining":
         return [
             ActionButton(
                 name="Undrain",
@@ -184,9 +188,7 @@ def build_node_action_buttons(state: Json, node: Json) -> list[ActionButton]:
     if pinned:
         steps.append(
             f"{join_names(pinned)} {choose_singular_or_plural(pinned, 'stops', 'stop')} while the "
-            "volume "
-            "data is "
-            "moved."
+            "volume data is moved."
         )
     steps.append(
         f"The other nodes have insufficient {join_names(shortages)}. Allocations that cannot be "
@@ -206,14 +208,14 @@ def build_node_action_buttons(state: Json, node: Json) -> list[ActionButton]:
     ]
 
 
-def build_volume_action_buttons(volume: Json, now: str) -> list[ActionButton]:
+def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[ActionButton]:
     """Return a volume's backup, verify and restore actions, or "mark as lost" if its node
     is down.
     """
-    name, base_path, services = volume["name"], f"/volumes/{volume['name']}", volume["services"]
-    if volume["status"] in ("gone", "moving"):
+    name, base_path, services = volume.name, f"/volumes/{volume.name}", volume.services
+    if volume.status in ("gone", "moving"):
         return []
-    if volume["status"] == "waiting":
+    if volume.status == "waiting":
         return [
             ActionButton(
                 name="Mark as lost",
@@ -223,12 +225,11 @@ def build_volume_action_buttons(volume: Json, now: str) -> list[ActionButton]:
                 role="admin",
                 confirmation_text=name,
                 steps=(
-                    f"Abandons the data on {volume['node']}. Use this only if the node is "
+                    f"Abandons the data on {volume.node}. Use this only if the node is "
                     "permanently lost.",
                     f"{join_names(services)} "
                     f"{choose_singular_or_plural(services, 'starts', 'start')} on "
-                    "another node with "
-                    "an empty volume. Restore a backup afterwards.",
+                    "another node with an empty volume. Restore a backup afterwards.",
                 ),
             )
         ]
@@ -241,18 +242,17 @@ def build_volume_action_buttons(volume: Json, now: str) -> list[ActionButton]:
             role="admin",
             steps=(
                 f"{join_names(services)} {choose_singular_or_plural(services, 'stays', 'stay')} up "
-                "during "
-                "the backup."
+                "during the backup."
                 if services
                 else "No service uses this volume.",
             ),
         )
     ]
-    if not volume["last_backup"]:
+    if not volume.last_backup:
         return actions
     backup_time, backup_age = (
-        format_time_or_date(volume["last_backup"], now),
-        format_time_span(seconds_between(volume["last_backup"], now)),
+        format_time_or_date(volume.last_backup, now),
+        format_time_span(seconds_between(volume.last_backup, now)),
     )
     return [
         *actions,
@@ -277,21 +277,20 @@ def build_volume_action_buttons(volume: Json, now: str) -> list[ActionButton]:
             steps=(
                 f"{join_names(services)} "
                 f"{choose_singular_or_plural(services, 'restarts', 'restart')} with "
-                "the data from the "
-                f"latest backup ({backup_time})."
+                f"the data from the latest backup ({backup_time})."
                 if services
                 else f"Replaces the data with the latest backup ({backup_time}).",
                 f"Data written in the last {backup_age} is removed from the volume. A copy of "
                 "the current data is kept.",
-                *(f"Warning: {text}." for text in volume.get("restore_warnings", ())),
+                *(f"Warning: {text}." for text in volume.restore_warnings),
             ),
         ),
     ]
 
 
-def build_source_action_buttons(source: Json) -> list[ActionButton]:
+def build_source_action_buttons(source: SourceRow) -> list[ActionButton]:
     """Return the sync, suspend, resume and retry actions that apply to a source."""
-    name, base_path, head = source["name"], f"/sources/{source['name']}", source["head"][:7]
+    name, base_path, head = source.name, f"/sources/{source.name}", source.head[:7]
     actions = [
         ActionButton(
             name="Sync now",
@@ -311,8 +310,8 @@ def build_source_action_buttons(source: Json) -> list[ActionButton]:
             ),
         ),
     ]
-    if "hold" in source:
-        suspended = source["status"] == "suspended"
+    if source.hold:
+        suspended = source.status == "suspended"
         step = (
             "Ends the suspension only. The source stays held after its rollback."
             if suspended
@@ -328,7 +327,7 @@ def build_source_action_buttons(source: Json) -> list[ActionButton]:
                 steps=(step,),
             )
         ]
-    if source["status"] == "suspended":
+    if source.status == "suspended":
         return [
             ActionButton(
                 name="Resume",
@@ -339,7 +338,7 @@ def build_source_action_buttons(source: Json) -> list[ActionButton]:
                 steps=("Resumes automatic sync and deploys the latest commit if it is new.",),
             )
         ]
-    if source["status"] != "failing":
+    if source.status != "failing":
         return actions
     return [
         ActionButton(
@@ -356,28 +355,28 @@ def build_source_action_buttons(source: Json) -> list[ActionButton]:
     ]
 
 
-def build_deploy_action_buttons(deploy: Json) -> list[ActionButton]:
+def build_deploy_action_buttons(deploy: DeployView) -> list[ActionButton]:
     """Return the cancel action if the deploy is in progress."""
-    first = "The build stops." if deploy["building"] else "The new containers stop."
+    first = "The build stops." if deploy.building else "The new containers stop."
     steps = (f"{first} Traffic stays on the previous revisions.",)
     return (
         [
             ActionButton(
                 name="Cancel",
-                path=f"/deploys/{deploy['id']}/cancel",
-                command=f"mill cancel {deploy['id']}",
+                path=f"/deploys/{deploy.id}/cancel",
+                command=f"mill cancel {deploy.id}",
                 submit_label="Cancel deploy",
                 steps=steps,
             )
         ]
-        if deploy["live"]
+        if deploy.is_running
         else []
     )
 
 
-def build_task_action_buttons(task: Json) -> list[ActionButton]:
+def build_task_action_buttons(task: TaskRow) -> list[ActionButton]:
     """Return the action that starts one run of a task."""
-    name = task["name"]
+    name = task.name
     return [
         ActionButton(
             name="Run now",
@@ -387,178 +386,3 @@ def build_task_action_buttons(task: Json) -> list[ActionButton]:
             steps=("Starts one run now. The schedule is not affected.",),
         )
     ]
-
-
-# Placement and spare capacity. These are estimates from totals; a plan from the leader would be
-# more accurate.
-
-MIN_SEGMENT_FRACTION = 0.01
-MAX_NAMED_NODES = 3
-
-
-def build_node_memory_bars(state: Json) -> list[Json]:
-    """Return each node with its services as bar segments, in percent of the node's memory."""
-    memory_by_node: dict[str, dict[str, int]] = {node["name"]: {} for node in state["nodes"]}
-    for service in state["services"]:
-        for alloc in service["allocations"]:
-            memory_by_service = memory_by_node[alloc["node"]]
-            memory_by_service[service["name"]] = (
-                memory_by_service.get(service["name"], 0) + alloc["memory"]
-            )
-    return [
-        {
-            **node,
-            "parts": _memory_segments(memory_by_node[node["name"]], node["memory"]["total"]),
-            "names": list(memory_by_node[node["name"]]),
-            "free": node["memory"]["total"] - node["memory"]["used"],
-        }
-        for node in state["nodes"]
-    ]
-
-
-def _memory_segments(memory_by_service: dict[str, int], total: int) -> list[Json]:
-    """Return a bar segment for each service.
-
-    Segments too narrow to see are merged into a last one.
-    """
-    small = [
-        name for name, memory in memory_by_service.items() if memory < MIN_SEGMENT_FRACTION * total
-    ]
-    visible = {name: memory for name, memory in memory_by_service.items() if name not in small}
-    if small:
-        visible[format_count(len(small), "small service")] = sum(
-            memory_by_service[name] for name in small
-        )
-    segments, offset = [], 0.0
-    for name, memory in visible.items():
-        width = 100 * memory / total
-        segments.append(
-            {
-                "service": name,
-                "memory": memory,
-                "label": _truncate_label(name, width),
-                "at": round(offset, 2),
-                "width": round(width, 2),
-            }
-        )
-        offset += width
-    return segments
-
-
-def _truncate_label(name: str, width: float) -> str:
-    """Shorten a name to fit a segment that is `width` percent wide."""
-    count = int(1.5 * width - 1.3)
-    return name if len(name) <= count else f"{name[: count - 1]}…" if count > 3 else ""
-
-
-def services_with_volumes_on_node(state: Json, node: Json) -> list[str]:
-    """Return the services that use a volume on this node."""
-    return [
-        name
-        for volume in state["volumes"]
-        if volume["node"] == node["name"]
-        for name in volume["services"]
-    ]
-
-
-def find_capacity_shortages_after_node_loss(state: Json, node: Json) -> list[str]:
-    """Return the resources that the other nodes lack to take over this node's allocations."""
-    pinned = services_with_volumes_on_node(state, node)
-    pinned_allocs = [
-        item
-        for service in state["services"]
-        if service["name"] in pinned
-        for item in service["allocations"]
-    ]
-    others = [item for item in _ready_nodes(state) if item["name"] != node["name"]]
-    return [
-        label
-        for kind, label in (("memory", "memory"), ("cpu", "CPU"))
-        if node[kind]["used"] - sum(item[kind] for item in pinned_allocs)
-        > sum(item[kind]["total"] - item[kind]["used"] for item in others)
-    ]
-
-
-def count_extra_replicas_that_fit(state: Json, alloc: Json) -> int:
-    """Return how many more allocations of this size fit on the ready nodes."""
-    return sum(
-        int(
-            min(
-                (node[kind]["total"] - node[kind]["used"]) // alloc[kind]
-                for kind in ("cpu", "memory")
-            )
-        )
-        for node in _ready_nodes(state)
-    )
-
-
-def _ready_nodes(state: Json) -> list[Json]:
-    return [node for node in state["nodes"] if node["status"] == "ready"]
-
-
-def describe_node_loss(state: Json, node: Json) -> str:
-    """Describe what would happen to the node's allocations if it failed now."""
-    pinned, shortages = (
-        services_with_volumes_on_node(state, node),
-        find_capacity_shortages_after_node_loss(state, node),
-    )
-    pinned_note = (
-        f"; {join_names(pinned)} would be down until the node returns or you restore the data"
-        if pinned
-        else ""
-    )
-    if shortages:
-        return (
-            "some allocations cannot be rescheduled: insufficient "
-            f"{join_names(shortages)}{pinned_note}"
-        )
-    return f"the other nodes have capacity for its allocations{pinned_note}"
-
-
-def describe_fault_tolerance(state: Json) -> str:
-    """Describe what would happen to the cluster if one more node failed now."""
-    voters = [node for node in state["nodes"] if node["voter"]]
-    if len(state["nodes"]) == 1:
-        return "Single-node cluster: if the node fails, all services are down."
-    if len(voters) == 1:
-        return f"If {voters[0]['name']} fails, the cluster cannot make changes until it returns."
-    if sum(node["status"] != "down" for node in voters) - 1 <= len(voters) // 2:
-        return "If one more voter fails, the cluster loses quorum."
-    critical_nodes = [
-        node["name"]
-        for node in _ready_nodes(state)
-        if node["allocations"] and find_capacity_shortages_after_node_loss(state, node)
-    ]
-    stranded = _stranded_services(state)
-    if not critical_nodes:
-        return stranded or "The cluster tolerates the failure of any one node."
-    draining = [node["name"] for node in state["nodes"] if node["status"] == "draining"]
-    subject = (
-        critical_nodes[0] if len(critical_nodes) == 1 else f"any of {join_names(critical_nodes)}"
-    )
-    return (
-        f"If {subject} fails, some of its allocations cannot be rescheduled"
-        + (f" while {join_names(draining)} is drained." if draining else ".")
-        + (f" {stranded}" if stranded else "")
-    )
-
-
-def _stranded_services(state: Json) -> str:
-    """Say which services cannot move off a failed node because of their volumes; "" if none."""
-    pinned = {
-        node["name"]: sorted(set(names))
-        for node in state["nodes"]
-        if node["status"] != "down" and (names := services_with_volumes_on_node(state, node))
-    }
-    if not pinned:
-        return ""
-    if len(pinned) > MAX_NAMED_NODES:
-        return (
-            f"If any of {join_names(list(pinned))} fails, the services with volumes on it are down "
-            "until the node returns or you restore them."
-        )
-    cases = "; if ".join(
-        f"{node} fails, {join_names(names)} {choose_singular_or_plural(names, 'is', 'are')} down"
-        for node, names in pinned.items()
-    )
-    return f"If {cases} until the node returns or you restore the data."

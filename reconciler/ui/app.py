@@ -16,11 +16,12 @@ from functools import cache
 from typing import TYPE_CHECKING
 from urllib.parse import SplitResult, parse_qsl, quote, urlsplit
 
-import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp
 
+from reconciler.api.calls.logs import StreamLogs
+from reconciler.api.calls.tokens import CreateToken, RevokeToken, ShowCallerToken
 from reconciler.api.server.audit import get_client_ip_address
 from reconciler.api.server.browser_session import (
     SESSION_TTL_MS,
@@ -33,22 +34,24 @@ from reconciler.api.server.responses import EVENT_STREAM_MEDIA_TYPE, ClosingStre
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.sse import add_keepalive_comments
 from reconciler.api.token_formats import derive_root_token
+from reconciler.api.types.tokens import CreateTokenRequest
 from reconciler.errors import MillError
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import SignInProvider
-from reconciler.ui.api_client import (
-    ApiRequestForForm,
-    ApiResponseError,
-    InProcessApiClient,
-    api_call_for_form,
-    fetch_cluster_state,
-    fetch_page_data,
-    rehearse_service_action,
-    stream_api_response,
-)
+from reconciler.ui.alarm_cards import build_alarm_cards
+from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
 from reconciler.ui.assets import ASSET_CONTENT_TYPES, asset_headers, load_asset
-from reconciler.ui.formatting import Json, capitalize_and_add_period
+from reconciler.ui.cluster_snapshot import ClusterSnapshot, fetch_cluster_snapshot
+from reconciler.ui.form_actions import (
+    Rehearsal,
+    build_form_call,
+    get_page_of_form,
+    rehearse_form,
+    submit_form,
+)
+from reconciler.ui.formatting import capitalize_and_add_period
+from reconciler.ui.page import PageRequest
 from reconciler.ui.waiting_commit_plans import WaitingCommitPlanCache
 from reconciler.util.clock import format_rfc3339
 
@@ -111,7 +114,8 @@ def _preload_templates() -> None:
     """
 
     def load() -> None:
-        from reconciler.ui.pages import compile_templates
+        from reconciler.ui import pages  # noqa: F401
+        from reconciler.ui.rendering import compile_templates
 
         compile_templates()
 
@@ -236,22 +240,18 @@ class WebUiApp:
     def _login_page(
         self, browser: _BrowserRequest, error_message: str = "", status: int = 200
     ) -> Response:
-        from reconciler.ui.pages import (
-            render_login_page,  # Import Jinja only when a page is needed.
-        )
+        from reconciler.ui import rendering  # Import Jinja only when a page is needed.
 
         self.preload()
         state = self._backend.ledger.state
         provider_host = urlsplit(state.pages.sign_in.issuer).hostname if state.pages.sign_in else ""
-        return _html_response(
-            render_login_page(
-                state.cluster,
-                error_message=error_message,
-                theme=browser.theme,
-                provider_host=provider_host or "",
-            ),
-            status,
+        page = rendering.LoginPage(
+            cluster=state.cluster,
+            theme=browser.theme,
+            error_message=error_message,
+            provider_host=provider_host or "",
         )
+        return _html_response(rendering.render_public_page(page), status)
 
     async def _handle_get(self, browser: _BrowserRequest, path: str) -> Response:
         if path.startswith("/in/"):
@@ -263,11 +263,7 @@ class WebUiApp:
             return self._event_stream_response(self._stream_page_updates(browser, api))
         if path == "/follow" and api is not None:
             name = browser.request.query_params.get("name", "")
-            return self._event_stream_response(
-                stream_api_response(
-                    api, f"/v1/logs/{quote(name, safe='')}", {"follow": "true", "tail": "0"}
-                )
-            )
+            return self._event_stream_response(api.stream(StreamLogs(name, follow=True, tail=0)))
         if api is None:
             return self._login_page(browser) if path == "/login" else _redirect("/login")
         if path == "/login":
@@ -295,31 +291,29 @@ class WebUiApp:
         *,
         live: bool = False,
         refused: MillError | None = None,
-        rehearsal: Json | None = None,
+        rehearsal: Rehearsal | None = None,
     ) -> tuple[str, int]:
         """Render the page at `path` and return its HTML and status, which is 404 for an unknown
         path.
         """
-        from reconciler.ui import detail_pages, pages
+        from reconciler.ui import pages, rendering
 
-        cluster = await self._fetch_cluster_state(api, path)
-        cluster |= await fetch_page_data(api, cluster, path, query, live=live)
-        cluster |= {
-            "user": await api.get("/v1/token"),
-            "seen": browser.previous_visit_at or cluster["now"],
-        }
-        if path.strip("/") == "sources":
-            cluster["waiting_plans"] = await self._waiting_plans.fetch_plans(api, cluster)
-        context: Json = {"theme": browser.theme, "refused": refused, "rehearsal": rehearsal}
-        cluster["detail"] = await detail_pages.load_detail_page(
-            api, cluster, path, query, live=live
+        state = await self._fetch_cluster_state(api, path)
+        request = PageRequest(path, query, live, browser.previous_visit_at or state.now)
+        cards = build_alarm_cards(state)
+        page = await pages.load_page(api, state, cards, request, self._waiting_plans)
+        html = rendering.render_page(
+            page or pages.NotFoundPage(),
+            state,
+            cards,
+            request if page else PageRequest("/missing", {}),
+            theme=browser.theme,
+            refused=refused,
+            rehearsal=rehearsal,
         )
-        html = pages.render_page(cluster, path, query, **context)
-        if html is not None:
-            return html, 200
-        return pages.render_page(cluster, "/missing", {}, **context) or "", 404
+        return html, 200 if page else 404
 
-    async def _fetch_cluster_state(self, api: InProcessApiClient, path: str) -> Json:
+    async def _fetch_cluster_state(self, api: InProcessApiClient, path: str) -> ClusterSnapshot:
         """Fetch the cluster's state. Without a quorum, fall back to this node's last
         known state.
         """
@@ -327,7 +321,7 @@ class WebUiApp:
         deadline = loop.time() + LEADER_WAIT_TIMEOUT_S
         while True:
             try:
-                return await fetch_cluster_state(api, self._backend.clock.wall_ms(), path)
+                return await fetch_cluster_snapshot(api, self._backend.clock.wall_ms(), path)
             except ApiResponseError as error:
                 if error.status != 503 or api.stale:
                     raise
@@ -404,7 +398,7 @@ class WebUiApp:
 
     async def _handle_login(self, browser: _BrowserRequest, token: str) -> Response:
         try:
-            await self._client_with_token(browser, token).get("/v1/token")
+            await self._client_with_token(browser, token).call(ShowCallerToken())
         except ApiResponseError as error:
             return self._login_page(browser, f"{error.what}.", error.status)
         return self._set_session_cookie(_redirect("/"), token, owns_token=False)
@@ -421,8 +415,10 @@ class WebUiApp:
         session = self._session(browser)
         if session is not None and session.own:
             with contextlib.suppress(ApiResponseError):  # The token is already revoked.
-                token_info = await self._client_with_token(browser, session.token).get("/v1/token")
-                await self._admin_client(browser).send("DELETE", f"/v1/tokens/{token_info['id']}")
+                token_info = await self._client_with_token(browser, session.token).call(
+                    ShowCallerToken()
+                )
+                await self._admin_client(browser).call(RevokeToken(token_info.id))
         response = _redirect("/login")
         response.delete_cookie(self._cookie_name, secure=True, httponly=True, samesite="strict")
         return response
@@ -479,7 +475,7 @@ class WebUiApp:
             resolve_role_from_claims,
             user_display_name,
         )
-        from reconciler.ui.pages import render_message_page
+        from reconciler.ui.rendering import MessagePage, render_public_page
 
         params, now_ms = browser.request.query_params, self._backend.clock.wall_ms()
         pending = self.sessions.decrypt_cookie(
@@ -505,31 +501,25 @@ class WebUiApp:
             secret,
             now_ms / 1000,
         )
-        created = msgspec.json.decode(
-            await self._admin_client(browser).send(
-                "POST",
-                "/v1/tokens",
-                body={
-                    "role": resolve_role_from_claims(config, claims),
-                    "name": user_display_name(claims),
-                    "issuer": config.issuer,
-                    "expires": f"{SESSION_TTL_MS // 3_600_000}h",
-                },
-            )
+        token_request = CreateTokenRequest(
+            role=resolve_role_from_claims(config, claims),
+            name=user_display_name(claims),
+            issuer=config.issuer,
+            expires=f"{SESSION_TTL_MS // 3_600_000}h",
         )
+        created = await self._admin_client(browser).call(CreateToken(token_request))
         # Respond with a page: a redirect in a cross-site navigation would not carry Strict cookies.
-        response = _html_response(
-            render_message_page(
-                "Signed in",
-                self._backend.ledger.state.cluster,
-                "You are signed in.",
-                theme=browser.theme,
-            )
+        page = MessagePage(
+            cluster=self._backend.ledger.state.cluster,
+            theme=browser.theme,
+            title="Signed in",
+            message="You are signed in.",
         )
+        response = _html_response(render_public_page(page))
         response.delete_cookie(
             f"{self._cookie_name}-sign-in", secure=True, httponly=True, samesite="lax"
         )
-        return self._set_session_cookie(response, created["token"], owns_token=True)
+        return self._set_session_cookie(response, created.token, owns_token=True)
 
     async def _discover_provider(self, issuer: str) -> OidcProviderMetadata:
         """Return the provider's endpoints. Cached, because unauthenticated clients can trigger the
@@ -580,35 +570,19 @@ class WebUiApp:
         api = self._session_client(browser)
         if api is None:
             return _redirect("/login")
-        api_call: ApiRequestForForm | None = api_call_for_form(path, form)
-        if api_call is None:
+        call = build_form_call(path, form)
+        if call is None:
             return _text_response(404, "Unknown action, or invalid form values.")
-        return_path = "/" + "/".join(path.strip("/").split("/")[: api_call.redirect_depth])
-        # The path and the page's log index form the idempotency key, so a double click acts once.
-        key = quote(f"screen-{path.strip('/').replace('/', '-')}-{form.get('index', '')}")[:200]
+        form_page = get_page_of_form(path)
         try:
-            if form.get("rehearse"):
-                rehearsal = {
-                    "path": path,
-                    **await rehearse_service_action(api, path, api_call.body or {}),
-                }
-                return _html_response(
-                    (await self._render_page(browser, api, return_path, {}, rehearsal=rehearsal))[0]
-                )
-            response_body = await api.send(
-                api_call.method,
-                api_call.path,
-                api_call.query,
-                api_call.body,
-                idempotency_key=key if api_call.use_idempotency_key else "",
-                first_chunk_only=api_call.first_chunk_only,
-            )
+            if not form.get("rehearse"):
+                return _redirect(await submit_form(api, path, call, form.get("index", "")))
+            rehearsal = await rehearse_form(api, path, call)
+            page, _ = await self._render_page(browser, api, form_page, {}, rehearsal=rehearsal)
         except ApiResponseError as error:
-            page, _ = await self._render_page(browser, api, return_path, {}, refused=error)
+            page, _ = await self._render_page(browser, api, form_page, {}, refused=error)
             return _html_response(page, error.status)
-        if api_call.query.get("detach"):
-            return _redirect(f"/deploys/{msgspec.json.decode(response_body)['id']}")
-        return _redirect(return_path)
+        return _html_response(page)
 
 
 class _BrowserRequest:
@@ -671,10 +645,11 @@ def _parse_cookies(request: Request) -> dict[str, str]:
 
 
 def _render_error_page(cluster: str, error: MillError, theme: str) -> str:
-    from reconciler.ui.pages import render_message_page
+    from reconciler.ui.rendering import MessagePage, render_public_page
 
-    return render_message_page(
-        "Unavailable", cluster, _format_error(error), theme=theme, refresh_s=5
+    message = _format_error(error)
+    return render_public_page(
+        MessagePage(cluster=cluster, theme=theme, title="Unavailable", message=message, refresh_s=5)
     )
 
 

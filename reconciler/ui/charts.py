@@ -1,14 +1,16 @@
-"""A service's metrics (`GET /v1/curves`) as charts, with coordinates in percent of the plot."""
+"""A service's metrics as charts, with coordinates in percent of the plot."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterable, Sequence, Set
 from datetime import UTC, datetime
 
 import msgspec
 
-from reconciler.ui.formatting import MINUTE_S, Json, parse_timestamp, revision_label
+from reconciler.api.types.alarms import TimeSeriesResponse
+from reconciler.api.types.rows import ServiceResponse
+from reconciler.ui.formatting import MINUTE_S, parse_timestamp, revision_label
 
 
 class TimeRange(msgspec.Struct, frozen=True):
@@ -67,9 +69,31 @@ class ChartTimeAxis(msgspec.Struct, frozen=True):
         ]
 
 
+class DeployMarker(msgspec.Struct, frozen=True, kw_only=True):
+    """The deploy of a revision, at position `x` of the time axis."""
+
+    x: float
+    at: str
+    deploy: str
+    label: str
+
+
+class ServiceMetrics(msgspec.Struct, frozen=True, kw_only=True):
+    """The charts of a service for the time range `range`, one of `ranges`."""
+
+    range: str
+    ranges: list[str]
+    title: str
+    x_ticks: list[tuple[float, str]]
+    markers: list[DeployMarker]
+    missing_nodes: tuple[str, ...]
+    interval_min: int
+    charts: list[Chart]
+
+
 def build_service_metric_charts(
-    series: Json, service: Json, hosts: Set[str], now: str, range_name: str
-) -> Json:
+    series: TimeSeriesResponse, service: ServiceResponse, hosts: Set[str], now: str, range_name: str
+) -> ServiceMetrics:
     """Return the charts, time ticks and deploy markers of a service for the selected range.
 
     An unknown range name selects the default range.
@@ -77,31 +101,26 @@ def build_service_metric_charts(
     range_name = range_name if range_name in TIME_RANGES else DEFAULT_RANGE
     window = ChartTimeAxis(parse_timestamp(now).timestamp(), TIME_RANGES[range_name])
     markers = [
-        {
-            "x": x,
-            "at": revision["at"],
-            "deploy": revision["deploy"],
-            "label": revision_label(revision),
-        }
-        for revision in service["revisions"]
-        if revision["at"] and (x := window.position(parse_timestamp(revision["at"]).timestamp()))
+        DeployMarker(x=x, at=revision.at, deploy=revision.deploy, label=revision_label(revision))
+        for revision in service.revisions
+        if revision.at and (x := window.position(parse_timestamp(revision.at).timestamp()))
     ]
-    return {
-        "range": range_name,
-        "ranges": list(TIME_RANGES),
-        "title": window.range.title,
-        "x_ticks": window.ticks(),
-        "markers": markers,
-        "missing_nodes": series["silent"],
-        "interval_min": series["step"] // MINUTE_S,
-        "charts": _build_charts(series, service["name"], hosts, window),
-    }
+    return ServiceMetrics(
+        range=range_name,
+        ranges=list(TIME_RANGES),
+        title=window.range.title,
+        x_ticks=window.ticks(),
+        markers=markers,
+        missing_nodes=series.silent,
+        interval_min=series.step // MINUTE_S,
+        charts=_build_charts(series, service.name, hosts, window),
+    )
 
 
 def _build_charts(
-    series: Json, service: str, hosts: Set[str], window: ChartTimeAxis
+    series: TimeSeriesResponse, service: str, hosts: Set[str], window: ChartTimeAxis
 ) -> list[Chart]:
-    start_s, step_s = parse_timestamp(series["from"]).timestamp(), series["step"]
+    start_s, step_s = parse_timestamp(series.from_).timestamp(), series.step
     first = max(0, int((window.end_s - window.range.length_s - start_s) // step_s))
     start_s += first * step_s
 
@@ -137,14 +156,14 @@ def _build_charts(
             MINUTE_S * count / length_s for count, length_s in zip(counts, lengths_s, strict=True)
         ]
 
-    def columns(rows: list[Json], metric: str) -> list[tuple[int, ...]]:
-        return list(zip(*(row[metric][first:] for row in rows), strict=True))
+    def columns(rows: Iterable[list[int]]) -> list[tuple[int, ...]]:
+        return list(zip(*(row[first:] for row in rows), strict=True))
 
     charts = []
-    traffic = [row for row in series["hosts"] if row["host"] in hosts]
-    if requests := [sum(column) for column in columns(traffic, "requests")]:
-        errors = [sum(column) for column in columns(traffic, "failed")]
-        latency_ms = [max(column) for column in columns(traffic, "slowest_tenth_ms")]
+    traffic = [row for row in series.hosts if row.host in hosts]
+    if requests := [sum(column) for column in columns(row.requests for row in traffic)]:
+        errors = [sum(column) for column in columns(row.failed for row in traffic)]
+        latency_ms = [max(column) for column in columns(row.slowest_tenth_ms for row in traffic)]
         charts += [
             plot("Requests", per_minute(requests), _format_rate, 2),
             plot(
@@ -157,11 +176,11 @@ def _build_charts(
             ),
             plot("p90 latency", latency_ms, _format_latency, 10),
         ]
-    for row in series["services"]:
-        if row["service"] == service and row["cpu"][first:]:
+    for row in series.services:
+        if row.service == service and row.cpu[first:]:
             charts += [
-                plot("CPU", row["cpu"][first:], _format_cores, 0.02),
-                plot("Memory", row["memory"][first:], _format_memory, 2e6),
+                plot("CPU", row.cpu[first:], _format_cores, 0.02),
+                plot("Memory", row.memory[first:], _format_memory, 2e6),
             ]
     return charts
 

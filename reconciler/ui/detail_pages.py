@@ -1,144 +1,263 @@
-"""Loads the pages for logs, manifests, a node's containers, task runs and settings.
-
-Every request goes to the API with the viewer's token, so the API decides what a page may show.
-"""
+"""Load the pages of one service, deploy, node, task or run, and the log search."""
 
 from __future__ import annotations
 
+import asyncio
 import shlex
-from typing import NamedTuple
 
+import msgspec
+
+from reconciler.api.calls.logs import StreamLogs
+from reconciler.api.calls.metrics import ShowTimeSeries
+from reconciler.api.calls.plans import PlanSourceCommit
+from reconciler.api.calls.services import ShowManifest, ShowService
+from reconciler.api.calls.tasks import ShowTaskOrRun
 from reconciler.api.server.handlers.logs import MAX_NAMES
-from reconciler.ui import settings_pages
+from reconciler.api.types.hotfixes import HotfixRow
+from reconciler.api.types.rows import (
+    AllocationRow,
+    DeployRecord,
+    LogRow,
+    NodeRow,
+    ServiceResponse,
+    ServiceRow,
+    TaskResponse,
+    TaskRunRow,
+)
+from reconciler.api.types.sources import SourceRow
+from reconciler.api.types.volumes import VolumeRow
+from reconciler.fsm.state_records import FieldChange
+from reconciler.ui import action_buttons
+from reconciler.ui.action_buttons import ActionButton
+from reconciler.ui.alarm_cards import AlarmCard
 from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
-from reconciler.ui.formatting import Json, seconds_between
+from reconciler.ui.charts import ServiceMetrics, build_service_metric_charts
+from reconciler.ui.cluster_snapshot import ClusterSnapshot
+from reconciler.ui.deploy_timeline import DeployTimeline, build_deploy_timeline
+from reconciler.ui.deploy_views import DeployView, build_deploy_view, index_deploys_by_revision
 from reconciler.ui.log_search import LogSearchResult, search_logs
+from reconciler.ui.page import Page, PageRequest
+from reconciler.ui.view_models import RouteView, build_route_views
+from reconciler.ui.waiting_commit_plans import PLAN_TIMEOUT_S
 
-LOG_FILTERS = ("grep", "since", "until")
-
-
-class DetailPage(NamedTuple):
-    """A detail page of the web UI that is ready to render: its template's name and the template's
-    variables.
-    """
-
-    template: str
-    context: Json
+LOG_TAIL_LINES = 30
 
 
-async def load_detail_page(
-    api: InProcessApiClient, cluster: Json, path: str, query: dict[str, str], *, live: bool
-) -> DetailPage | None:
-    """Load the template and data of the logs, manifest, node, task or settings page at `path`.
-    Return None for any other path.
+class ServicePage(Page, frozen=True, kw_only=True):
+    """A service. `deploy` created its live revision."""
 
-    `cluster` is the state that all pages share. `live`: the browser already shows the page.
-    """
-    match path.strip("/").split("/"):
-        case ["logs"]:
-            return DetailPage("logs", await _load_logs(api, cluster, query, live=live))
-        case ["services", name, "manifest"] if service := _find_by_name(cluster["services"], name):
-            return DetailPage("manifest", await _load_manifest(api, cluster, service))
-        case ["nodes", name] if node := _find_by_name(cluster["nodes"], name):
-            return DetailPage("node", _node_context(cluster, node))
-        case ["tasks", name]:
-            return await _load_task_or_run(api, name)
-        case ["settings"] | ["settings", "secrets"]:
-            return DetailPage("secrets", await settings_pages.load_secrets(api, cluster))
-        case ["settings", "tokens"]:
-            return DetailPage("tokens", await settings_pages.load_tokens(api, cluster))
-        case ["settings", "notifications"]:
-            return DetailPage("notifications", await settings_pages.load_notifications(api))
-        case _:
-            return None
+    template = "service.html"
+    service: ServiceResponse
+    deploy: DeployView | None
+    deploys_by_id: dict[str, DeployView]
+    buttons: list[ActionButton]
+    can_exec: bool
+    log: list[LogRow]
+    related_alarms: list[AlarmCard]
+    service_routes: list[RouteView]
+    service_volumes: list[VolumeRow]
+    alloc_nodes: dict[str, str]
+    metrics: ServiceMetrics
 
 
-def _find_by_name(rows: list[Json], name: str) -> Json | None:
-    return next((row for row in rows if row["name"] == name), None)
-
-
-async def _load_logs(
-    api: InProcessApiClient, cluster: Json, query: dict[str, str], *, live: bool
-) -> Json:
-    services = [service["name"] for service in cluster["services"]]
-    names = query.get("name", "").replace(",", " ").split()
-    if not names and len(services) <= MAX_NAMES:
-        names = services
-    filters = {
-        key: value
-        for key in LOG_FILTERS
-        if (value := query.get(key, "") if key == "grep" else query.get(key, "").strip())
-    }
-    argv = ["mill", "logs", *names]
-    for key, value in filters.items():
-        argv += [f"--{key}", value]
-    # A live update only refreshes the navigation bar: results stay until the next search.
-    result = await search_logs(api, names, filters) if names and not live else LogSearchResult()
-    return {
-        "form": {key: query.get(key, "") for key in ("name", *LOG_FILTERS)},
-        "names": names,
-        "filtered": bool(filters),
-        "result": result,
-        "command": shlex.join(argv),
-    }
-
-
-async def _load_manifest(api: InProcessApiClient, cluster: Json, service: Json) -> Json:
-    name = service["name"]
-    path = f"/v1/services/{name}/manifest"
-    try:
-        manifest = await api.get(path)
-    except ApiResponseError as error:
-        if error.status != 404:
-            raise
-        # The leader runs an older version without this call, so use this node's own state.
-        manifest = await api.get(path, stale="ok")
-    hotfix = next((row for row in cluster["hotfixes"] if row["service"] == name), None)
-    return {
-        "service": service,
-        "settings": manifest["settings"],
-        "hotfix": hotfix,
-        "source": _find_by_name(cluster["sources"], service["owner"]),
-    }
-
-
-def _node_context(cluster: Json, node: Json) -> Json:
-    containers = [
-        {**alloc, "service": service["name"], "live": service["revision"]}
-        for service in cluster["services"]
-        for alloc in service["allocations"]
-        if alloc["node"] == node["name"]
-    ]
-    return {
-        "machine": node,
-        "containers": containers,
-        "node_runs": [
-            _with_duration(run)
-            for run in cluster["runs"]
-            if run["node"] == node["name"] and not run["ended_at"]
+async def load_service(
+    api: InProcessApiClient,
+    state: ClusterSnapshot,
+    name: str,
+    cards: list[AlarmCard],
+    time_range: str,
+) -> ServicePage:
+    service, log, series = await asyncio.gather(
+        api.call(ShowService(name)), _fetch_log_tail(api, name), api.call(ShowTimeSeries())
+    )
+    routes = [route for route in build_route_views(state) if route.row.service == name]
+    hosts = {route.row.host for route in routes}
+    return ServicePage(
+        service=service,
+        deploy=index_deploys_by_revision(state).get((name, service.revision)),
+        deploys_by_id={deploy.id: build_deploy_view(state, deploy) for deploy in state.deploys},
+        buttons=action_buttons.build_service_action_buttons(state, service),
+        can_exec=action_buttons.can_exec_in_service(name, state.user),
+        log=log,
+        related_alarms=[
+            card for card in cards if name in card.subjects and card.icon != "intentional"
         ],
-    }
+        service_routes=routes,
+        service_volumes=[volume for volume in state.volumes if name in volume.services],
+        alloc_nodes={alloc.id: alloc.node for alloc in service.allocations},
+        metrics=build_service_metric_charts(series, service, hosts, state.now, time_range),
+    )
 
 
-async def _load_task_or_run(api: InProcessApiClient, name: str) -> DetailPage | None:
+async def _fetch_log_tail(api: InProcessApiClient, name: str) -> list[LogRow]:
+    """Fetch a service's last log lines; empty if the API has none, as when it never ran."""
     try:
-        record = await api.get(f"/v1/tasks/{name}")
+        return await api.read_events(StreamLogs(name, tail=LOG_TAIL_LINES))
+    except ApiResponseError:
+        return []
+
+
+class ManifestPage(Page, frozen=True, kw_only=True):
+    """The effective settings of a service, and their difference from git."""
+
+    template = "manifest.html"
+    service: ServiceRow
+    settings: dict[str, str]
+    hotfix: HotfixRow | None
+    source: SourceRow | None
+
+
+async def load_manifest(
+    api: InProcessApiClient, state: ClusterSnapshot, service: ServiceRow
+) -> ManifestPage:
+    manifest = await api.call_with_local_fallback(ShowManifest(service.name))
+    return ManifestPage(
+        service=service,
+        settings=manifest.settings,
+        hotfix=next((row for row in state.hotfixes if row.service == service.name), None),
+        source=state.find_source(service.owner),
+    )
+
+
+class DeployPage(Page, frozen=True, kw_only=True):
+    """A deploy. `plan` has the service and field of each change, unless the deploy succeeded."""
+
+    template = "deploy.html"
+    deploy: DeployView
+    progress: DeployTimeline
+    buttons: list[ActionButton]
+    deploy_alarm: AlarmCard | None
+    plan: list[tuple[str, FieldChange]]
+
+
+async def load_deploy(
+    api: InProcessApiClient,
+    state: ClusterSnapshot,
+    record: DeployRecord,
+    cards: list[AlarmCard],
+    *,
+    live: bool,
+) -> DeployPage:
+    deploy = build_deploy_view(state, record)
+    return DeployPage(
+        deploy=deploy,
+        progress=build_deploy_timeline(state, deploy),
+        buttons=action_buttons.build_deploy_action_buttons(deploy),
+        deploy_alarm=next(
+            (card for card in cards if card.commit and card.commit == deploy.commit), None
+        ),
+        plan=[] if live else await _fetch_planned_changes(api, deploy),
+    )
+
+
+async def _fetch_planned_changes(
+    api: InProcessApiClient, deploy: DeployView
+) -> list[tuple[str, FieldChange]]:
+    """Fetch the changes of a git deploy that has not succeeded; none if there is no plan."""
+    origin = deploy.record.origin
+    if origin.kind != "git" or deploy.record.outcome == "deployed":
+        return []
+    try:
+        async with asyncio.timeout(PLAN_TIMEOUT_S):
+            plan = await api.call(PlanSourceCommit(origin.source, commit=origin.commit))
+    except (ApiResponseError, TimeoutError):
+        return []
+    changes = {service.name: service.changes for service in plan.services}
+    return [(name, change) for name in deploy.names for change in changes.get(name, ())]
+
+
+class NodePage(Page, frozen=True, kw_only=True):
+    """A node with its containers and running tasks."""
+
+    template = "node.html"
+    machine: NodeRow
+    containers: list[tuple[ServiceRow, AllocationRow]]
+    node_runs: list[TaskRunRow]
+
+
+def build_node_page(state: ClusterSnapshot, node: NodeRow) -> NodePage:
+    return NodePage(
+        machine=node,
+        containers=[
+            (service, alloc)
+            for service in state.services
+            for alloc in service.allocations
+            if alloc.node == node.name
+        ],
+        node_runs=[run for run in state.runs if run.node == node.name and not run.ended_at],
+    )
+
+
+class TaskPage(Page, frozen=True, kw_only=True):
+    """A task with its runs."""
+
+    template = "task.html"
+    task: TaskResponse
+
+
+class RunPage(Page, frozen=True, kw_only=True):
+    """A run with its logs."""
+
+    template = "run.html"
+    run: TaskRunRow
+    result: LogSearchResult
+
+
+async def load_task_or_run(api: InProcessApiClient, name: str) -> TaskPage | RunPage | None:
+    try:
+        record = await api.call(ShowTaskOrRun(name))
     except ApiResponseError as error:
         if error.status != 404:
             raise
         return None
-    if "runs" in record:
-        return DetailPage(
-            "task", {"task": record, "task_runs": [_with_duration(run) for run in record["runs"]]}
-        )
-    return DetailPage(
-        "run", {"run": _with_duration(record), "result": await search_logs(api, [record["id"]], {})}
+    if isinstance(record, TaskResponse):
+        return TaskPage(task=record)
+    return RunPage(run=record, result=await search_logs(api, [record.id]))
+
+
+class LogSearchForm(msgspec.Struct, frozen=True, kw_only=True):
+    """The fields of the log search, as the user typed them."""
+
+    name: str
+    grep: str
+    since: str
+    until: str
+
+
+class LogsPage(Page, frozen=True, kw_only=True):
+    """A search in the logs of `names`, and the equivalent command."""
+
+    template = "logs.html"
+    form: LogSearchForm
+    names: list[str]
+    filtered: bool
+    result: LogSearchResult
+    command: str
+
+
+async def load_logs(
+    api: InProcessApiClient, state: ClusterSnapshot, request: PageRequest
+) -> LogsPage:
+    form = LogSearchForm(
+        name=request.query.get("name", ""),
+        grep=request.query.get("grep", ""),
+        since=request.query.get("since", ""),
+        until=request.query.get("until", ""),
     )
-
-
-def _with_duration(run: Json) -> Json:
-    has_both = run["started_at"] and run["ended_at"]
-    return {
-        **run,
-        "duration_s": seconds_between(run["started_at"], run["ended_at"]) if has_both else None,
-    }
+    names = form.name.replace(",", " ").split()
+    if not names and len(state.services) <= MAX_NAMES:
+        names = [service.name for service in state.services]
+    grep, since, until = form.grep, form.since.strip(), form.until.strip()
+    filters = (("--grep", grep), ("--since", since), ("--until", until))
+    options = [word for option, value in filters if value for word in (option, value)]
+    result = LogSearchResult()
+    # A live update only refreshes the navigation bar: results stay until the next search.
+    if names and not request.live:
+        result = await search_logs(api, names, grep=grep, since=since, until=until)
+    return LogsPage(
+        form=form,
+        names=names,
+        filtered=bool(options),
+        result=result,
+        command=shlex.join(["mill", "logs", *names, *options]),
+    )

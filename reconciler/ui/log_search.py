@@ -7,10 +7,12 @@ from collections import deque
 from contextlib import aclosing
 
 import msgspec
+from msgspec.structs import replace
 
+from reconciler.api.calls.logs import SearchLogs
 from reconciler.api.sse import SseDecoder
-from reconciler.ui.api_client import ApiResponseError, InProcessApiClient, stream_api_response
-from reconciler.ui.formatting import Json
+from reconciler.api.types.rows import LogRow
+from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
 
 MAX_LINES = 1_000
 """The newest lines that a page shows. More would make the browser slow."""
@@ -25,7 +27,7 @@ class LogSearchResult(msgspec.Struct, kw_only=True):
     If `truncated` is set, older lines may match too.
     """
 
-    lines: deque[Json] = msgspec.field(default_factory=lambda: deque(maxlen=MAX_LINES))
+    lines: deque[LogRow] = msgspec.field(default_factory=lambda: deque(maxlen=MAX_LINES))
     error: ApiResponseError | None = None
 
     @property
@@ -35,34 +37,31 @@ class LogSearchResult(msgspec.Struct, kw_only=True):
 
 
 async def search_logs(
-    api: InProcessApiClient, names: list[str], filters: dict[str, str]
+    api: InProcessApiClient, names: list[str], *, grep: str = "", since: str = "", until: str = ""
 ) -> LogSearchResult:
     """Search the logs of services, tasks, allocations or runs.
 
     A rejected or slow search is reported in the result, so that the page keeps the user's input.
     """
-    query: dict[str, str | list[str]] = {"name": names, "tail": str(MAX_LINES), **filters}
+    call = SearchLogs(name=tuple(names), tail=MAX_LINES, grep=grep, since=since, until=until)
     if not api.stale:
-        result = await _read_logs(api, query)
+        result = await _read_logs(api, call, stale=False)
         if result.error is None or result.error.status != 404:
             return result
     # There is no leader, or it may run an older version without this call.
-    return await _read_logs(api, {**query, "stale": "ok"})
+    return await _read_logs(api, call, stale=True)
 
 
-async def _read_logs(api: InProcessApiClient, query: dict[str, str | list[str]]) -> LogSearchResult:
+async def _read_logs(api: InProcessApiClient, call: SearchLogs, *, stale: bool) -> LogSearchResult:
     result, decoder = LogSearchResult(), SseDecoder()
     try:
         async with (
             asyncio.timeout(SEARCH_TIMEOUT_S),
-            aclosing(stream_api_response(api, "/v1/logs", query, check=True)) as chunks,
+            aclosing(api.stream(call, stale=stale, check=True)) as chunks,
         ):
             async for chunk in chunks:
-                result.lines.extend(
-                    _parse_line(message.data)
-                    for message in decoder.feed(chunk)
-                    if message.event == "log"
-                )
+                events = (message.data for message in decoder.feed(chunk) if message.event == "log")
+                result.lines.extend(map(_shorten_line, call.decode_events(events)))
     except ApiResponseError as error:
         if error.status == 401:
             raise
@@ -70,16 +69,13 @@ async def _read_logs(api: InProcessApiClient, query: dict[str, str | list[str]])
     except TimeoutError:
         result.error = ApiResponseError(
             503,
-            {
-                "detail": f"the search did not finish within {SEARCH_TIMEOUT_S:.0f} s",
-                "hint": "choose fewer services or a shorter period, or use mill logs",
-            },
+            f"the search did not finish within {SEARCH_TIMEOUT_S:.0f} s",
+            "choose fewer services or a shorter period, or use mill logs",
         )
     return result
 
 
-def _parse_line(data: str) -> Json:
-    row: Json = msgspec.json.decode(data)
-    if (excess := len(row["line"]) - MAX_LINE_CHARS) > 0:
-        row["line"] = f"{row['line'][:MAX_LINE_CHARS]}… ({excess} more characters)"
+def _shorten_line(row: LogRow) -> LogRow:
+    if (excess := len(row.line) - MAX_LINE_CHARS) > 0:
+        return replace(row, line=f"{row.line[:MAX_LINE_CHARS]}… ({excess} more characters)")
     return row

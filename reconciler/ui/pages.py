@@ -1,456 +1,358 @@
-"""Route each path to its template and build the template's context."""
+"""Route each path to its page, and load the overview and the list pages."""
 
 from __future__ import annotations
 
-from itertools import groupby
-from pathlib import Path
-from typing import Any
+import asyncio
+from collections.abc import Callable
+from itertools import groupby, takewhile
+from typing import TypeVar
 
-from jinja2 import Environment, FileSystemLoader, StrictUndefined
+import msgspec
 
-from reconciler.ui import action_buttons, assets, charts, formatting, release_gates, view_models
-from reconciler.ui.change_list import changes_for_display
-from reconciler.ui.formatting import Json
-from reconciler.ui.view_models import AlarmCard
+from reconciler.api.calls.audit import ListAuditRecords
+from reconciler.api.calls.cluster import ShowStatus
+from reconciler.api.calls.volumes import ShowVolume
+from reconciler.api.types.rows import ClusterStatusResponse, ServiceRow
+from reconciler.api.types.tokens import AuditRow
+from reconciler.ui import capacity, detail_pages, event_history, settings_pages, view_models
+from reconciler.ui.alarm_cards import AlarmCard
+from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
+from reconciler.ui.change_list import ChangeView, list_change_views
+from reconciler.ui.cluster_snapshot import ClusterSnapshot, find_deploy
+from reconciler.ui.deploy_timeline import build_deploy_timeline, summarize_deploy_progress
+from reconciler.ui.deploy_views import DeployView, build_deploy_view
+from reconciler.ui.event_history import EventHistoryTimeAxis, HistoryEntry
+from reconciler.ui.formatting import join_names
+from reconciler.ui.page import Page, PageRequest
+from reconciler.ui.waiting_commit_plans import WaitingCommitPlanCache
 
-NAVIGATION_PAGES = (
-    "Services",
-    "Deploys",
-    "Sources",
-    "Nodes",
-    "Volumes",
-    "Tasks",
-    "Routes",
-    "Logs",
-    "Events",
-    "Settings",
-)
+T = TypeVar("T")
+
 MAX_OVERVIEW_SERVICES = 24
 """The number of services on the overview; unhealthy services come first."""
 MAX_OVERVIEW_CHANGES = 6
 """The number of recent changes on the overview."""
-
-templates = Environment(
-    loader=FileSystemLoader(Path(__file__).parent / "templates"),
-    autoescape=True,
-    undefined=StrictUndefined,
-    trim_blocks=True,
-    lstrip_blocks=True,
-)
-templates.tests["allowed"] = action_buttons.is_action_allowed
-templates.filters.update(
-    tag=formatting.image_tag,
-    size=formatting.format_size,
-    span=formatting.format_time_span,
-    listed=formatting.join_names,
-    revision_label=formatting.revision_label,
-    numbered=formatting.format_count,
-    whole=formatting.prevent_line_breaks_at_hyphens,
-    file=assets.asset_url,
-)
+MAX_AUDIT_CALLS = 200
 
 
-def render_page(state: Json, path: str, query: dict[str, str], **extra_context: Any) -> str | None:
-    """Render the page at `path`, or return None if there is no such page.
-
-    `state` holds the API's responses (`api_client.py`). `extra_context` holds the theme and the
-    notice at the top of the page.
-    """
-    problems, previews = view_models.build_alarm_cards(state), query.get("previews") == "1"
-    match path.strip("/").split("/"):
+async def load_page(
+    api: InProcessApiClient,
+    state: ClusterSnapshot,
+    cards: list[AlarmCard],
+    request: PageRequest,
+    waiting_plans: WaitingCommitPlanCache,
+) -> Page | None:
+    """Load the page at the request's path, or return None if there is no such page."""
+    match request.path.strip("/").split("/"):
         case [""]:
-            name, context = "index", _overview_context(state, problems, previews=previews)
+            return _build_overview(state, cards, request)
         case ["services"]:
-            name, context = "services", _services_context(state, query.get("q"))
-        case ["services", item] if item in {service["name"] for service in state["services"]}:
-            name, context = (
-                "service",
-                _service_context(state, item, problems, query.get("range", "")),
-            )
+            return _build_services(state, request.query.get("q"))
+        case ["services", name] if state.find_service(name):
+            time_range = request.query.get("range", "")
+            return await detail_pages.load_service(api, state, name, cards, time_range)
+        case ["services", name, "manifest"] if service := state.find_service(name):
+            return await detail_pages.load_manifest(api, state, service)
         case ["deploys"]:
-            rows = [
-                {**view_models.add_deploy_display_fields(item), "at": item["started_at"]}
-                for item in state["deploys"]
-            ]
-            name, context = (
-                "deploys",
-                {"days": _group_by_day([row for row in rows if previews or not row["preview"]])},
-            )
-        case ["deploys", item] if deploy := view_models.find_deploy(state["deploys"], item):
-            name, context = "deploy", _deploy_context(state, deploy["id"], problems)
+            return _build_deploys(state, request)
+        case ["deploys", ident] if deploy := find_deploy(state.deploys, ident):
+            return await detail_pages.load_deploy(api, state, deploy, cards, live=request.live)
         case ["sources"]:
-            rows = sorted(
-                (_source_row(state, item) for item in state["sources"]),
-                key=lambda item: item["status"] == "synced",
-            )
-            name, context = "sources", {"source_rows": rows}
+            return await _load_sources(api, state, waiting_plans)
         case ["nodes"]:
-            rows = [
-                _node_row(state, item, problems)
-                for item in action_buttons.build_node_memory_bars(state)
-            ]
-            name, context = (
-                "nodes",
-                {"machines": rows, "failover": action_buttons.describe_fault_tolerance(state)},
+            return NodesPage(
+                node_views=view_models.build_node_views(state, cards),
+                failover=capacity.describe_fault_tolerance(state),
             )
+        case ["nodes", name] if node := state.find_node(name):
+            return detail_pages.build_node_page(state, node)
         case ["volumes"]:
-            rows = [_volume_row(state, item) for item in state["kept"]]
-            name, context = (
-                "volumes",
-                {
-                    "time_range": view_models.EventHistoryTimeAxis(state["now"], 168),
-                    "volume_rows": rows,
-                },
-            )
+            return await _load_volumes(api, state)
         case ["tasks"]:
-            rows = sorted(
-                (_task_row(state, item) for item in state["tasks"]),
-                key=lambda item: not item["failed"],
-            )
-            name, context = (
-                "tasks",
-                {
-                    "time_range": view_models.EventHistoryTimeAxis(state["now"], 24),
-                    "task_rows": rows,
-                },
-            )
+            return _build_tasks(state)
+        case ["tasks", name]:
+            return await detail_pages.load_task_or_run(api, name)
         case ["routes"]:
-            name, context = "routes", {"hosts": view_models.build_host_rows(state)}
+            return RoutesPage(hosts=view_models.build_host_views(state))
+        case ["logs"]:
+            return await detail_pages.load_logs(api, state, request)
         case ["events"]:
-            name, context = "events", _events_context(state, previews=previews)
+            return await _load_events(api, state, request)
         case ["audit"]:
-            name, context = "audit", _audit_context(state["audit"])
-        case ["missing"]:
-            name, context = "not_found", {}
-        case _ if detail := state.get("detail"):
-            name, context = detail
+            return await _load_audit_log(api)
+        case ["settings"] | ["settings", "secrets"]:
+            return await settings_pages.load_secrets(api, state)
+        case ["settings", "tokens"]:
+            return await settings_pages.load_tokens(api, state)
+        case ["settings", "notifications"]:
+            return await settings_pages.load_notifications(api)
         case _:
             return None
-    return _render_template(
-        name, state, path, problems, context | extra_context | {"show_previews": previews}
-    )
 
 
-def compile_templates() -> None:
-    """Compile all templates ahead of time; this takes longer than rendering the first page."""
-    for name in templates.list_templates():
-        templates.get_template(name)
+class NotFoundPage(Page, frozen=True, kw_only=True):
+    """The page for an unknown path."""
+
+    template = "not_found.html"
 
 
-def render_login_page(cluster: str, *, error_message: str, theme: str, provider_host: str) -> str:
-    """Render the login page, which reveals only the cluster's name.
+class OverviewPage(Page, frozen=True, kw_only=True):
+    """The home page. `new_changes` are the recent changes since the user's previous visit.
 
-    `provider_host` is the host of the single sign-on provider, if there is one.
+    `in_progress` has each running deploy with a summary of its progress.
     """
-    return templates.get_template("login.html").render(
-        cluster=cluster,
-        refused=error_message,
-        theme=theme,
-        now="",
-        top_alarm=None,
-        by=provider_host,
-    )
+
+    template = "index.html"
+    all_synced: bool
+    previous_visit_at: str
+    recent_changes: list[ChangeView]
+    new_changes: list[ChangeView]
+    new_failure_count: int
+    in_progress: list[tuple[DeployView, str]]
+    service_rows: list[ServiceRow]
+    hidden_previews: set[str]
+    memory_bars: list[capacity.NodeMemoryBar]
+    failover: str
+    time_range: EventHistoryTimeAxis
 
 
-def render_message_page(
-    title: str, cluster: str, message: str, *, theme: str, refresh_s: int = 0
-) -> str:
-    """Render a page with only a message.
-
-    If `refresh_s` is set, it reloads after that many seconds.
-    """
-    return templates.get_template("message.html").render(
-        cluster=cluster,
-        title=title,
-        message=message,
-        theme=theme,
-        refresh_s=refresh_s,
-        now="",
-        top_alarm=None,
-    )
-
-
-def _render_template(
-    name: str, state: Json, path: str, problems: list[AlarmCard], context: Json
-) -> str:
-    now = state["now"]
-    worst = problems[0] if problems and problems[0].icon == "bad" else None
-    layout_context = {
-        "path": path,
-        "section": path.strip("/").split("/")[0],
-        "pages": NAVIGATION_PAGES,
-        "nav_icons": view_models.alarm_icons_for_navigation_bar(problems),
-        "top_alarm": worst,
-        "other_alarms": problems[worst is not None :],
-        "is_outage": worst is not None and worst.rank == view_models.RANK_OUTAGE,
-        "busy": bool(state["running"]),
-        "theme": "",
-        "refused": None,
-        "rehearsal": None,
-        "ago": lambda at: formatting.format_relative_time(at, now),
-        "clock": lambda at: formatting.format_time_or_date(at, now),
-        "day": lambda at: formatting.format_day(at, now),
-        "since": lambda at: formatting.format_time_span(formatting.seconds_between(at, now)),
-    }
-    return templates.get_template(f"{name}.html").render(state | layout_context | context)
-
-
-def _overview_context(state: Json, problems: list[AlarmCard], *, previews: bool) -> Json:
-    running = {item["id"] for item in state["running"]}
-    deploys = [
-        view_models.add_deploy_display_fields(deploy)
-        for deploy in state["deploys"]
-        if deploy["id"] in running
-    ]
+def _build_overview(
+    state: ClusterSnapshot, cards: list[AlarmCard], request: PageRequest
+) -> OverviewPage:
+    previews, running = request.shows_previews, {deploy.id for deploy in state.running}
+    deploys = [build_deploy_view(state, deploy) for deploy in state.deploys if deploy.id in running]
     recent_changes = [
         change
-        for number, change in enumerate(changes_for_display(state, previews=previews))
-        if number < MAX_OVERVIEW_CHANGES or change["status"] == "running"
+        for number, change in enumerate(list_change_views(state, previews=previews))
+        if number < MAX_OVERVIEW_CHANGES or change.row.status == "running"
     ]
-    unseen_count = next(
-        (n for n, item in enumerate(recent_changes) if item["at"] < state["seen"]),
-        len(recent_changes),
+    new_changes = list(
+        takewhile(lambda change: change.row.at >= request.previous_visit_at, recent_changes)
     )
     timestamps = [
-        *(item["at"] for item in recent_changes[:4]),
-        *(item.since for item in problems[:1]),
+        *(change.row.at for change in recent_changes[:4]),
+        *(card.since for card in cards[:1]),
     ]
-    return {
-        "hidden_previews": {
-            name
-            for change in state["changes"]
-            if change["preview"] and not previews
-            for name in change["services"]
-        },
-        "all_synced": bool(state["sources"])
-        and not state["hotfixes"]
-        and all(
-            source["status"] == "synced" and "out_of_sync" not in source
-            for source in state["sources"]
+    return OverviewPage(
+        all_synced=bool(state.sources)
+        and not state.hotfixes
+        and all(source.status == "synced" and not source.out_of_sync for source in state.sources),
+        previous_visit_at=request.previous_visit_at,
+        recent_changes=recent_changes,
+        new_changes=new_changes,
+        new_failure_count=sum(
+            change.row.status == "failed" for change in new_changes if change.row.deploy
         ),
-        "recent_changes": recent_changes,
-        "new_changes": recent_changes[:unseen_count],
-        "seen_at": unseen_count,
-        "machines": action_buttons.build_node_memory_bars(state),
-        "failover": action_buttons.describe_fault_tolerance(state),
-        "time_range": view_models.shortest_history_axis_for(state["now"], timestamps),
-        "running": [
-            {
-                **item,
-                "progress": f"building {formatting.join_names(item['building'])}"
-                if item["building"]
-                else view_models.summarize_deploy_progress(
-                    view_models.build_deploy_timeline(state, item)
-                ),
-            }
-            for item in deploys
-            if previews or not item["preview"]
+        in_progress=[
+            (deploy, _describe_progress(state, deploy))
+            for deploy in deploys
+            if previews or not deploy.preview
         ],
-        "service_rows": sorted(
-            state["services"],
-            key=lambda item: item["replicas"]["healthy"] >= item["replicas"]["desired"],
+        service_rows=sorted(
+            state.services, key=lambda service: service.replicas.healthy >= service.replicas.desired
         )[:MAX_OVERVIEW_SERVICES],
-    }
-
-
-def _services_context(state: Json, search: str | None) -> Json:
-    """Build the context of the service list. `search` is None without a search, and "" for an empty
-    search box.
-    """
-    groups = [
-        group
-        for group in view_models.group_services_by_deploy(state)
-        if view_models.service_group_matches_search(group, search or "")
-    ]
-    return {
-        "tree": groups,
-        "search": search,
-        "held": view_models.services_waiting_for_volume(state),
-    }
-
-
-def _service_context(state: Json, name: str, problems: list[AlarmCard], time_range: str) -> Json:
-    service = state["service"]
-    hosts = {item["host"] for item in state["routes"] if item["service"] == name}
-    return {
-        "buttons": action_buttons.build_service_action_buttons(state, service),
-        "can_exec": action_buttons.can_exec_in_service(name, state["user"]),
-        "log": state["log"],
-        "deploy": view_models.index_deploys_by_revision(state).get((name, service["revision"])),
-        "by_id": {
-            item["id"]: view_models.add_deploy_display_fields(item) for item in state["deploys"]
+        hidden_previews={
+            name
+            for change in state.changes
+            if change.preview and not previews
+            for name in change.services
         },
-        "related_alarms": [
-            item for item in problems if name in item.subjects and item.icon != "intentional"
-        ],
-        "service_routes": [
-            item for item in view_models.build_route_rows(state) if item["service"] == name
-        ],
-        "volume_rows": [item for item in state["volumes"] if name in item["services"]],
-        "alloc_nodes": {item["id"]: item["node"] for item in service["allocations"]},
-        "metrics": charts.build_service_metric_charts(
-            state["day"], service, hosts, state["now"], time_range
-        ),
-    }
-
-
-def _deploy_context(state: Json, ident: str, problems: list[AlarmCard]) -> Json:
-    deploy = view_models.add_deploy_display_fields(
-        next(item for item in state["deploys"] if item["id"] == ident)
+        memory_bars=capacity.build_node_memory_bars(state),
+        failover=capacity.describe_fault_tolerance(state),
+        time_range=event_history.shortest_history_axis_for(state.now, timestamps),
     )
-    deploy_alarm = next(
-        (item for item in problems if item.commit and item.commit == deploy["commit"]), None
+
+
+def _describe_progress(state: ClusterSnapshot, deploy: DeployView) -> str:
+    if deploy.building:
+        return f"building {join_names(deploy.building)}"
+    return summarize_deploy_progress(build_deploy_timeline(state, deploy))
+
+
+class ServicesPage(Page, frozen=True, kw_only=True):
+    """The service list. `search` is None without a search, and "" for an empty search box."""
+
+    template = "services.html"
+    groups: list[view_models.ServiceGroup]
+    search: str | None
+    waiting_for_volume: dict[str, str]
+
+
+def _build_services(state: ClusterSnapshot, search: str | None) -> ServicesPage:
+    return ServicesPage(
+        groups=[
+            group
+            for group in view_models.group_services_by_deploy(state)
+            if view_models.service_group_matches_search(group, search or "")
+        ],
+        search=search,
+        waiting_for_volume=view_models.services_waiting_for_volume(state),
     )
-    return {
-        "deploy": deploy,
-        "progress": view_models.build_deploy_timeline(state, deploy),
-        "buttons": action_buttons.build_deploy_action_buttons(deploy),
-        "deploy_alarm": deploy_alarm,
-        "plan": view_models.list_planned_changes(state.get("plan"), deploy),
-    }
 
 
-def _sync_status(source: Json) -> tuple[str, str, str]:
-    """Return the status icon, summary sentence and advice to show for a git source, naming any
-    workloads that are out of sync with it.
+class DeploysPage(Page, frozen=True, kw_only=True):
+    """The deploys by day, newest first."""
+
+    template = "deploys.html"
+    days: list[tuple[str, list[DeployView]]]
+
+
+def _build_deploys(state: ClusterSnapshot, request: PageRequest) -> DeploysPage:
+    deploys = [build_deploy_view(state, deploy) for deploy in state.deploys]
+    shown = [deploy for deploy in deploys if request.shows_previews or not deploy.preview]
+    return DeploysPage(days=_group_by_day(shown, lambda deploy: deploy.started_at))
+
+
+class SourcesPage(Page, frozen=True, kw_only=True):
+    """The sources, those that are not synced first."""
+
+    template = "sources.html"
+    source_views: list[view_models.SourceView]
+
+
+async def _load_sources(
+    api: InProcessApiClient, state: ClusterSnapshot, waiting_plans: WaitingCommitPlanCache
+) -> SourcesPage:
+    plans = await waiting_plans.fetch_plans(api, state)
+    return SourcesPage(
+        source_views=[
+            view_models.build_source_view(state, source, plans.get(source.name))
+            for source in sorted(state.sources, key=lambda source: source.status == "synced")
+        ]
+    )
+
+
+class NodesPage(Page, frozen=True, kw_only=True):
+    """The nodes. `failover` says what happens if one more fails."""
+
+    template = "nodes.html"
+    node_views: list[view_models.NodeView]
+    failover: str
+
+
+class VolumesPage(Page, frozen=True, kw_only=True):
+    """The volumes, with a week of backups."""
+
+    template = "volumes.html"
+    volume_views: list[view_models.VolumeView]
+    time_range: EventHistoryTimeAxis
+
+
+async def _load_volumes(api: InProcessApiClient, state: ClusterSnapshot) -> VolumesPage:
+    volumes = await asyncio.gather(*(api.call(ShowVolume(volume.name)) for volume in state.volumes))
+    return VolumesPage(
+        volume_views=[view_models.build_volume_view(state, volume) for volume in volumes],
+        time_range=EventHistoryTimeAxis(state.now, 168),
+    )
+
+
+class TasksPage(Page, frozen=True, kw_only=True):
+    """The tasks with a day of runs, failed ones first."""
+
+    template = "tasks.html"
+    task_views: list[view_models.TaskView]
+    time_range: EventHistoryTimeAxis
+
+
+def _build_tasks(state: ClusterSnapshot) -> TasksPage:
+    tasks = [view_models.build_task_view(state, task) for task in state.tasks]
+    return TasksPage(
+        task_views=sorted(tasks, key=lambda task: not task.has_failed),
+        time_range=EventHistoryTimeAxis(state.now, 24),
+    )
+
+
+class RoutesPage(Page, frozen=True, kw_only=True):
+    """The hosts with their routes and certificates."""
+
+    template = "routes.html"
+    hosts: list[view_models.HostView]
+
+
+class EventsPage(Page, frozen=True, kw_only=True):
+    """The history, and the differences between the selected log index and now.
+
+    `marks` has the position and icon of each entry on a slider that starts at `first_index`.
     """
-    names = ", ".join(f"{row['name']} ({row['reason']})" for row in source.get("out_of_sync", ()))
-    sign, sentence, advice = view_models.SOURCE_STATUS_DISPLAY[source["status"]]
-    if source["status"] == "waiting" and "tags" in source and "tag" not in source:
-        sentence = "Pending."
-    if not names:
-        return sign, sentence, advice
-    if source["status"] == "synced" or (source["status"] == "held" and "hold" in source):
-        return "warn", f"Out of sync: {names}.", ""
-    return sign, f"{sentence} Out of sync: {names}.", advice
+
+    template = "events.html"
+    days: list[tuple[str, list[HistoryEntry]]]
+    selected_index: int
+    selected_at: str
+    first_index: int
+    marks: list[tuple[float, str]]
+    diff: list[tuple[str, str, str]]
 
 
-def _source_row(state: Json, source: Json) -> Json:
-    commits = [
-        {
-            **view_models.add_deploy_display_fields(item),
-            "runs": item["origin"]["commit"] == source["applied"]
-            and ("out_of_sync" not in source or bool(source.get("hold", {}).get("commit"))),
-        }
-        for item in state["deploys"]
-        if item["origin"]["source"] == source["name"]
-    ]
-    is_failure_listed = any(
-        item["failed"] and item["origin"]["commit"] == source["head"] for item in commits
+async def _load_events(
+    api: InProcessApiClient, state: ClusterSnapshot, request: PageRequest
+) -> EventsPage:
+    history = event_history.build_event_history(state, previews=request.shows_previews)
+    at = request.query.get("at", "")
+    past = (
+        await _fetch_status_at(api, int(at)) if at.isdecimal() and int(at) < state.index else None
     )
-    return {
-        **source,
-        "commits": commits,
-        "buttons": action_buttons.build_source_action_buttons(source),
-        "gate_phrases": release_gates.summarize_gates(source),
-        "waiting": release_gates.build_waiting_commit(
-            source, state.get("waiting_plans", {}).get(source["name"])
-        ),
-        "why": ""
-        if is_failure_listed
-        or not source["reason"]
-        or (source["status"] == "gated" and "gated" in source)  # listed gate by gate instead
-        else formatting.capitalize_and_add_period(source["reason"]),
-        "sync_status": _sync_status(source),
-        "fixes": [item for item in state["hotfixes"] if item["source"] == source["name"]],
-    }
-
-
-def _node_row(state: Json, node: Json, problems: list[AlarmCard]) -> Json:
-    return {
-        **node,
-        "lost": action_buttons.describe_node_loss(state, node),
-        "buttons": action_buttons.build_node_action_buttons(state, node),
-        "related_alarms": [
-            problem
-            for problem in problems
-            if problem.icon == "bad" and problem.link[0] == f"/nodes#{node['name']}"
+    first = min((event.index for event in state.events), default=state.index)
+    return EventsPage(
+        days=_group_by_day(history, lambda entry: entry.at),
+        selected_index=past.index if past else state.index,
+        selected_at=past.at if past and past.at else state.now,
+        first_index=first,
+        marks=[
+            (round(100 * (entry.index - first) / (state.index - first or 1), 2), entry.icon)
+            for entry in history
+            if entry.index >= first
         ],
-    }
+        diff=event_history.diff_cluster_states(past, state) if past else [],
+    )
 
 
-def _volume_row(state: Json, volume: Json) -> Json:
-    verified_times = [
-        backup["verified"]
-        for backup in volume["backups"]
-        if backup["verified"] and not backup["fault"]
-    ]
-    restores = [
-        change
-        for change in changes_for_display(state, previews=True)
-        if (change["kind"], change["subject"], change["status"])
-        == ("restore", volume["name"], "done")
-    ]
-    return {
-        **volume,
-        "full": 100 * (volume["used"] or 0) / volume["size"] if volume["size"] else 0,
-        "restored": restores[0] if restores else None,
-        "verified_at": max(verified_times, default=""),
-        "buttons": action_buttons.build_volume_action_buttons(volume, state["now"]),
-    }
+async def _fetch_status_at(api: InProcessApiClient, index: int) -> ClusterStatusResponse | None:
+    """Fetch the cluster's status at a log index, or None if the log does not go back that far."""
+    try:
+        return await api.call(ShowStatus(at=index))
+    except ApiResponseError:
+        return None
 
 
-def _task_row(state: Json, task: Json) -> Json:
-    last_run = task["last"]
-    marks = [
-        (run["started_at"], "bad" if run["status"] == "failed" else "ok")
-        for run in state["runs"]
-        if run["name"] == task["name"]
-    ]
-    return {
-        **task,
-        "words": view_models.describe_schedule(task),
-        "marks": marks,
-        "buttons": action_buttons.build_task_action_buttons(task),
-        "failed": bool(last_run and last_run["status"] == "failed"),
-        "took": formatting.seconds_between(last_run["started_at"], last_run["ended_at"])
-        if last_run and last_run["ended_at"]
-        else None,
-    }
+class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
+    """An audited call, described as in `mill audit`. `failure` is empty if it succeeded."""
+
+    row: AuditRow
+    about: str
+    failure: str
 
 
-def _events_context(state: Json, *, previews: bool) -> Json:
-    timeline = view_models.build_event_history(state, previews=previews)
-    past_state = state.get("then") or {**state, "at": state["now"]}
-    last = state["index"]
-    first = min((item["index"] for item in state["events"]), default=last)
-    marks = [
-        (round(100 * (item["index"] - first) / (last - first or 1), 2), item["sign"])
-        for item in timeline
-        if item["index"] >= first
-    ]
-    return {
-        "then": past_state,
-        "days": _group_by_day(timeline),
-        "first": first,
-        "marks": marks,
-        "diff": view_models.diff_cluster_states(past_state, state),
-    }
+class AuditPage(Page, frozen=True, kw_only=True):
+    """The audit log, newest first; `days` is None if the user may not read it."""
+
+    template = "audit.html"
+    days: list[tuple[str, list[AuditEntry]]] | None
+    missing: dict[str, str]
 
 
-def _audit_context(audit_log: Json | None) -> Json:
-    """Build the audit page's context: calls newest first, described as in `mill audit`."""
-    if audit_log is None:
-        return {"calls": None, "missing": {}}
-    calls = [
-        {
-            **call,
-            "succeeded": 0 < call["status"] < 400,
-            "result": f"rejected ({call['status']})" if call["status"] else "client disconnected",
-            "about": ": ".join(
-                dict.fromkeys(
-                    part
-                    for part in (call["name"], ", ".join(call["services"]), call["detail"])
-                    if part
-                )
-            ),
-        }
-        for call in reversed(audit_log["calls"])
-    ]
-    return {"calls": _group_by_day(calls), "missing": audit_log["missing"]}
+async def _load_audit_log(api: InProcessApiClient) -> AuditPage:
+    try:
+        log = await api.call(ListAuditRecords(limit=MAX_AUDIT_CALLS))
+    except ApiResponseError as error:
+        if error.status != 403:
+            raise
+        return AuditPage(days=None, missing={})
+    entries = [_build_audit_entry(call) for call in reversed(log.calls)]
+    return AuditPage(days=_group_by_day(entries, lambda entry: entry.row.at), missing=log.missing)
 
 
-def _group_by_day(rows: list[Json]) -> list[tuple[str, list[Json]]]:
+def _build_audit_entry(call: AuditRow) -> AuditEntry:
+    parts = filter(None, (call.name, ", ".join(call.services), call.detail))
+    failure = f"rejected ({call.status})" if call.status >= 400 else ""
+    return AuditEntry(
+        row=call,
+        about=": ".join(dict.fromkeys(parts)),
+        failure=failure if call.status else "client disconnected",
+    )
+
+
+def _group_by_day(rows: list[T], get_time: Callable[[T], str]) -> list[tuple[str, list[T]]]:
     """Group consecutive rows by day, each group with the timestamp of its first row."""
-    days = (list(day_rows) for _, day_rows in groupby(rows, key=lambda row: row["at"][:10]))
-    return [(day_rows[0]["at"], day_rows) for day_rows in days]
+    days = (list(day_rows) for _, day_rows in groupby(rows, key=lambda row: get_time(row)[:10]))
+    return [(get_time(day_rows[0]), day_rows) for day_rows in days]

@@ -4,83 +4,101 @@ from __future__ import annotations
 
 import re
 
+import msgspec
+
+from reconciler.api.types.plans import DeployPlanResponse
+from reconciler.api.types.release_gates import GatedCommitRow
+from reconciler.api.types.sources import SourceRow
+from reconciler.plan.plan_json import ServicePlan, TaskPlan
 from reconciler.ui.action_buttons import ActionButton
-from reconciler.ui.formatting import Json, join_names
+from reconciler.ui.formatting import join_names
+from reconciler.ui.waiting_commit_plans import PlanResult
 
 MAX_PLAN_ROWS = 60
 _DIGEST_RE = re.compile(r"(@sha256:[0-9a-f]{12})[0-9a-f]{52}")
-_GATE_TITLES = {"checks": "Checks", "after": "After", "window": "Window", "approval": "Approval"}
 
 
-def summarize_gates(source: Json) -> list[str]:
+class PlanRow(msgspec.Struct, frozen=True):
+    """A changed field of a plan, or a change that has no fields."""
+
+    name: str
+    action: str
+    field: str = ""
+    old: str = ""
+    new: str = ""
+
+
+class WaitingCommit(msgspec.Struct, frozen=True, kw_only=True):
+    """The commit that waits at a source's gates. `result` is None until its plan is ready."""
+
+    row: GatedCommitRow
+    result: PlanResult | None
+    plan_rows: list[PlanRow]
+    omitted_rows: int
+    buttons: list[ActionButton]
+
+
+def summarize_gates(source: SourceRow) -> list[str]:
     """Return a phrase for each gate of a source, such as `an approval`."""
-    gates = source.get("gates")
-    if gates is None:
+    gates = source.gates
+    if not gates:
         return []
     phrases = (
-        gates["checks"] and f"passing checks ({', '.join(gates['checks'])})",
-        gates["after"] and f"a successful run on {gates['after']}",
-        gates["window"] and f"the window {gates['window']} ({gates['timezone'] or 'UTC'})",
-        gates["approval"] and "an approval",
+        gates.checks and f"passing checks ({', '.join(gates.checks)})",
+        gates.after and f"a successful run on {gates.after}",
+        gates.window and f"the window {gates.window} ({gates.timezone or 'UTC'})",
+        gates.approval and "an approval",
     )
-    return [phrase for phrase in phrases if phrase]
+    return [phrase for phrase in phrases if isinstance(phrase, str) and phrase]
 
 
-def build_waiting_commit(source: Json, plan: Json | None) -> Json | None:
-    """Return the commit that waits at a source's gates for display, or None if none waits.
-
-    `plan` is None if it is not available yet.
-    """
-    waiting = source.get("gated")
-    if waiting is None:
+def build_waiting_commit(source: SourceRow, result: PlanResult | None) -> WaitingCommit | None:
+    """Return the commit that waits at a source's gates for display, or None if none waits."""
+    if not source.gated:
         return None
-    rows = _list_plan_rows(plan) if plan and "problem" not in plan else []
-    return {
-        **waiting,
-        "gates": [{**gate, "title": _GATE_TITLES[gate["gate"]]} for gate in waiting["gates"]],
-        "plan": plan,
-        "rows": rows[:MAX_PLAN_ROWS],
-        "omitted_rows": max(len(rows) - MAX_PLAN_ROWS, 0),
-        "buttons": _approval_actions(source["name"], waiting),
-    }
+    rows = _list_plan_rows(result.plan) if result and result.plan else []
+    return WaitingCommit(
+        row=source.gated,
+        result=result,
+        plan_rows=rows[:MAX_PLAN_ROWS],
+        omitted_rows=max(len(rows) - MAX_PLAN_ROWS, 0),
+        buttons=_approval_actions(source.name, source.gated),
+    )
 
 
-def _list_plan_rows(plan: Json) -> list[Json]:
-    """Return a table row for each changed field, and for each change that has no fields."""
-    items = [
-        *plan["services"],
-        *plan["tasks"],
-        *({**item, "name": f"alarm {item['name']}"} for item in plan.get("alarms", ())),
-        *({**item, "name": f"secret {item['name']}"} for item in plan.get("secrets", ())),
+def _list_plan_rows(plan: DeployPlanResponse) -> list[PlanRow]:
+    rows = [
+        *(row for service in plan.services for row in _list_workload_rows(service)),
+        *(row for task in plan.tasks for row in _list_workload_rows(task)),
+        *(PlanRow(f"alarm {alarm.name}", alarm.action) for alarm in plan.alarms or ()),
+        *(PlanRow(f"secret {secret.name}", secret.action) for secret in plan.secrets or ()),
     ]
+    return [row for row in rows if row.action != "unchanged"]
+
+
+def _list_workload_rows(plan: ServicePlan | TaskPlan) -> list[PlanRow]:
+    """Return a row for each changed field. A new service or task shows its image instead."""
+    changes = [(change.field, change.old, change.new) for change in plan.changes]
+    if not changes and plan.action == "create" and plan.image:
+        changes = [("image", "", plan.image)]
     return [
-        {
-            "name": item["name"],
-            "action": item["action"],
-            "field": change["field"],
-            "old": _DIGEST_RE.sub(r"\1…", change["old"]),
-            "new": _DIGEST_RE.sub(r"\1…", change["new"]),
-        }
-        for item in items
-        if item["action"] != "unchanged"
-        for change in item.get("changes") or [_describe_image(item)]
-    ]
+        PlanRow(plan.name, plan.action, field, _shorten_digests(old), _shorten_digests(new))
+        for field, old, new in changes
+    ] or [PlanRow(plan.name, plan.action)]
 
 
-def _describe_image(item: Json) -> Json:
-    """Return the image of a new service or task as a field change; other items get an empty one."""
-    image = item.get("image", "") if item["action"] == "create" else ""
-    return {"field": "image" if image else "", "old": "", "new": image}
+def _shorten_digests(text: str) -> str:
+    return _DIGEST_RE.sub(r"\1…", text)
 
 
-def _approval_actions(source: str, waiting: Json) -> list[ActionButton]:
+def _approval_actions(source: str, waiting: GatedCommitRow) -> list[ActionButton]:
     """Return the Approve button if the commit needs an approval. It names the full commit id, so a
     commit that arrives after the page was rendered is not approved.
     """
-    closed = [gate["gate"] for gate in waiting["gates"] if not gate["open"]]
-    if "approval" not in closed or waiting["approved_by"]:
+    closed = [gate.gate for gate in waiting.gates if not gate.open]
+    if "approval" not in closed or waiting.approved_by:
         return []
-    commit = waiting["commit"]
+    commit = waiting.commit
     others = [f"--{gate}" for gate in closed if gate != "approval"]
     return [
         ActionButton(

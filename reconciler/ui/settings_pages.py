@@ -1,53 +1,85 @@
-"""Load the data for the settings pages: secret names, tokens and notifications."""
+"""Load the settings pages: secret names, tokens and notifications."""
 
 from __future__ import annotations
 
 import shlex
 from urllib.parse import quote
 
+import msgspec
+
+from reconciler.api.calls.alarms import ListAlarms
+from reconciler.api.calls.secrets import ListSecrets
+from reconciler.api.calls.tokens import ListTokens
+from reconciler.api.types.alarms import AlarmReceiverRow, AlarmRow
+from reconciler.api.types.rows import SecretListEntry
+from reconciler.api.types.tokens import TokenRow
 from reconciler.ui.action_buttons import ActionButton
-from reconciler.ui.api_client import SILENCE_DURATION, ApiResponseError, InProcessApiClient
-from reconciler.ui.change_list import changes_for_display
-from reconciler.ui.formatting import Json, seconds_between
+from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
+from reconciler.ui.change_list import ChangeView, list_change_views
+from reconciler.ui.cluster_snapshot import ClusterSnapshot
+from reconciler.ui.form_actions import SILENCE_DURATION
+from reconciler.ui.formatting import seconds_between
+from reconciler.ui.page import Page
 
 
-async def load_secrets(api: InProcessApiClient, cluster: Json) -> Json:
-    """Return the secrets' names, each with its latest known change. No value is requested."""
+class SecretsPage(Page, frozen=True, kw_only=True):
+    """The secrets' names, each with its latest known change. No value is requested."""
+
+    template = "secrets.html"
+    secrets: list[tuple[SecretListEntry, ChangeView | None]]
+
+
+async def load_secrets(api: InProcessApiClient, state: ClusterSnapshot) -> SecretsPage:
     latest = {
-        change["subject"]: change
-        for change in reversed(changes_for_display(cluster, previews=True))
-        if change["kind"] == "secret"
+        change.row.subject: change
+        for change in reversed(list_change_views(state, previews=True))
+        if change.row.kind == "secret"
     }
-    secrets = (await api.get("/v1/secrets"))["secrets"]
-    return {"secrets": [{**secret, "change": latest.get(secret["name"])} for secret in secrets]}
+    secrets = (await api.call(ListSecrets())).secrets
+    return SecretsPage(secrets=[(secret, latest.get(secret.name)) for secret in secrets])
 
 
-async def load_tokens(api: InProcessApiClient, cluster: Json) -> Json:
-    """Return all tokens, newest first; `tokens` is None if the viewer may not list them."""
+class TokenView(msgspec.Struct, frozen=True, kw_only=True):
+    """A token with its Revoke button."""
+
+    row: TokenRow
+    is_expired: bool
+    buttons: list[ActionButton]
+
+
+class TokensPage(Page, frozen=True, kw_only=True):
+    """All tokens, newest first; `tokens` is None if the viewer may not list them."""
+
+    template = "tokens.html"
+    tokens: list[TokenView] | None
+
+
+async def load_tokens(api: InProcessApiClient, state: ClusterSnapshot) -> TokensPage:
     try:
-        tokens = (await api.get("/v1/tokens"))["tokens"]
+        tokens = (await api.call(ListTokens())).tokens
     except ApiResponseError as error:
         if error.status != 403:
             raise
-        return {"tokens": None}
-    return {
-        "tokens": [
-            {
-                **token,
-                "buttons": [_revoke_action(token)],
-                "expired": bool(token["expires_at"])
-                and seconds_between(token["expires_at"], cluster["now"]) >= 0,
-            }
+        return TokensPage(tokens=None)
+    return TokensPage(
+        tokens=[
+            TokenView(
+                row=token,
+                is_expired=seconds_between(token.expires_at, state.now) >= 0
+                if token.expires_at
+                else False,
+                buttons=[_revoke_action(token)],
+            )
             for token in reversed(tokens)
         ]
-    }
+    )
 
 
-def _revoke_action(token: Json) -> ActionButton:
-    ident = token["id"]
+def _revoke_action(token: TokenRow) -> ActionButton:
+    ident = token.id
     return ActionButton(
         name="Revoke",
-        submit_label=f"Revoke {token.get('name', ident)}",
+        submit_label=f"Revoke {token.name or ident}",
         role="admin",
         confirmation_text=ident,
         path=f"/settings/tokens/{ident}/revoke",
@@ -59,25 +91,30 @@ def _revoke_action(token: Json) -> ActionButton:
     )
 
 
-async def load_notifications(api: InProcessApiClient) -> Json:
-    """Load the data for the notification settings page: the alarm receivers, and the active alarms
-    with buttons to silence them.
-    """
-    response = await api.get("/v1/alarms")
+class NotificationsPage(Page, frozen=True, kw_only=True):
+    """The alarm receivers, and the active alarms with the buttons that silence them."""
+
+    template = "notifications.html"
+    receivers: tuple[AlarmReceiverRow, ...]
+    active: list[tuple[AlarmRow, list[ActionButton]]]
+
+
+async def load_notifications(api: InProcessApiClient) -> NotificationsPage:
+    response = await api.call(ListAlarms())
     # An id with a slash does not fit in one segment of the form's path.
-    return {
-        "receivers": response["receivers"],
-        "active": [
-            {**alarm, "buttons": [] if "/" in alarm["id"] else [_silence_action(alarm)]}
-            for alarm in response["alarms"]
+    return NotificationsPage(
+        receivers=response.receivers,
+        active=[
+            (alarm, [] if "/" in alarm.id else [_silence_action(alarm)])
+            for alarm in response.alarms
         ],
-    }
+    )
 
 
-def _silence_action(alarm: Json) -> ActionButton:
-    path = f"/settings/notifications/{quote(alarm['id'], safe=':')}"
-    command = f"mill alarms silence {shlex.quote(alarm['id'])}"
-    if "silenced_until" in alarm:
+def _silence_action(alarm: AlarmRow) -> ActionButton:
+    path = f"/settings/notifications/{quote(alarm.id, safe=':')}"
+    command = f"mill alarms silence {shlex.quote(alarm.id)}"
+    if alarm.silenced_until:
         return ActionButton(
             name="End silence",
             submit_label="End silence",

@@ -9,26 +9,38 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
-from msgspec.json import decode
+from reconciler.api.calls.plans import PlanSourceCommit
+from reconciler.api.types.plans import DeployPlanResponse
+from reconciler.api.types.release_gates import GatedCommitRow
+from reconciler.api.types.sources import SourceRow
+from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
+from reconciler.ui.cluster_snapshot import ClusterSnapshot
+from reconciler.ui.formatting import capitalize_and_add_period
 
-from reconciler.ui.api_client import PLAN_TIMEOUT_S, ApiResponseError, InProcessApiClient
-from reconciler.ui.formatting import Json, capitalize_and_add_period
-
+PLAN_TIMEOUT_S = 3.0
+"""A plan reads the repository again; if that takes longer, the page is shown without it."""
 PLAN_LIFETIME_S = 60.0
 """A plan reads the repository, and a live page is rendered up to twice a second."""
 MAX_PLANS_PER_PAGE = 10
 MAX_CACHED_PLANS = 100
 
 
+class PlanResult(NamedTuple):
+    """A commit's plan, or the reason why it cannot be planned."""
+
+    plan: DeployPlanResponse | None
+    problem: str = ""
+
+
 class _CachedPlan(NamedTuple):
     """A request for a plan. `previous` is shown while the request refreshes it."""
 
     expires_at_s: float
-    request: asyncio.Task[Json]
-    previous: Json | None
+    request: asyncio.Task[PlanResult]
+    previous: PlanResult | None
 
     @property
-    def latest(self) -> Json | None:
+    def latest(self) -> PlanResult | None:
         return self.request.result() if self.request.done() else self.previous
 
 
@@ -45,12 +57,14 @@ class WaitingCommitPlanCache:
     def has_pending_requests(self) -> bool:
         return any(not plan.request.done() for plan in self._plans.values())
 
-    async def fetch_plans(self, api: InProcessApiClient, cluster: Json) -> dict[str, Json | None]:
-        """Return the plans by source: None if one is not ready, and only `problem` if it failed."""
-        sources = [source for source in cluster["sources"] if "gated" in source]
+    async def fetch_plans(
+        self, api: InProcessApiClient, cluster: ClusterSnapshot
+    ) -> dict[str, PlanResult | None]:
+        """Return the plans by source: None for one that is not ready."""
+        waiting = [(source, source.gated) for source in cluster.sources if source.gated]
         plans = {
-            source["name"]: self._ensure_requested(api, cluster, source)
-            for source in sources[:MAX_PLANS_PER_PAGE]
+            source.name: self._ensure_requested(api, cluster, source, gated)
+            for source, gated in waiting[:MAX_PLANS_PER_PAGE]
             if not api.stale  # only the leader plans
         }
         if plans:
@@ -58,7 +72,11 @@ class WaitingCommitPlanCache:
         return {name: plan.latest for name, plan in plans.items()}
 
     def _ensure_requested(
-        self, api: InProcessApiClient, cluster: Json, source: Json
+        self,
+        api: InProcessApiClient,
+        cluster: ClusterSnapshot,
+        source: SourceRow,
+        gated: GatedCommitRow,
     ) -> _CachedPlan:
         now_s = asyncio.get_running_loop().time()
         self._plans = {
@@ -66,13 +84,13 @@ class WaitingCommitPlanCache:
             for key, plan in list(self._plans.items())[-MAX_CACHED_PLANS:]
             if now_s < plan.expires_at_s + PLAN_LIFETIME_S
         }
-        name, commit = source["name"], source["gated"]["commit"]
+        name, commit = source.name, gated.commit
         # A plan is outdated once the source's settings or services change, or the earlier stage has
         # run the commit and so determined its images.
-        revisions = [row["revision"] for row in cluster["services"] if row["owner"] == name]
-        settings = [source["path"], source["variables"], source["applied"]]
-        gates = [gate["open"] for gate in source["gated"]["gates"] if gate["gate"] == "after"]
-        key = (cluster["user"]["id"], name, commit, repr((settings, revisions, gates)))
+        revisions = [row.revision for row in cluster.services if row.owner == name]
+        settings = [source.path, source.variables, source.applied]
+        gates = [gate.open for gate in gated.gates if gate.gate == "after"]
+        key = (cluster.user.id, name, commit, repr((settings, revisions, gates)))
         cached = self._plans.get(key)
         if cached is None or cached.expires_at_s <= now_s:
             request = asyncio.create_task(_request_plan(api, name, commit))
@@ -81,15 +99,9 @@ class WaitingCommitPlanCache:
         return self._plans[key]
 
 
-async def _request_plan(api: InProcessApiClient, source: str, commit: str) -> Json:
+async def _request_plan(api: InProcessApiClient, source: str, commit: str) -> PlanResult:
     try:
-        plan: Json = decode(
-            await api.send("POST", f"/v1/sources/{source}/plan", {"commit": commit})
-        )
+        return PlanResult(await api.call(PlanSourceCommit(source, commit=commit)))
     except ApiResponseError as error:
-        return {
-            "problem": " ".join(
-                map(capitalize_and_add_period, filter(None, (error.what, error.hint)))
-            )
-        }
-    return plan
+        sentences = map(capitalize_and_add_period, filter(None, (error.what, error.hint)))
+        return PlanResult(None, " ".join(sentences))

@@ -12,6 +12,7 @@ import httpx
 import pytest
 from msgspec.structs import force_setattr
 
+from reconciler.api.calls.secrets import DeleteSecret
 from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.server.app import CALLS
@@ -319,7 +320,7 @@ async def test_registry_git_and_web_ui_writes_are_audited(cluster: ApiTestCluste
             with pytest.raises(ApiResponseError):
                 await InProcessApiClient(
                     api.handle_asgi_connection, TOKENS["admin"], ("10.1.2.3", 1)
-                ).send(method, path.replace("{name}", "none"))
+                ).call(DeleteSecret("none"))
         else:
             await client.request(method, path)
             await client.get(path)

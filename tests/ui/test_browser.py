@@ -15,7 +15,7 @@ from reconciler.api.server.app import ApiServer
 from reconciler.api.types.rows import LogRow
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.ui import app, assets, pages
+from reconciler.ui import app, assets, rendering
 from tests.api.cluster import ApiTestCluster
 from tests.support.fault_points import sample_points
 from tests.ui.browser import LOW_CPU_FLAGS, BrowserTab, launch_browser
@@ -245,7 +245,7 @@ async def test_open_page_reports_lost_connection_and_reconnects(
         run_on_loop(trigger_update("shop"))
         page.wait_until("main.textContent.includes('shop') && !live.textContent")
         assert page.evaluate("window.begun")
-        monkeypatch.setattr(pages.templates, "cache", {})
+        monkeypatch.setattr(rendering.templates, "cache", {})
         monkeypatch.setattr(assets, "load_asset", lambda name: (real(name)[0], "another"))
         run_on_loop(trigger_update("api"))
         page.wait_until("!window.begun && main.textContent.includes('api')")

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import re
 
+from reconciler.api.decoding import convert_response
+from reconciler.api.types.alarms import TimeSeriesResponse
+from reconciler.api.types.rows import ServiceResponse
 from reconciler.ui.charts import build_service_metric_charts
 from tests.api.cluster import ApiTestCluster
 from tests.ui.conftest import XSS_PAYLOAD, sign_in
@@ -32,15 +35,19 @@ def test_chart_scales_values_and_includes_the_interval_in_progress() -> None:
             for at in ("2026-01-01T09:00:00Z", "2026-01-01T10:13:00Z")
         ],
     }
-    metrics = build_service_metric_charts(series, service, {"a"}, "2026-01-01T10:16:00Z", "15m")
-    requests, errors, latency = metrics["charts"]
+    metrics = build_service_metric_charts(
+        convert_response(series, TimeSeriesResponse),
+        convert_response(service, ServiceResponse),
+        {"a"},
+        "2026-01-01T10:16:00Z",
+        "15m",
+    )
+    requests, errors, latency = metrics.charts
     assert requests.y_ticks == [(0, "100/min"), (50, "50/min"), (100, "0")]
     assert requests.line == "M0 0.0V0.0H26.67V50.0H60V100.0H93.33V70.0H100"
     assert (requests.summary, errors.summary, latency.summary) == ("30/min", "3 in total", "1.5 s")
-    assert metrics["x_ticks"] == [(26.67, "10:05"), (60, "10:10"), (93.33, "10:15")]
-    assert [(marker["x"], marker["label"]) for marker in metrics["markers"]] == [
-        (80, "aaaaaaa Fix")
-    ]
+    assert metrics.x_ticks == [(26.67, "10:05"), (60, "10:10"), (93.33, "10:15")]
+    assert [(marker.x, marker.label) for marker in metrics.markers] == [(80, "aaaaaaa Fix")]
 
 
 async def test_range_selects_the_data_and_survives_live_updates(cluster: ApiTestCluster) -> None:

@@ -16,7 +16,7 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import AlarmChange, DeployTrigger, ServiceChange, Source
 from reconciler.language.spec import AlarmSpec
-from reconciler.ui import api_client, app
+from reconciler.ui import api_client, app, cluster_snapshot
 from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy
 from tests.ui.conftest import (
@@ -184,7 +184,7 @@ async def test_deploy_timeline_stays_complete_after_many_later_events(
     (deploy,) = ledger.state.deploys
     timeline = (await client.get(f"/deploys/{deploy}")).text.partition('class="deploy-timeline"')[2]
     assert timeline
-    for number in range(api_client.MAX_RECENT_EVENTS + 1):
+    for number in range(cluster_snapshot.MAX_RECENT_EVENTS + 1):
         await ledger.propose_command(c.SetSecret(f"s{number % 3}", b"n" * 12, b"x"))
     later_timeline = (await client.get(f"/deploys/{deploy}")).text.partition(
         'class="deploy-timeline"'
@@ -426,9 +426,9 @@ async def test_unavailable_api_renders_an_error_page(
     client = await sign_in(cluster)
 
     async def fail_unavailable(*_: object) -> object:
-        raise api_client.ApiResponseError(503, {"detail": "nobody answers", "hint": "try again"})
+        raise api_client.ApiResponseError(503, "nobody answers", "try again")
 
-    monkeypatch.setattr(app, "fetch_cluster_state", fail_unavailable)
+    monkeypatch.setattr(app, "fetch_cluster_snapshot", fail_unavailable)
     monkeypatch.setattr(app, "LEADER_WAIT_TIMEOUT_S", 0.0)
     page = await client.get("/")
     assert (page.status_code, page.headers["content-type"]) == (503, "text/html; charset=utf-8")

@@ -19,7 +19,7 @@ import msgspec
 from reconciler.api.address import is_loopback
 from reconciler.api.server.browser_session import PendingSignIn
 from reconciler.errors import MillError, Unprocessable, redact_url
-from reconciler.fsm.state_records import UI_ROLES, SignInProvider
+from reconciler.fsm.state_records import UI_ROLES, SignInProvider, UiRole
 from reconciler.net.external_http import (
     HttpRequestError,
     InvalidProxyError,
@@ -258,7 +258,7 @@ def _verification_status(claims: Claims, claim: str) -> bool | None:
     return None
 
 
-def resolve_role_from_claims(settings: SignInProvider, claims: Claims) -> str:
+def resolve_role_from_claims(settings: SignInProvider, claims: Claims) -> UiRole:
     """Return the highest cluster role that the user's OIDC claims grant.
 
     Raises SignInDeniedError if they grant none.

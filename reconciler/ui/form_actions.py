@@ -1,0 +1,128 @@
+"""The API call behind each button: the same call that the equivalent command makes."""
+
+from __future__ import annotations
+
+from typing import Any
+from urllib.parse import quote
+
+import msgspec
+from msgspec import UNSET
+
+from reconciler.api.calls import Call, Stream
+from reconciler.api.calls.alarms import SilenceAlarm
+from reconciler.api.calls.backups import BackUpVolume, RestoreVolume, VerifyVolumeBackup
+from reconciler.api.calls.deploys import (
+    CancelDeploy,
+    DeployCall,
+    RestartServices,
+    RollbackServices,
+    ScaleService,
+)
+from reconciler.api.calls.nodes import DrainNode, UndrainNode
+from reconciler.api.calls.rehearsals import RehearseService
+from reconciler.api.calls.sources import ApproveCommit, ResumeSource, SuspendSource, SyncSource
+from reconciler.api.calls.task_runs import StartTaskRun
+from reconciler.api.calls.tokens import RevokeToken
+from reconciler.api.calls.volumes import DeleteVolume
+from reconciler.api.types.alarms import SilenceAlarmRequest
+from reconciler.api.types.rows import RollbackServiceRequest, ScaleServiceRequest
+from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
+from reconciler.executor.requests import StartTaskRunRequest
+from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
+
+SILENCE_DURATION = "2h"
+"""How long the Silence button silences an alarm."""
+
+FormCall = Call[Any] | Stream[Any]
+"""The call of a form. Only the response of a `DeployCall` is read, and that has its own type."""
+
+
+class Rehearsal(msgspec.Struct, frozen=True):
+    """The result of rehearsing the form at `path`, with the number of replicas that was entered."""
+
+    path: str
+    report: RehearsalReport
+    replicas: int | None
+
+
+def build_form_call(path: str, form: dict[str, str]) -> FormCall | None:
+    """Return the call for a form posted to `path`, or None if the path or a value is invalid."""
+    confirmed_name = form.get("typed")
+    match path.strip("/").split("/"):
+        case ["services", name, "restart"]:
+            return RestartServices(name, detach=True)
+        case ["services", name, "rollback"]:
+            rollback = RollbackServiceRequest(hold=True if form.get("hold") else UNSET)
+            return RollbackServices(name, rollback, detach=True)
+        case ["services", name, "scale"] if form.get("replicas", "").isdecimal():
+            return ScaleService(name, ScaleServiceRequest(int(form["replicas"][:6])), detach=True)
+        case ["deploys", ident, "cancel"]:
+            return CancelDeploy(ident)
+        case ["nodes", name, "drain"]:
+            return DrainNode(name)
+        case ["nodes", name, "undrain"]:
+            return UndrainNode(name)
+        case ["volumes", name, "backup"]:
+            return BackUpVolume(name)
+        case ["volumes", name, "verify"]:
+            return VerifyVolumeBackup(name)
+        case ["volumes", name, "restore"] if confirmed_name == name:
+            return RestoreVolume(name)
+        case ["volumes", name, "forget"] if confirmed_name == name:
+            return DeleteVolume(name, lost=True)
+        case ["sources", name, "sync"]:
+            return SyncSource(name)
+        case ["sources", name, "retry"]:
+            return SyncSource(name, retry=True)
+        case ["sources", name, "suspend"]:
+            return SuspendSource(name)
+        case ["sources", name, "resume"]:
+            return ResumeSource(name)
+        case ["sources", name, "approve", commit]:
+            return ApproveCommit(name, commit=commit)
+        case ["settings", "tokens", ident, "revoke"] if confirmed_name == ident:
+            return RevokeToken(ident)
+        case ["settings", "notifications", alarm, "silence"]:
+            return SilenceAlarm(alarm, SilenceAlarmRequest(SILENCE_DURATION))
+        case ["settings", "notifications", alarm, "unsilence"]:
+            return SilenceAlarm(alarm, SilenceAlarmRequest("0"))
+        case ["tasks", name, "spawn"]:
+            return StartTaskRun(StartTaskRunRequest(task=name))
+        case _:
+            return None
+
+
+def get_page_of_form(path: str) -> str:
+    """Return the path of the page that shows the form which is posted to `path`."""
+    section, name, *_ = path.strip("/").split("/")
+    return f"/{section}/{name}" if section in ("services", "deploys", "settings") else f"/{section}"
+
+
+async def submit_form(api: InProcessApiClient, path: str, call: FormCall, index: str) -> str:
+    """Make a form's call and return the path of the page to show next.
+
+    The path and `index`, the page's log index, form the idempotency key, so that a double click
+    acts once.
+    """
+    key = quote(f"screen-{path.strip('/').replace('/', '-')}-{index}")[:200]
+    if isinstance(call, DeployCall):
+        return f"/deploys/{(await api.submit(call, key)).id}"
+    if isinstance(call, Stream):
+        await api.start(call, key)
+    else:
+        await api.submit(call, key)
+    return get_page_of_form(path)
+
+
+async def rehearse_form(api: InProcessApiClient, path: str, call: FormCall) -> Rehearsal:
+    """Simulate a service's restart, rollback or scaling instead of making its call."""
+    match call:
+        case RestartServices():
+            rehearse = RehearseService(call.name, change="restart")
+        case RollbackServices():
+            rehearse = RehearseService(call.name, change="rollback")
+        case ScaleService():
+            rehearse = RehearseService(call.name, change="scale", replicas=call.body.replicas)
+        case _:
+            raise ApiResponseError(404, "only service actions can be rehearsed")
+    return Rehearsal(path, (await api.read_events(rehearse))[-1], rehearse.replicas)

@@ -1,0 +1,26 @@
+"""The request for a page, and the base class of the data that a page shows."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import msgspec
+
+
+class PageRequest(msgspec.Struct, frozen=True):
+    """A request for a page. `live` means that the browser already shows it and needs an update."""
+
+    path: str
+    query: dict[str, str]
+    live: bool = False
+    previous_visit_at: str = ""
+
+    @property
+    def shows_previews(self) -> bool:
+        return self.query.get("previews") == "1"
+
+
+class Page(msgspec.Struct, frozen=True, kw_only=True):
+    """The data of one page. Each field is a variable of its template."""
+
+    template: ClassVar[str]

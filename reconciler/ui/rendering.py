@@ -1,0 +1,159 @@
+"""Render pages with their templates.
+
+A template's variables are the fields of its `Page`, and for a signed-in user also those of
+`ClusterSnapshot` and `Layout`. tests/ui/test_templates.py checks each use against those types.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+from jinja2 import Environment, FileSystemLoader, StrictUndefined
+from msgspec.structs import asdict
+
+from reconciler.errors import MillError
+from reconciler.ui import action_buttons, assets, formatting
+from reconciler.ui.alarm_cards import RANK_OUTAGE, AlarmCard, alarm_icons_for_navigation_bar
+from reconciler.ui.cluster_snapshot import ClusterSnapshot
+from reconciler.ui.detail_pages import ServicePage
+from reconciler.ui.form_actions import Rehearsal
+from reconciler.ui.page import Page, PageRequest
+
+NAVIGATION_PAGES = (
+    "Services",
+    "Deploys",
+    "Sources",
+    "Nodes",
+    "Volumes",
+    "Tasks",
+    "Routes",
+    "Logs",
+    "Events",
+    "Settings",
+)
+
+templates = Environment(
+    loader=FileSystemLoader(Path(__file__).parent / "templates"),
+    autoescape=True,
+    undefined=StrictUndefined,
+    trim_blocks=True,
+    lstrip_blocks=True,
+)
+templates.tests["allowed"] = action_buttons.is_action_allowed
+templates.filters.update(
+    tag=formatting.image_tag,
+    size=formatting.format_size,
+    span=formatting.format_time_span,
+    run_duration=formatting.measure_run_duration_s,
+    listed=formatting.join_names,
+    revision_label=formatting.revision_label,
+    numbered=formatting.format_count,
+    whole=formatting.prevent_line_breaks_at_hyphens,
+    file=assets.asset_url,
+)
+
+
+class Layout(msgspec.Struct, frozen=True, kw_only=True):
+    """The navigation and notices around a page, and functions that format times relative to now.
+
+    `top_alarm` is the worst failure. `banner_alarm` repeats it on pages that do not show it.
+    `refused` is the error of the submitted form.
+    """
+
+    path: str
+    section: str
+    pages: tuple[str, ...]
+    nav_icons: dict[str, str]
+    top_alarm: AlarmCard | None
+    banner_alarm: AlarmCard | None
+    other_alarms: list[AlarmCard]
+    is_outage: bool
+    show_previews: bool
+    theme: str
+    refused: MillError | None
+    rehearsal: Rehearsal | None
+    ago: Callable[[str], str]
+    clock: Callable[[str], str]
+    day: Callable[[str], str]
+    since: Callable[[str], str]
+
+
+def render_page(
+    page: Page,
+    state: ClusterSnapshot,
+    cards: list[AlarmCard],
+    request: PageRequest,
+    *,
+    theme: str,
+    refused: MillError | None,
+    rehearsal: Rehearsal | None,
+) -> str:
+    """Render a page for a signed-in user."""
+    now, path = state.now, request.path
+    section = path.strip("/").split("/")[0]
+    worst = cards[0] if cards and cards[0].icon == "bad" else None
+    shows_worst = (
+        not section
+        or (worst is not None and worst.link[0].startswith(path))
+        or (isinstance(page, ServicePage) and worst in page.related_alarms)
+    )
+    layout = Layout(
+        path=path,
+        section=section,
+        pages=NAVIGATION_PAGES,
+        nav_icons=alarm_icons_for_navigation_bar(cards),
+        top_alarm=worst,
+        banner_alarm=None if shows_worst else worst,
+        other_alarms=cards[worst is not None :],
+        is_outage=worst is not None and worst.rank == RANK_OUTAGE,
+        show_previews=request.shows_previews,
+        theme=theme,
+        refused=refused,
+        rehearsal=rehearsal,
+        ago=lambda at: formatting.format_relative_time(at, now),
+        clock=lambda at: formatting.format_time_or_date(at, now),
+        day=lambda at: formatting.format_day(at, now),
+        since=lambda at: formatting.format_time_span(formatting.seconds_between(at, now)),
+    )
+    return templates.get_template(page.template).render(
+        asdict(state) | asdict(layout) | asdict(page)
+    )
+
+
+def compile_templates() -> None:
+    """Compile all templates ahead of time; this takes longer than rendering the first page."""
+    for name in templates.list_templates():
+        templates.get_template(name)
+
+
+class PublicPage(Page, frozen=True, kw_only=True):
+    """A page that reveals only the cluster's name. The defaults fill in the document's head."""
+
+    cluster: str
+    theme: str
+    now: str = ""
+    index: int = 0
+    top_alarm: None = None
+
+
+class LoginPage(PublicPage, frozen=True, kw_only=True):
+    """The login form. `provider_host` is that of the single sign-on provider, if there is one."""
+
+    template = "login.html"
+    error_message: str
+    provider_host: str
+
+
+class MessagePage(PublicPage, frozen=True, kw_only=True):
+    """A page with only a message. If `refresh_s` is set, it reloads after that many seconds."""
+
+    template = "message.html"
+    title: str
+    message: str
+    refresh_s: int = 0
+
+
+def render_public_page(page: PublicPage) -> str:
+    return templates.get_template(page.template).render(asdict(page))
