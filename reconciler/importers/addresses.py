@@ -160,9 +160,13 @@ def _convert_block_urls(block: ManifestOutputBlock, routed: dict[int, ImportedSe
 
     remaining = []
     for key, value in block.attributes.items():
-        if isinstance(value, str) and not _INTERNAL_VARIABLE_RE.search(key):
+        if not isinstance(value, str):
+            continue
+        if not _INTERNAL_VARIABLE_RE.search(key):
             block.attributes[key] = converted = _LOCAL_URL_RE.sub(replace_host, value)
             remaining += [key] if _LOCAL_HOST_RE.search(converted) else []
+        elif ".localhost" in value:  # a name for browsers, never an internal address
+            remaining.append(key)
     if remaining:
         block.add_todo(
             f"localhost or the Docker host is named in {', '.join(remaining)}. Write the public "

@@ -77,6 +77,7 @@ def convert_services(services: list[ImportedService]) -> None:
     services[0].project.notes += [
         *merge_secrets(services),
         *unreached_variables.unset_variable_comments(services),
+        *unreached_variables.optional_secret_comments(services),
         *unreached_variables.empty_secret_comments(services),
         *addresses.missing_route_comments(services),
     ]

@@ -126,6 +126,13 @@ _DATA_DIR_BY_IMAGE = {
     "ghost": "/var/lib/ghost/content",
 }
 """The data directory that each image declares with VOLUME."""
+_BITNAMI_DATA_DIRS = {
+    **{name: f"/bitnami/{name}/data" for name in ("redis", "valkey", "mysql", "minio")},
+    **{
+        name: f"/bitnami/{name}"
+        for name in ("postgresql", "mariadb", "mongodb", "rabbitmq", "kafka", "zookeeper")
+    },
+}
 _POSTGRES_IMAGES = frozenset({"postgres", "postgis", "timescaledb", "pgvector", "pgvecto-rs"})
 POSTGRES_PRE_18_DATA_DIR = "/var/lib/postgresql/data"
 
@@ -284,8 +291,8 @@ def image_data_dir(image: str) -> str:
         return (
             POSTGRES_PRE_18_DATA_DIR if version and int(version[1]) < 18 else "/var/lib/postgresql"
         )
-    if name == "postgresql" and "bitnami" in image:
-        return "/bitnami/postgresql"
+    if "bitnami" in image:
+        return _BITNAMI_DATA_DIRS.get(name, "")
     if name == "influxdb" and tag.startswith("1"):
         return "/var/lib/influxdb"
     return _DATA_DIR_BY_IMAGE.get(name, "")

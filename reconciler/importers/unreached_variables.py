@@ -7,11 +7,13 @@ import re
 
 from reconciler.importers.compose_container_settings import parse_dotenv
 from reconciler.importers.dockerfiles import build_context, find_image_paths
+from reconciler.importers.known_images import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
     ImportedService,
     looks_like_secret_variable,
     may_be_secret_variable,
+    secret_placeholder,
     to_valid_mill_name,
 )
 from reconciler.importers.mounts import read_mounts
@@ -78,6 +80,29 @@ def unset_variable_comments(services: list[ImportedService]) -> list[str]:
             f'  {key} = "${{secret({owners[key]}.{to_valid_mill_name(key)})}}"' for key in secrets
         ]
     return ["\n".join(lines)]
+
+
+def optional_secret_comments(services: list[ImportedService]) -> list[str]:
+    """Return one TODO that lists the secrets for unset variables, which Compose passed as ""."""
+    project = services[0].project
+    interpolated = {name for names in project.interpolated.values() for name in names}
+    names = [
+        secret.name
+        for secret in project.secrets.by_name.values()
+        if secret.value is None
+        and secret.variable in interpolated
+        and not any(
+            service.known.port in DATASTORE_PORTS
+            and secret_placeholder(secret.name) in service.env.values()
+            for service in services
+        )
+    ]
+    if not names:
+        return []
+    return [
+        f"{TODO_PREFIX}no file has a value for the secrets {', '.join(names)}. If one was optional "
+        'and unset, write "" instead of its reference.'
+    ]
 
 
 _MAX_LISTED_NAMES = 12

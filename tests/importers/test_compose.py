@@ -308,6 +308,7 @@ def test_single_replica_writer_of_shared_volume_uses_recreate_strategy() -> None
         ("timescale/timescaledb:2.17.2-pg16", "", "/var/lib/postgresql/data"),
         ("mariadb:11", "volumes: [/var/lib/mysql]", "/var/lib/mysql"),
         ("redis:7", "", "/data"),
+        ("bitnami/redis:7", "", "/bitnami/redis/data"),
         ("mongo:7", "volumes: ['./init.js:/docker-entrypoint-initdb.d/i.js']", "/data/db"),
         ("rabbitmq:4", "", "/var/lib/rabbitmq"),
         ("redis:7", "tmpfs: /data", None),

@@ -304,6 +304,8 @@ def test_cpu_limit_reserves_nothing_and_total_is_reported() -> None:
         ("ports: ['53:53/udp']", "default TCP check would fail"),
         ("ports: ['81:80'], command: 'a --url http://localhost:81'", "the command has URLs"),
         ("expose: [80], labels: {caddy: a.localhost}", "a.localhost works only"),
+        ("environment: [LISTEN_HOST=a.localhost]", "named in LISTEN_HOST"),
+        ("environment: ['A=${CACHE_PASSWORD}']", "web.cache-password. If one was optional"),
         ("tmpfs: [/tmp]", "64 MiB"),
         ("volumes: ['./a.hjson:/b.hjson']", "could not read ./a.hjson"),
         ("volumes: ['./gone:/gone:ro']", "could not read gone"),
