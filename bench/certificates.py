@@ -25,7 +25,7 @@ from bench.cleanup import treat_termination_as_interrupt
 from bench.edge import ADDRESS, free_port, print_latency_row, start_backend, time_ms
 from bench.figures import compare_durations, publish
 from bench.proxies import cpu_s
-from reconciler.edge import controller as follow
+from reconciler.edge import controller
 from reconciler.edge.controller import EdgeController
 from reconciler.edge.dns.process_control import DnsListenAddress, DnsProcess
 from reconciler.edge.envoy.listeners import IngressConfig
@@ -43,7 +43,7 @@ from tests.edge.states import FakeLedger, service_spec, with_alloc, with_live_se
 KEY = b"k" * 32
 RETRY_DELAY_S = 0.003
 IDLE_POLL_INTERVAL_S = 0.2
-follow.CHAIN_PROMOTION_DELAY_S = 1.0  # A longer pause does not change the results.
+controller.CHAIN_PROMOTION_DELAY_S = 1.0  # A longer pause does not change the results.
 
 
 def host_name(number: int) -> str:

@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 from typing import Self
 
-from bench import log_loops as loops
+from bench import log_loops
 from bench.etcd_generated import kv_pb2
 from tests.raft.certificates import ThrowawayCa
 from tests.raft.cluster import ROOT, free_members
@@ -77,7 +77,7 @@ class ConsensusCluster(abc.ABC):
                 for name, process in list(self.processes.items()):
                     if process.returncode is not None:
                         raise RuntimeError(f"{name} ended by itself: {process.returncode}")
-                    with contextlib.suppress(OSError, loops.UnexpectedResponseError):
+                    with contextlib.suppress(OSError, log_loops.UnexpectedResponseError):
                         if (await self.status(name))[0]:
                             return name
                 await asyncio.sleep(POLL_INTERVAL_S)
@@ -86,7 +86,7 @@ class ConsensusCluster(abc.ABC):
         """Wait until a node has applied everything up to `index`."""
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             while True:
-                with contextlib.suppress(OSError, loops.UnexpectedResponseError):
+                with contextlib.suppress(OSError, log_loops.UnexpectedResponseError):
                     if (await self.status(name))[1] >= index:
                         return
                 await asyncio.sleep(POLL_INTERVAL_S)
@@ -108,11 +108,13 @@ class ConsensusCluster(abc.ABC):
         """Write once over a new connection. Raises an error if the write is not acknowledged."""
 
     @abc.abstractmethod
-    async def measure_writes(self, leader: str, writers: int, seconds: float) -> loops.LoadResult:
+    async def measure_writes(
+        self, leader: str, writers: int, seconds: float
+    ) -> log_loops.LoadResult:
         """Measure concurrent writers over persistent network connections."""
 
     @abc.abstractmethod
-    async def measure_round_trip(self, leader: str, seconds: float) -> loops.LoadResult:
+    async def measure_round_trip(self, leader: str, seconds: float) -> log_loops.LoadResult:
         """Measure a request over the same network path that touches neither the log nor
         the disk.
         """
@@ -171,7 +173,7 @@ class MillRaftCluster(ConsensusCluster):
 
     async def measure_in_leader(
         self, leader: str, kind: str, callers: int, seconds: float
-    ) -> loops.LoadResult:
+    ) -> log_loops.LoadResult:
         """Run a closed-loop benchmark inside the leader's process."""
         response = await self.send_command(leader, **{kind: callers, "seconds": seconds})
         return {
@@ -203,28 +205,30 @@ class MillRaftCluster(ConsensusCluster):
         return bool(response["leading"]), int(response["applied"])
 
     async def write(self, name: str) -> None:
-        connection = await loops.connect_http(self.client_ports[name])
+        connection = await log_loops.connect_http(self.client_ports[name])
         try:
-            await connection.call(loops.encode_put_secret("w0"))
+            await connection.call(log_loops.encode_put_secret("w0"))
         finally:
             connection.close()
 
-    async def measure_writes(self, leader: str, writers: int, seconds: float) -> loops.LoadResult:
-        requests = [loops.encode_put_secret(f"w{number}") for number in range(writers)]
+    async def measure_writes(
+        self, leader: str, writers: int, seconds: float
+    ) -> log_loops.LoadResult:
+        requests = [log_loops.encode_put_secret(f"w{number}") for number in range(writers)]
         return await self._measure_requests(leader, requests, seconds)
 
-    async def measure_round_trip(self, leader: str, seconds: float) -> loops.LoadResult:
-        return await self._measure_requests(leader, [loops.HEALTHZ_REQUEST], seconds)
+    async def measure_round_trip(self, leader: str, seconds: float) -> log_loops.LoadResult:
+        return await self._measure_requests(leader, [log_loops.HEALTHZ_REQUEST], seconds)
 
     async def _measure_requests(
         self, leader: str, requests: list[bytes], seconds: float
-    ) -> loops.LoadResult:
-        connections = [await loops.connect_http(self.client_ports[leader]) for _ in requests]
+    ) -> log_loops.LoadResult:
+        connections = [await log_loops.connect_http(self.client_ports[leader]) for _ in requests]
         callers = [
             lambda item=item, request=request: item.call(request)
             for item, request in zip(connections, requests, strict=True)
         ]
-        figures = await loops.run_closed_loop(callers, seconds)
+        figures = await log_loops.run_closed_loop(callers, seconds)
         for item in connections:
             item.close()
         return figures
@@ -277,47 +281,49 @@ class EtcdCluster(ConsensusCluster):
         return (await self._status(self.names[0])).version
 
     async def _status(self, name: str) -> kv_pb2.StatusResponse:
-        connection = await loops.connect_grpc(self.client_ports[name])
+        connection = await log_loops.connect_grpc(self.client_ports[name])
         try:
             async with asyncio.timeout(1.0):
                 # etcd may accept a connection long before it responds.
                 return kv_pb2.StatusResponse.FromString(
-                    await connection.call(loops.STATUS_HEADERS, b"")
+                    await connection.call(log_loops.STATUS_HEADERS, b"")
                 )
         finally:
             connection.close()
 
     async def write(self, name: str) -> None:
-        connection = await loops.connect_grpc(self.client_ports[name])
+        connection = await log_loops.connect_grpc(self.client_ports[name])
         try:
-            await connection.call(loops.PUT_HEADERS, loops.encode_put_key("w0"))
+            await connection.call(log_loops.PUT_HEADERS, log_loops.encode_put_key("w0"))
         finally:
             connection.close()
 
-    async def measure_writes(self, leader: str, writers: int, seconds: float) -> loops.LoadResult:
-        connection = await loops.connect_grpc(self.client_ports[leader])
-        keys = [loops.encode_put_key(f"w{number}") for number in range(writers)]
-        callers = [lambda key=key: connection.call(loops.PUT_HEADERS, key) for key in keys]
-        figures = await loops.run_closed_loop(callers, seconds)
+    async def measure_writes(
+        self, leader: str, writers: int, seconds: float
+    ) -> log_loops.LoadResult:
+        connection = await log_loops.connect_grpc(self.client_ports[leader])
+        keys = [log_loops.encode_put_key(f"w{number}") for number in range(writers)]
+        callers = [lambda key=key: connection.call(log_loops.PUT_HEADERS, key) for key in keys]
+        figures = await log_loops.run_closed_loop(callers, seconds)
         connection.close()
         return figures
 
-    async def measure_round_trip(self, leader: str, seconds: float) -> loops.LoadResult:
+    async def measure_round_trip(self, leader: str, seconds: float) -> log_loops.LoadResult:
         request = kv_pb2.RangeRequest(key=b"none", serializable=True).SerializeToString()
-        connection = await loops.connect_grpc(self.client_ports[leader])
-        figures = await loops.run_closed_loop(
-            [lambda: connection.call(loops.RANGE_HEADERS, request)], seconds
+        connection = await log_loops.connect_grpc(self.client_ports[leader])
+        figures = await log_loops.run_closed_loop(
+            [lambda: connection.call(log_loops.RANGE_HEADERS, request)], seconds
         )
         connection.close()
         return figures
 
     async def fill(self, leader: str, count: int) -> None:
-        connection = await loops.connect_grpc(self.client_ports[leader])
+        connection = await log_loops.connect_grpc(self.client_ports[leader])
 
         async def write_keys(number: int) -> None:
-            key = loops.encode_put_key(f"w{number % 32}")
+            key = log_loops.encode_put_key(f"w{number % 32}")
             for _ in range(number, count, ETCD_FILL_CONCURRENCY):
-                await connection.call(loops.PUT_HEADERS, key)
+                await connection.call(log_loops.PUT_HEADERS, key)
 
         await asyncio.gather(*(write_keys(number) for number in range(ETCD_FILL_CONCURRENCY)))
         connection.close()
@@ -335,7 +341,7 @@ async def time_until_write_succeeds(
     attempts: set[asyncio.Task[None]] = set()
 
     async def attempt(name: str) -> None:
-        with contextlib.suppress(OSError, loops.UnexpectedResponseError):
+        with contextlib.suppress(OSError, log_loops.UnexpectedResponseError):
             await cluster.write(name)
             acknowledged.set()
 

@@ -13,11 +13,11 @@ EXIT_INTERRUPTED = 130
 def main() -> None:
     """Import the CLI and run the command line."""
     signal.signal(signal.SIGINT, _exit_interrupted)
-    from reconciler.cli.main import main as carry_out
+    import reconciler.cli.main
 
     signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        carry_out()
+        reconciler.cli.main.main()
     finally:
         # No traceback during interpreter shutdown either.
         signal.signal(signal.SIGINT, _exit_interrupted)

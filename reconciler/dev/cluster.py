@@ -38,8 +38,7 @@ from reconciler.executor.containerd.daemon import (
 )
 from reconciler.machine.installation import host_cpu_milli, host_memory_bytes
 from reconciler.machine.teardown import remove_containers, stop_companion_processes, wipe_data_dir
-from reconciler.net import host_uplink_and_routes as network_outside
-from reconciler.net import network_namespace_setup
+from reconciler.net import host_uplink_and_routes, network_namespace_setup
 from reconciler.node.config import (
     NodeConfig,
     PeerConfig,
@@ -57,7 +56,7 @@ RAW_PORTS_HOST_TEMPLATE = "127.0.0.{}"
 real machines.
 """
 PORTS_PER_NODE = 10
-"""The ports of node i start at base + 10·(i - 1) (contracts: Ports)."""
+"""The ports of node i start at base + 10·(i - 1)."""
 STOP_TIMEOUT_S = 15.0
 READY_TIMEOUT_S = 180.0
 """A busy machine needs more than a minute. A node that cannot start is reported sooner."""
@@ -273,7 +272,7 @@ class DevCluster(msgspec.Struct):
             try:
                 await asyncio.gather(*(self._spawn_node(name) for name in self.node_names))
                 await self._wait_until_ready(identity, new=new)
-                if missing := network_outside.missing_slirp_packages():
+                if missing := host_uplink_and_routes.missing_slirp_packages():
                     self.print_message(
                         "warning: containers have no outbound network access; enable it "
                         f"with: apt-get install {' '.join(missing)}"

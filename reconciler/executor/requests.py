@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 MAX_KEY_CHARS = 255
 """The maximum length of an Idempotency-Key: enough for UUIDs and CI run identifiers."""
 DEFAULT_PULL_BUDGET_MS = 300_000
-"""The default time limit for a deploy's image pulls (contracts: `--timeout 5m`)."""
+"""The default time limit for a deploy's image pulls."""
 
 
 # The log identifies a repeatable request by a multi-line key, whose last line is a fingerprint of

@@ -188,7 +188,7 @@ def serve(control_fd: int) -> None:
         hide_modules(*TERMINAL_LIBRARIES),
     ):
         # A child reports import errors.
-        from reconciler.git import reader_process as errands  # noqa: F401
+        from reconciler.git import reader_process  # noqa: F401
         from reconciler.language.read import warm_parser_cache
 
         warm_parser_cache()
@@ -325,9 +325,9 @@ def _run_job_and_reply(
 ) -> None:
     try:
         # Import here, so that a broken installation yields an error reply and not a silent exit.
-        from reconciler.git import reader_process as errands
+        from reconciler.git import reader_process
 
-        result = errands.run_query(job.target, job.bounds, mode)
+        result = reader_process.run_query(job.target, job.bounds, mode)
     except MemoryError:
         # Other threads may be affected too: the parent retries all jobs in new children.
         os._exit(3)

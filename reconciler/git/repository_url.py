@@ -15,7 +15,7 @@ import msgspec
 
 from reconciler.errors import Unprocessable, redact_url
 from reconciler.fsm.state_records import HOSTED_URL_SCHEME, hosted_repository_name
-from reconciler.net import external_http as way
+from reconciler.net import external_http
 
 MAX_URL_CHARS = 2048
 MAX_BRANCH_BYTES = 255
@@ -294,7 +294,7 @@ def is_same_repository(url: str, other_url: str) -> bool:
 
 def is_loopback(location: GitLocation) -> bool:
     """Return True if traffic to the repository stays on this machine."""
-    return location.kind in ("local", "folder", "own") or way.is_loopback(location.host)
+    return location.kind in ("local", "folder", "own") or external_http.is_loopback(location.host)
 
 
 def parse_credentials(secret: str, location: GitLocation) -> GitCredentials:

@@ -49,8 +49,7 @@ from reconciler.language.top_level_blocks import (
     find_referenced_files,
     parse_manifest_files,
 )
-from reconciler.versioned_structs import DataFormatRequirement
-from reconciler.versioned_structs import min_data_format_version_for as needed
+from reconciler.versioned_structs import DataFormatRequirement, min_data_format_version_for
 
 MAX_SERVICES = 1_000
 MAX_TASKS = 1_000
@@ -487,5 +486,7 @@ def required_data_format(spec: Workload) -> DataFormatRequirement:
         for field, since in MIN_FORMAT_BY_FIELD.items()
         if getattr(spec, field)
     ]
-    highest = max([needed(spec), *field_requirements], key=lambda need: need.format)
+    highest = max(
+        [min_data_format_version_for(spec), *field_requirements], key=lambda need: need.format
+    )
     return highest._replace(feature=manifest_field_name(highest.feature))

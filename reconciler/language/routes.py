@@ -632,7 +632,7 @@ RESERVED_PORTS = {
     ("tcp", 4402): "the node agent",
     ("udp", 4789): "the container network",
 }
-"""Ports that mill itself uses on every node (contracts: Ports and files)."""
+"""Ports that mill itself uses on every node."""
 
 
 def read_listen_block(cursor: ManifestReadCursor, block: Block) -> ListenPortSpec | None:

@@ -13,8 +13,8 @@ from reconciler.language.build_block import (
     DEFAULT_DOCKERFILE,
     build_context_identifier,
     read_context_path,
+    read_dockerfile_path,
 )
-from reconciler.language.build_block import read_dockerfile_path as read_dockerfile
 from reconciler.language.env_file import resolve_referenced_path
 from reconciler.language.routes import PAGE_ATTRIBUTES, is_maintenance_page_file_reference
 from reconciler.language.schema import TOP_LEVEL_MIGRATION_HINTS, read_attribute_value
@@ -368,7 +368,7 @@ def _build_context_reference(cursor: ManifestReadCursor, block: Block) -> Refere
         path,
         cursor.source.file,
         *cursor.source.line_and_column((context_attribute or block).start),
-        read_dockerfile(cursor, dockerfile.value) if dockerfile else DEFAULT_DOCKERFILE,
+        read_dockerfile_path(cursor, dockerfile.value) if dockerfile else DEFAULT_DOCKERFILE,
     )
 
 

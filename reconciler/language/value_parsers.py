@@ -10,8 +10,7 @@ from collections.abc import Callable, Iterable
 from decimal import Decimal
 from typing import assert_never
 
-from reconciler.language import error_suggestions as meant
-from reconciler.language import value_formatting
+from reconciler.language import error_suggestions, value_formatting
 from reconciler.language.shared_limits_and_parsers import (
     MAX_DURATION_MS,
     NAME_RE,
@@ -283,7 +282,7 @@ def read_number(
     cursor: ManifestReadCursor,
     value: SyntaxValue,
     expected: str,
-    suggest: Callable[[str], str] = meant.suggest_number,
+    suggest: Callable[[str], str] = error_suggestions.suggest_number,
 ) -> Decimal:
     """Read a numeric manifest value as an exact `Decimal`.
 
@@ -329,11 +328,11 @@ def _format_hint(suggestion: str, prefix: str = "write") -> str:
 
 def whitespace_hint(raw: str) -> str:
     """Return a hint to remove surrounding whitespace, or "" if the text has none."""
-    return _format_hint(meant.suggest_without_whitespace(raw))
+    return _format_hint(error_suggestions.suggest_without_whitespace(raw))
 
 
 def make_integer_parser(
-    low: int, high: int, suggest: Callable[[str], str] = meant.suggest_number
+    low: int, high: int, suggest: Callable[[str], str] = error_suggestions.suggest_number
 ) -> Callable[[ManifestReadCursor, SyntaxValue], int]:
     """Return a reader for an integer from `low` to `high`, inclusive."""
     expected = f"a whole number from {low} to {high}"
@@ -349,7 +348,9 @@ def make_integer_parser(
 
 def read_cpu_milli(cursor: ManifestReadCursor, value: SyntaxValue) -> int:
     """Read a number of cores from 0.01 to 1024, and return it in millicores."""
-    cpu_milli = read_number(cursor, value, "a number of cores", meant.suggest_cpu_cores) * 1000
+    cpu_milli = (
+        read_number(cursor, value, "a number of cores", error_suggestions.suggest_cpu_cores) * 1000
+    )
     if not 10 <= cpu_milli <= 1_024_000:
         raise InvalidValueError(value.start, "must be from 0.01 to 1024 cores")
     if cpu_milli != cpu_milli.to_integral_value():
@@ -381,7 +382,9 @@ def read_bool(cursor: ManifestReadCursor, value: SyntaxValue) -> bool:
     )
     prefix = "write it without quotes:" if raw in {"true", "false"} else "write"
     raise InvalidValueError(
-        value.start, "must be true or false", _format_hint(meant.suggest_bool(raw), prefix)
+        value.start,
+        "must be true or false",
+        _format_hint(error_suggestions.suggest_bool(raw), prefix),
     )
 
 
@@ -437,7 +440,7 @@ def _read_size_string(cursor: ManifestReadCursor, value: SyntaxValue) -> Decimal
     raw = read_string(cursor, value)
     match = _SIZE_RE.fullmatch(raw)
     if not match:
-        suggestion = meant.suggest_size(raw)
+        suggestion = error_suggestions.suggest_size(raw)
         raise InvalidValueError(
             value.start,
             f'must be a size such as "512M" or "1Gi", not {quote_for_message(raw)}',
@@ -457,7 +460,7 @@ def read_duration_ms(cursor: ManifestReadCursor, value: SyntaxValue) -> int:
         raise InvalidValueError(
             value.start,
             'must be a duration such as "10s", not a number',
-            _format_hint(meant.suggest_duration(value.text), "add a unit:"),
+            _format_hint(error_suggestions.suggest_duration(value.text), "add a unit:"),
         )
     raw = read_string(cursor, value)
     total = parse_duration_ms(raw)
@@ -465,7 +468,7 @@ def read_duration_ms(cursor: ManifestReadCursor, value: SyntaxValue) -> int:
         raise InvalidValueError(
             value.start,
             f'must be a duration such as "10s" or "1h30m", not {quote_for_message(raw)}',
-            _format_hint(meant.suggest_duration(raw))
+            _format_hint(error_suggestions.suggest_duration(raw))
             or "use whole numbers with the units ms, s, m, h and d",
         )
     if not 1 <= total <= MAX_DURATION_MS:
@@ -475,13 +478,15 @@ def read_duration_ms(cursor: ManifestReadCursor, value: SyntaxValue) -> int:
 
 def read_argv(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[str, ...]:
     """Read a command as a list of arguments."""
-    return tuple(string for string, _ in read_string_list(cursor, value, meant.suggest_command))
+    return tuple(
+        string for string, _ in read_string_list(cursor, value, error_suggestions.suggest_command)
+    )
 
 
 def read_string_list(
     cursor: ManifestReadCursor,
     value: SyntaxValue,
-    suggest: Callable[[str], str] = meant.suggest_list,
+    suggest: Callable[[str], str] = error_suggestions.suggest_list,
 ) -> list[tuple[str, SyntaxValue]]:
     """Read a list of strings, each with its syntax node. `suggest` proposes a list if given a
     single string.

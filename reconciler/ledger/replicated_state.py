@@ -19,8 +19,13 @@ from msgspec.structs import replace
 from reconciler.errors import MillError
 from reconciler.fsm.apply import CommandRejectedError, DuplicateRequest, apply
 from reconciler.fsm.apply_helpers import ResourceMissingError
-from reconciler.fsm.codec import LogEntry, decode_log_entry, decode_state_snapshot, encode_log_entry
-from reconciler.fsm.codec import encode_state_snapshot as encode_state_bytes
+from reconciler.fsm.codec import (
+    LogEntry,
+    decode_log_entry,
+    decode_state_snapshot,
+    encode_log_entry,
+    encode_state_snapshot,
+)
 from reconciler.fsm.commands import AnyCommand
 from reconciler.fsm.node_versions import check_all_nodes_support_format, required_format_of_command
 from reconciler.fsm.state import State
@@ -125,7 +130,7 @@ class StateMachine:
 
     def serialize_snapshot(self) -> bytes:
         """Serialize the newest state for a snapshot."""
-        return encode_state_bytes(self._newest)
+        return encode_state_snapshot(self._newest)
 
     def load_snapshot(self, snapshot: bytes) -> None:
         """Load the state from a snapshot."""

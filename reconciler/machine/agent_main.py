@@ -41,7 +41,7 @@ from reconciler.node.process_lifecycle import (
     set_up_node_process,
 )
 from reconciler.plan.deploy_plan import build_dependency_graph, group_by_dependency_level
-from reconciler.raft import disk_and_quorum_recovery as log_recover
+from reconciler.raft import disk_and_quorum_recovery
 from reconciler.raft.settings_and_members import RaftMember
 from reconciler.util.files import write_private_file
 
@@ -61,7 +61,7 @@ STUCK_MIGRATION_TIMEOUT_S = 2.0
 ROUTE_REMOVAL_TIMEOUT_S = 3.0
 """How long to wait for the leader to remove the remaining allocations from the routes."""
 CONNECTION_DRAIN_TIMEOUT_S = 5.0
-"""How long to wait for requests in flight (contracts: Defaults)."""
+"""How long to wait for requests in flight."""
 CONNECTION_POLL_INTERVAL_S = 0.1
 SHUTDOWN_MARGIN_S = 20.0
 """The time that a shutdown needs in addition to its waits."""
@@ -130,7 +130,7 @@ async def _prepare_network(config: NodeConfig) -> None:
 def _recover_as_single_voter(config: NodeConfig) -> None:
     """Make this node the only voter, keeping the contents of its own Raft log."""
     member = RaftMember(config.name, config.local_peer.host, config.local_peer.log_port)
-    last = log_recover.force_single_member_cluster(Path(config.data) / "log", member)
+    last = disk_and_quorum_recovery.force_single_member_cluster(Path(config.data) / "log", member)
     # The agent may have seen a leader of a later term, which is lost with the other nodes.
     (Path(config.data) / "agent.term").unlink(missing_ok=True)
     log.warning("recovered", node=config.name, index=last.index, term=last.term)

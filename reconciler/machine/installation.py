@@ -41,7 +41,7 @@ from reconciler.util.files import owner_only_file_opener, write_private_file
 
 DEFAULT_DATA_DIR = Path("/var/lib/mill")
 API_PORT, LOG_PORT, AGENT_PORT, HTTP_PORT, HTTPS_PORT = 4400, 4401, 4402, 80, 443
-"""The ports that a machine's node listens on (contracts: Ports and files)."""
+"""The ports that a machine's node listens on."""
 HOST_QUERY_TIMEOUT_S = 10.0
 """The timeout for `ip` and `findmnt`, which normally take milliseconds."""
 REQUIRED_PROGRAM_PACKAGES = {

@@ -28,8 +28,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from reconciler.net import netns as namespace
-from reconciler.net import wireguard
+from reconciler.net import netns, wireguard
 from reconciler.net.netns import (
     DeviceMissingError,
     NetworkSetupError,
@@ -111,7 +110,7 @@ async def find_route_device(host: str) -> str:
 async def remove_machine_network(layout: NodeNetworkLayout) -> None:
     """Remove the nftables table, uplink and tunnels, if they exist. `ip_forward` stays enabled."""
     await clean_host_namespace(layout)
-    if namespace.is_namespace(Path(layout.node_netns_path)):
+    if netns.is_namespace(Path(layout.node_netns_path)):
         # A socket can keep the namespace alive, which would keep VXLAN id 77 in use.
         await remove_vxlan(layout)
 
@@ -250,7 +249,7 @@ async def _set_mtu(layout: NodeNetworkLayout, mtu: int, is_wrong: Callable[[int]
         ),
     )
     prefix = layout.container_netns_prefix
-    for path in sorted(namespace.NETNS_DIR.glob(f"{prefix}*")) if names else ():
+    for path in sorted(netns.NETNS_DIR.glob(f"{prefix}*")) if names else ():
         if layout.container_veth_name(path.name.removeprefix(prefix)) in names:
             await run_ip_commands(path.name, f"link set eth0 mtu {mtu}")
 
@@ -567,7 +566,7 @@ async def stop_slirp(layout: NodeNetworkLayout) -> None:
 
 async def _stop_all_slirp(tag: str) -> None:
     """Stop the slirp4netns processes of all nodes with this tag, including unknown nodes."""
-    netns_prefix = str(namespace.namespace_path(f"mill-{tag}-"))
+    netns_prefix = str(netns.namespace_path(f"mill-{tag}-"))
     await terminate_processes(
         [
             pid

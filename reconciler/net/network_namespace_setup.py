@@ -21,9 +21,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import assert_never
 
-from reconciler.net import container_veth, wireguard
-from reconciler.net import host_uplink_and_routes as machine
-from reconciler.net import netns as namespace
+from reconciler.net import container_veth, host_uplink_and_routes, netns, wireguard
 from reconciler.net.netns import (
     DevClusterHubOverlay,
     DeviceMissingError,
@@ -39,7 +37,7 @@ from reconciler.net.netns import (
 
 async def ensure_dev_hub_bridge(layout: NodeNetworkLayout) -> None:
     """Create the namespace and bridge that connect the nodes on this machine."""
-    await asyncio.to_thread(namespace.create_namespace, layout.hub_netns)
+    await asyncio.to_thread(netns.create_namespace, layout.hub_netns)
     await run_ip_commands(
         layout.hub_netns,
         "link set lo up",
@@ -70,7 +68,7 @@ async def ensure_node_network(layout: NodeNetworkLayout) -> None:
             await _ensure_hub_link(layout)
             await ensure_routes_to_peer_nodes(layout, dict.fromkeys(layout.peers, ""))
         case TunnelOverlay():
-            await machine.ensure_machine_network(layout, layout.overlay)
+            await host_uplink_and_routes.ensure_machine_network(layout, layout.overlay)
         case _:
             assert_never(layout.overlay)
 
@@ -92,7 +90,7 @@ async def ensure_routes_to_peer_nodes(
     match layout.overlay:
         case DevClusterHubOverlay():
             addresses = layout.addresses
-            await machine.ensure_peer_routes(
+            await host_uplink_and_routes.ensure_peer_routes(
                 layout,
                 {
                     addresses.node_subnet(number): f"via {addresses.overlay_address(number)}"
@@ -101,14 +99,14 @@ async def ensure_routes_to_peer_nodes(
             )
         case TunnelOverlay():
             reachable = {number: host for number, host in others.items() if is_ipv4(host)}
-            await machine.load_host_nft_table(layout, reachable.values())
+            await host_uplink_and_routes.load_host_nft_table(layout, reachable.values())
             if not key_generation:
                 await wireguard.ensure_vxlan(layout, layout.overlay.address, reachable)
                 routes = wireguard.vxlan_routes(layout, others)
             else:
                 routes = wireguard.tunnel_routes(layout, key_generation, others)
-            await machine.ensure_mtu(layout, layout.overlay, reachable.values())
-            await machine.ensure_peer_routes(layout, routes)
+            await host_uplink_and_routes.ensure_mtu(layout, layout.overlay, reachable.values())
+            await host_uplink_and_routes.ensure_peer_routes(layout, routes)
             if invalid := {number: others[number] for number in others.keys() - reachable.keys()}:
                 raise ValueError(
                     f"cannot set up the container network: nodes without an IPv4 address: {invalid}"
@@ -128,7 +126,7 @@ async def ensure_container_network(layout: NodeNetworkLayout, alloc: str, addres
         )
 
     def create_and_connect() -> None:
-        namespace.create_namespace(layout.container_netns(alloc))
+        netns.create_namespace(layout.container_netns(alloc))
         container_veth.connect_container(layout, alloc, address)
 
     await asyncio.to_thread(create_and_connect)
@@ -140,7 +138,7 @@ async def ensure_isolated_network(layout: NodeNetworkLayout, alloc: str) -> str:
     path.
     """
     name = layout.container_netns(alloc)
-    await asyncio.to_thread(namespace.create_namespace, name)
+    await asyncio.to_thread(netns.create_namespace, name)
     await asyncio.to_thread(container_veth.enable_loopback, layout.container_netns_path(alloc))
     return layout.container_netns_path(alloc)
 
@@ -148,9 +146,9 @@ async def ensure_isolated_network(layout: NodeNetworkLayout, alloc: str) -> str:
 async def remove_container_network(layout: NodeNetworkLayout, alloc: str) -> None:
     """Remove an allocation's link and network namespace, if they exist. Stop its task first."""
     path = Path(layout.container_netns_path(alloc))
-    if namespace.is_namespace(Path(layout.node_netns_path)):
+    if netns.is_namespace(Path(layout.node_netns_path)):
         await asyncio.to_thread(container_veth.disconnect_container, layout, alloc)
-    await asyncio.to_thread(namespace.remove_namespace, path)
+    await asyncio.to_thread(netns.remove_namespace, path)
 
 
 async def remove_node_network(layout: NodeNetworkLayout) -> None:
@@ -164,13 +162,13 @@ async def remove_node_network(layout: NodeNetworkLayout) -> None:
         await remove_container_network(layout, alloc)
     match layout.overlay:
         case DevClusterHubOverlay():
-            if namespace.is_namespace(namespace.namespace_path(layout.hub_netns)):
+            if netns.is_namespace(netns.namespace_path(layout.hub_netns)):
                 await delete_link(layout.hub_netns, layout.hub_veth_name)
         case TunnelOverlay():
-            await machine.remove_machine_network(layout)
+            await host_uplink_and_routes.remove_machine_network(layout)
         case _:
             assert_never(layout.overlay)
-    await asyncio.to_thread(namespace.remove_namespace, Path(layout.node_netns_path))
+    await asyncio.to_thread(netns.remove_namespace, Path(layout.node_netns_path))
 
 
 async def list_container_networks(layout: NodeNetworkLayout) -> list[str]:
@@ -195,15 +193,15 @@ async def remove_all_namespaces(tag: str) -> tuple[str, ...]:
     links disappear immediately, but a namespace lives as long as a process or socket uses it.
     """
     layout = NodeNetworkLayout(tag, "sweep", 1)  # rejects a tag that could match other namespaces
-    await machine.clean_host_namespace(layout)
+    await host_uplink_and_routes.clean_host_namespace(layout)
     names = _list_namespace_names(f"mill-{tag}-")
     for name in names:
-        if namespace.is_namespace(namespace.namespace_path(name)):
+        if netns.is_namespace(netns.namespace_path(name)):
             await _delete_all_links(name)
-        await asyncio.to_thread(namespace.remove_namespace, namespace.namespace_path(name))
+        await asyncio.to_thread(netns.remove_namespace, netns.namespace_path(name))
     pinned = [path for path in _list_pinned_namespaces() if _path_has_tag(path, tag)]
     for path in pinned:
-        await asyncio.to_thread(namespace.remove_namespace, path)
+        await asyncio.to_thread(netns.remove_namespace, path)
     return (*names, *(str(path) for path in pinned))
 
 
@@ -214,11 +212,11 @@ async def bind_mount_host_namespace(path: Path) -> None:
     Idempotent. `remove_all_namespaces(tag)` removes it if a component of the path is named
     `mill-TAG...`.
     """
-    await asyncio.to_thread(namespace.bind_mount_current_namespace, path)
+    await asyncio.to_thread(netns.bind_mount_current_namespace, path)
 
 
 def _create_node_namespace(layout: NodeNetworkLayout) -> None:
-    namespace.create_namespace(layout.node_netns)
+    netns.create_namespace(layout.node_netns)
     for setting, value in (
         ("net/ipv4/ip_forward", 1),
         ("net/ipv4/conf/all/route_localnet", 1),
@@ -233,7 +231,7 @@ def _create_node_namespace(layout: NodeNetworkLayout) -> None:
         ("net/bridge/bridge-nf-call-iptables", 0),
         ("net/bridge/bridge-nf-call-ip6tables", 0),
     ):
-        namespace.write_sysctl(layout.node_netns, setting, value)
+        netns.write_sysctl(layout.node_netns, setting, value)
 
 
 async def _ensure_veth(
@@ -283,7 +281,7 @@ def is_ipv4(host: str) -> bool:
 
 def _list_namespace_names(prefix: str) -> list[str]:
     try:
-        return sorted(path.name for path in namespace.NETNS_DIR.glob(f"{prefix}*"))
+        return sorted(path.name for path in netns.NETNS_DIR.glob(f"{prefix}*"))
     except FileNotFoundError:
         return []
 
@@ -297,7 +295,7 @@ def _list_pinned_namespaces() -> list[Path]:
         fields = line.split()
         if fields[3].startswith("net:[") and fields[fields.index("-") + 1] == "nsfs":
             mount_points.add(Path(fields[4].encode().decode("unicode_escape")))
-    return sorted(path for path in mount_points if path.parent != namespace.NETNS_DIR)
+    return sorted(path for path in mount_points if path.parent != netns.NETNS_DIR)
 
 
 def _path_has_tag(path: Path, tag: str) -> bool:

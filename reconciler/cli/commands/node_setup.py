@@ -172,7 +172,7 @@ def join_existing_cluster(
       sudo mill join 10.0.0.1:4400 --token "$JOIN_TOKEN"
     """
     require_linux("join")
-    from reconciler.machine import join_and_leave as joining
+    from reconciler.machine import join_and_leave
     from reconciler.machine.installation import (
         NodeInstallation,
         check_prerequisites,
@@ -192,7 +192,7 @@ def join_existing_cluster(
     installation.check_not_initialized()
     _warn_of_host_problems(settings, installation)
     joined = asyncio.run(
-        joining.join_cluster(
+        join_and_leave.join_cluster(
             installation,
             at,
             settings.token,
@@ -327,12 +327,12 @@ def leave_current_cluster(
     require_linux("leave")
     if force:
         warn_of_unused_options("timeout", condition="with --force")
-    from reconciler.machine import join_and_leave as leaving
+    from reconciler.machine import join_and_leave
     from reconciler.machine.installation import NodeInstallation, check_prerequisites
 
     check_prerequisites()
     installation = NodeInstallation(data)
-    config = leaving.load_config_for_leave(installation)
+    config = join_and_leave.load_config_for_leave(installation)
     _leave_private_mounts()
     hinted: list[str] = []
 
@@ -355,7 +355,9 @@ def leave_current_cluster(
 
     log_only_warnings()
     volume_dirs = asyncio.run(
-        leaving.leave_cluster(installation, config, timeout, force, on_message, on_step, confirm)
+        join_and_leave.leave_cluster(
+            installation, config, timeout, force, on_message, on_step, confirm
+        )
     )
     # Keep the context if other nodes remain, so they can still be managed from this machine.
     has_other_nodes = contexts.remove_address_from_context(
@@ -509,26 +511,26 @@ def _offer_agent_start(settings: CliSettings, data: Path) -> tuple[str, ...]:
     """Offer to start the new node's agent if on a terminal, and return lines that describe the next
     step.
     """
-    from reconciler.machine import installation as unit
+    from reconciler.machine import installation
 
-    if not unit.has_systemd() or data != MACHINE_DATA_DIR:
+    if not installation.has_systemd() or data != MACHINE_DATA_DIR:
         return (f"  next: {_agent_command_line(data)}",)
     if (
         settings.is_interactive
         and sys.stdin.isatty()
         and click.confirm("  Start the agent now and enable it at boot?", default=True)
     ):
-        unit.enable_systemd_unit()
+        installation.enable_systemd_unit()
         late = "" if asyncio.run(_wait_for_agent()) else ", but not responding yet"
         return (f"  started{late}: systemctl status mill",)
     write = (
         ""
-        if unit.find_installed_systemd_unit()
-        else f"mill agent --unit >{unit.UNIT_DIRECTORIES[0] / unit.UNIT_NAME} && "
+        if installation.find_installed_systemd_unit()
+        else f"mill agent --unit >{installation.UNIT_DIRECTORIES[0] / installation.UNIT_NAME} && "
     )
     return (
         f"  next: {_agent_command_line(data)}   (or as a service: "
-        f"{write}{unit.ENABLE_UNIT_COMMAND})",
+        f"{write}{installation.ENABLE_UNIT_COMMAND})",
     )
 
 

@@ -368,7 +368,7 @@ class DeltaXdsStream:
 # -- the gRPC server, on a Unix socket in a root-only directory ------------------------------------
 
 ACK_TIMEOUT_S = 5.0
-"""How long a publication waits for Envoy. An unresponsive edge is then a warning (contracts.md)."""
+"""How long a publication waits for Envoy. An unresponsive edge is then a warning."""
 
 MAX_MESSAGE_BYTES = 64 << 20
 """One RouteConfiguration carries all hosts: 5000 of them take about 4 MB."""

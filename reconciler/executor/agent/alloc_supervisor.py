@@ -283,7 +283,7 @@ class AllocSupervisor:
 # -- allocation actors -----------------------------------------------------------------------------
 
 TAIL_LINES = 20
-"""The number of log lines that a failed deploy shows (contracts: the deploy stream)."""
+"""The number of log lines that a failed deploy shows."""
 TAIL_REPORT_INTERVAL_MS = 1_000
 """The minimum interval between reports of an unhealthy container's output. The cause is often
 logged after the first failed probe.

@@ -29,7 +29,7 @@ from reconciler.executor.storage.disk_space_guard import (
 )
 from reconciler.executor.storage.disk_usage import measure_free_bytes
 from reconciler.language.value_formatting import format_approximate_size
-from reconciler.net import netns as namespace
+from reconciler.net import netns
 from reconciler.net.external_http import OUTBOUND_ENV_VARIABLES
 from reconciler.net.host_uplink_and_routes import (
     SLIRP_NETWORK,
@@ -633,9 +633,9 @@ async def isolated_build_network(layout: NodeNetworkLayout) -> AsyncGenerator[Pa
     machine's own and loopback addresses, and link-local addresses, where clouds serve credentials.
     """
     name = f"{layout.node_netns}-build"
-    path = namespace.namespace_path(name)
-    await asyncio.to_thread(namespace.remove_namespace, path)  # left by a process that was killed
-    await asyncio.to_thread(namespace.create_namespace, name)
+    path = netns.namespace_path(name)
+    await asyncio.to_thread(netns.remove_namespace, path)  # left by a process that was killed
+    await asyncio.to_thread(netns.create_namespace, name)
     slirp: asyncio.subprocess.Process | None = None
     try:
         await run_ip_commands(name, "link set lo up")
@@ -647,7 +647,7 @@ async def isolated_build_network(layout: NodeNetworkLayout) -> AsyncGenerator[Pa
             with contextlib.suppress(ProcessLookupError):
                 slirp.kill()
             await slirp.wait()
-        await asyncio.to_thread(namespace.remove_namespace, path)
+        await asyncio.to_thread(netns.remove_namespace, path)
 
 
 async def apply_build_firewall(
@@ -659,7 +659,7 @@ async def apply_build_firewall(
     """
     desired_rules = build_firewall_rules(await _cluster_addresses(layout, node_ips))
     if desired_rules != current_rules:
-        path = namespace.namespace_path(f"{layout.node_netns}-build")
+        path = netns.namespace_path(f"{layout.node_netns}-build")
         await run_network_command("nsenter", f"--net={path}", "nft", "-f", "-", lines=desired_rules)
     return desired_rules
 

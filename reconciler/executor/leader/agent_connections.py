@@ -46,7 +46,7 @@ FIRST_CONNECTION_GRACE_S = 1.0
 
 
 class LeaderTimings(msgspec.Struct, frozen=True):
-    """The leader's timeouts and delays in seconds (contracts: Defaults). Tests use shorter ones.
+    """The leader's timeouts and delays in seconds. Tests use shorter ones.
 
     `node_down_timeout_s`: a node that is unresponsive for this long is marked down.
     `restart_backoff_s`: the delays before the first, second, third and all later restarts.

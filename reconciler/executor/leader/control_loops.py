@@ -43,7 +43,7 @@ log = structlog.get_logger()
 
 TRIM_INTERVAL_S = 300.0
 HISTORY_RETENTION_MS = 24 * 3600 * 1000
-"""Finished allocations, deploys and events are kept for one day (contracts: Defaults)."""
+"""Finished allocations, deploys and events are kept for one day."""
 KEEP_REFERENCED_DEPLOYS_FORMAT = 5
 """The first format version in which trimming keeps the deploys that live workloads refer to."""
 

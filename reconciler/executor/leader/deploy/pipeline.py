@@ -29,7 +29,7 @@ from reconciler.ledger.replicated_state import ProposalRejectedError
 log = structlog.get_logger()
 
 EDGE_CONFIRM_TIMEOUT_S = 5.0
-"""An edge that has not confirmed a commit within this time causes a warning (contracts)."""
+"""An edge that has not confirmed a commit within this time causes a warning."""
 RETIRE_TIMEOUT_S = 35.0
 """How long a deploy waits for old allocations to stop: 5 s of draining plus 30 s."""
 ROLLBACK_TIMEOUT_S = 60.0

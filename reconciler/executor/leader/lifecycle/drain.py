@@ -41,7 +41,7 @@ MAX_CONCURRENT_MOVES = 4
 network.
 """
 EDGE_CONFIRM_TIMEOUT_S = 5.0
-"""How long to wait for an edge to confirm that it routes to a replacement (contracts)."""
+"""How long to wait for an edge to confirm that it routes to a replacement."""
 CAPACITY_RETRY_DELAY_S = 1.0
 """The delay before retrying a move for which no node had capacity."""
 POLL_INTERVAL_S = 0.5
