@@ -21,8 +21,8 @@ from datetime import datetime
 from pathlib import Path
 
 from bench.cleanup import treat_termination_as_interrupt
+from bench.ctr_baseline import BASE_WORKLOADS, READY_AFTER_MS, CtrClient, Workload, small_workloads
 from bench.figures import compare_durations, for_readme, publish
-from bench.floor import BASE_WORKLOADS, READY_AFTER_MS, CtrClient, Workload, small_workloads
 from bench.swarm import SETTLE_S, SwarmClient, SwarmUnavailableError, running_swarm
 from reconciler.api.client import Client, DeployOptions
 from reconciler.api.sse import DeployEvent

@@ -16,9 +16,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from bench.cleanup import treat_termination_as_interrupt
+from bench.ctr_baseline import CtrClient, small_workloads
 from bench.deploy import DeployTimer, benchmark_cluster
 from bench.figures import Figure, format_ratio, publish
-from bench.floor import CtrClient, small_workloads
 from tests.images.build import publish_demo_images
 from tests.images.registry import local_registry
 

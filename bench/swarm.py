@@ -21,7 +21,7 @@ from typing import Any
 
 import httpx
 
-from bench.floor import READY_AFTER_MS, Workload
+from bench.ctr_baseline import READY_AFTER_MS, Workload
 from tests.images.compile import compile_server
 
 START_TIMEOUT_S, OPERATION_TIMEOUT_S = 60.0, 120.0

@@ -2,7 +2,7 @@
 
 Half of them never finish their request; the other half request 4 MB and read nothing.
 
-Usage: `python -m bench.visitors [--count 10000]`
+Usage: `python -m bench.slow_clients [--count 10000]`
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Deploy 1,000 new services at once, then one more: `python -m bench.thousand`.
+"""Deploy 1,000 new services at once, then one more: `python -m bench.large_deploy`.
 
 Measures mill's own CPU time and memory, neither of which may grow faster than the deploy's size.
 The state machine, the leader's loops and five agents are real and run in one process; containers
@@ -79,7 +79,7 @@ def main() -> int:
     per_service_ms = []
     for size in SIZES:  # Use a new process for each size, so that memory starts fresh.
         output = subprocess.run(
-            [sys.executable, "-m", "bench.thousand", str(size)],
+            [sys.executable, "-m", "bench.large_deploy", str(size)],
             check=True,
             stdout=subprocess.PIPE,
             text=True,

@@ -1,4 +1,4 @@
-"""Time `git push` to the first response from the new version: `python -m bench.served`.
+"""Time `git push` to the first response from the new version: `python -m bench.push_to_response`.
 
 One line of a tiny image changes. The baseline alternates with mill on the same machine and runs the
 same steps manually: git push, buildctl, `ctr run`, polling until it responds, and the second for
@@ -22,8 +22,8 @@ from pathlib import Path
 import httpx
 
 from bench.cleanup import treat_termination_as_interrupt
+from bench.ctr_baseline import NAMESPACE, READY_AFTER_MS, CtrClient, Workload
 from bench.figures import compare_durations, for_readme, publish
-from bench.floor import NAMESPACE, READY_AFTER_MS, CtrClient, Workload
 from buildkitd.get import ensure_compiled
 from reconciler.api.types.sources import AddSourceRequest
 from reconciler.executor.containerd.daemon import daemon_paths
