@@ -1,8 +1,8 @@
 """Format a deploy's events as transcript lines, for the CLI and for `git push`.
 
-The contract defines the kinds of lines and their order. Lines follow the order of events, except
-for a failure, because the stream reports the rollback before it names the failed service. This
-module is pure and is shared with the CLI, so it imports no server code.
+Scripts rely on the kinds of lines and their order. Lines follow the order of events, except for a
+failure, because the stream reports the rollback before it names the failed service. This module is
+pure and is shared with the CLI, so it imports no server code.
 """
 
 from __future__ import annotations

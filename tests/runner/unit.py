@@ -25,7 +25,7 @@ SLOW_TESTS = (
     # Tests that start other servers or many processes, such as Envoy, Pebble, restic or git.
     "api/test_any_node.py",
     "cli/test_mcp.py",
-    "cli/test_unreachable.py",
+    "cli/test_api_session.py",
     "edge",
     "executor/agent/logs/test_logs.py",
     "executor/agent/test_backup_jobs.py",

@@ -42,7 +42,7 @@ from reconciler.fsm.images import CLUSTER_REGISTRY_HOST, find_image
 from reconciler.fsm.state_records import DeployTrigger, ReplicaSlot, ServiceChange, Token
 from reconciler.language.spec import spec_hash
 from tests.api.cluster import TOKENS
-from tests.cli.test_push import write_docker_archive
+from tests.cli.test_images import write_docker_archive
 from tests.executor.image_cluster import (
     ImageCluster,
     containerd_daemons,

@@ -1,0 +1,88 @@
+"""Tests of `mill git add`, `show`, `sync` and `remove`."""
+
+from __future__ import annotations
+
+import json
+
+from reconciler.git.sync_decisions import SyncOptions
+from tests.api.cluster import ApiTestCluster
+from tests.cli.conftest import CliRunner
+
+
+async def test_source_is_added_shown_synced_and_removed(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    added = await mill.run_async(
+        "git",
+        "add",
+        "app",
+        "https://git.test/app.git",
+        "--branch",
+        "prod",
+        "--path",
+        "/deploy",
+        "--poll",
+        "30s",
+        "--var",
+        "tag=v2",
+    )
+    assert added.lines == [
+        "  app: follows prod of https://git.test/app.git; check it with: mill git show app"
+    ]
+    source = cluster.nodes[0].state.sources["app"]
+    assert (source.path, source.poll_ms, source.variables) == ("/deploy", 30_000, (("tag", "v2"),))
+    details = (await mill.run_async("git", "show", "app")).lines
+    assert details[0].startswith("app: waiting")
+    assert "  poll       every 30s" in details
+    assert [line.split()[0] for line in details[1:]] == [
+        "url",
+        "branch",
+        "path",
+        "head",
+        "applied",
+        "poll",
+        "next",
+        "var",
+    ]
+    assert (await mill.run_async("git", "list", "-q")).lines == ["app"]
+    await mill.run_async("git", "sync", "app", "--retry", "--allow-empty")
+    assert cluster.nodes[0].sources.synced == [("app", SyncOptions(forced=True, allow_empty=True))]
+    assert (await mill.run_async("git", "suspend", "app")).lines == [
+        "  app: suspended; resume it with: mill git resume app"
+    ]
+    assert (await mill.run_async("git", "resume", "app")).code == 0
+    assert (await mill.run_async("git", "remove", "app", "--prune")).lines == ["  app: removed"]
+    assert cluster.nodes[0].sources.removed == [("app", True)]
+    assert (await mill.run_async("git", "show", "app")).code == 5
+
+
+async def test_local_source_directory_is_sent_as_an_absolute_path(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    await mill.run_async("git", "add", "app", ".")
+    assert cluster.nodes[0].state.sources["app"].url == str(mill.work_dir)
+
+
+async def test_forge_url_may_differ_from_the_repository_address(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    assert (await mill.run_async("secret", "set", "forge", stdin=b"t0ken")).code == 0
+    added = await mill.run_async(
+        "git",
+        "add",
+        "app",
+        "https://git.test/app.git",
+        "--json",
+        "--forge",
+        "gitea",
+        "--forge-token",
+        "forge",
+        "--forge-url",
+        "https://git.test:3000/",
+    )
+    assert (added.code, added.err) == (0, "")
+    assert json.loads(added.out)["forge"] == "https://git.test:3000/api/v1"
+    without_token = await mill.run_async(
+        "git", "add", "b", "https://git.test/app.git", "--forge-url", "x"
+    )
+    assert (without_token.code, "--forge-token" in without_token.err) == (2, True)
