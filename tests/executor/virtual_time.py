@@ -40,8 +40,19 @@ def enable_virtual_time() -> None:
         future.add_done_callback(pending_jobs.discard)
         return future
 
+    def skip(seconds: float) -> None:
+        nonlocal now_s
+        now_s += seconds
+
+    loop.skip_time = skip
     loop.time, loop._selector.select, loop.run_in_executor = (
         lambda: now_s,
         select_or_advance,
         run_tracked,
     )
+
+
+def stall_virtual_time(seconds: float) -> None:
+    """Advance virtual time without running anything, as if a callback had blocked the loop."""
+    loop: Any = asyncio.get_running_loop()
+    loop.skip_time(seconds)

@@ -80,6 +80,7 @@ from reconciler.api.server.handlers.image_registry import (
 )
 from reconciler.api.server.leader_forwarding import FORWARDED_HEADER, LeaderForwarder
 from reconciler.api.server.openapi import create_openapi_endpoint
+from reconciler.api.server.read_pacing import ReadPacer
 from reconciler.api.server.request_bodies import read_body
 from reconciler.api.server.responses import ClosingStreamingResponse
 from reconciler.api.server.server_dependencies import ApiServerDependencies
@@ -175,6 +176,7 @@ class ApiApp:
         )
         self.forwarder = LeaderForwarder(self.server_context)
         self.router = PathRouter(CALLS)
+        self._read_pacer = ReadPacer()
         self._authenticator = _Authenticator(self.server_context)
         registry, git = RegistryServer(self.server_context), GitServer(self.server_context)
         self.mounts: dict[str, tuple[Callable[[str], bool], MountHandler, AuditActionGetter]] = {
@@ -209,6 +211,8 @@ class ApiApp:
         if scope["type"] == "websocket":
             await self._handle_websocket(scope, receive, send)
             return
+        if scope["method"] in ("GET", "HEAD"):
+            await self._read_pacer.wait_for_turn()
         request = Request(scope, receive)
         handler, get_audit_action = next(
             (

@@ -8,7 +8,6 @@ import os
 import posixpath
 import re
 import shutil
-import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence, Set
 from functools import partial
 from pathlib import Path
@@ -24,7 +23,11 @@ from reconciler.executor.agent.container_runtime_interface import (
     ExistingContainer,
 )
 from reconciler.executor.agent.exec import ExecSessionManager
-from reconciler.executor.agent.health_probes import ProbeTarget, ResourceLimitViolationCounts
+from reconciler.executor.agent.health_probes import (
+    ProbeTarget,
+    ResourceLimitViolationCounts,
+    open_probe_socket,
+)
 from reconciler.executor.agent.host_directory_mounts import HostDirectoryChecker
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.volumes import (
@@ -81,7 +84,7 @@ from reconciler.executor.rpc.messages import (
 from reconciler.fsm.secret_encryption import decrypt_secret_value
 from reconciler.language.spec import ExtraHostsEntry
 from reconciler.net import network_namespace_setup
-from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
+from reconciler.net.netns import NodeNetworkLayout
 from reconciler.oci.registry_session import ImagePullError
 from reconciler.util.processes import process_age_s
 from reconciler.versioned_structs import copy_shared_fields
@@ -97,6 +100,8 @@ _EXPLICIT_SPEC_FIELDS = ("image", "env", "user", "workdir", "hostname", "tmpfs",
 LOOPBACK = "127.0.0.1"
 OOM_EVENT_WAIT_S = 0.3
 """How long to wait for an OOM event, which may arrive just after the exit."""
+PROBE_COMMAND_START_S = 10.0
+"""How long containerd may take to start a health command, which is not the container's time."""
 PROGRESS_INTERVAL_S = 0.2
 TMPFS_BYTES = 64 << 20
 WORKLOAD_ERROR_MESSAGES = (
@@ -423,13 +428,6 @@ class NodeContainerRuntime:
             else self._layout.container_netns_path(request.alloc)
         )
 
-        async def make_socket() -> socket.socket:
-            sock = await asyncio.to_thread(
-                create_socket_in_namespace, netns_path, socket.AF_INET, socket.SOCK_STREAM
-            )
-            sock.setblocking(False)
-            return sock
-
         async def run(argv: tuple[str, ...], timeout_s: float) -> tuple[int, str]:
             try:
                 code, output = await run_probe_command(self._client, request.alloc, argv, timeout_s)
@@ -449,7 +447,7 @@ class NodeContainerRuntime:
         return ProbeTarget(
             request.address or LOOPBACK,
             request.port,
-            make_socket,
+            lambda: open_probe_socket(netns_path),
             run,
             listeners,
             was_oom_killed=lambda: count_oom_kills(cgroup) > 0,
@@ -457,6 +455,7 @@ class NodeContainerRuntime:
                 count_oom_kills(cgroup), count_denied_forks(cgroup)
             ),
             can_poll_port=True,
+            command_start_s=PROBE_COMMAND_START_S,
         )
 
     async def read_last_log_lines(self, alloc: str, lines: int) -> tuple[str, ...]:

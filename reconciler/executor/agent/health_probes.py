@@ -14,6 +14,7 @@ import os
 import re
 import socket
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import assert_never
 from urllib.parse import quote, urljoin, urlsplit
 
@@ -23,6 +24,8 @@ from msgspec.structs import replace
 
 from reconciler.errors import printable
 from reconciler.executor.rpc.messages import ProbeConfig
+from reconciler.net.netns import create_socket_in_namespace
+from reconciler.util.event_loop_stalls import timeout_excluding_stalls
 
 INITIAL_PROBE_TIMES_MS = (50, 100, 200, 400)
 """The times of the first probes after a start (contracts: Defaults)."""
@@ -57,11 +60,24 @@ _TLS_ALERT_PREFIX = b"\x15\x03"
 
 _REJECTION_STATUSES = (400, 403, 421)
 _SAFE_PATH_CHARS = "/?%:@!$&'()*+,;=~"
+_NODE_RESOURCE_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+
+_SOCKET_THREAD = ThreadPoolExecutor(1, "probe")
+"""In the loop's shared pool, a probe would queue behind log reads and other slow jobs."""
 
 MakeSocket = Callable[[], Awaitable[socket.socket]]
 RunCommand = Callable[[tuple[str, ...], float], Awaitable[tuple[int, str]]]
 ListenAddresses = tuple[tuple[str, int], ...]
 """The addresses and ports on which a container accepts TCP connections."""
+
+
+async def open_probe_socket(netns_path: str) -> socket.socket:
+    """Create a non-blocking TCP socket in a network namespace."""
+    sock = await asyncio.get_running_loop().run_in_executor(
+        _SOCKET_THREAD, create_socket_in_namespace, netns_path, socket.AF_INET, socket.SOCK_STREAM
+    )
+    sock.setblocking(False)
+    return sock
 
 
 async def _unknown_listeners() -> None:
@@ -73,7 +89,7 @@ class ProbeResult(msgspec.Struct, frozen=True):
 
     `port_closed`: the command passed, but the port accepts no connections. `output`: the command's
     output, which may differ each time. `oom_killed`: the kernel has killed one of the container's
-    processes since it started.
+    processes since it started. `is_node_fault`: the node lacked the resources to probe.
     """
 
     passed: bool
@@ -82,6 +98,7 @@ class ProbeResult(msgspec.Struct, frozen=True):
     output: str = ""
     connection_refused: bool = False
     oom_killed: bool = False
+    is_node_fault: bool = False
 
     @property
     def description(self) -> str:
@@ -105,7 +122,8 @@ class ProbeTarget(msgspec.Struct, frozen=True):
     `run` executes a command in the container and returns its exit code and last line. `listeners`
     returns its listening sockets, or None if unknown. `limit_hits` reads the kernel's counters; it
     is None for a simulated container. `can_poll_port`: `make_socket` returns real sockets, with
-    which the supervisor can wait for the port to open.
+    which the supervisor can wait for the port to open. `command_start_s`: the time that `run` may
+    take in addition to the timeout, which it then applies itself.
     """
 
     address: str
@@ -116,6 +134,7 @@ class ProbeTarget(msgspec.Struct, frozen=True):
     was_oom_killed: Callable[[], bool] = lambda: False
     limit_hits: Callable[[], ResourceLimitViolationCounts] | None = None
     can_poll_port: bool = False
+    command_start_s: float = 0.0
 
 
 def next_probe_delay_ms(probe: ProbeConfig, since_start_ms: int, eager: bool) -> int:
@@ -138,8 +157,9 @@ async def run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool = Fa
 
 async def _run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool) -> ProbeResult:
     timeout_s = probe.timeout_ms / 1000
+    start_s = target.command_start_s if probe.kind == "command" else 0.0
     try:
-        async with asyncio.timeout(timeout_s):
+        async with timeout_excluding_stalls(start_s + timeout_s):
             match probe.kind:
                 case "running":
                     return ProbeResult(True, "container is running")
@@ -167,6 +187,9 @@ async def _run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool) ->
         return ProbeResult(False, f"{operation} timed out after {timeout_s:g} s")
     except OSError as error:
         reason = os.strerror(error.errno).lower() if error.errno else str(error)
+        if error.errno in _NODE_RESOURCE_ERRORS:
+            detail = f"the node cannot run the health check: {reason}"
+            return ProbeResult(False, detail, is_node_fault=True)
         if probe.kind == "command":
             return ProbeResult(False, f"cannot run {_describe_command(probe)}: {reason}")
         if error.errno in (errno.EPIPE, errno.ECONNRESET):
@@ -364,6 +387,8 @@ class HealthTracker(msgspec.Struct):
     def record_probe_result(self, result: ProbeResult, since_start_ms: int) -> bool:
         """Record a probe result, and return True if the health changed."""
         before = self.healthy
+        if result.is_node_fault:
+            return False
         if result.port_closed and since_start_ms < min(
             self.port_open_wait_ms, self.probe.deadline_ms // 2
         ):

@@ -46,6 +46,7 @@ from reconciler.executor.containerd.rootfs import (
     get_snapshot_mounts,
     resolve_user,
 )
+from reconciler.util.event_loop_stalls import timeout_excluding_stalls
 from reconciler.util.processes import pids_in_cgroup
 
 PIPE_BUFFER_BYTES = 1024 * 1024
@@ -698,8 +699,10 @@ async def _wait_or_kill(
     request = pb.WaitRequest(container_id=container_id, exec_id=exec_id)
     wait_task = asyncio.ensure_future(client.call(grpc_methods.TASK_WAIT, request, timeout_s=None))
     try:
-        done, _ = await asyncio.wait({wait_task}, timeout=timeout_s)
-        if done:
+        with contextlib.suppress(TimeoutError):
+            async with timeout_excluding_stalls(timeout_s):
+                await asyncio.wait({wait_task})
+        if wait_task.done():
             return wait_task.result().exit_status
         await _kill_exec(client, container_id, exec_id)
         return None

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import socket
+from functools import partial
 from typing import assert_never
 
-from reconciler.executor.agent.health_probes import MakeSocket, ProbeTarget, run_probe
+from reconciler.executor.agent.health_probes import (
+    MakeSocket,
+    ProbeTarget,
+    open_probe_socket,
+    run_probe,
+)
 from reconciler.executor.leader.container_start_request import build_health_probe
 from reconciler.executor.leader.deploy.stage_context import ConfirmHealth
 from reconciler.fsm.state_records import Allocation
 from reconciler.language.spec import ServiceSpec
-from reconciler.net.netns import create_socket_in_namespace
+from reconciler.util.event_loop_stalls import timeout_excluding_stalls
 
 CONNECT_TIMEOUT_S = 2.0
 """An allocation that does not accept a connection in this time counts as unreachable, not
@@ -35,12 +40,7 @@ def make_leader_health_probe(netns_path: str) -> ConfirmHealth:
     allocations.
     """
 
-    async def make_socket() -> socket.socket:
-        sock = await asyncio.to_thread(
-            create_socket_in_namespace, netns_path, socket.AF_INET, socket.SOCK_STREAM
-        )
-        sock.setblocking(False)
-        return sock
+    make_socket = partial(open_probe_socket, netns_path)
 
     async def confirm(alloc: Allocation, spec: ServiceSpec) -> str:
         match spec.health.kind:
@@ -61,13 +61,13 @@ async def _probe_from_leader(alloc: Allocation, spec: ServiceSpec, make_socket: 
         build_health_probe(spec),
         ProbeTarget(alloc.address, alloc.port, make_socket, _unsupported_exec),
     )
-    return "" if verdict.passed else verdict.description
+    return "" if verdict.passed or verdict.is_node_fault else verdict.description
 
 
 async def _is_reachable(alloc: Allocation, make_socket: MakeSocket) -> bool:
     try:
         with await make_socket() as sock:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            async with timeout_excluding_stalls(CONNECT_TIMEOUT_S):
                 loop = asyncio.get_running_loop()
                 await loop.sock_connect(sock, (alloc.address, alloc.port))
     except ConnectionRefusedError:

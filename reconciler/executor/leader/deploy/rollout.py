@@ -46,6 +46,7 @@ from reconciler.plan.volumes import (
     unpersisted_data_warnings,
 )
 from reconciler.util.asyncio_helpers import wait_for_first_completed
+from reconciler.util.event_loop_stalls import MIN_STALL_S, StallMeter
 
 START_TIMEOUT_S = 60.0
 """A node has failed a waiting allocation if it starts no container at all for this long."""
@@ -74,6 +75,8 @@ class ContainerStartStage(msgspec.Struct):
     _batcher: ProgressBatcher = msgspec.field(default_factory=ProgressBatcher)
     _first_start_ms: dict[str, int] = msgspec.field(default_factory=dict)
     """When each service's progress first waited for a batch, which delays its `started_ms`."""
+    _stalls: StallMeter = msgspec.field(default_factory=StallMeter)
+    _leader_probe_failures: dict[str, str] = msgspec.field(default_factory=dict)
 
     async def run(self) -> None:
         """Start each service once its dependencies are healthy, and monitor all new allocations
@@ -106,7 +109,7 @@ class ContainerStartStage(msgspec.Struct):
             for change in starting
         }
         async with asyncio.TaskGroup() as group:
-            watchers: list[asyncio.Task[None]] = []
+            watchers = [group.create_task(self._stalls.run())]
             for change in starting:
                 watchers.append(group.create_task(self._roll_out_service(change)))
             for task in before:
@@ -286,7 +289,7 @@ class ContainerStartStage(msgspec.Struct):
         """Start an allocation and record its status changes until the deploy commits or fails."""
         marked_healthy = False
         deadline = _StartupDeadline(
-            self.ctx, self.ctx.get_service_spec(change).health.deadline_ms / 1000
+            self.ctx, self._stalls, self.ctx.get_service_spec(change).health.deadline_ms / 1000
         )
         while True:
             await self._wait_for_progress_batch(first.id)
@@ -315,7 +318,8 @@ class ContainerStartStage(msgspec.Struct):
                 )
                 continue
             if report is not None and is_planned_exit(alloc, report):
-                marked_healthy, deadline = False, _StartupDeadline(self.ctx, deadline.deadline_s)
+                marked_healthy = False
+                deadline = _StartupDeadline(self.ctx, self._stalls, deadline.deadline_s)
                 replicas.mark_restarting(alloc.slot)
                 await self.ctx.try_propose_command(
                     c.SetAllocStatus(
@@ -483,8 +487,9 @@ class ContainerStartStage(msgspec.Struct):
         schedule another check.
         """
         spec = self.ctx.ledger.state.spec_of_alloc(alloc)
-        if spec is None or not await self.ctx.confirm(alloc, spec):
+        if spec is None or not (failure := await self.ctx.confirm(alloc, spec)):
             return True
+        self._leader_probe_failures[alloc.id] = f"from the leader, {failure}"
         asyncio.get_running_loop().call_later(
             CONFIRM_RETRY_DELAY_S, self.ctx.agents.wake_alloc_watchers, alloc.id
         )
@@ -506,7 +511,8 @@ class ContainerStartStage(msgspec.Struct):
             async with asyncio.timeout(min(POLL_INTERVAL_S, max(0.0, remaining_s))):
                 await next_report.wait()
         except TimeoutError:
-            if remaining_s > POLL_INTERVAL_S:
+            # A stall during the wait extends the deadline.
+            if remaining_s > POLL_INTERVAL_S or deadline.remaining_s(alloc, report) > MIN_STALL_S:
                 return
             if not self.ctx.agents.get_if_connected(alloc.node):
                 raise NodeFaultError(alloc, "the node is not responding") from None
@@ -516,11 +522,12 @@ class ContainerStartStage(msgspec.Struct):
                     f"its container did not start within {START_TIMEOUT_S:g} s, and no "
                     "other container started on the node in that time",
                 ) from None
+            detail = report.healthy and self._leader_probe_failures.get(alloc.id)
             raise self._alloc_failure_error(
                 alloc,
                 report,
                 f"{alloc.id} on {alloc.node} was not healthy within {deadline.deadline_s:g} s: "
-                f"{report.detail or 'no response yet'}",
+                f"{detail or report.detail or 'no response yet'}",
             ) from None
 
     def _alloc_failure_error(
@@ -542,14 +549,16 @@ class _StartupDeadline(msgspec.Struct):
 
     It has `deadline_s` from its container's start to its first passed health check. Until that
     start it has START_TIMEOUT_S from the node's latest container start, because simultaneous starts
-    queue behind each other.
+    queue behind each other. Time in which the leader's event loop stalled does not count.
     """
 
     ctx: DeployContext
+    stalls: StallMeter
     deadline_s: float
     _waiting_since: float = -1.0
     _running_since: float | None = None
     _passed: bool = False
+    _stalled_before_s: float = 0.0
 
     def mark_healthy(self) -> None:
         """Record that the allocation has become healthy, which lifts the deadline."""
@@ -559,18 +568,19 @@ class _StartupDeadline(msgspec.Struct):
         """Return the seconds until the deadline, or infinity once the allocation is healthy."""
         now = self.ctx.ledger.clock.monotonic()
         if self._waiting_since < 0:
-            self._waiting_since = now
+            self._waiting_since, self._stalled_before_s = now, self.stalls.stalled_s
+        stalled_s = self.stalls.stalled_s - self._stalled_before_s
         if self._passed and alloc.status == "healthy":
             return math.inf
         if report is not None and report.phase == "running":
             if self._running_since is None:
                 self._running_since = now - report.since_start_s
-            return self._running_since + self.deadline_s - now
+            return self._running_since + self.deadline_s + stalled_s - now
         self._running_since = None
         agent = self.ctx.agents.get_if_connected(alloc.node)
         if agent is None:
-            return self._waiting_since + self.deadline_s - now
-        return max(self._waiting_since, agent.progress_at) + START_TIMEOUT_S - now
+            return self._waiting_since + self.deadline_s + stalled_s - now
+        return max(self._waiting_since, agent.progress_at) + START_TIMEOUT_S + stalled_s - now
 
 
 # The building blocks of all strategies: start a service's new allocations and stop its old ones.
