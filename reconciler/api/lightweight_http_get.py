@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from io import BufferedReader
@@ -54,8 +54,10 @@ def try_get_without_http_library(
         if base is None:
             return None
         host, port = base[2] or base[3], int(base[4] or _DEFAULT_PORTS[base[1]])
+        # A host that is given as text makes `socket` import the IDNA codec, which takes 1.5 ms.
+        peer: tuple[Any, int] = (host.encode() if host.isascii() else host, port)
         try:
-            with socket.create_connection((host, port), FAST_GET_TIMEOUT_S) as tcp_socket:
+            with socket.create_connection(peer, FAST_GET_TIMEOUT_S) as tcp_socket:
                 if base[1] == "http":
                     return _send_get(tcp_socket, address, token, target)
                 from reconciler.api.tls import create_client_tls_context

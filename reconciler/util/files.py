@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import filecmp
 import os
 import re
 import stat
@@ -35,6 +34,8 @@ def is_same_file(path: str, other: str | Path) -> bool:
     """Return True if the paths are the same file or have equal contents. Follows symlinks,
     including /proc/PID/exe.
     """
+    import filecmp  # every command imports this module
+
     return os.path.samefile(path, other) or filecmp.cmp(path, other, shallow=False)
 
 
