@@ -20,6 +20,7 @@ MIN_STALL_S = 0.05
 async def timeout_excluding_stalls(timeout_s: float) -> AsyncIterator[None]:
     """Raise TimeoutError like `asyncio.timeout`, but later by the time that the loop stalled."""
     loop, step_s = asyncio.get_running_loop(), timeout_s / TIMEOUT_STEPS
+    timer: asyncio.TimerHandle
 
     def take_step(remaining: int, due_at: float) -> None:
         nonlocal timer
