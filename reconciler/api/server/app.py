@@ -195,11 +195,12 @@ class ApiApp:
         getter).
         """
         if web_ui is not None:
+            # The UI acts through API calls, which are audited themselves.
             self.mounts["pages"] = (
                 web_ui.is_ui_path,
                 lambda request: self._catch_errors(web_ui.handle_request(request), request),
                 lambda _: None,
-            )  # the UI acts through API calls, which are audited themselves
+            )
 
     async def handle_asgi_connection(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one HTTP request or websocket connection. This is the ASGI 3.0 entry point."""
@@ -468,9 +469,8 @@ class _Authenticator:
             if rate_limit_error is not None:
                 raise rate_limit_error
             reachable = ledger.leader not in (None, backend.node)
-            malformed = not (
-                presented.isascii() and presented.isprintable()
-            )  # cannot be forwarded in a header
+            # Cannot be forwarded in a header.
+            malformed = not (presented.isascii() and presented.isprintable())
             if (
                 ledger.is_leader
                 or not reachable

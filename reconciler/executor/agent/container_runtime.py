@@ -344,9 +344,8 @@ class NodeContainerRuntime:
         except RuntimeNotFoundError:
             code = KILLED_EXIT_CODE
         self._exited.add(alloc)
-        if (
-            code != KILLED_EXIT_CODE
-        ):  # the main process may have exited because a child was OOM-killed
+        if code != KILLED_EXIT_CODE:
+            # The main process may have exited because a child was OOM-killed.
             return ContainerExit(
                 code, oom=code != 0 and count_oom_kills(f"{self._cgroup_prefix}/{alloc}") > 0
             )

@@ -28,7 +28,7 @@ from reconciler.net.netns import create_socket_in_namespace
 from reconciler.util.event_loop_stalls import timeout_excluding_stalls
 
 INITIAL_PROBE_TIMES_MS = (50, 100, 200, 400)
-"""The times of the first probes after a start (contracts: Defaults)."""
+"""The times of the first probes after a start."""
 EAGER_INTERVAL_MS = 500
 """The longest interval between probes while a deploy is watching."""
 READ_BYTES = 64 * 1024
@@ -315,9 +315,8 @@ async def _probe_http(target: ProbeTarget, path: str, host: str) -> ProbeResult:
             f"{message}: the application rejects the host {host}",
             output=printable(rejected[0].strip())[:MAX_DETAIL_CHARS],
         )
-    if (
-        response.status in _REJECTION_STATUSES
-    ):  # many servers do not mention the host that they reject
+    if response.status in _REJECTION_STATUSES:
+        # Many servers do not mention the host that they reject.
         message += f" for the host {host}"
     return ProbeResult(200 <= response.status < 300, message)
 

@@ -667,8 +667,7 @@ def _check_removable(service: Service | Task) -> None:
         raise Conflict(
             f"cannot delete {service.name}: it is managed by source {service.owner}, "
             "which would recreate it",
-            hint="remove it from the repository; to stop it "
-            "until then: "
+            hint="remove it from the repository; to stop it until then: "
             f"mill scale {service.name}=0",
         )
 

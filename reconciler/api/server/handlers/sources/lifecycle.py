@@ -44,9 +44,8 @@ async def add_source(ctx: RequestContext, call: calls.AddSource) -> GitSourceRes
     source = validate_source(ctx.local_cluster_state, body)
     if body.suspended:
         source = replace(source, status="suspended")
-    if (
-        source.name not in ctx.local_cluster_state.sources
-    ):  # otherwise adding it fails, and must change nothing
+    if source.name not in ctx.local_cluster_state.sources:
+        # Otherwise adding it fails, and must change nothing.
         await prepare_repository(ctx, source, body.object_format or None)
     await ctx.server_dependencies.sources.add(source)
     is_hosted = parse_location(source.url).kind == "own"
