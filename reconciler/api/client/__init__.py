@@ -226,7 +226,7 @@ class Client(NamedCalls):
         self, files: Mapping[str, str | bytes], options: DeployOptions | None = None
     ) -> DeployPlanResponse:
         """Return the changes that deploying these manifest files would make."""
-        return await self.call(_build_manifest_call(PlanDeploy, files, options))
+        return await self.call(build_manifest_call(PlanDeploy, files, options))
 
     async def rehearse(
         self,
@@ -238,7 +238,7 @@ class Client(NamedCalls):
 
         The callback `told` receives intermediate results.
         """
-        response = await self._api.open_call(_build_manifest_call(RehearseDeploy, files, options))
+        response = await self._api.open_call(build_manifest_call(RehearseDeploy, files, options))
         async with aclosing(iter_sse_messages(response)) as stream:
             async for message in stream:
                 rehearsal = decode_response(message.data, RehearsalReport)
@@ -258,7 +258,7 @@ class Client(NamedCalls):
 
         `key` is the idempotency key; by default a random one is used.
         """
-        call = _build_manifest_call(StartDeploy, files, options)
+        call = build_manifest_call(StartDeploy, files, options)
         return self.start_deploy(replace(call, wait=bool(options and options.wait)), key)
 
     async def deploy_detached(
@@ -274,7 +274,7 @@ class Client(NamedCalls):
         deploys.
         """
         options, key = options or DeployOptions(), key or secrets.token_hex(16)
-        call = replace(_build_manifest_call(StartDeploy, files, options), detach=True)
+        call = replace(build_manifest_call(StartDeploy, files, options), detach=True)
         try:
             response = await self._api.open_call(call, key=key)
         except RequestRejectedError as refused:
@@ -500,9 +500,10 @@ class Client(NamedCalls):
     remove = remove_services
 
 
-def _build_manifest_call(
+def build_manifest_call(
     kind: type[ManifestCall], files: Mapping[str, str | bytes], options: DeployOptions | None
 ) -> ManifestCall:
+    """Return the call that deploys, plans or rehearses these manifest files."""
     options = options or DeployOptions()
     return kind(
         ManifestFilesRequest(

@@ -17,8 +17,8 @@ from reconciler.api.calls.plans import PlanDeploy, PlanSourceCommit
 from reconciler.api.calls.routes import ListRoutes
 from reconciler.api.calls.services import ListServices
 from reconciler.api.calls.sources import ListSources
+from reconciler.api.client import DeployOptions, build_manifest_call
 from reconciler.api.deploy_progress_text import DeployProgressFormatter
-from reconciler.api.types.rows import ManifestFilesRequest
 from reconciler.cli.api_requests import run_with_client, send_call
 from reconciler.cli.commands import manifests
 from reconciler.cli.commands.completion import complete_service_names
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.progress import Progress, TaskID
 
-    from reconciler.api.client import Client, DeployOptions
+    from reconciler.api.client import Client
     from reconciler.api.sse import DeployEvent
     from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 
@@ -209,7 +209,7 @@ def show_deploy_plan(
             settings, (*given, *paths), prune, strategy, timeout, pairs, environment
         )
         with attach_manifest_excerpts_to_errors(texts):
-            response, raw = send_call(settings, build_plan_call(texts, options))
+            response, raw = send_call(settings, build_manifest_call(PlanDeploy, texts, options))
     print_result(settings, raw, lambda: format_plan(response))
 
 
@@ -410,8 +410,6 @@ def _build_deploy_request(
     wait: bool = False,
     no_cache: bool = False,
 ) -> tuple[dict[str, str | bytes], DeployOptions]:
-    from reconciler.api.client import DeployOptions
-
     variables = manifests.parse_manifest_variables(pairs)
     # The cluster adds an environment's variables, and they may select files: `${var.env}.yaml`.
     defaults = _fetch_environment_variables(settings, environment) if environment else {}
@@ -423,22 +421,6 @@ def _build_deploy_request(
         wait=wait,
         no_cache=no_cache,
         environment=environment,
-    )
-
-
-def build_plan_call(files: dict[str, str | bytes], options: DeployOptions) -> PlanDeploy:
-    """Return the call that plans a deploy of these files."""
-    return PlanDeploy(
-        ManifestFilesRequest(
-            {name: text for name, text in files.items() if isinstance(text, str)},
-            {name: data for name, data in files.items() if isinstance(data, bytes)},
-        ),
-        prune=options.prune,
-        strategy=options.strategy,
-        timeout=options.timeout,
-        var=tuple(f"{name}={value}" for name, value in (options.variables or {}).items()),
-        no_cache=options.no_cache,
-        environment=options.environment,
     )
 
 
@@ -461,7 +443,7 @@ def _confirm_prune(
     """Ask for confirmation if --prune would remove more services than it keeps, which suggests
     forgotten files. Scripts are never prompted.
     """
-    planned = send_call(settings, build_plan_call(texts, options)).value.services
+    planned = send_call(settings, build_manifest_call(PlanDeploy, texts, options)).value.services
     removed = [sanitize_line(service.name) for service in planned if service.action == "remove"]
     kept_count = sum(service.action in ("update", "unchanged") for service in planned)
     if len(removed) > kept_count:

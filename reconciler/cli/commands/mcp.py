@@ -24,12 +24,13 @@ from reconciler.api.calls.cluster import ShowStatus
 from reconciler.api.calls.deploys import ListDeploys, ShowDeploy
 from reconciler.api.calls.events import ListEvents
 from reconciler.api.calls.nodes import ListNodes
+from reconciler.api.calls.plans import PlanDeploy
 from reconciler.api.calls.services import ListServices, ShowService
 from reconciler.api.calls.tokens import ShowCallerToken
-from reconciler.api.client import Client, DeployOptions
+from reconciler.api.client import Client, DeployOptions, build_manifest_call
 from reconciler.api.deploy_progress_text import DeployProgressFormatter
 from reconciler.cli.api_session import run_with_client_async
-from reconciler.cli.commands.deploy import build_plan_call, iter_deploy_events_with_formatted_text
+from reconciler.cli.commands.deploy import iter_deploy_events_with_formatted_text
 from reconciler.cli.contexts import resolve_cluster_context
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import attach_manifest_excerpts_to_errors, format_error
@@ -211,7 +212,7 @@ TOOLS: dict[str, McpTool[Any]] = {
         "Show what deploying a manifest would change in each service. Changes nothing.",
         ManifestToolArguments,
         lambda client, args: client.download(
-            build_plan_call(args.manifest_files, args.deploy_options)
+            build_manifest_call(PlanDeploy, args.manifest_files, args.deploy_options)
         ),
     ),
     "rehearse": McpTool[ManifestToolArguments](
