@@ -229,6 +229,8 @@ class ServiceRow(msgspec.Struct, frozen=True, kw_only=True):
     allocations: tuple[AllocationRow, ...]
     commit: str | UnsetType = UNSET
     subject: str | UnsetType = UNSET
+    environment: str | UnsetType = UNSET
+    """Its environment, such as `staging`; absent in production."""
 
 
 class RevisionRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -383,6 +385,8 @@ class TaskRow(msgspec.Struct, frozen=True, kw_only=True):
     missed: int
     missed_at: str | None
     missed_reason: str
+    environment: str | UnsetType = UNSET
+    """Its environment, such as `staging`; absent in production."""
 
 
 class TaskResponse(TaskRow, frozen=True, kw_only=True):

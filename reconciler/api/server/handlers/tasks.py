@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec import UNSET
 
 from reconciler.api.calls import task_runs as task_run_calls
 from reconciler.api.calls import tasks as calls
@@ -144,6 +145,7 @@ def build_task_row(state: State, task: Task, last: TaskRun | None) -> TaskRow:
         run=spec.run,
         schedule=spec.schedule,
         timezone=spec.timezone,
+        environment=spec.environment.name if spec.environment else UNSET,
         next_due=responses.format_optional_timestamp(task.next_due_ms),
         last=build_task_run_row(last) if last else None,
         missed=task.missed,

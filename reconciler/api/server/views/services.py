@@ -58,6 +58,7 @@ def build_service_row(
         ),
         owner=service.owner,
         diverged=service.diverged,
+        environment=spec.environment.name if spec and spec.environment else UNSET,
         commit=origin.commit if origin else UNSET,
         subject=origin.subject if origin else UNSET,
         allocations=tuple(
