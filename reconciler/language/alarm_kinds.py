@@ -33,8 +33,13 @@ class AlarmTraits(NamedTuple):
     command_intro: str = "Suggested command:"
     command_description: str = ""
 
+    @property
+    def has_workload_subject(self) -> bool:
+        """Return whether the subject is the name of a service or a task."""
+        return self.page in (_SERVICE, _TASK)
 
-_NODE, _SERVICE = "/nodes#{}", "/services/{}"
+
+_NODE, _SERVICE, _TASK = "/nodes#{}", "/services/{}", "/tasks#{}"
 
 
 class AlarmKind(StrEnum):
@@ -111,16 +116,16 @@ class AlarmKind(StrEnum):
         names_change=True,
     )
     TASK = "task", AlarmTraits(
-        "the last run of a task failed, or a run cannot start", "/tasks#{}", command_intro="Logs:"
+        "the last run of a task failed, or a run cannot start", _TASK, command_intro="Logs:"
     )
-    SCHEDULE = "schedule", AlarmTraits("a task missed its scheduled start", "/tasks#{}")
+    SCHEDULE = "schedule", AlarmTraits("a task missed its scheduled start", _TASK)
     BACKUP = "backup", AlarmTraits(
         "a backup failed or is overdue, or no backup location is set", "/volumes#{}"
     )
     VOLUME = "volume", AlarmTraits("a volume is nearly full, or could not be moved", "/volumes#{}")
     DATA = "data", AlarmTraits(
         "an image stores data outside any volume, so a new container starts without that data",
-        _NODE,
+        _SERVICE,
         notifies=False,
     )
     CERTIFICATE = "certificate", AlarmTraits(
@@ -128,7 +133,7 @@ class AlarmKind(StrEnum):
     )
     LOGIN = "login", AlarmTraits("the secret for a route's `auth` cannot be read", "/routes#{}")
     MESSAGE = "message", AlarmTraits(
-        "a notification of an `alarm` block cannot be delivered", _NODE
+        "a notification of an `alarm` block cannot be delivered", "/settings/notifications"
     )
     HOTFIX = "hotfix", AlarmTraits(
         "a service was changed manually and differs from its source",

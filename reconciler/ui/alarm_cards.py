@@ -2,33 +2,43 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 import msgspec
 
+from reconciler.alarms.alarm import format_name_list
 from reconciler.api.types.alarms import AlarmRow
 from reconciler.language.alarm_kinds import AlarmKind, get_alarm_traits
 from reconciler.ui.change_list import build_change_view
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.deploy_views import DeployView, build_deploy_view, index_deploys_by_revision
+from reconciler.ui.environments import EnvironmentIndex
 from reconciler.ui.formatting import (
     capitalize_and_add_period,
+    choose_singular_or_plural,
     format_time_span,
     join_names,
     seconds_between,
 )
+from reconciler.util.terminal_styles import strip_styles
 
-RANK_OUTAGE, RANK_FAILURE, RANK_WARNING, RANK_INTENTIONAL = range(4)
-"""Display order: clients are affected; something failed; it can wait; a user intended it."""
+RANK_OUTAGE, RANK_FAILURE, RANK_PREPRODUCTION, RANK_WARNING, RANK_INTENTIONAL = range(5)
+"""Display order: clients are affected; something failed; it failed in an environment such as
+staging; it can wait; a user intended it.
+"""
 _RANK_BY_SEVERITY = {"now": RANK_OUTAGE, "failed": RANK_FAILURE, "soon": RANK_WARNING}
 MAX_SYMPTOMS = 3
+MAX_HEADLINE_CHARS = 90
 
 
 class AlarmCard(msgspec.Struct, frozen=True, kw_only=True):
     """A root-cause alarm and its symptoms, prepared for display.
 
-    `effects`: the symptoms. `author`: who made the last change. `evidence`: the container's last
-    log line. `commands`: commands with their descriptions, introduced by `commands_intro`.
+    `summary`: one short sentence. `effects`: the cause's details, and the symptoms.
+    `environment`: set if only that environment is affected, and production is not.
+    `author`: who made the last change. `evidence`: the container's last log line.
+    `commands`: commands with their descriptions, introduced by `commands_intro`.
     `subjects`: the subjects of all alarms in the group. `icon`: `bad` (failed), `warn` (will fail)
     or `intentional`.
     """
@@ -36,6 +46,7 @@ class AlarmCard(msgspec.Struct, frozen=True, kw_only=True):
     rank: int
     summary: str
     effects: str = ""
+    environment: str = ""
     since: str = ""
     impact: str = ""
     author: str = ""
@@ -60,16 +71,18 @@ def build_alarm_cards(state: ClusterSnapshot) -> list[AlarmCard]:
             groups[-1].append(item)
         else:
             groups.append([item])
-    cards = [_build_alarm_card(state, root, symptoms) for root, *symptoms in groups]
+    environments = EnvironmentIndex(state)
+    cards = [_build_alarm_card(state, environments, root, symptoms) for root, *symptoms in groups]
     return sorted(cards, key=lambda item: item.rank)
 
 
 def _build_alarm_card(
-    state: ClusterSnapshot, root: AlarmRow, symptoms: list[AlarmRow]
+    state: ClusterSnapshot, environments: EnvironmentIndex, root: AlarmRow, symptoms: list[AlarmRow]
 ) -> AlarmCard:
     traits, deploy = get_alarm_traits(root.kind), _find_related_deploy(state, root)
-    summary, link = _alarm_sentence(root), (traits.page.format(root.subject), "View details")
-    effects = " ".join(_alarm_sentence(alarm) for alarm in symptoms[:MAX_SYMPTOMS])
+    link = traits.page.format(root.subject), "View details"
+    summary, detail = _split_headline(root)
+    effects = " ".join(_as_sentence(alarm.what, alarm) for alarm in symptoms[:MAX_SYMPTOMS])
     if len(symptoms) > MAX_SYMPTOMS:
         effects += f" And {len(symptoms) - MAX_SYMPTOMS} more."
     intro, command, description = traits.command_intro, root.line, traits.command_description
@@ -78,33 +91,53 @@ def _build_alarm_card(
     )
     if deploy and deploy.has_failed:
         summary = f"The deploy of {deploy.culprit or join_names(deploy.names)} failed."
-        effects = f"{capitalize_and_add_period(deploy.record.reason)} {effects}"
+        detail = capitalize_and_add_period(deploy.record.reason)
         link = f"/deploys/{deploy.id}", "View deploy"
         if root.kind == AlarmKind.SOURCE:
             intro, description = "If the failure was transient:", "Retry the same commit"
             command = f"mill git sync {root.subject} --retry"
+    elif deploy and deploy.is_reverted and root.kind == AlarmKind.DEPLOY:
+        summary = f"The deploy of {deploy.culprit or join_names(deploy.names)} was rolled back."
+        detail = f"After the traffic switch, {deploy.record.reason.removesuffix('.')}."
+        link = f"/deploys/{deploy.id}", "View deploy"
     elif root.last_change and root.since:
         last_change = build_change_view(root.last_change)
         before = format_time_span(seconds_between(root.last_change.at, root.since))
         author, commit = last_change.author, last_change.commit
         change = f"{root.last_change.summary}, {before} before"
+    down = [
+        alarm.subject
+        for alarm in (root, *symptoms)
+        if (alarm.kind, alarm.severity) == (AlarmKind.SERVICE, "now")
+    ]
+    down_in_production = [
+        name for name in down if not environments.is_preproduction(environments.of_workload(name))
+    ]
+    if down_in_production and (root.kind != AlarmKind.SERVICE or len(down) > 1):
+        verb = choose_singular_or_plural(down_in_production, "is", "are")
+        summary = f"{format_name_list(down_in_production)} {verb} down."
+        detail = _as_sentence(root.what, root)
+    environment = _find_environment(environments, root, deploy)
+    rank = _RANK_BY_SEVERITY.get(root.severity, RANK_FAILURE)
     if traits.is_intentional:
-        rank, icon = RANK_INTENTIONAL, "intentional"
-    else:
-        rank = _RANK_BY_SEVERITY.get(root.severity, RANK_FAILURE)
-        icon = "warn" if rank == RANK_WARNING else "bad"
+        rank = RANK_INTENTIONAL
+    elif environment:
+        rank = max(rank, RANK_PREPRODUCTION)
+    elif traits.is_node_failure and down and not down_in_production:
+        rank = RANK_FAILURE  # The alarm took its severity from those services.
     return AlarmCard(
         rank=rank,
         summary=summary,
-        effects=effects.strip(),
+        effects=f"{detail} {effects}".strip(),
+        environment=environment,
         since=root.since or "",
-        icon=icon,
+        icon="intentional" if traits.is_intentional else "bad" if rank <= RANK_FAILURE else "warn",
         impact=root.who,
         next_step=capitalize_and_add_period(root.hint) if root.hint else "Check the details.",
         author=author,
         commit=commit,
         change=change,
-        evidence=deploy.record.logs[-1] if deploy and deploy.record.logs else "",
+        evidence=strip_styles(deploy.record.logs[-1]) if deploy and deploy.record.logs else "",
         link=link,
         commands_intro=intro if command else "",
         commands=((command, description),) if command else (),
@@ -112,13 +145,34 @@ def _build_alarm_card(
     )
 
 
-def _alarm_sentence(alarm: AlarmRow) -> str:
-    """Format an alarm as a sentence. A leading subject name keeps its case."""
-    return (
-        f"{alarm.what}."
-        if alarm.what.startswith(alarm.subject)
-        else capitalize_and_add_period(alarm.what)
-    )
+def _split_headline(alarm: AlarmRow) -> tuple[str, str]:
+    """Split an alarm's text into its first clause and the rest, each as a sentence."""
+    prefix = f"{alarm.subject}: " if alarm.what.startswith(f"{alarm.subject}: ") else ""
+    clause, *rest = re.split(r"[:;] ", alarm.what.removeprefix(prefix), maxsplit=1)
+    if len(prefix + clause) > MAX_HEADLINE_CHARS:
+        return f"{alarm.subject} needs attention.", _as_sentence(alarm.what, alarm)
+    return _as_sentence(prefix + clause, alarm), _as_sentence(rest[0], alarm) if rest else ""
+
+
+def _as_sentence(text: str, alarm: AlarmRow) -> str:
+    """Format text as a sentence. The alarm's subject keeps its case at the start."""
+    text = text.removesuffix(".")
+    return f"{text}." if text.startswith(alarm.subject) else capitalize_and_add_period(text)
+
+
+def _find_environment(
+    environments: EnvironmentIndex, alarm: AlarmRow, deploy: DeployView | None
+) -> str:
+    """Return the environment that an alarm is limited to, or "" if it may affect production."""
+    if alarm.kind == AlarmKind.SOURCE:
+        name = environments.of_source(alarm.subject)
+    elif alarm.kind == AlarmKind.DEPLOY and deploy:
+        name = environments.of_deploy(deploy.record)
+    elif get_alarm_traits(alarm.kind).has_workload_subject:
+        name = environments.of_workload(alarm.subject)
+    else:
+        return ""
+    return name if environments.is_preproduction(name) else ""
 
 
 def _find_related_deploy(state: ClusterSnapshot, alarm: AlarmRow) -> DeployView | None:

@@ -20,7 +20,6 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp
 
-from reconciler.api.calls.logs import StreamLogs
 from reconciler.api.calls.tokens import CreateToken, RevokeToken, ShowCallerToken
 from reconciler.api.server.audit import get_client_ip_address
 from reconciler.api.server.browser_session import (
@@ -51,7 +50,8 @@ from reconciler.ui.form_actions import (
     submit_form,
 )
 from reconciler.ui.formatting import capitalize_and_add_period
-from reconciler.ui.page import PageRequest
+from reconciler.ui.log_search import follow_logs
+from reconciler.ui.page import VIEW_OPTIONS, PageRequest
 from reconciler.ui.waiting_commit_plans import WaitingCommitPlanCache
 from reconciler.util.clock import format_rfc3339
 
@@ -263,7 +263,7 @@ class WebUiApp:
             return self._event_stream_response(self._stream_page_updates(browser, api))
         if path == "/follow" and api is not None:
             name = browser.request.query_params.get("name", "")
-            return self._event_stream_response(api.stream(StreamLogs(name, follow=True, tail=0)))
+            return self._event_stream_response(follow_logs(api, name))
         if api is None:
             return self._login_page(browser) if path == "/login" else _redirect("/login")
         if path == "/login":
@@ -346,7 +346,7 @@ class WebUiApp:
     ) -> AsyncGenerator[bytes, None]:
         """Yield the page as a server-sent event each time its content changes."""
         path, index = (browser.request.query_params.get(name, "") for name in ("page", "index"))
-        query = {name: browser.request.query_params.get(name, "") for name in ("previews", "range")}
+        query = {name: browser.request.query_params.get(name, "") for name in VIEW_OPTIONS}
         last_page, ledger = "", self._backend.ledger
         # The browser already has this version, unless it lacks a plan that was not ready.
         if str(ledger.state.index) == index and path != "/sources":

@@ -30,7 +30,7 @@ class NodeMemoryBar(msgspec.Struct, frozen=True, kw_only=True):
 
     node: NodeRow
     segments: list[MemorySegment]
-    services: list[str]
+    services: dict[str, int]
     free: int
 
 
@@ -45,7 +45,7 @@ def build_node_memory_bars(state: ClusterSnapshot) -> list[NodeMemoryBar]:
         NodeMemoryBar(
             node=node,
             segments=_memory_segments(memory_by_node[node.name], node.memory.total),
-            services=list(memory_by_node[node.name]),
+            services=memory_by_node[node.name],
             free=node.memory.total - node.memory.used,
         )
         for node in state.nodes

@@ -15,10 +15,12 @@ _LINK_BY_KIND = {"restore": "/volumes#{}", "drain": "/nodes#{}", "node": "/nodes
 class ChangeView(msgspec.Struct, frozen=True, kw_only=True):
     """A change to the cluster, prepared for display.
 
-    `source` and `commit` are set if all its services run the same commit afterwards.
+    `source` and `commit` are set if all its services run the same commit afterwards. `status` is
+    also `failed` for a deploy that was reverted.
     """
 
     row: ChangeRow
+    status: str
     icon: str
     link: str
     effect: str
@@ -27,25 +29,31 @@ class ChangeView(msgspec.Struct, frozen=True, kw_only=True):
     commit: str
 
 
-def build_change_view(change: ChangeRow) -> ChangeView:
+def build_change_view(change: ChangeRow, *, is_reverted: bool = False) -> ChangeView:
     commits = {(commit.source, commit.commit[:7]) for commit in change.commits.values()}
     link = (
         f"/deploys/{change.deploy}"
         if change.deploy
         else _LINK_BY_KIND.get(change.kind, "/events").format(change.subject)
     )
-    if change.deploy and change.status == "failed":
+    status = "failed" if is_reverted else change.status
+    if is_reverted:
+        effect = "rolled back after the traffic switch"
+    elif change.deploy and change.status == "failed":
         effect = "rolled back, nothing changed"
     elif change.status == "running":
         effect = "in progress"
     elif change.kind in ("secret", "restore") and change.services:
         effect = change.detail or f"used by {join_names(change.services)}"
+    elif change.kind == "deploy":
+        effect = join_names(change.services) if change.services else "no service changed"
     else:
-        effect = join_names(change.services) if change.kind == "deploy" else change.detail
+        effect = change.detail
     source, commit = commits.pop() if len(commits) == 1 else ("", "")
     return ChangeView(
         row=change,
-        icon=_ICON_BY_STATUS.get(change.status, "inactive"),
+        status=status,
+        icon=_ICON_BY_STATUS.get(status, "inactive"),
         link=link,
         effect=effect,
         author=format_user_name(change.by) if change.by else "",
@@ -56,4 +64,9 @@ def build_change_view(change: ChangeRow) -> ChangeView:
 
 def list_change_views(state: ClusterSnapshot, *, previews: bool = False) -> list[ChangeView]:
     """Return the recent changes, newest first; those of previews only if `previews` is set."""
-    return [build_change_view(change) for change in state.changes if previews or not change.preview]
+    reverted = {deploy.id for deploy in state.deploys if deploy.reverted_by}
+    return [
+        build_change_view(change, is_reverted=change.deploy in reverted)
+        for change in state.changes
+        if previews or not change.preview
+    ]

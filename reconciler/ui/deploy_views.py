@@ -18,7 +18,8 @@ class DeployView(msgspec.Struct, frozen=True, kw_only=True):
 
     `names`: the services and tasks that it changes. `running_commit`: the commit that all of them
     run afterwards, if it is the same. `last_action`: a later restart or scaling. `culprit`: the
-    service or task that caused the failure, and `container` its allocation or run.
+    service or task that caused the failure, and `container` its allocation or run. A deploy
+    `has_failed` before its traffic switch, and `is_reverted` after it.
     """
 
     record: DeployRecord
@@ -36,6 +37,7 @@ class DeployView(msgspec.Struct, frozen=True, kw_only=True):
     is_from_git: bool
     is_running: bool
     has_failed: bool
+    is_reverted: bool
     building: tuple[str, ...]
     culprit: str
     container: str
@@ -67,6 +69,7 @@ def build_deploy_view(state: ClusterSnapshot, deploy: DeployRecord) -> DeployVie
         is_from_git=origin.kind == "git" and bool(origin.commit),
         is_running=is_running,
         has_failed=not is_running and deploy.outcome != "deployed",
+        is_reverted=bool(deploy.reverted_by),
         building=deploy.building or (),
         culprit=culprit,
         container=reason.split()[0] if container_of else "",

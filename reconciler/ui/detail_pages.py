@@ -7,12 +7,12 @@ import shlex
 
 import msgspec
 
-from reconciler.api.calls.logs import StreamLogs
-from reconciler.api.calls.metrics import ShowTimeSeries
+from reconciler.api.calls.metrics import ShowResourceUsage, ShowTimeSeries
 from reconciler.api.calls.plans import PlanSourceCommit
 from reconciler.api.calls.services import ShowManifest, ShowService
 from reconciler.api.calls.tasks import ShowTaskOrRun
 from reconciler.api.server.handlers.logs import MAX_NAMES
+from reconciler.api.types.alarms import AllocResourceUsage, NodeResourceUsage
 from reconciler.api.types.hotfixes import HotfixRow
 from reconciler.api.types.rows import (
     AllocationRow,
@@ -35,12 +35,10 @@ from reconciler.ui.charts import ServiceMetrics, build_service_metric_charts
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.deploy_timeline import DeployTimeline, build_deploy_timeline
 from reconciler.ui.deploy_views import DeployView, build_deploy_view, index_deploys_by_revision
-from reconciler.ui.log_search import LogSearchResult, search_logs
+from reconciler.ui.log_search import LogSearchResult, read_log_tail, search_logs
 from reconciler.ui.page import Page, PageRequest
 from reconciler.ui.view_models import RouteView, build_route_views
 from reconciler.ui.waiting_commit_plans import PLAN_TIMEOUT_S
-
-LOG_TAIL_LINES = 30
 
 
 class ServicePage(Page, frozen=True, kw_only=True):
@@ -68,7 +66,7 @@ async def load_service(
     time_range: str,
 ) -> ServicePage:
     service, log, series = await asyncio.gather(
-        api.call(ShowService(name)), _fetch_log_tail(api, name), api.call(ShowTimeSeries())
+        api.call(ShowService(name)), read_log_tail(api, name), api.call(ShowTimeSeries())
     )
     routes = [route for route in build_route_views(state) if route.row.service == name]
     hosts = {route.row.host for route in routes}
@@ -87,14 +85,6 @@ async def load_service(
         alloc_nodes={alloc.id: alloc.node for alloc in service.allocations},
         metrics=build_service_metric_charts(series, service, hosts, state.now, time_range),
     )
-
-
-async def _fetch_log_tail(api: InProcessApiClient, name: str) -> list[LogRow]:
-    """Fetch a service's last log lines; empty if the API has none, as when it never ran."""
-    try:
-        return await api.read_events(StreamLogs(name, tail=LOG_TAIL_LINES))
-    except ApiResponseError:
-        return []
 
 
 class ManifestPage(Page, frozen=True, kw_only=True):
@@ -167,16 +157,25 @@ async def _fetch_planned_changes(
 
 
 class NodePage(Page, frozen=True, kw_only=True):
-    """A node with its containers and running tasks."""
+    """A node with its containers and running tasks. `usage` is None if it did not report any."""
 
     template = "node.html"
     machine: NodeRow
     containers: list[tuple[ServiceRow, AllocationRow]]
     node_runs: list[TaskRunRow]
+    usage: NodeResourceUsage | None
+    usage_by_alloc: dict[str, AllocResourceUsage]
 
 
-def build_node_page(state: ClusterSnapshot, node: NodeRow) -> NodePage:
+async def load_node(api: InProcessApiClient, state: ClusterSnapshot, node: NodeRow) -> NodePage:
+    try:
+        report = await api.call(ShowResourceUsage())
+        nodes, allocations = report.nodes, report.allocations
+    except ApiResponseError:  # The rest of the page is still useful.
+        nodes, allocations = (), ()
     return NodePage(
+        usage=next((usage for usage in nodes if usage.name == node.name), None),
+        usage_by_alloc={usage.id: usage for usage in allocations},
         machine=node,
         containers=[
             (service, alloc)

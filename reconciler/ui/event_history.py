@@ -54,7 +54,7 @@ def shortest_history_axis_for(now: str, timestamps: list[str]) -> EventHistoryTi
 
 
 NOTABLE_EVENTS = {
-    "backed_up": ("ok", "{subject} was backed up"),
+    "backed_up": ("ok", "Backed up {subject}"),
     "backup_failed": ("bad", "Backup of {subject} failed"),
     "backup_verified": ("ok", "A backup of {subject} was verified"),
     "certificate_failed": ("bad", "Certificate request for {subject} failed"),

@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
 import msgspec
 from msgspec.structs import replace
 
-from reconciler.api.calls.logs import SearchLogs
-from reconciler.api.sse import SseDecoder
+from reconciler.api.calls.logs import SearchLogs, StreamLogs
+from reconciler.api.sse import SseDecoder, encode_sse_event
 from reconciler.api.types.rows import LogRow
 from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
+from reconciler.util.terminal_styles import strip_styles
 
 MAX_LINES = 1_000
 """The newest lines that a page shows. More would make the browser slow."""
 MAX_LINE_CHARS = 4_000
 SEARCH_TIMEOUT_S = 15.0
+LOG_TAIL_LINES = 30
 
 
 class LogSearchResult(msgspec.Struct, kw_only=True):
@@ -61,7 +64,7 @@ async def _read_logs(api: InProcessApiClient, call: SearchLogs, *, stale: bool) 
         ):
             async for chunk in chunks:
                 events = (message.data for message in decoder.feed(chunk) if message.event == "log")
-                result.lines.extend(map(_shorten_line, call.decode_events(events)))
+                result.lines.extend(map(_prepare_line, call.decode_events(events)))
     except ApiResponseError as error:
         if error.status == 401:
             raise
@@ -75,7 +78,28 @@ async def _read_logs(api: InProcessApiClient, call: SearchLogs, *, stale: bool) 
     return result
 
 
-def _shorten_line(row: LogRow) -> LogRow:
-    if (excess := len(row.line) - MAX_LINE_CHARS) > 0:
-        return replace(row, line=f"{row.line[:MAX_LINE_CHARS]}… ({excess} more characters)")
-    return row
+async def read_log_tail(api: InProcessApiClient, name: str) -> list[LogRow]:
+    """Return a service's last log lines; none if the API has none, as when it never ran."""
+    try:
+        rows = await api.read_events(StreamLogs(name, tail=LOG_TAIL_LINES))
+    except ApiResponseError:
+        return []
+    return [_prepare_line(row) for row in rows]
+
+
+async def follow_logs(api: InProcessApiClient, name: str) -> AsyncGenerator[bytes, None]:
+    """Yield a service's new log lines as server-sent events for the browser."""
+    call, decoder = StreamLogs(name, follow=True, tail=0), SseDecoder()
+    async with aclosing(api.stream(call)) as chunks:
+        async for chunk in chunks:
+            events = (message.data for message in decoder.feed(chunk) if message.event == "log")
+            if rows := call.decode_events(events):
+                yield b"".join(encode_sse_event("log", _prepare_line(row)) for row in rows)
+
+
+def _prepare_line(row: LogRow) -> LogRow:
+    """Remove a line's terminal styles, and shorten it if it is too long."""
+    line = strip_styles(row.line)
+    if (excess := len(line) - MAX_LINE_CHARS) > 0:
+        line = f"{line[:MAX_LINE_CHARS]}… ({excess} more characters)"
+    return replace(row, line=line)

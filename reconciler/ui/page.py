@@ -6,6 +6,11 @@ from typing import ClassVar
 
 import msgspec
 
+from reconciler.ui.environments import FILTERED_SECTIONS, PREVIEWS
+
+VIEW_OPTIONS = ("previews", "range", "environment")
+"""The query parameters that live updates keep. `mill.js` has the same list."""
+
 
 class PageRequest(msgspec.Struct, frozen=True):
     """A request for a page. `live` means that the browser already shows it and needs an update."""
@@ -17,7 +22,17 @@ class PageRequest(msgspec.Struct, frozen=True):
 
     @property
     def shows_previews(self) -> bool:
-        return self.query.get("previews") == "1"
+        return self.query.get("previews") == "1" or self.environment == PREVIEWS
+
+    @property
+    def environment(self) -> str:
+        """Return the environment that the user selected, or "" for all."""
+        return self.query.get("environment", "")
+
+    @property
+    def is_filterable(self) -> bool:
+        """Return whether the page can be limited to one environment."""
+        return self.path.strip("/") in FILTERED_SECTIONS
 
 
 class Page(msgspec.Struct, frozen=True, kw_only=True):

@@ -21,6 +21,7 @@ from reconciler.ui.change_list import ChangeView, list_change_views
 from reconciler.ui.cluster_snapshot import ClusterSnapshot, find_deploy
 from reconciler.ui.deploy_timeline import build_deploy_timeline, summarize_deploy_progress
 from reconciler.ui.deploy_views import DeployView, build_deploy_view
+from reconciler.ui.environments import EnvironmentIndex
 from reconciler.ui.event_history import EventHistoryTimeAxis, HistoryEntry
 from reconciler.ui.formatting import join_names
 from reconciler.ui.page import Page, PageRequest
@@ -43,6 +44,8 @@ async def load_page(
     waiting_plans: WaitingCommitPlanCache,
 ) -> Page | None:
     """Load the page at the request's path, or return None if there is no such page."""
+    if request.environment and request.is_filterable:
+        state = EnvironmentIndex(state).select(request.environment)
     match request.path.strip("/").split("/"):
         case [""]:
             return _build_overview(state, cards, request)
@@ -65,7 +68,7 @@ async def load_page(
                 failover=capacity.describe_fault_tolerance(state),
             )
         case ["nodes", name] if node := state.find_node(name):
-            return detail_pages.build_node_page(state, node)
+            return await detail_pages.load_node(api, state, node)
         case ["volumes"]:
             return await _load_volumes(api, state)
         case ["tasks"]:
@@ -141,7 +144,7 @@ def _build_overview(
         recent_changes=recent_changes,
         new_changes=new_changes,
         new_failure_count=sum(
-            change.row.status == "failed" for change in new_changes if change.row.deploy
+            change.status == "failed" for change in new_changes if change.row.deploy
         ),
         in_progress=[
             (deploy, _describe_progress(state, deploy))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from urllib.parse import urlencode
 
 import msgspec
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
@@ -15,11 +16,18 @@ from msgspec.structs import asdict
 
 from reconciler.errors import MillError
 from reconciler.ui import action_buttons, assets, formatting
-from reconciler.ui.alarm_cards import RANK_OUTAGE, AlarmCard, alarm_icons_for_navigation_bar
+from reconciler.ui.alarm_cards import (
+    RANK_OUTAGE,
+    RANK_WARNING,
+    AlarmCard,
+    alarm_icons_for_navigation_bar,
+)
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.detail_pages import ServicePage
+from reconciler.ui.environments import FILTERED_SECTIONS, EnvironmentIndex
 from reconciler.ui.form_actions import Rehearsal
 from reconciler.ui.page import Page, PageRequest
+from reconciler.util.terminal_styles import strip_styles
 
 NAVIGATION_PAGES = (
     "Services",
@@ -51,6 +59,8 @@ templates.filters.update(
     revision_label=formatting.revision_label,
     numbered=formatting.format_count,
     whole=formatting.prevent_line_breaks_at_hyphens,
+    unstyled=strip_styles,
+    cores=formatting.format_cores,
     file=assets.asset_url,
 )
 
@@ -59,7 +69,8 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
     """The navigation and notices around a page, and functions that format times relative to now.
 
     `top_alarm` is the worst failure. `banner_alarm` repeats it on pages that do not show it.
-    `refused` is the error of the submitted form.
+    `refused` is the error of the submitted form. `environment` is the selected one of
+    `environments`, which is empty if the page has no filter; `nav_queries` keeps the selection.
     """
 
     path: str
@@ -71,6 +82,9 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
     other_alarms: list[AlarmCard]
     is_outage: bool
     show_previews: bool
+    environment: str
+    environments: list[str]
+    nav_queries: dict[str, str]
     theme: str
     refused: MillError | None
     rehearsal: Rehearsal | None
@@ -93,12 +107,17 @@ def render_page(
     """Render a page for a signed-in user."""
     now, path = state.now, request.path
     section = path.strip("/").split("/")[0]
-    worst = cards[0] if cards and cards[0].icon == "bad" else None
+    worst = cards[0] if cards and cards[0].rank < RANK_WARNING else None
     shows_worst = (
         not section
         or (worst is not None and worst.link[0].startswith(path))
         or (isinstance(page, ServicePage) and worst in page.related_alarms)
     )
+    environment = request.environment if request.is_filterable else ""
+    environments = EnvironmentIndex(state).names if request.is_filterable else []
+    if environment and environment not in environments:
+        environments.append(environment)
+    selection = f"?{urlencode({'environment': environment})}" if environment else ""
     layout = Layout(
         path=path,
         section=section,
@@ -109,6 +128,9 @@ def render_page(
         other_alarms=cards[worst is not None :],
         is_outage=worst is not None and worst.rank == RANK_OUTAGE,
         show_previews=request.shows_previews,
+        environment=environment,
+        environments=environments if environment or len(environments) > 1 else [],
+        nav_queries=dict.fromkeys(FILTERED_SECTIONS, selection),
         theme=theme,
         refused=refused,
         rehearsal=rehearsal,

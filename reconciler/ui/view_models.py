@@ -190,7 +190,9 @@ def build_source_view(
     commits = [
         SourceDeploy(
             build_deploy_view(state, deploy),
-            is_live=runs_applied_commit and deploy.origin.commit == source.applied,
+            is_live=runs_applied_commit
+            and deploy.origin.commit == source.applied
+            and not deploy.reverted_by,
         )
         for deploy in state.deploys
         if deploy.origin.source == source.name

@@ -33,9 +33,9 @@ async def test_restore_is_listed_with_its_author_and_named_by_the_outage(
     )
     await ledger.propose_command(c.EndBackupJob(job="r", volume="db"))
     for path in ("/", "/events"):
-        assert "Dana" in (await browser.get(path)).text.partition("Restored volume db")[2]
+        assert "dana" in (await browser.get(path)).text.partition("Restored volume db")[2]
     volumes = (await browser.get("/volumes")).text
-    assert "by Dana" in volumes
+    assert "by dana" in volumes
     assert "last successful test restore" in volumes
     (alloc,) = ledger.state.active_allocs_of_service("db")
     await ledger.propose_command(
@@ -69,7 +69,7 @@ async def test_restarted_service_keeps_its_commit(cluster: ApiTestCluster) -> No
     await deploy_manifest(cluster, FIRST_MANIFEST, DeployTrigger(kind="restart", author="dev"))
     page = (await (await sign_in(cluster)).get("/services")).text
     assert "Add prices" in page
-    assert "restarted by Dev" in page
+    assert "restarted by dev" in page
 
 
 async def test_previews_are_hidden_until_requested(cluster: ApiTestCluster) -> None:

@@ -11,6 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.api.types.rows import LogRow
+from reconciler.errors import Unavailable
+from reconciler.executor.agent.metrics import ContainerUsageSample, NodeMetrics
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import (
     AlarmChange,
@@ -340,3 +342,35 @@ async def test_log_search_results_survive_a_live_update(sample: SampleCluster) -
 
     name, last_line = await asyncio.to_thread(read_after_update)
     assert (name, last_line) == ("site", f"GET /lamp/brass 200 22 ms{XSS_PAYLOAD}")
+
+
+async def test_node_page_shows_actual_usage_beside_the_reservations(sample: SampleCluster) -> None:
+    client = await sign_in(sample.cluster)
+    (alloc,) = sample.ledger.state.active_allocs_of_service("db")
+
+    async def report_usage(node: str, *_: object) -> NodeMetrics:
+        if node != alloc.node:
+            raise Unavailable(f"{node} does not respond")
+        return NodeMetrics(used=(ContainerUsageSample(alloc.id, "db", 130, 750_000_000),))
+
+    sample.cluster.exec_peers.call = report_usage
+    page = await read_main(client, f"/nodes/{alloc.node}")
+    assert "<b>0.13</b> used by containers, 2 of 4 cores reserved" in page
+    assert "<b>750\u00a0MB</b> of 4." in page
+    assert "node-3 did not report its current usage" in await read_main(client, "/nodes/node-3")
+
+
+async def test_log_lines_are_shown_without_terminal_styles(sample: SampleCluster) -> None:
+    client, logs = await sign_in(sample.cluster), sample.cluster.nodes[0].logs
+    (alloc,) = sample.ledger.state.active_allocs_of_service("db")
+    row = LogRow("2023-11-15T21:40:10.000Z", alloc.id, "stdout", "\x1b[1;31mERROR\x1b[0m: full")
+    logs.lines[alloc.id] = [row]
+    assert "ERROR: full" in await read_main(client, "/logs", name="db")
+    assert "ERROR: full" in await read_main(client, "/services/db")
+    for node in sample.cluster.nodes:
+        node.logs.live.setdefault(alloc.id, asyncio.Queue()).put_nowait(row)
+    async with client.stream("GET", "/follow?name=db") as stream:
+        async for line in stream.aiter_lines():
+            if line.startswith("data:"):
+                break
+    assert '"line":"ERROR: full"' in line

@@ -152,7 +152,7 @@ async def test_overview_shows_the_most_severe_of_many_alarms(cluster: ApiTestClu
         )
     await propose(c.SetNodeStatus("node-1", "down"))
     page = (await (await sign_in(cluster)).get("/")).text
-    assert "node-1 is down" in page.partition("</h1>")[0]
+    assert "web is down" in page.partition("</h1>")[0]
     assert page.count(" is unreachable") < 50
     assert re.search(r"And 4\d\d more", page)
 

@@ -51,7 +51,7 @@ const assetTags = page => [...page.querySelectorAll("[rel=stylesheet], script")]
 const BUSY = "main details[open], main input:focus, dialog[open]";
 const main = document.getElementById("main");
 const live = document.getElementById("live");
-const VIEW_OPTIONS = ["previews", "range"]; // query parameters that live updates must keep
+const VIEW_OPTIONS = ["previews", "range", "environment"]; // query parameters that live updates must keep
 let stream;
 function listen() {
   const query = new URLSearchParams({ page: location.pathname, index: document.documentElement.dataset.index });
