@@ -374,3 +374,19 @@ async def test_log_lines_are_shown_without_terminal_styles(sample: SampleCluster
             if line.startswith("data:"):
                 break
     assert '"line":"ERROR: full"' in line
+
+
+async def test_task_list_renders_while_a_task_runs(sample: SampleCluster) -> None:
+    task = sample.ledger.state.tasks["stock"]
+    for command in (
+        c.StartRun(
+            run="stock-now",
+            name="stock",
+            spec_hash=task.spec_hash,
+            digest="sha256:1",
+            node="node-2",
+        ),
+        c.SetRunStatus(run="stock-now", status="running", was="pending"),
+    ):
+        await sample.ledger.propose_command(command)
+    assert "Last run: running." in await read_main(await sign_in(sample.cluster), "/tasks")
