@@ -82,6 +82,7 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     `discard_hotfix`: overwrite manual changes; `discards` does so only for the listed services.
     `is_untrusted`: the caller may not read secrets (such as the author of an unmerged branch), so
     the request is only planned and no credentials are sent.
+    `may_decrypt`: the commit is on its source's branch, so even that plan may use the source's key.
     `privileged`: containers may access their host.
     `allowed_services`: the services that the caller is limited to; empty means all.
     `environment_source`: for a manual deploy to an environment, the source with its settings.
@@ -99,6 +100,7 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     discard_hotfix: bool = False
     discards: tuple[str, ...] = ()
     is_untrusted: bool = False
+    may_decrypt: bool = False
     privileged: bool = False
     allowed_services: tuple[str, ...] = ()
     preview: PreviewNamespace | None = None

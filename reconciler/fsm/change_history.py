@@ -156,7 +156,7 @@ def _deploy_changes(
                 continue
             if origin.kind in ("restart", "scale"):
                 commit = running.get(change.service)
-            elif origin.kind in ("rollback", "watch"):  # a watch's origin is the failed commit
+            elif origin.kind in ("rollback", "watch"):  # a watch may name the failed commit
                 commit = by_version.get(
                     version, origin_commit if origin.kind == "rollback" else None
                 )

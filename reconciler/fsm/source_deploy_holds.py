@@ -1,6 +1,4 @@
-"""Pause (hold) a git source's deploys so that they do not undo a rollback, and find the commit
-behind a revision. Pure.
-"""
+"""Pause (hold) a git source's deploys so that they do not undo a rollback. Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +10,6 @@ from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     DeployTrigger,
-    Revision,
     Service,
     Source,
     SourceDeployHold,
@@ -25,7 +22,7 @@ HOLDS_FORMAT = 6
 
 def describe_source_hold(hold: SourceDeployHold) -> str:
     """Return the status message that explains why a source is held (its deploys are paused after a
-    rollback).
+    rollback). The text is stored: do not reword it.
     """
     target = f" to {hold.commit[:7]}" if hold.commit else ""
     author = f" by {hold.by}" if hold.by else ""
@@ -107,46 +104,6 @@ def origin_of_last_service_change(state: State, service: Service) -> DeployTrigg
         if deploy is None or deploy.origin.kind != "restart":
             return deploy.origin if deploy else None
     return None
-
-
-def find_commit_origin_of_revision(
-    state: State, service: Service, revision: Revision
-) -> DeployTrigger | None:
-    """Return the details of the git commit that a service revision's version came from, if they are
-    known.
-
-    A restart, a scale or a rollback runs the version of an earlier revision.
-    """
-    spec = state.specs.get(revision.spec_hash)
-    for earlier in reversed(service.revisions):
-        deploy, other = state.deploys.get(earlier.deploy), state.specs.get(earlier.spec_hash)
-        if (
-            earlier.number <= revision.number
-            and earlier.digest == revision.digest
-            and deploy
-            and deploy.origin.kind == "git"
-            and spec
-            and other
-            and replace(other, replicas=spec.replicas) == spec
-        ):
-            return deploy.origin
-    return _restored_from(state, service.name, revision)
-
-
-def _restored_from(state: State, name: str, revision: Revision) -> DeployTrigger | None:
-    """Return the commit that a rollback restored a removed service from."""
-    deploy = state.deploys.get(revision.deploy)
-    hold = deploy.hold if deploy else None
-    if hold is None or not hold.commit or name not in hold.services:
-        return None
-    return next(
-        (
-            other.origin
-            for other in state.deploys.values()
-            if (other.origin.source, other.origin.commit) == (hold.source, hold.commit)
-        ),
-        None,
-    )
 
 
 def describe_commit(origin: DeployTrigger) -> str:

@@ -317,6 +317,8 @@ class ServiceChange(ImmutableRecord, frozen=True, kw_only=True):
     sourced: str = added_in_format(3, "")
     batch: int = added_in_format(3, 0)
     watch_ms: int = added_in_format(3, 0)
+    kept_revisions: tuple[int, ...] = added_in_format(8, ())
+    """Good revisions to retain in addition to the newest ones."""
 
 
 TaskRunPhase = Literal["", "before", "after"]
@@ -534,6 +536,19 @@ class SourceDeployHold(ImmutableRecord, frozen=True, kw_only=True, since=6):
     commit: str = ""
     replaced: str = ""
     services: tuple[str, ...] = ()
+    release: str = added_in_format(8, "")
+    """The id of the target release, because a commit may have run with several settings."""
+
+
+class ReleaseInputs(ImmutableRecord, frozen=True, since=8):
+    """The inputs of a commit's deploy that its changes do not show.
+
+    `secret_entries` pairs each secret from a file with the hash of its encrypted entry, so that a
+    plan can tell without a key which entries are as they were.
+    """
+
+    variables: tuple[tuple[str, str], ...] = ()
+    secret_entries: tuple[tuple[str, str], ...] = ()
 
 
 class Deploy(ImmutableRecord, frozen=True, kw_only=True):
@@ -579,6 +594,7 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     secrets: tuple[SecretChange, ...] = added_in_format(7, ())
     secret_versions: tuple[PinnedSecretVersion, ...] = added_in_format(7, ())
     """The version of each secret that the commit reads from a file, for a rollback to it."""
+    inputs: ReleaseInputs | None = added_in_format(8, None)
 
     @property
     def is_finished(self) -> bool:

@@ -20,11 +20,14 @@ class DeclaredSecretsPlan(msgspec.Struct, frozen=True):
     """A deploy's changes to declared secrets.
 
     `versions` holds the version of every secret that the commit reads from a file, changed or not.
+    `unconfirmed` names the secrets that were not decrypted, and whose encrypted entries differ from
+    those of the live release.
     """
 
     changes: tuple[SecretChange, ...] = ()
     versions: tuple[PinnedSecretVersion, ...] = ()
     warnings: tuple[str, ...] = ()
+    unconfirmed: tuple[str, ...] = ()
 
     @property
     def rotated_names(self) -> frozenset[str]:
@@ -72,7 +75,16 @@ def add_secrets_to_plan(plan: DeployPlan, secrets: DeclaredSecretsPlan, state: S
         return plan
     warnings = (*secrets.warnings, *plan.warnings, *_outside_user_warnings(plan, secrets, state))
     rows = tuple(
-        SecretPlan(change.name, change.action) for change in secrets.changes if change.changes_value
+        SecretPlan(
+            change.name,
+            change.action,
+            _list_restarting_services(plan, change.name) if change.action == "update" else UNSET,
+        )
+        for change in secrets.changes
+        if change.changes_value
+    ) + tuple(
+        SecretPlan(name, "update", _list_restarting_services(plan, name), unconfirmed=True)
+        for name in secrets.unconfirmed
     )
     return replace(
         plan,
@@ -80,6 +92,21 @@ def add_secrets_to_plan(plan: DeployPlan, secrets: DeclaredSecretsPlan, state: S
         secret_versions=secrets.versions,
         warnings=warnings,
         view=replace(plan.view, warnings=warnings, secrets=rows or UNSET),
+    )
+
+
+def _list_restarting_services(plan: DeployPlan, secret: str) -> tuple[str, ...]:
+    """Return the running services of a plan whose containers or builds read a secret."""
+    return tuple(
+        diff.service
+        for diff in plan.diffs
+        if diff.spec is not None
+        and diff.old is not None
+        and secret
+        in (
+            *container_secret_names(diff.spec),
+            *(diff.spec.build.secrets if diff.spec.build else ()),
+        )
     )
 
 

@@ -6,10 +6,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from reconciler.fsm.source_deploy_holds import describe_commit, find_commit_origin_of_revision
+from reconciler.fsm.source_deploy_holds import describe_commit
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, FieldChange, Service
 from reconciler.plan.plan_json import PlanView, ServicePlan
+from reconciler.plan.releases.running import find_commit_of_revision
 
 
 def add_git_commits_to_plan(view: PlanView, state: State, origin: DeployTrigger) -> PlanView:
@@ -52,9 +53,7 @@ def describe_hotfix_commit_difference(state: State, service: Service) -> tuple[F
         ),
         None,
     )
-    old = (
-        find_commit_origin_of_revision(state, service, source_revision) if source_revision else None
-    )
+    old = find_commit_of_revision(state, service, source_revision) if source_revision else None
     new = _find_running_commit(state, service)
     if old is None or new is None or old.commit == new.commit:
         return ()
@@ -63,4 +62,4 @@ def describe_hotfix_commit_difference(state: State, service: Service) -> tuple[F
 
 def _find_running_commit(state: State, service: Service) -> DeployTrigger | None:
     live = service.find_revision(service.live)
-    return find_commit_origin_of_revision(state, service, live) if live else None
+    return find_commit_of_revision(state, service, live) if live else None

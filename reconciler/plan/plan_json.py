@@ -67,10 +67,29 @@ class AlarmPlan(msgspec.Struct, frozen=True):
 
 
 class SecretPlan(msgspec.Struct, frozen=True):
-    """A declared secret that a deploy creates or gives a new value. The value is never shown."""
+    """A declared secret that a deploy creates or gives a new value. The value is never shown.
+
+    `restarts` lists the services that get new containers for it. `unconfirmed` means that only the
+    encrypted entry is known to differ, so the value may have changed.
+    """
 
     name: str
     action: ChangeAction
+    restarts: tuple[str, ...] | UnsetType = UNSET
+    unconfirmed: bool | UnsetType = UNSET
+
+
+class RolledBackPlan(msgspec.Struct, frozen=True):
+    """A version of a `workload` or `secret` in a commit that `deploy` has rolled back before.
+
+    With `needs_retry`, the source does not deploy the commit unless a user retries it.
+    """
+
+    name: str
+    kind: str
+    deploy: str
+    reason: str
+    needs_retry: bool
 
 
 class PlanView(msgspec.Struct, frozen=True):
@@ -85,6 +104,9 @@ class PlanView(msgspec.Struct, frozen=True):
     tasks: tuple[TaskPlan, ...] = ()
     alarms: tuple[AlarmPlan, ...] | UnsetType = UNSET
     secrets: tuple[SecretPlan, ...] | UnsetType = UNSET
+    rolled_back: tuple[RolledBackPlan, ...] | UnsetType = UNSET
+    release: str | UnsetType = UNSET
+    """For a source's commit, the id of the live release that the plan starts from."""
 
 
 def build_plan_view(

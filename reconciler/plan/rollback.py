@@ -11,75 +11,60 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from reconciler.errors import Conflict, NotFound, Unprocessable
+from reconciler.errors import Conflict
 from reconciler.fsm.images import strip_cluster_registry_prefix
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import (
-    Deploy,
-    DeployTrigger,
-    PinnedSecretVersion,
-    Revision,
-    Service,
-    ServiceChange,
-    Source,
-)
+from reconciler.fsm.state_records import Deploy, Revision, Service, ServiceChange, Source
 from reconciler.language.spec import container_secret_names
 from reconciler.plan.diff import DesiredService
-
-MAX_LISTED_COMMITS = 5
+from reconciler.plan.releases.history import Release, find_release_history
+from reconciler.plan.releases.retention import find_revision_of_release, find_revision_of_version
+from reconciler.plan.releases.rollback_targets import (
+    MAX_LISTED_COMMITS,
+    find_source_rollback_target,
+)
 
 
 class CommitRollback(msgspec.Struct, frozen=True):
     """A plan for rolling back a git source's services to an earlier commit.
 
-    `target` identifies that commit, and `revisions` are keyed by service.
+    `revisions` are keyed by service.
     """
 
-    target: DeployTrigger
+    target: Release
     desired_services: tuple[DesiredService, ...]
     revisions: dict[str, Revision]
     remove: tuple[str, ...]
     warnings: tuple[str, ...]
-    secret_versions: tuple[PinnedSecretVersion, ...] = ()
 
 
-def plan_commit_rollback(state: State, source: Source, commit: str) -> CommitRollback:
-    """Plan the rollback to `commit`, which may be abbreviated, or to the previous commit if empty.
+def plan_commit_rollback(state: State, source: Source, to: str) -> CommitRollback:
+    """Plan the rollback to a release id or an abbreviated commit; "" means the previous release.
 
     Raises NotFound for a commit that was not deployed, and Conflict if its revisions are gone.
     """
-    history = sorted(
-        (
-            deploy
-            for deploy in state.deploys.values()
-            if deploy.origin.kind == "git"
-            and deploy.origin.source == source.name
-            and deploy.origin.commit
-            and deploy.outcome == "deployed"
-            and not deploy.reverted_by
-        ),
-        key=lambda deploy: int(deploy.id.removeprefix("d-")),
-    )
-    position = (
-        _find_commit_position(history, source, commit)
-        if commit
-        else _find_previous_commit_position(state, history, source)
-    )
-    target, until, since = (
-        history[position].origin,
-        history[: position + 1],
-        history[position + 1 :],
-    )
+    target = find_source_rollback_target(state, source.name, to)
+    history = [
+        release.deploy
+        for release in find_release_history(state, source.name).releases.values()
+        if not release.deploy.reverted_by
+    ]
+    position = history.index(target.deploy)
+    until, since = history[: position + 1], history[position + 1 :]
     desired_services, revisions, remove = [], {}, []
     for name, service in sorted(state.services.items()):
         if service.owner != source.name or not service.live:
             continue
-        before, after = _changes_to_service(until, name), _changes_to_service(since, name)
-        if not before and after and after[0].action == "unchanged":
-            before = after[:1]  # the source took over a running service: go back to that version
-        if after and after[0].action == "create" and (not before or before[-1].action == "remove"):
+        after, revision = (
+            _changes_to_service(since, name),
+            find_revision_of_release(service, target),
+        )
+        if name not in target.services and after and after[0].action == "unchanged":
+            # The source took over a running service: go back to that version.
+            revision = _find_retained_revision(service, after[:1])
+        if name not in target.services and after and after[0].action == "create":
             remove.append(name)
-        elif revision := _find_retained_revision(service, before):
+        elif revision is not None:
             revisions[name] = revision
             desired_services.append(_desired_service_for(state, service, revision))
         elif after:
@@ -96,7 +81,6 @@ def plan_commit_rollback(state: State, source: Source, commit: str) -> CommitRol
         revisions,
         tuple(remove),
         tuple(_not_undone_warnings(present, until, since)),
-        history[position].secret_versions,
     )
 
 
@@ -129,62 +113,6 @@ def _can_start(state: State, revision: Revision) -> bool:
     )
 
 
-def _find_commit_position(history: Sequence[Deploy], source: Source, commit: str) -> int:
-    matches = {
-        deploy.origin.commit: position
-        for position, deploy in enumerate(history)
-        if deploy.origin.commit.startswith(commit)
-    }
-    if len(matches) > 1:
-        raise Unprocessable(
-            f"cannot roll back: the abbreviated git commit {commit} is ambiguous",
-            hint="give more of its digits",
-        )
-    if not matches:
-        raise NotFound(
-            f"source {source.name} has no recorded deploy of commit {commit}",
-            hint=_deployed_commits_hint(history),
-        )
-    return matches.popitem()[1]
-
-
-def _find_previous_commit_position(state: State, history: Sequence[Deploy], source: Source) -> int:
-    """Find the commit before the last change to a service or secret, unless it was rolled back."""
-    rejected = {
-        deploy.hold.replaced
-        for deploy in state.deploys.values()
-        if deploy.hold and deploy.hold.source == source.name and deploy.committed
-    }
-    current = max(
-        (
-            position
-            for position, deploy in enumerate(history)
-            if deploy.origin.commit == source.applied
-        ),
-        default=len(history) - 1,
-    )
-    changed = False
-    for position in range(current, -1, -1):
-        deploy = history[position]
-        if changed and deploy.origin.commit not in (*rejected, source.applied):
-            return position
-        changed |= any(change.action != "unchanged" for change in deploy.changes)
-        changed |= any(change.action == "update" for change in deploy.secrets)
-    raise Conflict(
-        f"source {source.name} has no earlier commit to roll back to",
-        hint=_deployed_commits_hint(history),
-    )
-
-
-def _deployed_commits_hint(history: Sequence[Deploy]) -> str:
-    commits = list(dict.fromkeys(deploy.origin.commit[:7] for deploy in reversed(history)))
-    return (
-        f"deployed commits, newest first: {', '.join(commits[:MAX_LISTED_COMMITS])}"
-        if commits
-        else "use git revert and push, or mill rollback SERVICE"
-    )
-
-
 def _changes_to_service(deploys: Sequence[Deploy], service: str) -> list[ServiceChange]:
     """Return the changes that these commits made to a service. A kept hotfix is not one."""
     return [
@@ -197,16 +125,7 @@ def _changes_to_service(deploys: Sequence[Deploy], service: str) -> list[Service
 def _find_retained_revision(service: Service, changes: Sequence[ServiceChange]) -> Revision | None:
     if not changes:
         return None
-    last = changes[-1]
-    # Not by number: the numbers start again if a service is removed and comes back.
-    return next(
-        (
-            revision
-            for revision in reversed(service.revisions)
-            if (revision.spec_hash, revision.digest) == (last.spec_hash, last.digest)
-        ),
-        None,
-    )
+    return find_revision_of_version(service, (changes[-1].spec_hash, changes[-1].digest))
 
 
 def _desired_service_for(state: State, service: Service, revision: Revision) -> DesiredService:

@@ -13,7 +13,7 @@ from reconciler.api.calls.deploys import (
     StrategyParam,
     VariablesParam,
 )
-from reconciler.api.types.plans import DeployPlanResponse
+from reconciler.api.types.plans import DeployPlanResponse, SourceRollbackPlanResponse
 from reconciler.api.types.rows import ManifestFilesRequest
 
 
@@ -25,6 +25,14 @@ class PlanSourceCommit(Call[DeployPlanResponse], frozen=True):
     branch: Annotated[str, Query("Branch to plan instead of the source's branch")] = ""
     commit: Annotated[str, Query("Commit to plan instead of the head of the branch")] = ""
     post: Annotated[bool, Query("Post the result to the forge as a commit status")] = False
+
+
+class PlanSourceRollback(Call[SourceRollbackPlanResponse], frozen=True):
+    """Plan the rollback of a source."""
+
+    route = Route("GET", "/v1/sources/{name}/rollback", role="read")
+    name: str
+    to: Annotated[str, Query("Commit or release to go to instead of the previous release")] = ""
 
 
 class PlanDeploy(Call[DeployPlanResponse], frozen=True):

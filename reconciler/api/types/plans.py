@@ -5,7 +5,8 @@ from __future__ import annotations
 from msgspec import UNSET, UnsetType
 
 from reconciler.api.types.answers import ApiResponse
-from reconciler.plan.plan_json import AlarmPlan, SecretPlan, ServicePlan, TaskPlan
+from reconciler.api.types.releases import ReleaseRow
+from reconciler.plan.plan_json import AlarmPlan, RolledBackPlan, SecretPlan, ServicePlan, TaskPlan
 
 
 class DeployPlanResponse(ApiResponse, frozen=True, kw_only=True):
@@ -16,6 +17,19 @@ class DeployPlanResponse(ApiResponse, frozen=True, kw_only=True):
     tasks: tuple[TaskPlan, ...] = ()
     alarms: tuple[AlarmPlan, ...] | UnsetType = UNSET
     secrets: tuple[SecretPlan, ...] | UnsetType = UNSET
+    rolled_back: tuple[RolledBackPlan, ...] | UnsetType = UNSET
+    release: str | UnsetType = UNSET
+    """For a source's commit, the id of the live release that the plan starts from."""
+
+
+class SourceRollbackPlanResponse(DeployPlanResponse, frozen=True, kw_only=True):
+    """The response of `GET /v1/sources/{name}/rollback`: the changes of a rollback from the
+    live `release` to `target`.
+
+    To do exactly that, send `target.id` as `to`, and `release` as `expected_release`.
+    """
+
+    target: ReleaseRow
 
 
 # Earlier names, which scripts may import.

@@ -10,6 +10,7 @@ from msgspec import UNSET, UnsetType
 from reconciler.api.types import forward_moved_names
 from reconciler.api.types.answers import ApiResponse
 from reconciler.api.types.release_gates import GatedCommitRow, ReleaseGatesRow
+from reconciler.api.types.releases import NextStepRow, ReleaseRow
 from reconciler.fsm.statuses import SourceStatus
 
 
@@ -114,12 +115,14 @@ class RollbackSourceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_un
     """The request body that rolls a git source back to an earlier commit (`POST
     /v1/sources/{name}/rollback`).
 
-    `to` is a deployed commit, by default the previous one. `reason` is recorded with the hold that
-    pauses the source's deploys.
+    `to` is a deployed commit or the id of a release, by default the previous good release. `reason`
+    is recorded with the hold that pauses the source's deploys. The request is rejected if
+    `expected_release` is no longer the live one.
     """
 
     to: str = ""
     reason: str = ""
+    expected_release: str | UnsetType = UNSET
 
 
 class SourceDeployHoldRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -136,10 +139,16 @@ class SourceDeployHoldRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OutOfSyncRow(msgspec.Struct, frozen=True, kw_only=True):
-    """A service or task whose running version differs from its git branch, and the reason."""
+    """A service or task whose running version differs from its git branch, and the reason.
+
+    `kind` is `hotfix`, `scale`, `rollback`, `removed`, `commit` or `unknown`. `by` is the user who
+    made the change.
+    """
 
     name: str
     reason: str
+    kind: str | UnsetType = UNSET
+    by: str | UnsetType = UNSET
 
 
 class PendingWorkloadMoveRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -202,6 +211,14 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     """Names or patterns of the production secrets that the environment may use."""
     urls: tuple[str, ...] | UnsetType = UNSET
     """One URL for each host that the environment serves."""
+    release: ReleaseRow | UnsetType = UNSET
+    """The live release, unless its deploy is not recorded, as after a restore."""
+    running: tuple[str, ...] | UnsetType = UNSET
+    """The services and tasks that run that release, whatever their number of replicas."""
+    rollback_to: ReleaseRow | UnsetType = UNSET
+    """The release that a rollback of the source goes to by default."""
+    next_step: NextStepRow | UnsetType = UNSET
+    """What to do about the source's hold."""
 
 
 class GitSourceResponse(SourceRow, frozen=True, kw_only=True):

@@ -38,6 +38,7 @@ from reconciler.executor.leader.tasks.controller import TaskRunController, TaskS
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.releases.retention import list_deploys_to_keep
 
 log = structlog.get_logger()
 
@@ -154,7 +155,9 @@ def trim_history_command(state: State, now_ms: int) -> c.Trim:
 
     Referenced deploys are kept only if all nodes support that; an older node would prune more.
     """
+    before_ms = now_ms - HISTORY_RETENTION_MS
     return c.Trim(
-        now_ms - HISTORY_RETENTION_MS,
+        before_ms,
+        keep=list_deploys_to_keep(state, before_ms),
         named=state.all_nodes_support_format(KEEP_REFERENCED_DEPLOYS_FORMAT),
     )

@@ -186,7 +186,7 @@ async def test_changed_value_restarts_only_its_users_and_is_current_after_the_sw
     await shop.push(FROM_FILE + WEB + OTHER, FILES[FIRST])
     admitted = await shop.push(FROM_FILE + WEB + OTHER, FILES[SECOND])
     assert actions(admitted) == {"web": "update"}
-    assert admitted.view.secrets == (SecretPlan("api.key", "update"),)
+    assert admitted.view.secrets == (SecretPlan("api.key", "update", ("web",)),)
     assert (current_value(harness), live_value(harness)) == (SECOND, SECOND)
     assert not [*outdated_secret_warnings(harness.cluster.state)]
     encoded = msgspec.msgpack.encode([harness.cluster.state, admitted.start, admitted.view])
@@ -362,12 +362,20 @@ async def test_plan_of_a_branch_and_manual_deploy_reveal_nothing_about_values(
     with pytest.raises(InvalidManifestError, match="a manual deploy does not decrypt"):
         await harness.admission.plan(manual)
     await shop.push(text, FILES[FIRST])
-    same, other, damaged = [
+    same, damaged, *guesses = [
         await harness.admission.plan(shop.request(text, file, is_untrusted=True))
-        for file in (FILES[FIRST], FILES[SECOND], FILES[FIRST].replace(b"YWdl", b"AAAA"))
+        for file in (
+            FILES[FIRST],
+            FILES[FIRST].replace(b"YWdl", b"AAAA"),
+            FILES[SECOND],
+            encrypt_for_fixture_key(f"api.key: {FIRST}"),
+        )
     ]
-    assert same == other == damaged
-    assert "secrets.yaml is not decrypted" in same.warnings[0]
+    assert same == damaged
+    assert (same.warnings, same.secrets) == ((), msgspec.UNSET)
+    assert guesses[0] == guesses[1], "a right guess looks like a wrong one"
+    assert guesses[0].secrets == (SecretPlan("api.key", "update", ("web",), unconfirmed=True),)
+    assert "api.key may have changed" in guesses[0].warnings[0]
     admitted = await harness.admission.admit(harness.cluster.state, manual)
     assert (admitted.start.changes, admitted.start.secrets) == ((), ())
 

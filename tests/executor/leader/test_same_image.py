@@ -5,15 +5,13 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.executor.leader.admission.deploy_admission import (
-    AdmittedDeploy,
-    find_rollback_target,
-)
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
 from reconciler.executor.leader.builds import revise_deploy_command_after_builds
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_deploys import RETAINED_REVISIONS, count_deploy_changes
 from reconciler.fsm.state_records import Deploy, DeployTrigger
+from reconciler.plan.releases.rollback_targets import find_service_rollback_target
 from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import AdmissionHarness
 
@@ -160,4 +158,4 @@ async def test_rollback_after_many_commits_with_same_image_finds_the_previous_im
     for number in range(RETAINED_REVISIONS + 1):
         finish(harness, await build_in_deploy(harness, commit(f"a{number}"), SAME))
     state = harness.cluster.state
-    assert find_rollback_target(state, state.services["web"], None)[0].digest == OLD
+    assert find_service_rollback_target(state, state.services["web"], None)[0].digest == OLD

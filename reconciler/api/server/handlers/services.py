@@ -23,12 +23,12 @@ from reconciler.api.server.views.services import (
 from reconciler.api.types.manifests import EffectiveManifest
 from reconciler.api.types.rows import RevisionRow, ServiceList, ServiceResponse
 from reconciler.errors import NotFound
-from reconciler.fsm.source_deploy_holds import find_commit_origin_of_revision
 from reconciler.fsm.state import State, sort_allocations_by_id
 from reconciler.fsm.state_records import ENDED_STATUSES, Revision, Service
 from reconciler.language.service_and_task_blocks import render_spec_fields
 from reconciler.plan.diff import truncate_and_append_hash
 from reconciler.plan.plan_json import format_pinned_image
+from reconciler.plan.releases.running import find_commit_of_revision
 from reconciler.plan.volumes import start_blocked_reason
 
 MAX_ENDED_ALLOCATIONS = 100
@@ -103,7 +103,7 @@ def _unhealthy_reasons(state: State, backend: ApiServerDependencies) -> Mapping[
 
 
 def _build_revision_row(state: State, service: Service, revision: Revision) -> RevisionRow:
-    origin = find_commit_origin_of_revision(state, service, revision)
+    origin = find_commit_of_revision(state, service, revision)
     spec = state.specs.get(revision.spec_hash)
     return RevisionRow(
         number=revision.number,

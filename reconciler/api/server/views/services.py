@@ -9,9 +9,9 @@ from msgspec import UNSET
 
 from reconciler.api.server import responses
 from reconciler.api.types.rows import AllocationRow, ReplicaCounts, ServiceRow
-from reconciler.fsm.source_deploy_holds import find_commit_origin_of_revision
 from reconciler.fsm.state import State, sort_allocations_by_id
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Service
+from reconciler.plan.releases.running import find_commit_of_revision
 
 
 def build_service_rows(
@@ -46,7 +46,7 @@ def build_service_row(
     if spec is None and change is not None:
         spec, digest = state.specs.get(change.spec_hash), change.digest
     live = [alloc for alloc in allocations if alloc.live] if revision else allocations
-    origin = find_commit_origin_of_revision(state, service, revision) if revision else None
+    origin = find_commit_of_revision(state, service, revision) if revision else None
     return ServiceRow(
         name=service.name,
         image=spec.image if spec else "",

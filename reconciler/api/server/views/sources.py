@@ -9,8 +9,10 @@ from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.server_dependencies import ApiServerDependencies
+from reconciler.api.server.views.releases import build_release_row
 from reconciler.api.server.views.routes import live_route_rows
 from reconciler.api.types.release_gates import GatedCommitRow, GateStateRow, ReleaseGatesRow
+from reconciler.api.types.releases import NextStepRow
 from reconciler.api.types.sources import (
     GitSourceResponse,
     OutOfSyncRow,
@@ -25,16 +27,21 @@ from reconciler.executor.leader.admission.production_host_warnings import (
 )
 from reconciler.fsm.apply_release_gates import find_approval, find_gate_verdict_of_waiting_commit
 from reconciler.fsm.apply_sources import git_ref_display_name, workloads_owned_by_source
-from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version, deploy_key_secret_name
 from reconciler.fsm.service_handover_between_sources import list_pending_moves
-from reconciler.fsm.source_deploy_holds import origin_of_last_service_change
 from reconciler.fsm.source_settings import copy_unconverted_settings
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployTrigger, GateState, Source, hosted_repository_name
+from reconciler.fsm.state_records import GateState, Source, hosted_repository_name
 from reconciler.git.ssh_keys import format_public_key
 from reconciler.git.tag_selection import find_deployed_tag, find_followed_tag
 from reconciler.language.value_formatting import format_duration
+from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.next_step import describe_source_status, find_next_step_for_source
+from reconciler.plan.releases.rollback_targets import list_earlier_good_releases
+from reconciler.plan.releases.running import (
+    list_differences_from_git,
+    list_workloads_running_release,
+)
 
 
 def build_source_row(source: Source, state: State, backend: ApiServerDependencies) -> SourceRow:
@@ -43,6 +50,11 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
     next_ms = None if source.status == "suspended" else backend.sources.next_poll_ms(source.name)
     tag, applied_tag = find_followed_tag(source), find_deployed_tag(source)
     is_environment = bool(source.environment) and source.name not in state.previewed
+    history, step = (
+        find_release_history(state, source.name),
+        find_next_step_for_source(state, source),
+    )
+    previous = next(list_earlier_good_releases(history), None)
     return SourceRow(
         name=source.name,
         **copy_unconverted_settings(source),
@@ -52,7 +64,7 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         poll=format_duration(source.poll_ms),
         variables=dict(source.variables),
         status=source.status,
-        reason=format_stored_reason_for_display(source.reason),
+        reason=describe_source_status(state, source),
         since=responses.format_optional_timestamp(source.since_ms),
         head=source.head,
         applied=source.applied,
@@ -78,6 +90,10 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         gates=build_gates_row(source),
         gated=build_waiting_commit_row(source),
         out_of_sync=list_out_of_sync_workloads(state, source) or UNSET,
+        release=build_release_row(history.live) if history.live else UNSET,
+        running=tuple(list_workloads_running_release(state, source)) or UNSET,
+        rollback_to=build_release_row(previous) if previous else UNSET,
+        next_step=NextStepRow(advice=step.advice, command=step.command) if step else UNSET,
     )
 
 
@@ -197,31 +213,12 @@ def build_waiting_commit_row(source: Source) -> GatedCommitRow | UnsetType:
     )
 
 
-_REASONS = {"rollback": "rolled back", "scale": "scaled"}
-
-
 def list_out_of_sync_workloads(state: State, source: Source) -> tuple[OutOfSyncRow, ...]:
     """Return the services and tasks that were changed outside git, by name."""
-    reasons = {
-        name: _describe_origin(origin_of_last_service_change(state, service))
-        for name, service in state.services.items()
-        if service.owner == source.name and service.diverged
-    }
-    for name, task in state.tasks.items():
-        if task.owner == source.name and task.diverged:
-            deploy = state.deploys.get(task.deploy)
-            reasons[name] = _describe_origin(deploy.origin if deploy else None)
-    for name in source.hold.services if source.hold else ():
-        if name not in state.services:
-            reasons[name] = "removed by the rollback"
-    return tuple(OutOfSyncRow(name=name, reason=reasons[name]) for name in sorted(reasons))
-
-
-def _describe_origin(origin: DeployTrigger | None) -> str:
-    if origin is None:
-        return "changed outside git"
-    author = origin.author or origin.token
-    return _REASONS.get(origin.kind, "hotfix") + (f" by {author}" if author else "")
+    return tuple(
+        OutOfSyncRow(name=item.name, reason=item.description, kind=item.kind, by=item.by or UNSET)
+        for item in list_differences_from_git(state, source)
+    )
 
 
 def describe_source_deploy_hold(source: Source) -> SourceDeployHoldRow | UnsetType:

@@ -1,11 +1,13 @@
 """Turn a manifest's `secret` blocks into the secret changes of a deploy.
 
 Only a source's own commit is decrypted. A manual deploy, a preview and the plan of an unmerged
-branch never are: even the answer "unchanged" would confirm a guessed value.
+branch never are: even the answer "unchanged" would confirm a guessed value. Their encrypted entries
+are compared with those of the live release instead.
 """
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import re
 from collections.abc import Iterator
@@ -41,6 +43,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     EncryptedText,
     PinnedSecretVersion,
+    ReleaseInputs,
     Secret,
     SecretChange,
     SecretVersion,
@@ -53,15 +56,17 @@ from reconciler.language.read import ManifestReadResult, SourcePosition
 from reconciler.language.secret_blocks import SecretDeclaration, describe_file_encrypted_as_whole
 from reconciler.language.sops_formats import SopsFileError
 from reconciler.language.source_text_and_errors import Problem
-from reconciler.language.spec import Workload, referenced_resources
 from reconciler.language.suffixed_names import environment_secret_name, matches_any_pattern
 from reconciler.plan.declared_secrets import DeclaredSecretsPlan
 from reconciler.plan.diff import MANUAL_OWNER
+from reconciler.plan.releases.history import RELEASES_FORMAT, find_release_history
+from reconciler.plan.releases.rolled_back import find_rolled_back_secrets, uses_secret
 from reconciler.versioned_structs import DataFormatRequirement
 
 _RESERVED_NAME_RE = re.compile(r"git\.[^.]+\.(?:webhook|key)")
 """The names of the webhook secrets and deploy keys of present and future sources."""
 _CERTIFICATE_SUFFIXES = (".crt", ".key")
+_ENTRY_HASH_CHARS = 16
 _NORMALIZED_TYPES = {"int": "a number", "float": "a number", "time": "a date"}
 """The SOPS types that lose their spelling before they are encrypted."""
 _PLACEHOLDER_VALUE = EncryptedText(b"", b"")
@@ -87,6 +92,19 @@ def plan_declared_secrets(
             DataFormatRequirement(DECLARED_SECRETS_FORMAT, "a `secret` block"), state
         )
     return plan
+
+
+def describe_release_inputs(
+    reading: ManifestReadResult, state: State, request: DeployRequest, unseal: UnsealSecret
+) -> ReleaseInputs | None:
+    """Return the inputs to record with a commit's deploy, or None if the request is not a commit or
+    an older node would reject them.
+    """
+    if request.origin.kind != "git" or not state.all_nodes_support_format(RELEASES_FORMAT):
+        return None
+    source = state.sources.get(request.origin.source)
+    entries = _DeclaredSecretsPlanner(reading, state, request, unseal, None).hash_entries()
+    return ReleaseInputs(tuple(sorted(request.variables.items())), entries) if source else None
 
 
 def changed_route_secret_problems(
@@ -178,6 +196,7 @@ class _DeclaredSecretsPlanner:
         self._problems: list[Problem] = []
         self._warnings: list[str] = []
         self._undecrypted_files: set[str] = set()
+        self._unconfirmed: list[str] = []
         self._entries_by_file: dict[str, dict[str, bytes] | None] = {}
 
     @property
@@ -212,6 +231,7 @@ class _DeclaredSecretsPlanner:
                 for path in sorted(self._undecrypted_files)
             )
             + tuple(self._warnings),
+            tuple(sorted(self._unconfirmed)),
         )
 
     def _declarations_by_stored_name(self) -> Iterator[tuple[str, SecretDeclaration]]:
@@ -329,8 +349,42 @@ class _DeclaredSecretsPlanner:
                 f"such as a leading zero; check it and put it in quotes with: sops edit {path}"
             )
 
+    def hash_entries(self) -> tuple[tuple[str, str], ...]:
+        blocks = dict(self._declarations_by_stored_name())
+        return tuple(
+            (name, self._hash_entry(blocks[name]))
+            for name in sorted(blocks)
+            if blocks[name].sops_file
+        )
+
+    def _hash_entry(self, declaration: SecretDeclaration) -> str:
+        """Hash a block's ciphertext. Without the file's data key, no guess can reproduce it."""
+        values = self._reading.sops_files[declaration.sops_file].values
+        value = next(v for v in values if v.name == declaration.sops_entry)
+        return hashlib.sha256(value.iv + value.data).hexdigest()[:_ENTRY_HASH_CHARS]
+
+    def _compare_encrypted_entry(self, name: str, declaration: SecretDeclaration) -> None:
+        """Warn if an entry that is not decrypted differs from the one that is deployed, or if that
+        one is unknown.
+        """
+        secret, path = self._state.secrets.get(name), declaration.sops_file
+        if secret is None:
+            return
+        live = find_release_history(self._state, secret.source).live
+        inputs = live.deploy.inputs if live else None
+        deployed = dict(inputs.secret_entries).get(name) if inputs else None
+        if live is None or deployed is None:
+            self._undecrypted_files.add(path)
+        elif deployed != self._hash_entry(declaration):
+            self._unconfirmed += [name] if self._source else []
+            self._warnings.append(
+                f"secret {name} may have changed since {live.commit[:7]}: its entry in {path} "
+                "differs, and is not decrypted here"
+                + ("" if self._source else "; only a git source deploys it")
+            )
+
     def _require_current_value(self, name: str, declaration: SecretDeclaration) -> None:
-        self._undecrypted_files.add(declaration.sops_file)
+        self._compare_encrypted_entry(name, declaration)
         if name not in self._state.secrets:
             self._report(
                 declaration,
@@ -345,8 +399,8 @@ class _DeclaredSecretsPlanner:
             self._report_foreign_secret(secret, declaration)
             return
         previous = current_version_number(self._state, name)
-        if self._request.is_untrusted:
-            self._undecrypted_files.add(path)
+        if self._request.is_untrusted and not self._request.may_decrypt:
+            self._compare_encrypted_entry(name, declaration)
             version = previous or next_version_number(self._state, name)
             sealed = None if secret else _PLACEHOLDER_VALUE
         elif (value := self._read_entry(declaration)) is None:
@@ -399,7 +453,7 @@ class _DeclaredSecretsPlanner:
         users = {
             spec.name
             for spec in (*manifest.services, *manifest.tasks)
-            if _uses_secret(spec, secret.name)
+            if uses_secret(spec, secret.name)
         }
         # The workloads of a removed source are managed manually.
         owner = secret.source if secret.source in state.sources else MANUAL_OWNER
@@ -407,9 +461,7 @@ class _DeclaredSecretsPlanner:
             *(state.live_spec(s.name) for s in state.services.values() if s.owner == owner),
             *(state.task_specs[t.spec_hash] for t in state.tasks.values() if t.owner == owner),
         ]
-        owner_users = {
-            spec.name for spec in owner_specs if spec and _uses_secret(spec, secret.name)
-        }
+        owner_users = {spec.name for spec in owner_specs if spec and uses_secret(spec, secret.name)}
         if not owner_users <= users:
             return False
         if is_declared_by_source(state, secret):
@@ -442,7 +494,16 @@ class _DeclaredSecretsPlanner:
         A value that failed before keeps its number, so that a later commit which still has it is
         recognized as already rolled back.
         """
-        for version in secret_versions_of_failed_deploys(self._state, name):
+        secret = self._state.secrets.get(name)
+        rolled_back = find_rolled_back_secrets(self._state, self._source)
+        for version in (
+            *secret_versions_of_failed_deploys(self._state, name),
+            *(
+                old
+                for old in (secret.versions if secret else ())
+                if PinnedSecretVersion(name, old.version) in rolled_back
+            ),
+        ):
             if self._has_value(name, version, value):
                 return version.version
         return next_version_number(self._state, name)
@@ -513,12 +574,3 @@ def _has_key(text: bytes, name: str) -> bool:
         return re.search(pattern % (escaped, escaped), text, re.MULTILINE) is not None
 
     return has_part(name) or all(map(has_part, name.split(".")))
-
-
-def _uses_secret(spec: Workload, name: str) -> bool:
-    return any(
-        resource.name == name
-        or (resource.use == "certificate" and name.rpartition(".")[0] == resource.name)
-        for resource in referenced_resources(spec)
-        if resource.kind == "secret"
-    )

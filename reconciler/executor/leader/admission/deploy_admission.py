@@ -25,6 +25,7 @@ from reconciler.executor.leader.admission.authorization import (
 )
 from reconciler.executor.leader.admission.declared_secrets import (
     changed_route_secret_problems,
+    describe_release_inputs,
     plan_declared_secrets,
 )
 from reconciler.executor.leader.admission.environment_adoption import check_adopted_resources
@@ -37,6 +38,7 @@ from reconciler.executor.leader.admission.environments import (
 )
 from reconciler.executor.leader.admission.git_commit_safety_checks import (
     check_git_commit_is_deployable,
+    list_rolled_back_parts_of_request,
     record_spec_hash_from_git,
 )
 from reconciler.executor.leader.admission.git_reference_values import resolve_git_references
@@ -85,15 +87,12 @@ from reconciler.fsm.commands import BindSecretToRegistries, SpecKind, StartDeplo
 from reconciler.fsm.declared_secrets import state_with_secret_changes
 from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.secret_encryption import SecretEncryptor
-from reconciler.fsm.source_deploy_holds import (
-    HOLDS_FORMAT,
-    describe_commit,
-    find_commit_origin_of_revision,
-)
+from reconciler.fsm.source_deploy_holds import HOLDS_FORMAT, describe_commit
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     Deploy,
     DeployTrigger,
+    ReleaseInputs,
     Revision,
     Service,
     ServiceChange,
@@ -129,13 +128,23 @@ from reconciler.plan.diff import (
     MANUAL_OWNER,
     DesiredService,
     ServiceDiff,
+    latest_secret_versions,
     new_seccomp_profile_warning,
     services_to_prune,
     with_default_seccomp_profile,
-    without_build_inputs,
 )
 from reconciler.plan.git_commit_annotations import add_git_commits_to_plan
 from reconciler.plan.plan_json import PlanView
+from reconciler.plan.releases.changes import add_release_to_plan
+from reconciler.plan.releases.history import RELEASES_FORMAT, find_release_history
+from reconciler.plan.releases.retention import with_retained_revisions
+from reconciler.plan.releases.rollback_targets import (
+    check_live_release,
+    find_service_rollback_target,
+    normalize_for_comparison,
+)
+from reconciler.plan.releases.rolled_back import keep_rolled_back_secrets_out
+from reconciler.plan.releases.running import find_commit_of_revision
 from reconciler.plan.resource_reservations import (
     DeployResourceClaims,
     compute_deploy_resource_claims,
@@ -225,7 +234,12 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         state = await self.read_state()
         validated = await self._parse_and_validate(request, state)
         plan = await self._plan(validated, state, inspect_images=True)
-        return add_git_commits_to_plan(plan.view, state, request.origin)
+        view = add_git_commits_to_plan(plan.view, state, request.origin)
+        source = state.sources.get(request.origin.source) if request.origin.kind == "git" else None
+        if source is None:
+            return view
+        parts = list_rolled_back_parts_of_request(plan, state, request)
+        return add_release_to_plan(view, state, source, parts)
 
     async def admit(
         self,
@@ -245,7 +259,11 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             newest = await self.read_state()
             if newest.deploys.keys() == state.deploys.keys():
                 admitted = _build_admitted_deploy(
-                    plan, state, request.origin, request.pull_budget_ms
+                    plan,
+                    state,
+                    request.origin,
+                    request.pull_budget_ms,
+                    inputs=describe_release_inputs(validated.reading, state, request, self.unseal),
                 )
                 check_build_contexts_uploaded(
                     admitted.start, validated.reading.specs_in_source_order(), newest
@@ -288,7 +306,13 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         """
         live_services = [_require_live_service(state, name) for name in names]
         desired_services = [
-            DesiredService(spec, live.digest, restart=True) for _, live, spec in live_services
+            DesiredService(
+                spec,
+                live.digest,
+                keep_rolled_back_secrets_out(state, spec.name, latest_secret_versions(spec, state)),
+                restart=True,
+            )
+            for _, live, spec in live_services
         ]
         tag_warnings = await moved_tag_warnings(
             [spec for *_, spec in live_services], state, self.resolve, self.unseal
@@ -307,12 +331,24 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         also: Sequence[str] = (),
         hold: bool = False,
         reason: str = "",
+        expected_to: int | None = None,
     ) -> AdmittedDeploy:
         """Validate and plan a deploy that rolls services back to earlier revisions. With `hold`,
         also pause the deploys of their git source.
 
-        Raises NotFound for an unknown service, and Conflict if a revision is no longer available.
+        Raises NotFound for an unknown service, and Conflict if a revision is no longer available or
+        the target of service `name` is not `expected_to`.
         """
+        if expected_to is not None:
+            target, _ = find_service_rollback_target(
+                state, _require_live_service(state, name)[0], to
+            )
+            if target.number != expected_to:
+                raise Conflict(
+                    f"cannot roll back {name} to revision {expected_to}: the service has changed, "
+                    f"and a rollback now goes to revision {target.number}",
+                    hint="review the service again",
+                )
         names = sorted({name, *also})
         if to is not None and len(names) > 1:
             raise Unprocessable(
@@ -356,18 +392,28 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         )
 
     async def admit_source_rollback(
-        self, state: State, name: str, commit: str, origin: DeployTrigger, reason: str = ""
+        self,
+        state: State,
+        name: str,
+        commit: str,
+        origin: DeployTrigger,
+        reason: str = "",
+        expected_release: str = "",
     ) -> AdmittedDeploy:
         """Validate and plan a deploy that rolls all services of a git source back to an earlier
         commit, and pauses that source's deploys.
 
-        `commit` must have been deployed before; "" means the previous one.
+        `commit` is a deployed commit or the id of a release; "" means the previous release. Raises
+        Conflict if `expected_release` is given and is no longer the live one.
         """
         source = state.sources.get(name)
         if source is None:
             raise NotFound(f"source {name} not found", hint="list them with: mill git list")
+        check_live_release(state, name, expected_release, f"cannot roll back {name}")
         rollback_plan = plan_commit_rollback(state, source, commit)
-        if source.hold is not None and rollback_plan.target.commit == source.head:
+        release, history = rollback_plan.target, find_release_history(state, name)
+        is_newest = release.id == next(reversed(history.releases))
+        if source.hold is not None and release.commit == source.head and is_newest:
             raise Conflict(
                 f"cannot roll back to the newest commit: {source.head[:7]} is the head of "
                 f"{source.branch}",
@@ -375,8 +421,10 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             )
         for service, revision in rollback_plan.revisions.items():
             _check_pinned_secrets_exist(service, revision, state, versions=False)
-        target = describe_commit(rollback_plan.target)
-        secrets = plan_secret_rollback(state, name, rollback_plan.secret_versions)
+        target = describe_commit(release.deploy.origin)
+        if history.live and history.live.commit == release.commit and history.live != release:
+            target += f" with its earlier settings (release {release.id})"
+        secrets = plan_secret_rollback(state, name, release.secrets)
         restored_state = state_with_secret_changes(state, secrets.changes)
         plan = _plan_live_services(
             with_declared_secret_versions(rollback_plan.desired_services, secrets, restored_state),
@@ -396,7 +444,9 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             )
         origin = replace(origin, subject=f"{name} back to {target}")
         hold = replace(
-            _build_hold(state, name, plan, origin, reason), commit=rollback_plan.target.commit
+            _build_hold(state, name, plan, origin, reason),
+            commit=release.commit,
+            release=release.id if state.all_nodes_support_format(RELEASES_FORMAT) else "",
         )
         return _build_admitted_deploy(plan, state, origin, hold=hold)
 
@@ -697,7 +747,7 @@ def _rollback_desired_state(
     secrets are the only difference.
     """
     service, live, running = _require_live_service(state, name)
-    target, spec = find_rollback_target(state, service, to)
+    target, spec = find_service_rollback_target(state, service, to)
     only_secrets_differ = (
         target.digest == live.digest and replace(spec, replicas=running.replicas) == running
     )
@@ -717,7 +767,7 @@ def _rollback_desired_state(
         else ""
     )
     subject = describe_rollback(state, live, target)
-    if commit := find_commit_origin_of_revision(state, service, target):
+    if commit := find_commit_of_revision(state, service, target):
         subject = f"back to {describe_commit(commit)}, {subject}"
     return DesiredService(spec, target.digest, secrets=pins), subject, warning
 
@@ -745,8 +795,8 @@ def _build_hold(
 
 def _format_hold_notice(source: str) -> str:
     return (
-        f"after this rollback, source {source} is held until its branch is reverted, or you "
-        f"run: mill git resume {source}"
+        f"after this rollback, source {source} is held: revert the commit, or push a fix and "
+        "resume the source"
     )
 
 
@@ -777,6 +827,7 @@ def _build_admitted_deploy(
     origin: DeployTrigger,
     pull_budget_ms: int = DEFAULT_PULL_BUDGET_MS,
     hold: SourceDeployHold | None = None,
+    inputs: ReleaseInputs | None = None,
 ) -> AdmittedDeploy:
     specs = {diff.service: diff.spec for diff in plan.diffs}
     diffs: tuple[ServiceDiff | TaskDiff, ...] = (*plan.diffs, *plan.task_diffs)
@@ -797,7 +848,7 @@ def _build_admitted_deploy(
         record_spec_hash_from_git(
             set_rollback_target_revision(change, specs[change.service], state), origin, state
         )
-        for change in plan.changes
+        for change in with_retained_revisions(plan.changes, state)
     )
     # Images are built first, sequentially in the worst case.
     budget_ms = (
@@ -813,6 +864,7 @@ def _build_admitted_deploy(
         alarms=plan.alarms,
         secrets=plan.secrets,
         secret_versions=plan.secret_versions,
+        inputs=inputs,
         seen=state.index if state.active_deploy and supports_concurrent_deploys(state) else 0,
     )
     source = state.sources.get(origin.source) if origin.kind == "git" and origin.commit else None
@@ -951,50 +1003,6 @@ def build_store_spec_commands(key: str, spec: Workload) -> list[StoreSpec]:
 # Rollbacks: choosing the revision to deploy again, and describing it.
 
 
-def find_rollback_target(
-    state: State, service: Service, to: int | None
-) -> tuple[Revision, ServiceSpec]:
-    """Return the revision to roll back to, and the spec to deploy.
-
-    If `to` is a number, return that revision unchanged. Otherwise return the latest earlier
-    revision that differs from the live one, with the current replica count, because scaling does
-    not create a version. Raises NotFound or Conflict if there is no such revision.
-    """
-    numbers = [revision.number for revision in service.revisions]
-    hint = f"available revisions: {', '.join(map(str, numbers))}; {service.live} is live"
-    if to is not None:
-        return _require_revision(state, service, to, hint)
-    before = [revision for revision in service.revisions if revision.number < service.live]
-    if not before:
-        raise Conflict(
-            f"cannot roll back: {service.name} has no revision before {service.live}", hint=hint
-        )
-    live = service.find_revision(service.live)
-    assert live is not None
-    target = next(
-        (
-            r
-            for r in reversed(before)
-            if not is_same_service_version(state, r, live) and not _was_reverted(state, r)
-        ),
-        None,
-    )
-    if target is None:
-        raise Conflict(
-            f"cannot roll back {service.name}: its earlier revisions are the same as the live one",
-            hint=f"deploy the manifest that you want; {hint}",
-        )
-    return target, replace(
-        state.spec_of_revision(target), replicas=state.spec_of_revision(live).replicas
-    )
-
-
-def _was_reverted(state: State, revision: Revision) -> bool:
-    """Return True if the revision failed after receiving traffic and was reverted."""
-    deploy = state.deploys.get(revision.deploy)
-    return deploy is not None and bool(deploy.reverted_by)
-
-
 def set_rollback_target_revision(
     change: ServiceChange, spec: ServiceSpec | None, state: State
 ) -> ServiceChange:
@@ -1009,31 +1017,16 @@ def set_rollback_target_revision(
         or not state.all_nodes_support_format(ROLLBACK_TARGET_FORMAT)
     ):
         return change  # an older node would reject the field, which must not fail a scale
-    normalized = _normalize_for_comparison(spec)
+    normalized = normalize_for_comparison(spec)
     others = [
         r
         for r in service.revisions
         if (r.digest, r.secrets) != (change.digest, change.secrets)
-        or _normalize_for_comparison(state.spec_of_revision(r)) != normalized
+        or normalize_for_comparison(state.spec_of_revision(r)) != normalized
     ]
     if not others or others[-1] in service.revisions[1 - RETAINED_REVISIONS :]:
         return change
     return replace(change, way_back=others[-1].number)
-
-
-def is_same_service_version(state: State, revision: Revision, other: Revision) -> bool:
-    """Return True if two revisions have the same image, secrets and spec, ignoring replicas."""
-    return (revision.digest, revision.secrets) == (
-        other.digest,
-        other.secrets,
-    ) and _normalize_for_comparison(state.spec_of_revision(revision)) == _normalize_for_comparison(
-        state.spec_of_revision(other)
-    )
-
-
-def _normalize_for_comparison(spec: ServiceSpec) -> ServiceSpec:
-    """Drop the fields that do not make a new version: the replicas and the inputs of a build."""
-    return without_build_inputs(replace(spec, replicas=1))
 
 
 def describe_rollback(state: State, live: Revision, target: Revision) -> str:
@@ -1044,19 +1037,6 @@ def describe_rollback(state: State, live: Revision, target: Revision) -> str:
         old, new = _short_digest(live.digest), _short_digest(target.digest)
     numbers = f"revision {live.number} → {target.number}"
     return f"{old} → {new} ({numbers})" if old != new else f"{numbers}, the same image"
-
-
-def _require_revision(
-    state: State, service: Service, to: int, hint: str
-) -> tuple[Revision, ServiceSpec]:
-    if to == service.live:
-        raise Conflict(
-            f"cannot roll back: {service.name} is already running revision {to}", hint=hint
-        )
-    revision = service.find_revision(to)
-    if revision is None:
-        raise NotFound(f"cannot roll back: {service.name} has no revision {to}", hint=hint)
-    return revision, state.spec_of_revision(revision)
 
 
 def _tag_or_short_digest(image: str, digest: str) -> str:

@@ -312,12 +312,20 @@ class DeployOperations(msgspec.Struct, frozen=True):
         also: Sequence[str] = (),
         hold: bool = False,
         reason: str = "",
+        expected_to: int | None = None,
     ) -> str:
         """Queue a deploy of an earlier revision, and return its id."""
         return await self._start(
             key,
             lambda state: self.admission.admit_rollback(
-                state, name, to, origin, also=also, hold=hold, reason=reason
+                state,
+                name,
+                to,
+                origin,
+                also=also,
+                hold=hold,
+                reason=reason,
+                expected_to=expected_to,
             ),
             on_progress,
         )
@@ -331,11 +339,14 @@ class DeployOperations(msgspec.Struct, frozen=True):
         on_progress: ProgressCallback = ignore_progress,
         *,
         reason: str = "",
+        expected_release: str = "",
     ) -> str:
         """Queue a deploy that rolls a git source back to an earlier commit, and return its id."""
         return await self._start(
             key,
-            lambda state: self.admission.admit_source_rollback(state, name, commit, origin, reason),
+            lambda state: self.admission.admit_source_rollback(
+                state, name, commit, origin, reason, expected_release
+            ),
             on_progress,
         )
 

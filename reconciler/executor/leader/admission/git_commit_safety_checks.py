@@ -13,35 +13,33 @@ from reconciler.fsm.service_handover_between_sources import (
     list_moving_workloads,
 )
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, DeployTrigger, PinnedSecretVersion, ServiceChange
+from reconciler.fsm.state_records import DeployTrigger, ServiceChange
 from reconciler.language.container_settings import attribute_granting_host_access
 from reconciler.plan.deploy_plan import DeployPlan
+from reconciler.plan.releases.rolled_back import (
+    RolledBackPart,
+    find_failed_versions,
+    list_rolled_back_parts,
+)
 
 # Changes that a commit may make only with a user's confirmation.
 
 
 SOURCE_HASH_FORMAT = 3
 """The first format version with `Change.sourced`."""
-WorkloadVersion = tuple[str, str, str, tuple[PinnedSecretVersion, ...]]
-"""The name of a service or task, its spec hash, its image digest, and the versions of the secrets
-that its commit reads from files: correcting one of those is a fix too.
-"""
 
 
 class VersionAlreadyRolledBackError(Unprocessable):
-    """The git commit contains a service version that an earlier deploy already rolled
-    back (422).
-    """
+    """The git commit contains a service or secret version that was already rolled back (422)."""
 
     problem_type = "rolled-back-before"
 
-    def __init__(self, service: str, deploy: Deploy) -> None:
-        why = f": {deploy.failure.reason}" if deploy.failure else ""
+    def __init__(self, part: RolledBackPart, source: str) -> None:
         super().__init__(
-            f"this version of {service} was already rolled back by deploy {deploy.id}{why}",
-            hint=f"commit a fix, or retry with: mill git sync {deploy.origin.source} --retry",
+            part.description,
+            hint=f"commit a fix, or retry with: mill git sync {source} --retry",
         )
-        self.deploy = deploy.id
+        self.deploy = part.deploy.id
 
 
 class HotfixWouldBeLostError(Conflict):
@@ -94,11 +92,22 @@ def check_git_commit_is_deployable(plan: DeployPlan, state: State, request: Depl
         )
         if lost:
             raise HotfixWouldBeLostError(lost)
-    if not request.retry:
-        failed_versions = rolled_back_versions(state, request.origin.source)
-        for version in _deployed_versions(plan):
-            if version in failed_versions:
-                raise VersionAlreadyRolledBackError(version[0], failed_versions[version])
+    for part in () if request.retry else list_rolled_back_parts_of_request(plan, state, request):
+        if part.needs_retry:
+            raise VersionAlreadyRolledBackError(part, request.origin.source)
+
+
+def list_rolled_back_parts_of_request(
+    plan: DeployPlan, state: State, request: DeployRequest
+) -> list[RolledBackPart]:
+    """Return the parts of a git commit's plan that were rolled back before."""
+    return list_rolled_back_parts(
+        state,
+        request.origin.source,
+        plan,
+        request.origin.commit,
+        discards_changes=request.discard_hotfix or bool(request.discards),
+    )
 
 
 def _check_hold(plan: DeployPlan, state: State, request: DeployRequest) -> None:
@@ -122,7 +131,7 @@ def _check_hold(plan: DeployPlan, state: State, request: DeployRequest) -> None:
     ):
         raise Unprocessable(
             f"cannot deploy the commit: source {source.name} is held after a rollback",
-            hint=f"resume it with: mill git resume {source.name}",
+            hint=f"see what to do with: mill git show {source.name}",
         )
 
 
@@ -144,55 +153,11 @@ def _check_host_access_of_moved_workloads(
             )
 
 
-def rolled_back_versions(state: State, source: str) -> dict[WorkloadVersion, Deploy]:
-    """Map each service or task version that was rolled back for a git source to the deploy in which
-    it failed.
-
-    Versions that have succeeded since are omitted. Deploys that were cancelled or failed for
-    external reasons do not count.
-    """
-    failed_versions: dict[WorkloadVersion, Deploy] = {}
-    for deploy in sorted(state.deploys.values(), key=lambda d: (len(d.id), d.id)):
-        failure = deploy.failure
-        started = _deployed_versions(deploy)
-        if deploy.outcome == "deployed" and not deploy.reverted_by:
-            for version in started:
-                failed_versions.pop(version, None)
-        elif (
-            deploy.is_finished
-            and deploy.origin.kind == "git"
-            and deploy.origin.source == source
-            and failure is not None
-            and not failure.outside
-            and not failure.cancelled
-        ):
-            failed_versions |= {
-                version: deploy for version in started if failure.service in ("", version[0])
-            }
-    return failed_versions
-
-
 def images_of_rolled_back_versions(state: State, source: str) -> list[tuple[str, str]]:
     """Return the name and image of each service or task in the source's rolled-back versions."""
     images = []
-    for name, spec_hash, *_ in rolled_back_versions(state, source):
+    for name, spec_hash, *_ in find_failed_versions(state, source):
         spec = state.specs.get(spec_hash) or state.task_specs.get(spec_hash)
         if spec is not None:
             images.append((name, spec.image))
     return images
-
-
-def _deployed_versions(deploy: DeployPlan | Deploy) -> list[WorkloadVersion]:
-    """Return the service and task versions that a plan or deploy creates or updates."""
-    return [
-        *(
-            (c.service, c.spec_hash, c.digest, deploy.secret_versions)
-            for c in deploy.changes
-            if c.action in ("create", "update")
-        ),
-        *(
-            (t.task, t.spec_hash, t.digest, deploy.secret_versions)
-            for t in deploy.tasks
-            if t.action in ("create", "update")
-        ),
-    ]

@@ -24,6 +24,8 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy, DeployFailure
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
+from reconciler.plan.releases.retention import with_retained_revisions
+from reconciler.plan.releases.rollback_targets import find_origin_of_automatic_rollback
 from reconciler.plan.rollout_strategy import (
     find_alloc_failed_after_deploy,
     old_allocs_kept_for_revert,
@@ -169,9 +171,13 @@ class PostDeployWatchController(msgspec.Struct):
             if isinstance(cause, DeployFailure)
             else self._describe_alloc_failure(state, cause)
         )
+        changes = plan_deploy_revert(state, state.deploys[deploy.id], healthy_ids)
         index = await self.ledger.propose_command(
             c.RevertDeploy(
-                deploy.id, plan_deploy_revert(state, state.deploys[deploy.id], healthy_ids), failure
+                deploy.id,
+                with_retained_revisions(changes, state, is_revert=True),
+                failure,
+                find_origin_of_automatic_rollback(state, deploy),
             )
         )
         log.warning(

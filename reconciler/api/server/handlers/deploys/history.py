@@ -1,4 +1,4 @@
-"""Handlers that list, show, follow and cancel deploys."""
+"""Handlers that list, show, follow and cancel deploys, and list the releases that they made."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from reconciler.api.calls import deploys as calls
+from reconciler.api.calls.releases import ListReleases
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.deploy_events import (
@@ -19,12 +20,16 @@ from reconciler.api.server.deploy_events import (
 )
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.handlers.deploys.stream import stream_deploy_events, stream_queued_deploy
+from reconciler.api.server.lookups import require_source
 from reconciler.api.server.scope import check_services_in_token_scope
 from reconciler.api.server.views.deploys import build_deploy_record
+from reconciler.api.server.views.releases import build_release_row
+from reconciler.api.types.releases import ReleaseList
 from reconciler.api.types.rows import DeployList, DeployResponse
 from reconciler.errors import Conflict, NotFound
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
+from reconciler.plan.releases.history import find_release_history
 
 DEFAULT_DEPLOY_LIMIT = 100
 
@@ -45,6 +50,17 @@ async def list_deploys(ctx: RequestContext, call: calls.ListDeploys) -> DeployLi
     )
     return DeployList(
         index=state.index, deploys=rows, stale=responses.stale_read_response_field(ctx)
+    )
+
+
+async def list_releases(ctx: RequestContext, call: ListReleases) -> ReleaseList:
+    """List the recorded releases of a source, newest first."""
+    state = await ctx.read_cluster_state()
+    history = find_release_history(state, require_source(state, call.name).name)
+    return ReleaseList(
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        releases=tuple(map(build_release_row, reversed(history.releases.values()))),
     )
 
 
@@ -119,6 +135,7 @@ def _deploy_response(ctx: RequestContext, state: State, deploy: Deploy) -> Deplo
 
 CALLS = bind(
     calls.ListDeploys.handled_by(list_deploys),
+    ListReleases.handled_by(list_releases),
     calls.ShowDeploy.handled_by(show_deploy),
     calls.FollowDeploy.handled_by(follow_deploy),
     calls.CancelDeploy.handled_by(cancel_deploy),

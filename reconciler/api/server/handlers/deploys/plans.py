@@ -23,10 +23,12 @@ from reconciler.api.server.handlers.deploys.manifest_requests import (
     ManifestCall,
     parse_deploy_request,
 )
+from reconciler.api.server.handlers.deploys.start import validate_rollback_target
 from reconciler.api.server.handlers.deploys.stream import stream_deploy_events
 from reconciler.api.server.lookups import require_source
+from reconciler.api.server.views.releases import build_release_row
 from reconciler.api.sse import encode_sse_event
-from reconciler.api.types.plans import DeployPlanResponse
+from reconciler.api.types.plans import DeployPlanResponse, SourceRollbackPlanResponse
 from reconciler.errors import MillError, Unavailable, Unprocessable
 from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
 from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
@@ -36,7 +38,14 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.git.commit_status_reporter import CommitStatus, send_status_once
 from reconciler.git.repository_url import validate_branch_name
+from reconciler.plan.git_commit_annotations import add_git_commits_to_plan
 from reconciler.plan.plan_json import AlarmPlan, PlanView, SecretPlan, ServicePlan, TaskPlan
+from reconciler.plan.releases.changes import (
+    is_commit_on_source_branch,
+    list_rollbacks_replaced_by_next_commit,
+)
+from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.rollback_targets import find_source_rollback_target
 
 
 async def plan_deploy(ctx: RequestContext, call: plan_calls.PlanDeploy) -> DeployPlanResponse:
@@ -128,6 +137,8 @@ async def plan_source_commit(
         prune=True,
         owner=source.name,
         is_untrusted=True,
+        may_decrypt=is_commit_on_source_branch(ctx.local_cluster_state, source, fetched.sha),
+        discards=list_rollbacks_replaced_by_next_commit(source),
         privileged=source.privileged,
         origin=DeployTrigger(
             kind="git", source=source.name, commit=fetched.sha, subject=fetched.subject
@@ -158,6 +169,28 @@ async def plan_source_commit(
             view, warnings=(*view.warnings, f"cannot post the commit status: {post_error}")
         )
     return DeployPlanResponse(index=ctx.local_cluster_state.index, **msgspec.structs.asdict(view))
+
+
+async def plan_source_rollback(
+    ctx: RequestContext, call: plan_calls.PlanSourceRollback
+) -> SourceRollbackPlanResponse:
+    """Return the target and the changes of a source's rollback, without starting it."""
+    state, to = await ctx.read_cluster_state(), validate_rollback_target(call.to)
+    name = require_source(state, call.name).name
+    admitted = await ctx.server_dependencies.deploys.admission.admit_source_rollback(
+        state, name, to, ctx.build_deploy_trigger("rollback")
+    )
+    target, live = (
+        find_source_rollback_target(state, name, to),
+        find_release_history(state, name).live,
+    )
+    view = add_git_commits_to_plan(admitted.view, state, target.deploy.origin)
+    return SourceRollbackPlanResponse(
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        target=build_release_row(target),
+        **msgspec.structs.asdict(replace(view, release=live.id if live else msgspec.UNSET)),
+    )
 
 
 def _validate_full_commit(commit: str) -> str:
@@ -200,7 +233,13 @@ def _summarize_plan(plan: PlanView) -> str:
         *(plan.alarms or ()),
         *(plan.secrets or ()),
     )
-    actions = [f"{item.action} {item.name}" for item in planned if item.action != "unchanged"]
+    actions = [f"{part.name} was rolled back before" for part in plan.rolled_back or ()] + [
+        f"{item.name} may have changed"
+        if isinstance(item, SecretPlan) and item.unconfirmed
+        else f"{item.action} {item.name}"
+        for item in planned
+        if item.action != "unchanged"
+    ]
     return ", ".join(actions) or "no changes"
 
 
@@ -238,5 +277,6 @@ CALLS = bind(
     rehearsal_calls.RehearseDeploy.handled_by(rehearse_deploy),
     rehearsal_calls.RehearseService.handled_by(rehearse_service),
     plan_calls.PlanSourceCommit.handled_by(plan_source_commit),
+    plan_calls.PlanSourceRollback.handled_by(plan_source_rollback),
     calls.DeployCommitPreview.handled_by(deploy_commit_preview),
 )

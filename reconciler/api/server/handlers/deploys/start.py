@@ -128,18 +128,30 @@ async def rollback_source(ctx: RequestContext, call: calls.RollbackSource) -> Re
     check_source_in_token_scope(ctx, call.name)
     name = require_source(ctx.local_cluster_state, call.name).name
     body, key = call.body, deploy_idempotency_key(ctx)
-    if body.to and not re.fullmatch(r"[0-9a-fA-F]{4,64}", body.to):
-        raise Unprocessable(
-            f"{body.to[:80]!r} is not a commit ID", hint="give 4 to 64 hexadecimal digits"
-        )
-    reason = _validate_hold_reason(body.reason)
+    to, reason = validate_rollback_target(body.to), _validate_hold_reason(body.reason)
     return await start_and_respond(
         ctx,
         call,
         lambda notify: ctx.server_dependencies.deploys.rollback_source(
-            name, body.to.lower(), ctx.build_deploy_trigger("rollback"), key, notify, reason=reason
+            name,
+            to,
+            ctx.build_deploy_trigger("rollback"),
+            key,
+            notify,
+            reason=reason,
+            expected_release=body.expected_release or "",
         ),
     )
+
+
+def validate_rollback_target(to: str) -> str:
+    """Return a commit ID or a release ID in lower case. Raises Unprocessable for anything else."""
+    if to and not re.fullmatch(r"[0-9a-fA-F]{4,64}|d-[0-9]{1,20}", to):
+        raise Unprocessable(
+            f"{to[:80]!r} is not a commit ID",
+            hint="give 4 to 64 hexadecimal digits, or a release such as d-12",
+        )
+    return to.lower()
 
 
 def _validate_hold_reason(text: str) -> str:

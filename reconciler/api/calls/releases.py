@@ -1,0 +1,13 @@
+"""The API calls for the releases of a git source."""
+
+from __future__ import annotations
+
+from reconciler.api.calls import Call, Route
+from reconciler.api.types.releases import ReleaseList
+
+
+class ListReleases(Call[ReleaseList], frozen=True):
+    """List the releases of a source, newest first."""
+
+    route = Route("GET", "/v1/sources/{name}/releases", role="read")
+    name: str

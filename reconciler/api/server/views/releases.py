@@ -1,0 +1,26 @@
+"""Build the API rows of releases."""
+
+from __future__ import annotations
+
+from msgspec import UNSET
+
+from reconciler.api.server import responses
+from reconciler.api.types.releases import ReleaseRow
+from reconciler.plan.releases.history import Release
+
+
+def build_release_row(release: Release) -> ReleaseRow:
+    origin, variables = release.deploy.origin, release.variables
+    return ReleaseRow(
+        id=release.id,
+        commit=release.commit,
+        subject=origin.subject,
+        author=origin.author,
+        at=responses.format_rfc3339(release.deploy.started_ms),
+        state=release.state,
+        secrets={pin.name: pin.version for pin in release.secrets},
+        variables=UNSET if variables is None else variables,
+        approved_by=origin.approved_by or UNSET,
+        rolled_back_by=release.rolled_back_by or UNSET,
+        reason=release.reason or UNSET,
+    )

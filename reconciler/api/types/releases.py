@@ -1,0 +1,44 @@
+"""Response types for the releases of a git source."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from reconciler.api.types.answers import ApiResponse
+
+
+class ReleaseRow(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that a source had deployed at one time. `id` is that of its deploy.
+
+    `secrets` has the version of each secret that the commit reads from a file. `variables` is
+    absent if they were not recorded. In the state `rolled_back`, `rolled_back_by` is the deploy
+    that did it, for `reason`.
+    """
+
+    id: str
+    commit: str
+    subject: str
+    author: str
+    at: str
+    state: Literal["live", "replaced", "rolled_back"]
+    secrets: dict[str, int]
+    variables: dict[str, str] | UnsetType = UNSET
+    approved_by: str | UnsetType = UNSET
+    rolled_back_by: str | UnsetType = UNSET
+    reason: str | UnsetType = UNSET
+
+
+class ReleaseList(ApiResponse, frozen=True, kw_only=True):
+    """The response of `GET /v1/sources/{name}/releases`, newest first."""
+
+    releases: tuple[ReleaseRow, ...]
+
+
+class NextStepRow(msgspec.Struct, frozen=True, kw_only=True):
+    """The advice for an operator, and a command to start with that brings back no rollback."""
+
+    advice: str
+    command: str

@@ -1,0 +1,18 @@
+"""Define a release, and answer every question about releases. Pure.
+
+A release is everything that a source had deployed at one time: the commit, its variables, and the
+version of each service, task and declared secret. It is derived from the deploy records. A hotfix,
+a scaling or a single service's rollback is a difference from the live release.
+
+| question | module |
+|---|---|
+| Which releases are there? | `history` |
+| What runs, and how does it differ from git? | `running` |
+| What would deploying a commit change? | `changes` |
+| Where does a rollback go, and what must be kept for it? | `rollback_targets`, `retention` |
+| Has any part of a commit been rolled back before? | `rolled_back` |
+| What should the operator do next? | `next_step` |
+
+The API, alarms, the CLI and the web UI only display these answers. `apply` must not call this
+package, so that the answers can improve while nodes of two versions compute the same state.
+"""

@@ -1,0 +1,134 @@
+"""Choose the revisions and deploy records that rollbacks need, however many deploys fail.
+
+The leader puts these choices into its commands, and `apply` only obeys them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+
+from msgspec.structs import replace
+
+from reconciler.fsm.apply_deploys import RETAINED_REVISIONS
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, Revision, Service, ServiceChange
+from reconciler.plan.releases.history import (
+    RELEASES_FORMAT,
+    Release,
+    ReleaseHistory,
+    deploy_number,
+    find_release_history,
+    has_taken_effect,
+    list_deploys_of_source,
+)
+from reconciler.plan.releases.rollback_targets import (
+    list_earlier_good_releases,
+    list_good_revisions,
+)
+
+RETAINED_RELEASES = 5
+"""How many good releases of a source, and good versions of a service, stay available."""
+MAX_RETAINED_FAILURES = 20
+"""How many failed deploys and rollbacks of a source outlive the history, to be recognized again."""
+
+
+def list_retained_releases(history: ReleaseHistory) -> list[Release]:
+    """Return the live release and the good ones before it, newest first."""
+    if history.live is None:
+        return []
+    return [history.live, *islice(list_earlier_good_releases(history), RETAINED_RELEASES - 1)]
+
+
+def find_revision_of_release(service: Service, release: Release) -> Revision | None:
+    """Return the retained revision with the service's version in a release, or None."""
+    version = release.services.get(service.name)
+    return find_revision_of_version(service, version.identity) if version else None
+
+
+def find_revision_of_version(service: Service, identity: tuple[str, str]) -> Revision | None:
+    # Not by number: the numbers start again if a service is removed and comes back.
+    return next(
+        (r for r in reversed(service.revisions) if (r.spec_hash, r.digest) == identity), None
+    )
+
+
+def with_retained_revisions(
+    changes: Iterable[ServiceChange], state: State, *, is_revert: bool = False
+) -> tuple[ServiceChange, ...]:
+    """Name in each change the good revisions that its new revision would otherwise displace."""
+    if not state.all_nodes_support_format(RELEASES_FORMAT):
+        return tuple(changes)  # an older node would reject the field
+    releases: dict[str, list[Release]] = {}
+
+    def add_revisions(change: ServiceChange) -> ServiceChange:
+        service = state.services.get(change.service)
+        if change.action != "update" or service is None:
+            return change
+        if not is_revert and len(service.revisions) < RETAINED_REVISIONS:
+            return change
+        if service.owner not in releases:
+            # In a revert, the live release is the failed one, and does not count.
+            history = find_release_history(state, service.owner)
+            releases[service.owner] = [
+                *([history.live] if history.live else []),
+                *islice(list_earlier_good_releases(history), RETAINED_RELEASES - 1 + is_revert),
+            ]
+        # The new revision takes one of the places, unless a watch may still revert it.
+        count = RETAINED_RELEASES if change.watch_ms or is_revert else RETAINED_RELEASES - 1
+        kept = [
+            *islice(list_good_revisions(state, service), count),
+            *(find_revision_of_release(service, release) for release in releases[service.owner]),
+        ]
+        numbers = {revision.number for revision in kept if revision is not None}
+        return replace(change, kept_revisions=tuple(sorted(numbers)))
+
+    return tuple(map(add_revisions, changes))
+
+
+def list_deploys_to_keep(state: State, before_ms: int) -> tuple[str, ...]:
+    """Return the ids of the deploys that ended before a time, and that releases still depend on."""
+    if not state.all_nodes_support_format(RELEASES_FORMAT):
+        return ()
+    kept = {
+        deploy.id
+        for source in state.sources
+        for deploy in _list_needed_deploys(state, source)
+        if deploy.ended_ms < before_ms
+    }
+    return tuple(sorted(kept, key=deploy_number))
+
+
+def _list_needed_deploys(state: State, source: str) -> list[Deploy]:
+    history, deploys = find_release_history(state, source), list_deploys_of_source(state, source)
+    releases = list_retained_releases(history)
+    ids = {release.id for release in releases} | {
+        version.release
+        for release in releases
+        for version in (*release.services.values(), *release.tasks.values())
+    }
+    failures = [
+        deploy
+        for deploy in deploys
+        if deploy.origin.kind == "rollback" or (deploy.origin.kind == "git" and deploy.failure)
+        if not (deploy.failure and (deploy.failure.outside or deploy.failure.cancelled))
+    ][-MAX_RETAINED_FAILURES:]
+    ids |= {deploy.id for deploy in failures}
+    for rollback in history.rollbacks:
+        if rollback.deploy.id in ids:
+            ids |= {rollback.release.id, rollback.target.id if rollback.target else ""}
+    first = min((deploy_number(key) for key in ids if key), default=0)
+    since = [d for d in deploys if deploy_number(d.id) >= first and has_taken_effect(d)]
+    # Without a removal, the workload would seem to be part of every later release. Without the
+    # retry of a failure, the version would seem to be rolled back still.
+    removals = [d for d in since if any(c.action == "remove" for c in d.changes)]
+    failed_commits = {deploy.origin.commit for deploy in failures}
+    retries = [d for d in since if d.origin.kind == "git" and d.origin.commit in failed_commits]
+    ids |= {d.id for d in (*removals[-MAX_RETAINED_FAILURES:], *retries[-MAX_RETAINED_FAILURES:])}
+    # A rolled-back release must not outlive its rollback, or it would seem to be a good one.
+    ids |= {
+        release.rolled_back_by
+        for release in history.releases.values()
+        if release.id in ids and release.rolled_back_by
+    }
+    return [deploy for deploy in deploys if deploy.id in ids]

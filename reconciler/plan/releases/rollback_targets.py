@@ -1,0 +1,191 @@
+"""Choose where a rollback goes: for a source, for a service, and after a failed watch."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from reconciler.errors import Conflict, NotFound, Unprocessable
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, DeployTrigger, Revision, Service
+from reconciler.language.spec import ServiceSpec
+from reconciler.plan.diff import without_build_inputs
+from reconciler.plan.releases.history import (
+    RELEASES_FORMAT,
+    Release,
+    ReleaseHistory,
+    deploy_number,
+    find_release_history,
+)
+
+MAX_LISTED_COMMITS = 5
+
+
+def list_earlier_good_releases(history: ReleaseHistory) -> Iterator[Release]:
+    """Yield the releases that repeated rollbacks of a source would go to, in that order.
+
+    Releases that were rolled back are skipped, and so are those that differ in nothing.
+    """
+    current = history.live
+    for release in reversed(history.releases.values()) if current else ():
+        if (
+            current is not None
+            and release.state == "replaced"
+            and deploy_number(release.id) < deploy_number(current.id)
+            and current.differs_from_earlier(release)
+        ):
+            yield release
+            current = release
+
+
+def find_source_rollback_target(state: State, source: str, to: str = "") -> Release:
+    """Return the release that `to` names by its id or commit, or by default the previous good one.
+
+    Raises NotFound or Unprocessable for a wrong `to`, and Conflict if there is no earlier release.
+    """
+    history = find_release_history(state, source)
+    releases = [release for release in history.releases.values() if not release.is_reverted]
+    commits = list(dict.fromkeys(release.commit[:7] for release in reversed(releases)))
+    hint = (
+        f"deployed commits, newest first: {', '.join(commits[:MAX_LISTED_COMMITS])}"
+        if commits
+        else "use git revert and push, or mill rollback SERVICE"
+    )
+    if not to:
+        if target := next(list_earlier_good_releases(history), None):
+            return target
+        raise Conflict(f"source {source} has no earlier commit to roll back to", hint=hint)
+    matches = [release for release in releases if release.id == to or release.commit.startswith(to)]
+    if len({release.commit for release in matches}) > 1:
+        raise Unprocessable(
+            f"cannot roll back: the abbreviated git commit {to} is ambiguous",
+            hint="give more of its digits",
+        )
+    if not matches:
+        noun = "release" if to.startswith("d-") else "commit"
+        raise NotFound(f"source {source} has no recorded deploy of {noun} {to}", hint=hint)
+    # A commit has one release for each change of the settings.
+    return ([release for release in matches if release.state != "rolled_back"] or matches)[-1]
+
+
+def check_live_release(state: State, source: str, expected: str, operation: str) -> None:
+    """Raise Conflict if the user previewed an operation on a release that is no longer live."""
+    live = find_release_history(state, source).live
+    if expected and (live is None or live.id != expected):
+        now = f"; it now runs {live.commit[:7]} (release {live.id})" if live else ""
+        raise Conflict(
+            f"{operation}: {source} no longer runs release {expected[:40]}{now}",
+            hint=f"review it again; see: mill git show {source}",
+        )
+
+
+def find_origin_of_automatic_rollback(state: State, failed: Deploy) -> DeployTrigger | None:
+    """Return the origin to record for the deploy that reverts `failed`: the commit that runs again.
+
+    Returns None if that commit is unknown, or an older node could not record it.
+    """
+    if not state.all_nodes_support_format(RELEASES_FORMAT):
+        return None
+    source = failed.origin.source
+    if failed.origin.kind != "git":
+        return DeployTrigger(kind="watch", source=source)
+    deploys = {
+        deploy.id: deploy
+        for deploy in state.deploys.values()
+        if deploy_number(deploy.id) < deploy_number(failed.id)
+    }
+    previous = find_release_history(replace(state, deploys=deploys), source).live
+    if previous is None:
+        return None
+    return DeployTrigger(
+        kind="watch", source=source, commit=previous.commit, subject=previous.deploy.origin.subject
+    )
+
+
+def find_service_rollback_target(
+    state: State, service: Service, to: int | None
+) -> tuple[Revision, ServiceSpec]:
+    """Return the revision to roll a service back to, and the spec to deploy.
+
+    If `to` is a number, return that revision unchanged. Otherwise return the default target with
+    the current replica count, because scaling does not create a version. Raises NotFound or
+    Conflict if there is no such revision.
+    """
+    numbers = [revision.number for revision in service.revisions]
+    hint = f"available revisions: {', '.join(map(str, numbers))}; {service.live} is live"
+    if to == service.live:
+        raise Conflict(
+            f"cannot roll back: {service.name} is already running revision {to}", hint=hint
+        )
+    if to is not None:
+        revision = service.find_revision(to)
+        if revision is None:
+            raise NotFound(f"cannot roll back: {service.name} has no revision {to}", hint=hint)
+        return revision, state.spec_of_revision(revision)
+    live, target = service.find_revision(service.live), find_previous_revision(state, service)
+    if live is None or numbers[0] >= service.live:
+        raise Conflict(
+            f"cannot roll back: {service.name} has no revision before {service.live}", hint=hint
+        )
+    if target is None:
+        others = any(not is_same_service_version(state, r, live) for r in service.revisions)
+        raise Conflict(
+            f"cannot roll back {service.name}: its earlier revisions are the same as the live one"
+            + (", or were rolled back" if others else ""),
+            hint=f"deploy the manifest that you want; {hint}",
+        )
+    return target, replace(
+        state.spec_of_revision(target), replicas=state.spec_of_revision(live).replicas
+    )
+
+
+def find_previous_revision(state: State, service: Service) -> Revision | None:
+    """Return the default target of a service's rollback: its latest revision that differs from the
+    live one and was not rolled back.
+    """
+    live = service.find_revision(service.live)
+    return next(
+        (
+            revision
+            for revision in list_good_revisions(state, service)
+            if live is not None
+            and revision.number < live.number
+            and not is_same_service_version(state, revision, live)
+        ),
+        None,
+    )
+
+
+def list_good_revisions(state: State, service: Service) -> Iterator[Revision]:
+    """Yield the latest revision of each version that was not rolled back, newest first.
+
+    A service without a source has no other record of what it should run, so there a second
+    rollback undoes the first.
+    """
+    seen: list[Revision] = []
+    is_rolled_back = False
+    for revision in reversed(service.revisions):
+        deploy = state.deploys.get(revision.deploy)
+        if deploy is not None and deploy.reverted_by:
+            continue
+        if not any(is_same_service_version(state, revision, other) for other in seen):
+            seen.append(revision)
+            if not is_rolled_back:
+                yield revision
+        is_rolled_back = (
+            deploy is not None and deploy.origin.kind == "rollback" and service.owner != "manual"
+        )
+
+
+def is_same_service_version(state: State, revision: Revision, other: Revision) -> bool:
+    """Return True if two revisions have the same image, secrets and spec, ignoring replicas."""
+    return (revision.digest, revision.secrets) == (other.digest, other.secrets) and (
+        normalize_for_comparison(state.spec_of_revision(revision))
+        == normalize_for_comparison(state.spec_of_revision(other))
+    )
+
+
+def normalize_for_comparison(spec: ServiceSpec) -> ServiceSpec:
+    """Drop the fields that do not make a new version: the replicas and the inputs of a build."""
+    return without_build_inputs(replace(spec, replicas=1))

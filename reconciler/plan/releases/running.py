@@ -1,0 +1,190 @@
+"""Say which commit a service runs, and how a source's workloads differ from its live release."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, DeployTrigger, Revision, Service, Source
+from reconciler.plan.releases.history import Release, deploy_number, find_release_history
+
+DifferenceKind = Literal["hotfix", "scale", "rollback", "removed", "commit", "unknown"]
+
+_WORDS: dict[DifferenceKind, str] = {
+    "hotfix": "hotfix",
+    "scale": "scaled",
+    "rollback": "rolled back",
+    "removed": "removed by the rollback",
+    "commit": "from a commit that was rolled back",
+    "unknown": "changed outside git",
+}
+
+
+class Difference(msgspec.Struct, frozen=True):
+    """A service or task that differs from git, with the deploy that made it differ, if known."""
+
+    name: str
+    kind: DifferenceKind
+    deploy: Deploy | None = None
+
+    @property
+    def by(self) -> str:
+        """The user who made the change, or ""."""
+        return (self.deploy.origin.author or self.deploy.origin.token) if self.deploy else ""
+
+    @property
+    def description(self) -> str:
+        """A phrase such as `scaled by ada`."""
+        return _WORDS[self.kind] + (f" by {self.by}" if self.by else "")
+
+
+def find_commit_of_revision(
+    state: State, service: Service, revision: Revision
+) -> DeployTrigger | None:
+    """Return the commit whose content a revision runs, or None for a hotfix or an unknown commit.
+
+    A restart, a scaling and a rollback run the version of a commit too.
+    """
+    history = find_release_history(state, service.owner)
+    own = history.releases.get(revision.deploy)
+    candidates = [
+        history.live if revision.number == service.live else None,
+        own,
+        *(r for r in reversed(history.releases.values()) if r.state != "rolled_back"),
+        *(r for r in reversed(history.releases.values()) if r.state == "rolled_back"),
+    ]
+    for release in candidates:
+        if release is not None and is_revision_of_release(state, service.name, revision, release):
+            first = history.releases[release.services[service.name].release]
+            # Only a hotfix outlives a change of its secrets without a new version.
+            is_same = is_revision_of_release(state, service.name, revision, first)
+            return (first if is_same else release).deploy.origin
+    return _find_commit_of_previous_owner(state, service, revision)
+
+
+def _find_commit_of_previous_owner(
+    state: State, service: Service, revision: Revision
+) -> DeployTrigger | None:
+    for earlier in reversed(service.revisions):
+        deploy = state.deploys.get(earlier.deploy)
+        if deploy and deploy.origin.kind == "git" and deploy.origin.source != service.owner:
+            release = find_release_history(state, deploy.origin.source).releases.get(deploy.id)
+            if release and is_revision_of_release(state, service.name, revision, release):
+                return deploy.origin
+    return None
+
+
+def is_revision_of_release(state: State, name: str, revision: Revision, release: Release) -> bool:
+    """Return True if a revision has the release's spec, image and declared secrets, whatever its
+    number of replicas.
+    """
+    version = release.services.get(name)
+    if version is None or version.digest != revision.digest:
+        return False
+    pins = {pin.name: pin.version for pin in revision.secrets}
+    if pins and any(pins.get(pin.name, pin.version) != pin.version for pin in release.secrets):
+        return False
+    if version.spec_hash == revision.spec_hash:
+        return True
+    spec, other = state.specs.get(revision.spec_hash), state.specs.get(version.spec_hash)
+    return spec is not None and other is not None and replace(other, replicas=spec.replicas) == spec
+
+
+def list_differences_from_git(state: State, source: Source) -> list[Difference]:
+    """Return the services and tasks of a source that do not run as git says, sorted by name."""
+    differences = [
+        difference
+        for service in state.services.values()
+        if service.owner == source.name and (difference := find_service_difference(state, service))
+    ]
+    differences += [
+        Difference(name, "hotfix" if deploy else "unknown", deploy)
+        for name, task in state.tasks.items()
+        if task.owner == source.name and task.diverged
+        for deploy in [state.deploys.get(task.deploy)]
+    ]
+    differences += [
+        Difference(name, "removed")
+        for name in (source.hold.services if source.hold else ())
+        if name not in state.services
+    ]
+    return sorted(differences, key=lambda difference: difference.name)
+
+
+def find_service_difference(state: State, service: Service) -> Difference | None:
+    """Return how a service differs from its source's branch, or None if it does not."""
+    name, history = service.name, find_release_history(state, service.owner)
+    if not service.diverged:
+        version = history.services.get(name)
+        if version and history.live and history.releases[version.release].is_reverted:
+            is_newer = deploy_number(version.release) > deploy_number(history.live.id)
+            return Difference(name, "commit") if is_newer else None
+        return None
+    deploys = list(_list_manual_changes(state, service))
+    live = service.find_revision(service.live)
+    runs_release = bool(
+        live and history.live and is_revision_of_release(state, name, live, history.live)
+    )
+    is_rolled_back = any(
+        item.deploy.find_service_change(name) for item in history.rollbacks_since_last_release
+    )
+    # A scaling hides neither the hotfix nor the rollback before it.
+    if is_rolled_back or not runs_release:
+        deploys = [deploy for deploy in deploys if deploy.origin.kind != "scale"] or deploys
+    if not deploys:
+        return Difference(name, "unknown")
+    match deploys[0].origin.kind:
+        case "scale" | "rollback" as kind:
+            return Difference(name, kind, deploys[0])
+        case _:
+            return Difference(name, "hotfix", deploys[0])
+
+
+def _list_manual_changes(state: State, service: Service) -> Iterator[Deploy]:
+    """Yield the deploys by which users changed a service since its last commit, newest first.
+
+    A restart changes no version, and a reverted deploy and its revert cancel out.
+    """
+    for revision in reversed(service.revisions):
+        deploy = state.deploys.get(revision.deploy)
+        if deploy is None:
+            return
+        if deploy.reverted_by or deploy.origin.kind in ("restart", "watch"):
+            continue
+        if deploy.origin.kind != "git":
+            yield deploy
+        elif not (change := deploy.find_service_change(service.name)) or not change.diverged:
+            return
+
+
+def list_workloads_running_release(state: State, source: Source) -> list[str]:
+    """Return the sorted names of the services and tasks that run the source's live release."""
+    history = find_release_history(state, source.name)
+
+    def runs_release(service: Service) -> bool:
+        difference, live = find_service_difference(state, service), history.live
+        if difference is None or difference.kind == "scale":
+            return True
+        revision = service.find_revision(service.live)
+        return bool(
+            live and revision and is_revision_of_release(state, service.name, revision, live)
+        )
+
+    def runs_task(name: str) -> bool:  # a source's rollback leaves its tasks as they are
+        task, version = state.tasks[name], history.live.tasks.get(name) if history.live else None
+        if version is None:
+            return not task.diverged and task.deploy not in history.releases
+        return version.identity == (task.spec_hash, task.digest)
+
+    return sorted(
+        [
+            name
+            for name, service in state.services.items()
+            if service.owner == source.name and service.live and runs_release(service)
+        ]
+        + [name for name, t in state.tasks.items() if t.owner == source.name and runs_task(name)]
+    )
