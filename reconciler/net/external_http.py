@@ -224,7 +224,7 @@ def parse_retry_after_s(status: int, headers: Mapping[str, str]) -> float:
 DEFAULT_RATE_LIMIT_DELAY_S = 60.0
 
 
-def rate_limit_delay_s(status: int, headers: Mapping[str, str]) -> float:
+def rate_limit_delay_s(status: int, headers: Mapping[str, str], body: bytes = b"") -> float:
     """Return how long to pause after a response that reports a rate limit, or 0 for another one.
 
     Without Retry-After, GitHub and GitLab send the time at which the limit is reset.
@@ -232,7 +232,10 @@ def rate_limit_delay_s(status: int, headers: Mapping[str, str]) -> float:
     if delay_s := parse_retry_after_s(status, headers):
         return delay_s
     if status != 429 and (status, headers.get("X-RateLimit-Remaining")) != (403, "0"):
-        return 0.0
+        # Only the message may show one of GitHub's secondary limits.
+        return (
+            DEFAULT_RATE_LIMIT_DELAY_S if status == 403 and b"rate limit" in body.lower() else 0.0
+        )
     reset = headers.get("X-RateLimit-Reset") or headers.get("RateLimit-Reset", "")
     if not re.fullmatch(r"[0-9]{10}", reset):
         return DEFAULT_RATE_LIMIT_DELAY_S

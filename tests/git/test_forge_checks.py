@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
-from reconciler.fsm.state_records import Source
-from reconciler.git.forge_checks import MAX_PAGES, CheckResults, ChecksUnavailable, read_checks
+from reconciler.fsm.state_records import GitTag, Source
+from reconciler.git.forge_api import MAX_PAGES, PageCache
+from reconciler.git.forge_checks import CheckResults, ChecksUnavailable, read_checks
+from tests.git.check_histories import FLAVOURS, check_history
 from tests.support.fake_forge import FakeForge, running_forge
+from tests.support.simulated_ci import JobSpec, SimulatedCi, Workflow
 
 SHA = "a" * 40
 
@@ -21,11 +25,13 @@ def forge() -> Iterator[FakeForge]:
         yield server
 
 
-async def read(forge: FakeForge, *names: str) -> dict[str, str] | ChecksUnavailable:
-    source = Source(
-        name="app", url="git@host:team/app.git", forge_kind=forge.kind, forge_url=forge.url
-    )
-    result = await read_checks(source, SHA, names, "s3cret\n")
+def make_source(forge: FakeForge, **fields: Any) -> Source:
+    url = "git@host:team/app.git"
+    return Source(name="app", url=url, forge_kind=forge.kind, forge_url=forge.url, **fields)
+
+
+async def read(forge: FakeForge, *names: str, **fields: Any) -> dict[str, str] | ChecksUnavailable:
+    result = await read_checks(make_source(forge, **fields), SHA, names, "s3cret\n")
     return dict(result.outcomes) if isinstance(result, CheckResults) else result
 
 
@@ -96,14 +102,18 @@ async def test_github_workflows_count_with_their_newest_run(forge: FakeForge) ->
         actions_record(2, "Lint", None),
     ]
     assert await read(forge, "CI", "lint.yml") == {"CI": "passed", "lint.yml": "pending"}
-    assert not any("/jobs" in path for path in forge.reads)
+    assert not any("/3/jobs" in path for path in forge.reads)
     forge.jobs[1] = [actions_record(10, "unit", "failure")]
     forge.jobs[3] = [
         actions_record(30, "unit", "success"),
         actions_record(31, "test (arm)", "timed_out"),
         actions_record(32, "test (x86)", "success"),
     ]
-    assert await read(forge, "unit", "test") == {"unit": "passed", "test": "failed"}
+    assert await read(forge, "unit", "test", "ci.yml/unit") == {
+        "unit": "pending",  # Lint may add such a job
+        "test": "failed",
+        "ci.yml/unit": "passed",
+    }
 
 
 async def test_token_needs_actions_permission_only_for_workflows(forge: FakeForge) -> None:
@@ -141,3 +151,140 @@ async def test_unusable_response_is_a_failure(forge: FakeForge) -> None:
     assert "pages of checks" in (await read_failure(forge, "test")).reason
     forge.token = "rotated"
     assert "HTTP 401: Bad credentials" in (await read_failure(forge, "test")).reason
+
+
+@pytest.mark.parametrize("flavour", FLAVOURS)
+async def test_gate_is_safe_and_opens_in_a_generated_history(
+    forge: FakeForge, flavour: str
+) -> None:
+    forge.token = ""
+    assert (await check_history(forge, flavour, seed=1))["passed"]
+
+
+@pytest.mark.parametrize(
+    ("runs", "on_branch", "on_tag"),
+    [
+        ("push:main:failure pull_request:main:success", "failed", "failed"),
+        (
+            "push:main:failure schedule:main:success workflow_dispatch:main:success",
+            "failed",
+            "failed",
+        ),
+        ("push:main:success push:next:cancelled schedule:main:failure", "passed", "failed"),
+        ("push:main:success push:v1:failure", "passed", "failed"),
+        ("push:main:failure push:v1:success", "failed", "passed"),
+        ("push:next:success", "elsewhere", "passed"),
+        ("pull_request:main:success pull_request:v1:success", "elsewhere", "elsewhere"),
+        ("workflow_run:main:success issue_comment:main:success", "elsewhere", "elsewhere"),
+        ("workflow_dispatch:main:success schedule:main:failure", "passed", "elsewhere"),
+        ("merge_group:gh-readonly-queue/main/pr-7-abc:success", "passed", "elsewhere"),
+        ("merge_group:gh-readonly-queue/main/old/pr-7-abc:success", "elsewhere", "elsewhere"),
+        ("push:main:action_required", "manual", "manual"),
+    ],
+)
+async def test_only_runs_for_the_followed_ref_count(
+    forge: FakeForge, runs: str, on_branch: str, on_tag: str
+) -> None:
+    forge.workflow_runs[SHA] = [
+        actions_record(number, "CI", conclusion) | {"event": event, "head_branch": ref}
+        for number, (event, ref, conclusion) in enumerate(run.split(":") for run in runs.split())
+    ]
+    forge.resources["/team/app"] = {"default_branch": "main"}
+    assert await read(forge, "CI") == await read(forge, "CI", branch="HEAD") == {"CI": on_branch}
+    assert await read(forge, "CI", tags="v*", seen_tags=(GitTag("v1", SHA),)) == {"CI": on_tag}
+
+
+async def test_push_is_found_behind_many_scheduled_runs(forge: FakeForge) -> None:
+    forge.page_size = 2
+    nightly = [actions_record(99 - n, "CI", "success") | {"event": "schedule"} for n in range(60)]
+    push = actions_record(1, "CI", "failure") | {"path": ".github/workflows/ci.yml@refs/heads/main"}
+    forge.workflow_runs[SHA] = [*nightly, push]
+    assert await read(forge, "ci.yml") == {"ci.yml": "failed"}
+
+
+async def test_passed_workflow_does_not_hide_a_job_or_check_run_of_its_name(
+    forge: FakeForge,
+) -> None:
+    forge.workflow_runs[SHA] = [
+        actions_record(1, "test", "success"),
+        actions_record(2, "CI", "failure"),
+        actions_record(3, "scan", "success"),
+    ]
+    forge.jobs[2] = [actions_record(20, "test", "failure")]
+    forge.resources["/check-runs"] = {
+        "check_runs": [
+            actions_record(7, "scan", "failure") | {"app": {"id": 1, "slug": "scanner"}},
+            actions_record(8, "other", "success") | {"app": {"id": 2, "slug": "github-actions"}},
+        ]
+    }
+    assert await read(forge, "test", "scan") == {"test": "failed", "scan": "failed"}
+    assert await read(forge, "other") == {"other": "missing"}
+
+
+async def test_job_passes_during_its_run_only_if_the_workflow_file_has_no_other_of_its_name(
+    forge: FakeForge,
+) -> None:
+    jobs = (
+        JobSpec("test", matrix=("arm",)),
+        JobSpec("deploy", ("test",)),
+        JobSpec("e2e", ("deploy",)),
+    )
+    ci = forge.ci = SimulatedCi("github", [Workflow("ci.yml", "CI", jobs, has_run_name=True)])
+    ci.finish(ci.start("push", "main")[0].jobs[0], "success")
+    assert await read(forge, "test", "e2e", "CI", "typo") == {
+        "test": "passed",
+        "e2e": "pending",
+        "CI": "pending",
+        "typo": "missing",
+    }
+    ci.may_read_files = False
+    assert await read(forge, "test") == {"test": "pending"}
+
+
+async def test_matrix_value_waits_for_a_later_job_with_the_same_base_name(forge: FakeForge) -> None:
+    jobs = JobSpec("test (unit)"), JobSpec("build"), JobSpec("test (e2e)", ("build",))
+    ci = forge.ci = SimulatedCi("github", [Workflow("ci.yml", "CI", jobs)])
+    ci.finish(ci.start("push", "main")[0].jobs[0], "success")
+    assert await read(forge, "test", "test (unit)") == {"test": "pending", "test (unit)": "passed"}
+
+
+async def test_gitlab_job_does_not_wait_for_a_trigger_behind_a_manual_job(forge: FakeForge) -> None:
+    forge.kind = "gitlab"
+    states = {"test": "success", "stage": "manual", "release": "created"}
+    jobs = [
+        {"id": number, "name": name, "status": state, "ref": "main", "pipeline_id": 5}
+        for number, (name, state) in enumerate(states.items())
+    ]
+    forge.resources = {"/statuses": jobs, "/5/bridges": jobs[2:]}
+    assert await read(forge, "test", "stage") == {"test": "passed", "stage": "manual"}
+
+
+async def test_status_posted_to_gitea_replaces_the_result_of_a_job(forge: FakeForge) -> None:
+    forge.kind = "gitea"
+    ci = forge.ci = SimulatedCi("gitea", [Workflow("ci.yml", "", (JobSpec("lint"),))])
+    ci.start("push", "main")
+    ci.finish(ci.start("push", "next")[0].jobs[0], "success")
+    assert await read(forge, "lint", "ci.yml") == {"lint": "pending", "ci.yml": "pending"}
+    ci.statuses.append(ci.statuses[-1] | {"id": 99, "target_url": ""})
+    assert await read(forge, "lint") == {"lint": "passed"}
+
+
+async def test_reported_names_are_listed_and_unchanged_lists_are_not_sent_again(
+    forge: FakeForge,
+) -> None:
+    forge.report_check(SHA, "jenkins", "success")
+    forge.report_check(SHA, "mill/app", "pending")
+    forge.workflow_runs[SHA] = [actions_record(1, "CI", "success")]
+    forge.jobs[1] = [actions_record(10, "test / unit", "success")]
+    cache = PageCache()
+    for _ in range(2):
+        results = await read_checks(make_source(forge), SHA, (), "s3cret", cache)
+        assert results == CheckResults({}, {}, ("CI", "jenkins", "test", "test / unit"))
+    assert forge.not_modified == 3
+
+
+async def test_secondary_rate_limit_is_recognized_by_its_message(forge: FakeForge) -> None:
+    forge.read_error, forge.read_error_path = (403, {}), "/actions/"
+    forge.read_error_message = "You have exceeded a secondary rate limit."
+    forge.report_check(SHA, "jenkins", "success")
+    assert (await read_failure(forge, "jenkins")).retry_after_s == 60

@@ -42,6 +42,10 @@ def build_parts() -> dict[str, Sequence[Command]]:
         "seeds": [_module("tests.sim.soak --goal 10000")],
         "good-deploys": [_module("tests.sim.whole.good_deploys")],
         "release-gates": [_module("tests.sim.whole.release_gates")],
+        "check-histories": [
+            _module("tests.git.real_gitea_checks"),
+            _module("tests.git.check_histories"),
+        ],
         "workload-moves": [_module("tests.sim.whole.workload_moves")],
         "growth": [_module("tests.sim.scale.growth")],
         "linearizability": [_module("tests.proof.rounds --rounds 50")],

@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 import re
 import threading
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, urlsplit
+
+from tests.support.simulated_ci import SimulatedCi
 
 
 class FakeForge(ThreadingHTTPServer):
@@ -22,7 +25,9 @@ class FakeForge(ThreadingHTTPServer):
     `kind`: the forge whose format the lists have; `page_size` is the most that it returns at once.
     `workflow_runs`, `jobs`: GitHub Actions records by commit, and by run id.
     `read_error`: the status and headers of every GET whose path contains `read_error_path`.
-    `reads`: the path of each GET.
+    `ci`: if set, the source of all lists. `resources`: other responses, by the end of their path.
+    `reads`: the path of each GET; `not_modified` counts those whose ETag matched.
+    `posts`: the body of each accepted status.
     """
 
     def __init__(self) -> None:
@@ -41,7 +46,12 @@ class FakeForge(ThreadingHTTPServer):
         self.jobs: dict[int, list[dict[str, object]]] = {}
         self.read_error: tuple[int, dict[str, str]] | None = None
         self.read_error_path = ""
+        self.read_error_message = "denied"
+        self.ci: SimulatedCi | None = None
+        self.resources: dict[str, object] = {}
         self.reads: list[str] = []
+        self.not_modified = 0
+        self.posts: list[dict[str, str]] = []
 
     @property
     def url(self) -> str:
@@ -81,8 +91,12 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_response(forge.failure_status)
         else:
             forge.descriptions.append(body["description"])
-            forge.statuses.append((self.path.rpartition("/")[2], body["state"], body["context"]))
-            self.send_response(201)
+            forge.posts.append(body)
+            name = body["name" if "/projects/" in self.path else "context"]
+            forge.statuses.append((self.path.rpartition("/")[2], body["state"], name))
+            pipeline_id = int(body.get("pipeline_id", len(forge.posts)))
+            self._respond(201, json.dumps({"pipeline_id": pipeline_id}).encode())
+            return
         self.send_header("Content-Length", "0")
         self.end_headers()
 
@@ -94,15 +108,25 @@ class _Handler(BaseHTTPRequestHandler):
         query = {key: values[0] for key, values in parse_qs(url.query).items()}
         token = self.headers["PRIVATE-TOKEN"] or self.headers.get("Authorization", "")[6:]
         if forge.read_error and forge.read_error_path in url.path:
-            self._respond(forge.read_error[0], b'{"message":"denied"}', forge.read_error[1])
+            body = json.dumps({"message": forge.read_error_message}).encode()
+            self._respond(forge.read_error[0], body, forge.read_error[1])
         elif forge.token and token != forge.token:
             self._respond(401, b'{"message":"Bad credentials"}')
+        elif forge.ci is not None:
+            resource = forge.ci.serve(url.path, query)
+            if isinstance(resource, tuple):
+                self._respond_with_page(forge, resource[1], query, resource[0])
+            else:
+                self._respond(200 if resource else 404, json.dumps(resource).encode())
+        elif ends := [end for end in forge.resources if url.path.endswith(end)]:
+            self._respond(200, json.dumps(forge.resources[ends[0]]).encode())
         elif match := re.search(r"/commits/(\w+)/statuses$", url.path):
             self._respond_with_page(forge, forge.list_statuses(match[1]), query)
         elif match := re.search(r"/actions/runs/(\d+)/jobs$", url.path):
             self._respond_with_page(forge, forge.jobs.get(int(match[1]), []), query, "jobs")
         elif url.path.endswith("/actions/runs"):
             runs = forge.workflow_runs.get(query["head_sha"], [])
+            runs = [run for run in runs if query.get("event") in (None, run.get("event", "push"))]
             self._respond_with_page(forge, runs, query, "workflow_runs")
         else:
             self._respond(200, b"[]")
@@ -115,7 +139,12 @@ class _Handler(BaseHTTPRequestHandler):
         items = rows[(page - 1) * size : page * size]
         link = {"Link": f'<{forge.url}/?page={page + 1}>; rel="next"'}
         body = json.dumps({"total_count": len(rows), key: items} if key else items).encode()
-        self._respond(200, body, link if len(rows) > page * size else {})
+        etag = {"ETag": f'"{zlib.crc32(body)}"'} if forge.kind == "github" else {}
+        if etag and self.headers["If-None-Match"] == etag["ETag"]:
+            forge.not_modified += 1
+            self._respond(304, b"", etag)
+        else:
+            self._respond(200, body, etag | (link if len(rows) > page * size else {}))
 
     def _respond(self, status: int, body: bytes, headers: dict[str, str] | None = None) -> None:
         self.send_response(status)

@@ -1,0 +1,101 @@
+"""The gate `--checks` against a real Gitea, with this module in the place of its Actions runner.
+
+python -m tests.git.real_gitea_checks
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from typing import Any
+
+import httpx
+from msgspec.structs import replace
+
+from reconciler.fsm.state_records import GitTag, Source
+from reconciler.git.commit_status_reporter import CommitStatus, send_status_once
+from reconciler.git.forge_checks import CheckResults, read_checks
+from tests.support.gitea import USER, Gitea, running_gitea
+
+TIMEOUT_S = 120
+_STEPS = "runs-on: any, steps: [{run: 'true'}]"
+WORKFLOW = f"""
+on: push
+jobs:
+  build: {{{_STEPS}}}
+  test: {{needs: build, {_STEPS}}}
+"""
+
+
+class Runner:
+    """Takes jobs from Gitea over the runner's protocol, and ends them with a given result."""
+
+    def __init__(self, gitea: Gitea) -> None:
+        self._url = f"{gitea.url}/api/actions/runner.v1.RunnerService"
+        self._headers: dict[str, str] = {}
+        token = gitea.call("POST", f"repos/{USER}/app/actions/runners/registration-token")["token"]
+        runner = self._call("Register", name="runner", token=token, labels=["any"])["runner"]
+        self._headers = {"x-runner-uuid": runner["uuid"], "x-runner-token": runner["token"]}
+
+    def _call(self, method: str, **body: object) -> Any:
+        url = f"{self._url}/{method}"
+        response = httpx.post(url, json=body, headers=self._headers, timeout=30, trust_env=False)
+        assert response.is_success, response.text
+        return response.json()
+
+    async def run_job(self, ref: str, result: str) -> None:
+        """Wait for the next job, which must be for `ref`, and end it."""
+        async with asyncio.timeout(TIMEOUT_S):
+            while not (task := self._call("FetchTask").get("task")):
+                await asyncio.sleep(0.2)
+        assert task["context"]["ref_name"] == ref, task["context"]
+        self._call("UpdateTask", state={"id": task["id"], "result": f"RESULT_{result}"})
+
+
+async def check_gate(gitea: Gitea) -> None:
+    """Fail a commit's build on main, then let the same commit pass on a branch and a tag."""
+    url = gitea.create_private_repository("app")
+    main = Source(name="app", url=url, forge_kind="gitea", forge_url=f"{gitea.url}/api/v1")
+    runner, repository = Runner(gitea), f"repos/{USER}/app"
+    content = base64.b64encode(WORKFLOW.encode()).decode()
+    path = f"{repository}/contents/.gitea/workflows/ci.yml"
+    commit = gitea.call("POST", path, content=content, branch="main")["commit"]["sha"]
+
+    async def expect(source: Source, **outcomes: str) -> None:
+        async with asyncio.timeout(TIMEOUT_S):
+            while True:
+                results = await read_checks(source, commit, list(outcomes), gitea.token)
+                assert isinstance(results, CheckResults), results
+                if results.outcomes == outcomes:
+                    break
+                for name, outcome in outcomes.items():
+                    assert outcome == "passed" or results.outcomes[name] != "passed", results
+                await asyncio.sleep(0.2)
+        print(source.tags or source.branch, outcomes, "reported:", results.reported, flush=True)
+
+    await expect(main, build="pending", test="pending")
+    await runner.run_job("main", "FAILURE")
+    await expect(main, build="failed", test="skipped")
+    gitea.call("POST", f"{repository}/branches", new_branch_name="next", old_branch_name="main")
+    for _ in range(2):
+        await runner.run_job("next", "SUCCESS")
+    await expect(replace(main, branch="next"), build="passed", test="passed")
+    await expect(main, build="failed", test="skipped")
+    await expect(replace(main, branch="other"), test="elsewhere")
+    gitea.call("POST", f"{repository}/tags", tag_name="v1", target="main")
+    for _ in range(2):
+        await runner.run_job("v1", "SUCCESS")
+    await expect(replace(main, tags="v*", seen_tags=(GitTag("v1", commit),)), test="passed")
+    await expect(replace(main, branch="HEAD"), build="failed", test="skipped")
+    assert not await send_status_once(main, CommitStatus(commit, "replaced", "x"), gitea.token)
+    assert gitea.read_statuses("app", commit)["mill/app"] == ("error", "x")
+
+
+def main() -> None:
+    """Start Gitea, and print each outcome that was confirmed."""
+    with running_gitea() as gitea:
+        asyncio.run(check_gate(gitea))
+
+
+if __name__ == "__main__":
+    main()
