@@ -83,6 +83,25 @@ def normalize_schedule(raw: str, offset: int = 0) -> str:
     return " ".join(fields)
 
 
+def expand_schedule(schedule: str) -> list[frozenset[int]]:
+    """Return the values that each field of a normalized cron expression matches. Sunday is 0."""
+    fields: list[frozenset[int]] = []
+    for field, (_, low, high, names) in zip(schedule.split(), _CRON_FIELDS, strict=True):
+        values: set[int] = set()
+        for term in field.split(","):
+            span, _, step = term.partition("/")
+            ends = [
+                names.index(end) + low if end in names else int(end)
+                for end in (f"{low}-{high}" if span == "*" else span).split("-")
+            ]
+            last = high if step and len(ends) == 1 else ends[-1]
+            if last < ends[0]:  # only weekdays may wrap: fri-sun
+                last += len(_WEEKDAYS)
+            values.update(range(ends[0], last + 1, int(step or 1)))
+        fields.append(frozenset({day % 7 for day in values} if names == _WEEKDAYS else values))
+    return fields
+
+
 def has_possible_date(days: str, months: str) -> bool:
     """Return True if a cron expression's day and month fields match a real date, unlike 30
     February.
