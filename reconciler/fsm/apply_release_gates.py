@@ -126,15 +126,26 @@ def record_gate_verdict(state: State, command: c.RecordGateVerdict) -> State:
     return _put_progress(state, source, replace(source.gate_progress, verdict=command.verdict))
 
 
+def record_pending_sync(state: State, command: c.RecordPendingSync) -> State:
+    """Record the options with which a source's waiting commit is to be deployed."""
+    source = _require_source(state, command.source)
+    return _put_source(state, replace(source, pending_sync=command.pending))
+
+
 def admit_deploy_through_gates(state: State, origin: DeployTrigger) -> tuple[State, DeployTrigger]:
-    """Check the gates for a deploy that is about to start, and use up a bypass.
+    """Check the gates for a deploy that is about to start, and use up a bypass and sync options.
 
     Returns the new state, and `origin` with the user who approved the commit or bypassed the gates.
     Raises CommandRejectedError if a gate is closed. Manual deploys, rollbacks and repeated deploys
     of the running commit have no gates.
     """
     source = state.sources.get(origin.source)
-    if source is None or source.gates is None or origin.kind != "git" or not origin.commit:
+    if source is None or origin.kind != "git" or not origin.commit:
+        return state, origin
+    if source.pending_sync is not None and source.pending_sync.commit == origin.commit:
+        source = replace(source, pending_sync=None)
+        state = _put_source(state, source)
+    if source.gates is None:
         return state, origin
     if origin.commit != source.applied:
         # Otherwise a force push could bring the replaced commit back without a new approval.
@@ -200,7 +211,7 @@ def describe_gates(gates: ReleaseGates | None) -> str:
     parts = (
         gates.checks and f"checks {', '.join(gates.checks)}",
         gates.after and f"after {gates.after}",
-        gates.window and f"window {gates.window} ({gates.timezone or 'UTC'})",
+        gates.window and f"window {gates.windows} ({gates.timezone or 'UTC'})",
         "approval" if gates.approval else "",
     )
     return "; ".join(part for part in parts if part)

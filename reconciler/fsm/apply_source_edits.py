@@ -59,8 +59,8 @@ def _with_settings(state: State, source: Source, values: Mapping[str, object]) -
         gate_progress=replace(source.gate_progress, verdict=None),
     )
     if changed & (MANIFEST_SETTINGS | HISTORY_SETTINGS):
-        # Approvals and the bypass were given for a plan that no longer applies.
-        source = replace(source, gate_progress=GateApprovalsAndVerdict())
+        # Approvals, the bypass and sync options were given for a plan that no longer applies.
+        source = replace(source, gate_progress=GateApprovalsAndVerdict(), pending_sync=None)
     if changed & MANIFEST_SETTINGS:
         # Admission still rejects the very versions that were rolled back.
         source = replace(source, quarantined=())

@@ -697,7 +697,7 @@ class ReleaseGates(ImmutableRecord, frozen=True, kw_only=True, since=7):
     - `checks`: the names of the checks that must have passed at the forge.
     - `after`: the source that must have run the commit successfully.
     - `window`: a cron expression for the minutes in which a deploy may start, in `timezone` ("" for
-      UTC).
+      UTC). The minutes of `more_windows` are open too.
     - `approval`: a user must approve the commit.
     """
 
@@ -706,6 +706,12 @@ class ReleaseGates(ImmutableRecord, frozen=True, kw_only=True, since=7):
     window: str = ""
     timezone: str = ""
     approval: bool = False
+    more_windows: tuple[str, ...] = added_in_format(8, ())
+
+    @property
+    def windows(self) -> str:
+        """All cron expressions of the deploy window, separated by semicolons."""
+        return "; ".join((self.window, *self.more_windows))
 
 
 class CommitApproval(ImmutableRecord, frozen=True, since=7):
@@ -727,7 +733,7 @@ class GateState(ImmutableRecord, frozen=True, since=7):
 class GateVerdict(ImmutableRecord, frozen=True, kw_only=True, since=7):
     """The leader's evaluation of all gates for the commit that a source would deploy next.
 
-    - `branch_head`: differs from `commit` if `after` has selected an earlier commit.
+    - `branch_head`: differs from `commit` if `after` or `checks` has selected an earlier commit.
     - `valid_until_ms`: if all gates are open, the time by which the deploy must start.
     - `forge_error_since_ms`: since when the checks cannot be read; 0 if they can.
     """
@@ -744,6 +750,15 @@ class GateVerdict(ImmutableRecord, frozen=True, kw_only=True, since=7):
     def is_open(self) -> bool:
         """Whether every gate is open."""
         return all(state.is_open for state in self.states)
+
+
+class PendingSync(ImmutableRecord, frozen=True, kw_only=True, since=8):
+    """The options of `mill git sync` for a commit whose deploy cannot start yet."""
+
+    commit: str
+    retry: bool = False
+    allow_empty: bool = False
+    no_cache: bool = False
 
 
 class GateApprovalsAndVerdict(ImmutableRecord, frozen=True, kw_only=True):
@@ -833,6 +848,7 @@ class Source(ImmutableRecord, frozen=True, kw_only=True):
     has_deploy_key: bool = added_in_format(7, False)
     """Its generated deploy key stays internal, even while its settings do not use the key."""
     moves: tuple[WorkloadMoveBetweenSources, ...] = added_in_format(7, ())
+    pending_sync: PendingSync | None = added_in_format(8, None)
 
 
 class PreviewApprovalDecision(ImmutableRecord, frozen=True, since=4):

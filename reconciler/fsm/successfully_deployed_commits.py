@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from reconciler.fsm.source_deploy_holds import origin_of_last_service_change
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, Source
+from reconciler.fsm.state_records import Deploy, Service, Source, Task
 
 
 class SuccessfullyDeployedCommits(NamedTuple):
@@ -37,7 +38,61 @@ def find_successfully_deployed_commits(
         return SuccessfullyDeployedCommits()
     if not has_workloads(state, name):
         return SuccessfullyDeployedCommits(problem=f"{name} runs no service or task")
-    return SuccessfullyDeployedCommits(_replay_deploys(state, source, now_ms))
+    return SuccessfullyDeployedCommits(_replay_deploys(state, source, now_ms, _HotfixTrace()))
+
+
+def find_promotable_commits(state: State, name: str, now_ms: int) -> SuccessfullyDeployedCommits:
+    """Return the successfully deployed commits of a source that no hotfix masked while they ran."""
+    deployed = find_successfully_deployed_commits(state, name, now_ms)
+    if not deployed.commits:
+        return deployed
+    unmasked = _replay_deploys(state, state.sources[name], now_ms, _trace_hotfixes(state, name))
+    return deployed._replace(commits=tuple(c for c in deployed.commits if c in unmasked))
+
+
+def list_workloads_with_hotfix(state: State, source: str) -> list[str]:
+    """Return the sorted names of a source's services and tasks that differ from its commit."""
+    workloads: dict[str, Service | Task] = {**state.services, **state.tasks}
+    return sorted(name for name, w in workloads.items() if w.owner == source and w.diverged)
+
+
+class _HotfixTrace(NamedTuple):
+    """The ids of the deploys after which a source had a hotfix, and whether it has one now."""
+
+    deploys: frozenset[str] = frozenset()
+    is_current: bool = False
+
+
+def _trace_hotfixes(state: State, source: str) -> _HotfixTrace:
+    """Find when a source had a hotfix. A changed number of replicas masks nothing."""
+    deploys = _sort_by_id(
+        deploy
+        for deploy in state.deploys.values()
+        if deploy.committed or deploy.outcome == "deployed"
+    )
+    changes = {
+        deploy.id: [
+            *((c.service, c.action, c.diverged) for c in deploy.changes if c.owner == source),
+            *((c.task, c.action, c.diverged) for c in deploy.tasks if c.owner == source),
+        ]
+        for deploy in deploys
+    }
+    # The deploy of an old hotfix may have been trimmed.
+    always_masked = set(list_workloads_with_hotfix(state, source)).difference(
+        name for rows in changes.values() for name, _, is_diverged in rows if is_diverged
+    )
+    masked: set[str] = set()
+    masked_after: set[str] = set()
+    for deploy in deploys:
+        for name, action, is_diverged in changes[deploy.id]:
+            if action == "remove" or not is_diverged:
+                masked.discard(name)
+            elif deploy.origin.kind not in ("scale", "restart"):
+                masked.add(name)
+        masked.difference_update(c.service for c in deploy.changes if c.owner != source)
+        if masked or always_masked:
+            masked_after.add(deploy.id)
+    return _HotfixTrace(frozenset(masked_after), bool(masked or always_masked))
 
 
 def has_workloads(state: State, source: str) -> bool:
@@ -56,17 +111,25 @@ def _find_rolled_back_service(state: State, source: str) -> str:
     return ""
 
 
-def _replay_deploys(state: State, source: Source, now_ms: int) -> tuple[str, ...]:
+def _replay_deploys(
+    state: State, source: Source, now_ms: int, hotfixes: _HotfixTrace
+) -> tuple[str, ...]:
     """Go through a source's deploys in order, and return the verified commits, newest first.
 
     A commit that changed nothing runs the containers of the commit before it, and so shares that
-    commit's watch period and its fate.
+    commit's watch period and its fate. A hotfix replaces the running commits.
     """
     verified: list[str] = []
     running: list[str] = []
     watch_end_ms, is_reverted, was_undone = 0, False, False
     deploys = _list_successful_deploys(state, source.name)
-    for deploy in deploys:
+    own_ids = {deploy.id for deploy in deploys}
+    for deploy in _sort_by_id(state.deploys[id_] for id_ in own_ids | hotfixes.deploys):
+        if deploy.id not in own_ids:
+            if deploy.started_ms >= watch_end_ms and not is_reverted:
+                verified += running
+            running = []
+            continue
         was_undone = deploy.origin.kind != "git"
         if deploy.origin.kind == "rollback":
             verified, running, watch_end_ms = [], [], 0
@@ -79,8 +142,10 @@ def _replay_deploys(state: State, source: Source, now_ms: int) -> tuple[str, ...
                 running = []
                 watch_end_ms = max(watch_end_ms, _watch_end_ms(state, deploy))
                 is_reverted = is_reverted or bool(deploy.reverted_by)
-            running.append(deploy.origin.commit)
-    if not was_undone and all(deploy.origin.commit != source.applied for deploy in deploys):
+            if deploy.id not in hotfixes.deploys:
+                running.append(deploy.origin.commit)
+    has_no_deploy = all(deploy.origin.commit != source.applied for deploy in deploys)
+    if has_no_deploy and not was_undone and not hotfixes.is_current:
         running.append(source.applied)  # its deploy was trimmed, or predates a restore
     is_watched = any(
         deploy.origin.source == source.name for deploy in state.deploys_in_post_deploy_watch()
@@ -106,9 +171,11 @@ def _list_successful_deploys(state: State, source: str) -> list[Deploy]:
             and (deploy.outcome == "deployed" or deploy.origin.kind == "watch")
         )
 
-    return sorted(
-        filter(is_relevant, state.deploys.values()), key=lambda deploy: (len(deploy.id), deploy.id)
-    )
+    return _sort_by_id(filter(is_relevant, state.deploys.values()))
+
+
+def _sort_by_id(deploys: Iterable[Deploy]) -> list[Deploy]:
+    return sorted(deploys, key=lambda deploy: (len(deploy.id), deploy.id))
 
 
 def _changes_workloads(deploy: Deploy) -> bool:

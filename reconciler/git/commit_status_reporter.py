@@ -9,21 +9,26 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 from urllib.parse import quote, urlsplit
 
 import msgspec
 import structlog
 
 from reconciler.errors import Unprocessable
-from reconciler.fsm.apply_sources import preview_url
+from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS, is_preview, preview_url
 from reconciler.fsm.deploy_receipts import latest_receipt_chain_hash
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import ForgeKind, Source, SourceStatus
-from reconciler.git.repository_url import GitLocation, parse_location
+from reconciler.fsm.state_records import ForgeKind, GateVerdict, Source, SourceStatus
+from reconciler.git.repository_url import HEAD, GitLocation, parse_location
 from reconciler.ledger.replicated_state import Ledger
-from reconciler.net.external_http import HttpRequestError, parse_retry_after_s, post_json
+from reconciler.net.external_http import (
+    HttpRequestError,
+    parse_retry_after_s,
+    post_json,
+    rate_limit_delay_s,
+)
 
 log = structlog.get_logger()
 
@@ -65,6 +70,9 @@ _TRANSIENT_STATUSES = frozenset({408, 409, 423, 425, 429})
 """Worth a retry even without Retry-After. GitLab sends 409 while another update is in progress."""
 _GITLAB_SAME_STATE_MESSAGE = "Cannot transition status"
 """Text in GitLab's response if the commit already has this status."""
+_REPLACED_STATES = ("error", "canceled")
+"""GitHub and Gitea have no final state between success and these; success would mean deployed."""
+MAX_UNFINISHED_STATUSES = 20
 
 
 class CommitStatus(NamedTuple):
@@ -73,7 +81,7 @@ class CommitStatus(NamedTuple):
     """
 
     commit: str
-    status: SourceStatus
+    status: SourceStatus | Literal["replaced"]
     reason: str
     context_suffix: str = ""
     url: str = ""
@@ -83,6 +91,10 @@ class _ForgeErrorBody(msgspec.Struct):
     """The error body that all forges use. GitLab's `message` may be structured."""
 
     message: object
+
+
+class _GitlabStatusBody(msgspec.Struct):
+    pipeline_id: int
 
 
 class CommitStatusRequest(NamedTuple):
@@ -126,9 +138,29 @@ def current_commit_status(source: Source, url: str = "") -> CommitStatus | None:
     """Return the commit status that the source's forge should show now, or None."""
     if not source.forge_kind or not source.head or source.status not in _COMMIT_STATES:
         return None
-    return CommitStatus(
-        source.head, source.status, format_stored_reason_for_display(source.reason), url=url
-    )
+    reason = format_stored_reason_for_display(source.reason)
+    if source.forge_kind == "gitlab" and _COMMIT_STATES[source.status][1] == "pending":
+        # GitLab rejects a second pending status, so the first text must stay true.
+        return CommitStatus(
+            source.head, "waiting", f"waiting; see: mill git show {source.name}", url=url
+        )
+    return CommitStatus(source.head, source.status, reason, url=url)
+
+
+def find_final_status(state: State, source: Source, commit: str) -> CommitStatus:
+    """Return the status of a commit that was pending, and that its source has moved on from."""
+    if commit in source.quarantined:
+        return CommitStatus(commit, "failing", "rolled back")
+    if commit == source.applied or any(
+        (deploy.origin.source, deploy.origin.commit) == (source.name, commit)
+        and (deploy.origin.kind, deploy.outcome) == ("git", "deployed")
+        for deploy in state.deploys.values()
+    ):
+        return CommitStatus(commit, "synced", "deployed")
+    if source.name not in state.sources:
+        return CommitStatus(commit, "replaced", "not deployed: the source was removed")
+    successor = source.head[:SHORT_COMMIT_CHARS] or "another commit"
+    return CommitStatus(commit, "replaced", f"not deployed: replaced by {successor}")
 
 
 def build_status_request(
@@ -137,7 +169,7 @@ def build_status_request(
     """Build the status request in the forge's format. `receipt` is the hash of the latest receipt,
     which is thereby also recorded outside the cluster.
     """
-    github_state, gitlab_state = _COMMIT_STATES[commit_status.status]
+    github_state, gitlab_state = _find_forge_states(commit_status)
     text = " ".join(commit_status.reason.split()) or {"synced": "deployed"}.get(
         commit_status.status, commit_status.status
     )
@@ -157,6 +189,11 @@ def build_status_request(
         if source.forge_kind == "gitlab"
         else {"state": github_state, "context": context, "description": text} | link,
     )
+
+
+def _find_forge_states(commit_status: CommitStatus) -> tuple[str, str]:
+    status = commit_status.status
+    return _REPLACED_STATES if status == "replaced" else _COMMIT_STATES[status]
 
 
 def forge_repository_url(source: Source) -> str:
@@ -216,17 +253,30 @@ class CommitStatusReporter:
         self._ledger = ledger
         self._read_secret = read_secret
         self._problems = problems
+        self._unfinished: dict[str, dict[str, str]] = {}
+        """By source, the commits whose status is pending, with the id of its GitLab pipeline."""
+        self._selections: dict[str, GateVerdict] = {}
+        """By source, the last verdict on a commit before the head of the branch."""
 
     async def run(self) -> None:
         """Run one reporting task for each source that has a forge, until cancelled."""
         tasks: dict[str, asyncio.Task[None]] = {}
+        previous = self._ledger.state
         async with asyncio.TaskGroup() as group:
             async for state in self._ledger.watch_state():
                 desired = {name for name, source in state.sources.items() if source.forge_kind}
                 for name in tasks.keys() - desired:
                     tasks.pop(name).cancel()
                     self._problems.pop(name, None)
+                    self._selections.pop(name, None)
+                    unfinished = self._unfinished.pop(name)
+                    if name not in state.sources:
+                        group.create_task(self._report_removal(previous.sources[name], unfinished))
+                previous = state
+                for name in desired:
+                    self._find_passed_over_head(state.sources[name])
                 for name in sorted(desired - tasks.keys()):
+                    self._unfinished[name] = dict.fromkeys(_list_waiting_commits(state, name), "")
                     tasks[name] = group.create_task(
                         self._report_changes(name), name=f"forge-{name}"
                     )
@@ -236,23 +286,33 @@ class CommitStatusReporter:
         is harmless.
         """
         last_sent: CommitStatus | None = None
-        retry_delay_s = RETRY_DELAY_S
+        unfinished, retry_delay_s = self._unfinished[name], RETRY_DELAY_S
 
-        def changed(state: State) -> bool:
+        def find_unsent_status(state: State) -> CommitStatus | None:
             source = state.sources.get(name)
-            return source is not None and current_commit_status(
-                source, preview_url(state, name)
-            ) not in (None, last_sent)
+            if source is None:
+                return None
+            current = current_commit_status(source, preview_url(state, name))
+            if current not in (None, last_sent):
+                return current
+            waiting = (source.head, self._find_passed_over_head(source))
+            commit = next((commit for commit in unfinished if commit not in waiting), "")
+            return find_final_status(state, source, commit) if commit else None
 
         while True:
-            state = await self._ledger.wait_until(changed)
-            source = state.sources[name]
-            commit_status = current_commit_status(source, preview_url(state, name))
+            state = await self._ledger.wait_until(lambda now: find_unsent_status(now) is not None)
+            source, commit_status = state.sources[name], find_unsent_status(state)
             assert commit_status is not None
-            wait_s = await self._send_status(source, commit_status)
+            is_current = commit_status.commit == source.head
+            wait_s = await self._send_status(source, commit_status, unfinished)
             if wait_s is None:
-                last_sent, retry_delay_s = commit_status, RETRY_DELAY_S
+                retry_delay_s = RETRY_DELAY_S
+                if is_current or (last_sent and last_sent.commit == commit_status.commit):
+                    last_sent = commit_status
                 continue
+            if not is_current and retry_delay_s >= MAX_RETRY_DELAY_S:
+                # The forge may no longer have the commit, as after a force push.
+                unfinished.pop(commit_status.commit, None)
             await asyncio.sleep(wait_s)
             await self._wait_before_retry(state, name, retry_delay_s)
             retry_delay_s = min(2 * retry_delay_s, MAX_RETRY_DELAY_S)
@@ -264,9 +324,33 @@ class CommitStatusReporter:
             timeout_s, lambda now: _delivery_settings(now, name) != settings
         )
 
-    async def _send_status(self, source: Source, commit_status: CommitStatus) -> float | None:
-        """Send a commit status to a source's forge. Return None if it was delivered or permanently
-        rejected, otherwise the forge's retry delay in seconds.
+    def _find_passed_over_head(self, source: Source) -> str:
+        """Return the head of the branch if it still waits while the source shows an earlier commit.
+
+        Also remember the selection, because the verdict returns to the head before the source.
+        """
+        verdict = source.gate_progress.verdict
+        if verdict is None:
+            return ""
+        if verdict.commit != verdict.branch_head:
+            self._selections[source.name] = verdict
+        selection = self._selections.get(source.name)
+        selected = selection and (selection.commit, selection.branch_head)
+        return verdict.branch_head if selected == (source.head, verdict.branch_head) else ""
+
+    async def _report_removal(self, source: Source, unfinished: dict[str, str]) -> None:
+        """Try once to end the pending statuses of a source that was removed."""
+        for commit in list(unfinished):
+            final = find_final_status(self._ledger.state, source, commit)
+            await self._send_status(source, final, unfinished)
+        if source.name not in self._ledger.state.sources:
+            self._problems.pop(source.name, None)
+
+    async def _send_status(
+        self, source: Source, commit_status: CommitStatus, unfinished: dict[str, str]
+    ) -> float | None:
+        """Send a commit status to a source's forge, and update `unfinished`. Return None if it was
+        delivered or permanently rejected, otherwise the forge's retry delay in seconds.
         """
         token = self._read_secret(source.forge_secret)
         if token is None:
@@ -278,13 +362,28 @@ class CommitStatusReporter:
             token.strip(),
             latest_receipt_chain_hash(self._ledger.state.receipts),
         )
+        commit, is_pending = commit_status.commit, _find_forge_states(commit_status)[0] == "pending"
+        if is_pending:
+            unfinished.setdefault(commit, "")  # the request may arrive even if it seems to fail
+            if len(unfinished) > MAX_UNFINISHED_STATUSES:
+                del unfinished[next(other for other in unfinished if other != commit)]
+        if source.forge_kind == "gitlab":
+            body |= self._locate_gitlab_pipeline(source, unfinished.get(commit, ""))
         try:
             response = await post_json(url, headers, body)
         except HttpRequestError as error:
             self._problems[source.name] = _format_no_response(source, error)
             return 0.0
         rejection = format_forge_error(source, response.status_code, response.content)
-        wait_s = parse_retry_after_s(response.status_code, response.headers)
+        wait_s = (
+            rate_limit_delay_s(response.status_code, response.headers, response.content)
+            if response.status_code == 403
+            else parse_retry_after_s(response.status_code, response.headers)
+        )
+        if source.forge_kind == "gitlab" and response.status_code == 403:
+            rejection += "; on a protected branch, the token's role must be allowed to merge"
+        if response.status_code == 404 and commit in unfinished:
+            unfinished[commit] = ""  # its pipeline may have been deleted
         if (
             response.status_code >= 500
             or wait_s
@@ -294,6 +393,10 @@ class CommitStatusReporter:
                 log.warning("status_refused", source=source.name, reason=rejection)
             self._problems[source.name] = rejection
             return wait_s
+        if not is_pending:
+            unfinished.pop(commit, None)
+        elif not unfinished[commit]:
+            unfinished[commit] = _read_pipeline_id(response.content)
         if (
             rejection and _GITLAB_SAME_STATE_MESSAGE not in rejection
         ):  # final, but `mill git show` reports it
@@ -302,6 +405,34 @@ class CommitStatusReporter:
         else:
             self._problems.pop(source.name, None)
         return None
+
+    def _locate_gitlab_pipeline(self, source: Source, pipeline_id: str) -> dict[str, str]:
+        """Return the fields that keep a status in one pipeline. Without them, GitLab adds it to the
+        commit's newest pipeline of any ref, and the earlier status stays pending.
+        """
+        if pipeline_id:
+            return {"pipeline_id": pipeline_id}
+        # A preview's status belongs to the pipeline of its merge request.
+        is_branch = not (source.tags or source.branch == HEAD or source.branch.startswith("refs/"))
+        has_ref = is_branch and not is_preview(self._ledger.state, source.name)
+        return {"ref": source.branch} if has_ref else {}
+
+
+def _list_waiting_commits(state: State, name: str) -> list[str]:
+    """Return the commits for which an earlier leader may have sent a pending status."""
+    source = state.sources[name]
+    verdict = source.gate_progress.verdict
+    commits = [] if source.status in ("synced", "failing") else [source.head]
+    if verdict is not None and verdict.commit == source.head != verdict.branch_head:
+        commits.append(verdict.branch_head)
+    return [commit for commit in commits if commit]
+
+
+def _read_pipeline_id(response_body: bytes) -> str:
+    try:
+        return str(msgspec.json.decode(response_body, type=_GitlabStatusBody).pipeline_id)
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return ""
 
 
 def _delivery_settings(state: State, name: str) -> object:

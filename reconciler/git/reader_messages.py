@@ -52,6 +52,7 @@ class GitQuery(msgspec.Struct, frozen=True, kw_only=True):
     `below`: list the refs with these prefixes instead of reading the branch.
     `tags`: list only the highest tag that matches this pattern, instead of reading the branch.
     `ancestry`: only check that `commit` descends from `since`.
+    `first_parents`: list this many of the commits before `commit` on its branch.
     `times_of`: return the timestamps of these commits.
     `folder`: send the files of the build context with this content hash.
     """
@@ -70,6 +71,7 @@ class GitQuery(msgspec.Struct, frozen=True, kw_only=True):
     below: tuple[str, ...] = ()
     tags: str = ""
     ancestry: bool = False
+    first_parents: int = 0
     times_of: tuple[str, ...] = ()
     folder: str = ""
 
@@ -140,6 +142,12 @@ class CommitTimestamps(msgspec.Struct, frozen=True, tag="times"):
     made_ms: dict[str, int]
 
 
+class CommitHistory(msgspec.Struct, frozen=True, tag="history"):
+    """The ids of the commits before a commit, following first parents, newest first."""
+
+    commits: tuple[str, ...]
+
+
 PollResult = (
     BranchUnchanged | CommitManifests | BranchOrPathMissing | RepositoryUnreachable | CommitRejected
 )
@@ -151,6 +159,7 @@ GitQueryResult = (
     | CommitRejected
     | RefListing
     | CommitTimestamps
+    | CommitHistory
 )
 
 

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from dulwich.object_format import SHA1
+from dulwich.object_store import BaseObjectStore
 from dulwich.objects import Blob, Commit, ObjectID, ShaFile, Tag, Tree
 from dulwich.pack import UnpackedObject, pack_objects_to_data
 from dulwich.refs import Ref
@@ -33,6 +34,7 @@ from reconciler.git.commit_tree_reader import (
 from reconciler.git.reader_messages import (
     BranchHead,
     BranchOrPathMissing,
+    CommitHistory,
     CommitRejected,
     CommitTimestamps,
     GitQuery,
@@ -81,6 +83,8 @@ def run_query(target: GitQuery, limits: GitReadLimits, mode: ReaderMode) -> GitQ
             return read_highest_tag(target)
         if target.ancestry:
             return check_ancestry(target, limits)
+        if target.first_parents:
+            return _read_first_parents(target, limits)
         if target.times_of:
             return _read_commit_times(target, limits)
         return read_branch_head(target, limits) if mode == "heads" else read_commit(target, limits)
@@ -111,6 +115,32 @@ def _read_refs(target: GitQuery) -> GitQueryResult:
             "use a narrower pattern, such as --branches 'feature/*'"
         )
     return RefListing(commits)
+
+
+def _read_first_parents(target: GitQuery, limits: GitReadLimits) -> CommitHistory:
+    """List the commits before `target.commit`, as far as they can be fetched."""
+
+    def walk(objects: BaseObjectStore | dict[ObjectID, ShaFile]) -> CommitHistory:
+        commits: list[str] = []
+        sha = ObjectID(target.commit.encode())
+        while len(commits) < target.first_parents and sha in objects:
+            commit = objects[sha]
+            if not isinstance(commit, Commit) or not commit.parents:
+                break
+            sha = commit.parents[0]
+            commits.append(sha.decode())
+        return CommitHistory(tuple(commits))
+
+    if target.location.kind == "folder":
+        return CommitHistory(())
+    if target.location.kind == "local":
+        with open_local_repo(target) as repo:
+            return walk(repo.object_store)
+    try:
+        fetched = fetch_pack(target, limits, target.first_parents, b"tree:0")
+    except FetchTooLargeError:  # the server ignored the filter and sent trees too
+        return CommitHistory(())
+    return walk(fetched[1]) if fetched else CommitHistory(())
 
 
 def _read_commit_times(target: GitQuery, limits: GitReadLimits) -> GitQueryResult:

@@ -4,6 +4,8 @@ results and the commit history are arguments.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import takewhile
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -12,31 +14,41 @@ from reconciler.fsm.apply_release_gates import find_approval
 from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import GateState, GateVerdict, ReleaseGates, Source
-from reconciler.fsm.successfully_deployed_commits import find_successfully_deployed_commits
+from reconciler.fsm.successfully_deployed_commits import (
+    find_promotable_commits,
+    find_successfully_deployed_commits,
+    list_workloads_with_hotfix,
+)
+from reconciler.git.check_matching import CheckOutcome
 from reconciler.git.deploy_windows import (
     format_local_time,
     is_window_open,
     next_opening_ms,
     remaining_open_ms,
 )
-from reconciler.git.forge_checks import CheckOutcome, CheckResults, ChecksUnavailable
+from reconciler.git.forge_checks import CheckResults, ChecksUnavailable
 from reconciler.git.reader_messages import CommitManifests
 
 VERDICT_LIFETIME_MS = 300_000
 """How long admission may take after the gates were found open. They are then checked again."""
 MAX_PROMOTION_CANDIDATES = 3
 """Each candidate may cost two fetches of the commit history."""
+MAX_EARLIER_COMMITS = 50
+"""How far behind the head a commit that has passed its checks is looked for."""
+MAX_NAMES_IN_REASON = 10
 
 _CHECK_PHRASES: dict[CheckOutcome, str] = {
     "failed": "failed",
     "skipped": "was skipped",
+    "manual": "must be started or approved at the forge",
     "pending": "is pending",
+    "elsewhere": "has run only for another branch or event, such as a pull request",
     "missing": "has not been reported yet",
 }
 
 
 class CommitPromotionCandidate(NamedTuple):
-    """The commit that the gate `after` has selected in the history of `branch_head`.
+    """The commit that the gates `after` and `checks` have selected in the history of `branch_head`.
 
     If `commit` is "", `obstacle` may say why the other source's newest commit was not selected.
     """
@@ -55,14 +67,23 @@ def list_promotion_candidates(
     deployed or, unless `retry` is set, rolled back.
     """
     assert source.gates is not None
-    newer: list[str] = []
-    for commit in find_successfully_deployed_commits(state, source.gates.after, now_ms).commits:
-        if commit == source.applied or (commit in source.quarantined and not retry):
-            break
-        newer.append(commit)
+    verified = find_promotable_commits(state, source.gates.after, now_ms).commits
+    newer = take_undeployed_commits(source, verified, retry=retry)
     if head in newer:
-        return [head]
-    return [] if source.tags else newer[:MAX_PROMOTION_CANDIDATES]
+        return [head] if source.tags or not source.gates.checks else newer[newer.index(head) :]
+    return [] if source.tags else newer
+
+
+def take_undeployed_commits(source: Source, commits: Iterable[str], *, retry: bool) -> list[str]:
+    """Return `commits`, which are newest first, up to the one that the source has deployed or,
+    unless `retry` is set, rolled back.
+    """
+    return list(
+        takewhile(
+            lambda commit: commit != source.applied and (retry or commit not in source.quarantined),
+            commits,
+        )
+    )[: MAX_EARLIER_COMMITS + 1]
 
 
 def evaluate_gates(
@@ -101,7 +122,7 @@ def evaluate_gates(
     if not verdict.is_open:
         return verdict
     lifetime_ms = (
-        remaining_open_ms(gates.window, gates.timezone or "UTC", now_ms, VERDICT_LIFETIME_MS)
+        remaining_open_ms(gates.windows, gates.timezone or "UTC", now_ms, VERDICT_LIFETIME_MS)
         if gates.window
         else VERDICT_LIFETIME_MS
     )
@@ -129,13 +150,17 @@ def describe_wait_of_pushed_commit(source: Source, commit: str) -> str:
     """Return why a commit that was just pushed waits at a gate, or "" if it is not known to."""
     if source.head == commit:
         return source.reason if source.status == "gated" else ""
-    # With `after`, the source's status may remain that of an earlier commit.
+    # With `after` or `checks`, the source's status may remain that of an earlier commit.
     verdict = source.gate_progress.verdict
     is_busy = source.status == "failing" or (verdict is not None and verdict.branch_head == commit)
-    if source.gates is None or not source.gates.after or not is_busy:
+    if source.gates is None or not (source.gates.after or source.gates.checks) or not is_busy:
         return ""
     if verdict is not None and verdict.commit == commit:
         return ""  # its status follows
+    if not source.gates.after:
+        is_passed_over = verdict is not None and verdict.branch_head == commit
+        reason = f"{commit[:SHORT_COMMIT_CHARS]} is waiting: its checks have not passed"
+        return reason if is_passed_over else ""
     return f"{commit[:SHORT_COMMIT_CHARS]} is waiting: {source.gates.after} has not deployed it yet"
 
 
@@ -145,29 +170,33 @@ def _evaluate_checks(checks: CheckResults | ChecksUnavailable | None) -> GateSta
     if isinstance(checks, ChecksUnavailable):
         return GateState("checks", False, f"cannot read the checks: {checks.reason}")
     problems = [
-        f"check {name} {phrase}"
+        f"check {name} {checks.reasons.get(name, phrase)}"
         for outcome, phrase in _CHECK_PHRASES.items()
         for name in checks.outcomes
         if checks.outcomes[name] == outcome
     ]
     passed = f"{', '.join(checks.outcomes)} passed"
-    return GateState("checks", not problems, ", ".join(problems) or passed)
+    detail = ", ".join(problems) or passed
+    if "missing" in checks.outcomes.values() and checks.reported:
+        names = [name[:60] for name in checks.reported[:MAX_NAMES_IN_REASON]]
+        more = ", …" if len(checks.reported) > MAX_NAMES_IN_REASON else ""
+        detail += f" (the forge reports {', '.join(names)}{more})"
+    return GateState("checks", not problems, detail)
 
 
 def _evaluate_after(
     state: State, gates: ReleaseGates, commit: str, now_ms: int, promotion: CommitPromotionCandidate
 ) -> GateState:
     name = gates.after
-    verified, other = (
-        find_successfully_deployed_commits(state, name, now_ms),
-        state.sources.get(name),
-    )
+    verified, other = find_promotable_commits(state, name, now_ms), state.sources.get(name)
     if commit == promotion.commit and commit in verified.commits:
         return GateState("after", True, f"it ran on {name}")
     if other is None or verified.problem:
         detail = verified.problem
     elif commit in other.quarantined:
         detail = f"it was rolled back on {name}"
+    elif commit == other.applied and (hotfixes := _find_masking_hotfixes(state, other, now_ms)):
+        detail = f"a hotfix of {', '.join(hotfixes)} masks it on {name} (see: mill hotfix list)"
     elif commit == other.applied and commit not in verified.commits:
         detail = f"it has not completed its watch period on {name}"
     else:
@@ -176,11 +205,20 @@ def _evaluate_after(
     return GateState("after", False, detail)
 
 
+def _find_masking_hotfixes(state: State, source: Source, now_ms: int) -> list[str]:
+    """Return the workloads whose hotfix keeps a source's running commit from being promoted."""
+    is_masked = (
+        source.applied in find_successfully_deployed_commits(state, source.name, now_ms).commits
+        and source.applied not in find_promotable_commits(state, source.name, now_ms).commits
+    )
+    return list_workloads_with_hotfix(state, source.name) if is_masked else []
+
+
 def _evaluate_window(gates: ReleaseGates, now_ms: int) -> GateState:
     timezone = gates.timezone or "UTC"
-    if is_window_open(gates.window, timezone, now_ms):
+    if is_window_open(gates.windows, timezone, now_ms):
         return GateState("window", True, "the deploy window is open")
-    opening_ms = next_opening_ms(gates.window, timezone, now_ms)
+    opening_ms = next_opening_ms(gates.windows, timezone, now_ms)
     until = f" until {format_local_time(timezone, opening_ms)}" if opening_ms else ""
     return GateState("window", False, f"the deploy window is closed{until}")
 

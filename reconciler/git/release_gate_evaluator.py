@@ -6,7 +6,6 @@ checks and the commit history again, and finds approvals in the log.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
@@ -16,9 +15,10 @@ from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS
 from reconciler.fsm.commands import RecordGateVerdict
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import GateVerdict, Source
-from reconciler.fsm.successfully_deployed_commits import find_successfully_deployed_commits
+from reconciler.fsm.successfully_deployed_commits import find_promotable_commits
+from reconciler.git.check_poller import CheckPoller, ReadChecks
 from reconciler.git.deploy_windows import MINUTE_MS
-from reconciler.git.forge_checks import CheckResults, ChecksUnavailable, read_checks
+from reconciler.git.forge_checks import CheckResults, ChecksUnavailable
 from reconciler.git.reader_messages import (
     BranchOrPathMissing,
     BranchUnchanged,
@@ -28,26 +28,22 @@ from reconciler.git.reader_messages import (
     RepositoryUnreachable,
 )
 from reconciler.git.release_gate_decisions import (
+    MAX_EARLIER_COMMITS,
+    MAX_PROMOTION_CANDIDATES,
     CommitPromotionCandidate,
     evaluate_gates,
     is_verdict_recorded,
     list_promotion_candidates,
+    take_undeployed_commits,
 )
 from reconciler.git.repository_url import GitCredentials, GitLocation
 from reconciler.git.sync_decisions import SyncOptions, format_error_with_hint
 from reconciler.ledger.replicated_state import Ledger
 
-MAX_CHECK_INTERVAL_S = 60.0
-CHECK_INTERVAL_RATIO = 0.05
-"""Checks are read less often the longer a commit waits, because GitHub allows a token 5,000
-requests an hour: after ten minutes, every 30 s."""
-MAX_RATE_LIMIT_WAIT_S = 3600.0
 MAX_CACHED_ANCESTRIES = 64
+CI_START_DELAY_S = 15.0
+"""How long a forge may take to list the runs of a commit that was just pushed."""
 
-ReadChecks = Callable[
-    [Source, str, Sequence[str], str], Awaitable[CheckResults | ChecksUnavailable]
-]
-"""A callback that reads the named checks of a commit with a token, such as `read_checks`."""
 LocateRepository = Callable[[Source], tuple[GitLocation, GitCredentials | None]]
 """A callback that returns a source's repository and its credentials, or raises MillError."""
 
@@ -81,21 +77,24 @@ class CommitHistoryReader(Protocol):
         """Return whether `descendant` is known to descend from `ancestor`."""
         ...
 
+    async def list_earlier_commits(
+        self,
+        location: GitLocation,
+        branch: str,
+        commit: str,
+        limit: int,
+        *,
+        credentials: GitCredentials | None = None,
+    ) -> tuple[str, ...] | RepositoryUnreachable:
+        """Return up to `limit` commits before `commit` on its branch, newest first."""
+        ...
+
 
 class ReleaseGateDependencies(NamedTuple):
     """The outside world as the gates see it: repositories and forges."""
 
     history: CommitHistoryReader
-    read_checks: ReadChecks = read_checks
-
-
-class _CheckReading(NamedTuple):
-    """The last result for a commit, when the commit was first checked, and when to check again."""
-
-    key: object
-    result: CheckResults | ChecksUnavailable
-    first_at: float
-    next_at: float
+    read_checks: ReadChecks | None = None
 
 
 class ReleaseGateEvaluator:
@@ -111,11 +110,11 @@ class ReleaseGateEvaluator:
         self._ledger = ledger
         self._readers = readers
         self._locate = locate
-        self._read_secret = read_secret
         self._promotion = CommitPromotionCandidate()
         self._ancestries: dict[tuple[str, str], bool] = {}
-        self._checks: _CheckReading | None = None
-        self._rate_limited_until = 0.0
+        self._history: tuple[str, ...] = ("",)  # the head, and the commits before it
+        self._unreadable: set[str] = set()  # earlier commits that were rejected, as if unsigned
+        self._checks = CheckPoller(read_secret, readers.read_checks if readers else None)
         self._confirmed_commit, self._confirmations = "", SyncOptions()
         self._inputs: object = None
 
@@ -127,10 +126,12 @@ class ReleaseGateEvaluator:
         *,
         retry: bool,
     ) -> PollResult:
-        """Poll a source that has the gate `after`, as if its head were the commit to promote.
+        """Poll a source that has the gate `after` or `checks`, as if its head were the newest
+        commit that these gates let through.
 
         If there is no such commit, return the real head, which then waits at the gate.
         """
+        self._checks.start_poll()
         # While an earlier commit is selected, the head need not be read again either.
         is_selected = last and last == self._promotion.commit
         result = await poll_head(self._promotion.branch_head if is_selected else last)
@@ -149,35 +150,99 @@ class ReleaseGateEvaluator:
             return result
         if target == last:
             return BranchUnchanged(last)
-        return await (poll_head(last) if target == head else self.read_commit(source, target))
+        if target != head:
+            result = await self.read_commit(source, target)
+            is_rejected = isinstance(result, CommitRejected | BranchOrPathMissing)
+            if not is_rejected or (source.gates and source.gates.after):
+                return result
+            self._unreadable.add(target)
+            self._promotion = CommitPromotionCandidate(head)
+        return await poll_head(last)
 
     async def _find_promotion(
         self, source: Source, head: str, retry: bool
     ) -> CommitPromotionCandidate | RepositoryUnreachable:
+        assert source.gates is not None
         state, now_ms = self._ledger.state, self._ledger.clock.wall_ms()
         if head == source.applied or find_gate_bypass(source, head, now_ms):
             return CommitPromotionCandidate(head)
+        if not source.gates.after:
+            return await self._find_earlier_passed_commit(source, head, retry)
+        candidates = list_promotion_candidates(state, source, head, now_ms, retry=retry)
+        if source.gates.checks and len(candidates) > 1:
+            # If none has passed, the newest waits for its checks.
+            passed = await self._find_passed_commit(source, candidates)
+            candidates = [passed, *candidates] if passed else candidates
         obstacle = ""
-        for commit in list_promotion_candidates(state, source, head, now_ms, retry=retry):
-            if commit == head:
-                return CommitPromotionCandidate(head, head)
-            for ancestor, descendant, problem in (
-                (commit, head, f"is not in the history of {source.branch}"),
-                (
-                    source.applied,
-                    commit,
-                    f"is not newer than {source.applied[:SHORT_COMMIT_CHARS]}",
-                ),
-            ):
-                is_ancestor = not ancestor or await self._is_ancestor(source, ancestor, descendant)
-                if isinstance(is_ancestor, RepositoryUnreachable):
-                    return is_ancestor
-                if not is_ancestor:
-                    obstacle = obstacle or f"its commit {commit[:SHORT_COMMIT_CHARS]} {problem}"
-                    break
-            else:
+        for commit in list(dict.fromkeys(candidates))[:MAX_PROMOTION_CANDIDATES]:
+            problem = await self._find_history_problem(source, commit, head)
+            if isinstance(problem, RepositoryUnreachable):
+                return problem
+            if not problem:
                 return CommitPromotionCandidate(head, commit)
+            obstacle = obstacle or f"its commit {commit[:SHORT_COMMIT_CHARS]} {problem}"
         return CommitPromotionCandidate(head, obstacle=obstacle)
+
+    async def _find_earlier_passed_commit(
+        self, source: Source, head: str, retry: bool
+    ) -> CommitPromotionCandidate | RepositoryUnreachable:
+        """If `head` has not passed its checks, select the newest earlier commit that has."""
+        if source.tags or head in source.quarantined:
+            return CommitPromotionCandidate(head)
+        checks = await self._checks.read(source, head)
+        if isinstance(checks, CheckResults) and checks.have_passed:
+            return CommitPromotionCandidate(head)
+        if self._history[0] != head:
+            location, credentials = self._locate(source)
+            earlier = await self._require_readers().history.list_earlier_commits(
+                location, source.branch, head, MAX_EARLIER_COMMITS, credentials=credentials
+            )
+            if isinstance(earlier, RepositoryUnreachable):
+                return earlier
+            self._history = (head, *earlier)
+            self._unreadable &= set(earlier)
+        commits = take_undeployed_commits(source, self._history, retry=retry)
+        commit = await self._find_passed_commit(source, commits)
+        if not commit or commit in self._unreadable:
+            return CommitPromotionCandidate(head)
+        problem = await self._find_history_problem(source, commit, head)
+        if isinstance(problem, RepositoryUnreachable):
+            return problem
+        return CommitPromotionCandidate(head, "" if problem else commit)
+
+    async def _find_passed_commit(self, source: Source, commits: Sequence[str]) -> str:
+        """Return the first of `commits` whose checks have passed, or ""."""
+        for commit in commits:
+            checks = await self._checks.read(source, commit, is_newest=commit == commits[0])
+            if isinstance(checks, ChecksUnavailable):
+                # Keep the selection during an outage, so that its approval is not asked for again.
+                return self._promotion.commit if self._promotion.commit in commits else ""
+            if checks.have_passed:
+                return commit
+            # After a rollback, this may be the fix, so an earlier commit must not go out instead.
+            if (source.hold or source.resumed) and (
+                set(checks.outcomes.values()) != {"missing"}
+                or self._checks.seconds_since_first_read(commit) < CI_START_DELAY_S
+            ):
+                break
+        return ""
+
+    async def _find_history_problem(
+        self, source: Source, commit: str, head: str
+    ) -> str | RepositoryUnreachable:
+        """Return why a commit does not lie between the running one and `head`, or ""."""
+        if commit == head:
+            return ""
+        for ancestor, descendant, problem in (
+            (commit, head, f"is not in the history of {source.branch}"),
+            (source.applied, commit, f"is not newer than {source.applied[:SHORT_COMMIT_CHARS]}"),
+        ):
+            is_ancestor = not ancestor or await self._is_ancestor(source, ancestor, descendant)
+            if isinstance(is_ancestor, RepositoryUnreachable):
+                return is_ancestor
+            if not is_ancestor:
+                return problem
+        return ""
 
     async def _is_ancestor(
         self, source: Source, ancestor: str, descendant: str
@@ -225,7 +290,7 @@ class ReleaseGateEvaluator:
             or find_gate_bypass(source, commit.sha, clock.wall_ms())
         ):
             return None
-        promotion = self._promotion if gates.after else CommitPromotionCandidate()
+        promotion = self._promotion if gates.after or gates.checks else CommitPromotionCandidate()
         checks = await self._read_checks(source, commit, promotion) if gates.checks else None
         # Reading the checks took time, so use the current approvals and the current time.
         state = self._ledger.state
@@ -241,34 +306,15 @@ class ReleaseGateEvaluator:
         self, source: Source, commit: CommitManifests, promotion: CommitPromotionCandidate
     ) -> CheckResults | ChecksUnavailable:
         """Read a commit's checks, or return a recent result if that keeps the commit waiting."""
-        assert source.gates is not None
-        if not source.forge_kind:
-            return ChecksUnavailable("the source has no forge token")
-        token = self._read_secret(source.forge_secret)
-        if token is None:
-            return ChecksUnavailable(f"secret {source.forge_secret} not found")
-        state, now = self._ledger.state, asyncio.get_running_loop().time()
-        key, last = (commit.sha, source.gates.checks, token), self._checks
-        if last is not None and now < self._rate_limited_until:
-            return last.result
-        if last is not None and last.key == key and now < last.next_at:
-            now_ms = self._ledger.clock.wall_ms()
-            if not evaluate_gates(state, source, commit, now_ms, promotion, last.result).is_open:
-                return last.result
-        result = await self._require_readers().read_checks(
-            source, commit.sha, source.gates.checks, token
-        )
-        first_at = last.first_at if last is not None and last.key == key else now
-        interval_s = min((now - first_at) * CHECK_INTERVAL_RATIO, MAX_CHECK_INTERVAL_S)
-        self._checks = _CheckReading(key, result, first_at, now + interval_s)
-        if isinstance(result, ChecksUnavailable):
-            self._rate_limited_until = now + min(result.retry_after_s, MAX_RATE_LIMIT_WAIT_S)
-        return result
+        checks = await self._checks.read(source, commit.sha)
+        state, now_ms = self._ledger.state, self._ledger.clock.wall_ms()
+        if evaluate_gates(state, source, commit, now_ms, promotion, checks).is_open:
+            return await self._checks.read(source, commit.sha, must_be_current=True)
+        return checks
 
     def expire_cached_ci_checks(self) -> None:
         """Read the checks at the next poll, unless the forge has asked for a pause."""
-        if self._checks is not None:
-            self._checks = self._checks._replace(next_at=0.0)
+        self._checks.expire()
 
     def store_user_confirmations(self, commit: str, options: SyncOptions) -> None:
         """Remember a user's `--retry` and `--allow-empty` for as long as the commit waits."""
@@ -296,10 +342,10 @@ class ReleaseGateEvaluator:
             progress.bypass,
             gates.after
             and (
-                find_successfully_deployed_commits(state, gates.after, now_ms),
+                find_promotable_commits(state, gates.after, now_ms),
                 (other := state.sources.get(gates.after)) and (other.applied, other.quarantined),
-                (source.applied, source.quarantined),
             ),
+            (gates.after or gates.checks) and (source.applied, source.quarantined),
         )
         has_changed, self._inputs = inputs != self._inputs, inputs
         return has_changed

@@ -26,6 +26,7 @@ from reconciler.git.reader_messages import (
     BranchHead,
     BranchOrPathMissing,
     BranchUnchanged,
+    CommitHistory,
     CommitManifests,
     CommitRejected,
     CommitTimestamps,
@@ -190,7 +191,7 @@ class RepositoryPoller:
                 | CommitRejected()
             ):
                 return result
-            case BranchHead() | RefListing() | CommitTimestamps():
+            case BranchHead() | RefListing() | CommitTimestamps() | CommitHistory():
                 raise AssertionError(
                     "internal error: the git fetch returned something other than a commit"
                 )
@@ -231,7 +232,7 @@ class RepositoryPoller:
         )
         async with self._fetch_slots:
             result = await self._run_commit_query(target, deadline_s)
-        assert not isinstance(result, BranchHead | RefListing | CommitTimestamps), (
+        assert not isinstance(result, BranchHead | RefListing | CommitTimestamps | CommitHistory), (
             "internal error: the git fetch returned something other than a commit"
         )
         return result
@@ -264,6 +265,33 @@ class RepositoryPoller:
             result if isinstance(result, RepositoryUnreachable) else isinstance(result, BranchHead)
         )
 
+    async def list_earlier_commits(
+        self,
+        location: GitLocation,
+        branch: str,
+        commit: str,
+        limit: int,
+        *,
+        credentials: GitCredentials | None = None,
+    ) -> tuple[str, ...] | RepositoryUnreachable:
+        """Return up to `limit` commits before `commit`, following first parents, newest first."""
+        try:
+            location = await self._resolve_location(location)
+        except MillError as error:
+            return RepositoryUnreachable(error.what)
+        target = GitQuery(
+            location=location,
+            branch=branch,
+            credentials=credentials,
+            commit=commit,
+            first_parents=limit,
+        )
+        async with self._fetch_slots:
+            result = await self._run_commit_query(target, DEFAULT_READ_TIMEOUT_S)
+        if isinstance(result, RepositoryUnreachable):
+            return result
+        return result.commits if isinstance(result, CommitHistory) else ()
+
     async def write_commit(
         self,
         location: GitLocation,
@@ -290,9 +318,9 @@ class RepositoryPoller:
             )
             async with self._fetch_slots:
                 result = await self._run_commit_query(target, deadline_s)
-            assert not isinstance(result, CommitManifests | RefListing | CommitTimestamps), (
-                "nothing was to be read"
-            )
+            assert not isinstance(
+                result, CommitManifests | RefListing | CommitTimestamps | CommitHistory
+            ), "nothing was to be read"
             if hosted is not None and isinstance(result, BranchHead):
                 await hosted.update_branch(location.path, branch, head, result.sha)
         except MillError as error:

@@ -17,12 +17,13 @@ import msgspec
 import structlog
 
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable, Unprocessable
-from reconciler.fsm.commands import RecordSourcePoll, ReleaseSourceHold
+from reconciler.fsm.commands import RecordPendingSync, RecordSourcePoll, ReleaseSourceHold
 from reconciler.fsm.secret_encryption import deploy_key_secret_name
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     Deploy,
     GateApprovalsAndVerdict,
+    PendingSync,
     Source,
     hosted_repository_name,
 )
@@ -91,6 +92,7 @@ than a short poll interval.
 """
 REPAIR_RETRY_DELAY_S = 60.0
 """The time between attempts to rebuild a lost image while a newer commit is gated."""
+PENDING_SYNC_FORMAT = 8
 
 
 class ReadCommitCallback(Protocol):
@@ -439,6 +441,7 @@ class SourceController:
             await asyncio.sleep(WATCH_RETRY_DELAY_S)
 
     async def _run_source_loop(self, name: str, poll_state: _SourcePollState) -> None:
+        self._restore_pending_sync(name, poll_state)
         while True:
             poll_state.wake.clear()
             options, poll_state.sync_options = poll_state.sync_options, SyncOptions()
@@ -457,6 +460,33 @@ class SourceController:
                     )
                     await self._record_crash(name, error)
             await self._wait_for_next_poll(name, poll_state)
+
+    def _restore_pending_sync(self, name: str, poll_state: _SourcePollState) -> None:
+        """Take over the options of a `mill git sync` that an earlier leader could not act on."""
+        source = self._ledger.state.sources.get(name)
+        if source is not None and (pending := source.pending_sync):
+            poll_state.no_cache_pending = pending.no_cache
+            poll_state.gatekeeper.store_user_confirmations(
+                pending.commit, SyncOptions(forced=pending.retry, allow_empty=pending.allow_empty)
+            )
+
+    async def _record_pending_sync(self, name: str, commit: str, options: SyncOptions) -> None:
+        """Record the options that a commit is yet to be deployed with, for the next leader."""
+        pending: PendingSync | None = PendingSync(
+            commit=commit,
+            retry=options.forced,
+            allow_empty=options.allow_empty,
+            no_cache=options.no_cache,
+        )
+        if pending == PendingSync(commit=commit):
+            pending = None
+        state = self._ledger.state
+        if (
+            name in state.sources
+            and state.sources[name].pending_sync != pending
+            and state.all_nodes_support_format(PENDING_SYNC_FORMAT)
+        ):
+            await self._ledger.propose_command(RecordPendingSync(name, pending))
 
     async def _record_crash(self, name: str, error: Exception) -> None:
         """Record an unexpected error in a source's status, which would otherwise stay `synced`."""
@@ -530,19 +560,40 @@ class SourceController:
                 )
                 if poll_state.retry_commit is not None and poll_state.retry_commit.sha != head:
                     poll_state.retry_commit, poll_state.failed_attempts = None, 0
+                if isinstance(poll_result, CommitManifests):
+                    await self._record_pending_sync(
+                        source.name, head, SyncOptions(no_cache=options.no_cache)
+                    )
                 await self._record(command)
             case DeployCommitDecision(commit):
+                await self._record_pending_sync(source.name, commit.sha, options)
                 verdict = await poll_state.gatekeeper.evaluate(source, commit)
                 source = self._ledger.state.sources.get(source.name, source)
                 if self._is_suspended(source):
                     return
                 if verdict is None or verdict.is_open:
-                    await self._apply(source, commit, poll_state, options)
+                    result = await self._apply(source, commit, poll_state, options)
+                    await self._keep_unused_options(source, commit, poll_state, options, result)
                 else:
                     reason = describe_closed_gates(verdict)
                     await self._wait_at_gates(source, commit, reason, poll_state, options)
             case _:
                 assert_never(decision)
+
+    async def _keep_unused_options(
+        self,
+        source: Source,
+        commit: CommitManifests,
+        poll_state: _SourcePollState,
+        options: SyncOptions,
+        result: SyncResult,
+    ) -> None:
+        """Keep a user's options for the next attempt if this one could not use them."""
+        if isinstance(result, CommitCannotDeployYet):
+            poll_state.gatekeeper.store_user_confirmations(commit.sha, options)
+        else:
+            options = SyncOptions(no_cache=poll_state.no_cache_pending)
+        await self._record_pending_sync(source.name, commit.sha, options)
 
     async def _wait_at_gates(
         self,
@@ -655,11 +706,12 @@ class SourceController:
             options.requires_redeploy
             or (options.forced and last in source.quarantined)
             or (poll_state.no_cache_pending and poll_state.failed_polls)
+            or (source.pending_sync and not poll_state.settled_head)
             or (options != SyncOptions() and (image_lost or last != source.applied))
             or (image_lost and not poll_state.settled_head and last not in source.quarantined)
         ):
             last = ""
-        if source.gates is not None and source.gates.after:
+        if source.gates is not None and (source.gates.after or source.gates.checks):
             poll_result = await poll_state.gatekeeper.select_commit(
                 source, last, partial(self._poll, source), retry=options.forced
             )
@@ -762,7 +814,7 @@ class SourceController:
         commit: CommitManifests,
         poll_state: _SourcePollState,
         options: SyncOptions,
-    ) -> None:
+    ) -> SyncResult:
         log.info("source_applying", source=source.name, commit=commit.sha)
         poll_state.repair_problem = ""
         watch = asyncio.create_task(self._record_deploying(source.name, commit.sha))
@@ -804,6 +856,7 @@ class SourceController:
         current = self._ledger.state.sources.get(source.name)
         if current is not None and current.redeploy_index == source.redeploy_index:
             await self._record(make_sync_result_command(current, commit.sha, result))
+        return result
 
     async def _record_deploying(self, name: str, sha: str) -> None:
         """Record the status `deploying` once the deploy is in the log, so that a rejected deploy
@@ -863,6 +916,7 @@ def _source_identity(source: Source) -> tuple[str, ...]:
         moves=(),
         gates=None,
         gate_progress=GateApprovalsAndVerdict(),
+        pending_sync=None,
         seen_tags=(),
     )
     return tuple(map(str, msgspec.structs.astuple(settings)))

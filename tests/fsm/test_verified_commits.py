@@ -16,6 +16,7 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.fsm.successfully_deployed_commits import (
     SuccessfullyDeployedCommits,
+    find_promotable_commits,
     find_successfully_deployed_commits,
 )
 
@@ -91,3 +92,27 @@ def test_held_source_verifies_nothing() -> None:
     assert find_successfully_deployed_commits(State(sources={"staging": source}), "staging", 0) == (
         SuccessfullyDeployedCommits((), "staging is held after a rollback")
     )
+
+
+def list_promotable(applied: str, now_ms: int, *deploys: Deploy, has_hotfix: bool = True) -> str:
+    state = State(
+        sources={"staging": Source(name="staging", url="", applied=applied)},
+        deploys={record.id: record for record in deploys},
+        services={"web": Service(name="web", vip="", owner="staging", diverged=has_hotfix)},
+    )
+    return "".join(find_promotable_commits(state, "staging", now_ms).commits)
+
+
+def test_commit_that_a_hotfix_masks_is_not_promoted_until_it_has_run_without_it() -> None:
+    changes = (replace(WEB, diverged=True),)
+    first, masked = deploy(0, "a"), deploy(400, "b", changes=())
+    hotfix = deploy(200, "", "manual", changes=changes)
+    assert list_promotable("b", 999, first, hotfix, masked) == "a"
+    assert list_promotable("b", 999, first, masked) == ""  # the hotfix's deploy was trimmed
+    assert list_promotable("a", 999, first, deploy(50, "", "manual", changes=changes)) == ""
+    assert (
+        list_promotable("b", 999, first, deploy(200, "", "scale", changes=changes), masked) == "ba"
+    )
+    discarded = first, hotfix, masked, deploy(600, "b")
+    assert list_promotable("b", 699, *discarded, has_hotfix=False) == "a"
+    assert list_promotable("b", 700, *discarded, has_hotfix=False) == "ba"

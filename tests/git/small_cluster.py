@@ -70,6 +70,7 @@ class ScriptedExecutor:
         self.finish = asyncio.Event()
         self.requested_commits: list[str] = []
         self.discards: tuple[str, ...] = ()
+        self.options = SyncOptions()
         self._deploy_tasks: set[asyncio.Task[None]] = set()
 
     async def start(self, source: Source, commit: CommitManifests, options: SyncOptions) -> str:
@@ -77,7 +78,7 @@ class ScriptedExecutor:
         does.
         """
         self.requested_commits.append(commit.sha)
-        self.discards = options.discards
+        self.discards, self.options = options.discards, options
         texts = self.parse_service_texts(commit.files)
         for name, text in texts.items():
             if text == "invalid":

@@ -24,7 +24,8 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger, ReleaseGates, Source
-from reconciler.git.forge_checks import CheckOutcome, CheckResults, ChecksUnavailable
+from reconciler.git.check_matching import CheckOutcome
+from reconciler.git.forge_checks import CheckResults, ChecksUnavailable
 from reconciler.git.reader_messages import BranchUnchanged, CommitManifests, PollResult
 from reconciler.git.release_gate_evaluator import ReleaseGateDependencies
 from reconciler.git.source_controller import SourceController
@@ -101,6 +102,12 @@ class SimForge:
     ) -> bool:
         await self._delay()
         return ancestor <= descendant
+
+    async def list_earlier_commits(
+        self, _: object, branch: str, commit: str, limit: int, **__: object
+    ) -> tuple[str, ...]:
+        await self._delay()
+        return tuple(item.sha for item in reversed(self.commits) if item.sha < commit)[:limit]
 
     async def read_checks(
         self, source: Source, commit: str, names: Sequence[str], token: str

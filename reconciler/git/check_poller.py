@@ -1,0 +1,105 @@
+"""Read the checks of a source's commits, no more often than the forge's rate limit allows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from reconciler.fsm.state_records import Source
+from reconciler.git.forge_api import PageCache
+from reconciler.git.forge_checks import (
+    CheckResults,
+    ChecksUnavailable,
+    find_followed_ref,
+    read_checks,
+)
+
+INTERVAL_RATIO, MAX_INTERVAL_S = 0.05, 60.0
+"""Checks are read less often the longer a commit waits, because GitHub allows a token 5,000
+requests an hour: after ten minutes, every 30 s."""
+IDLE_INTERVAL_RATIO, MAX_IDLE_INTERVAL_S = 0.5, 600.0
+"""The same for an earlier commit whose checks are not running. One push can bring dozens."""
+MAX_RATE_LIMIT_WAIT_S = 3600.0
+MAX_CACHED_COMMITS = 128
+
+ReadChecks = Callable[
+    [Source, str, Sequence[str], str], Awaitable[CheckResults | ChecksUnavailable]
+]
+"""A callback that reads the named checks of a commit with a token, such as `read_checks`."""
+
+
+class _CheckReading(NamedTuple):
+    """The last result for a commit, and when the commit was first and last checked."""
+
+    result: CheckResults | ChecksUnavailable
+    first_at: float
+    last_at: float
+
+
+class CheckPoller:
+    """Caches the check results of one source's commits."""
+
+    def __init__(self, read_secret: Callable[[str], str | None], read: ReadChecks | None) -> None:
+        self._read_secret = read_secret
+        self._read_checks = read or partial(read_checks, cache=PageCache())
+        self._settings: object = None
+        self._readings: dict[str, _CheckReading] = {}
+        self._read_in_this_poll: set[str] = set()
+        self._rate_limit = ChecksUnavailable("")
+        self._rate_limited_until = 0.0
+
+    def start_poll(self) -> None:
+        """Mark the start of a poll, within which no commit is read twice."""
+        self._read_in_this_poll.clear()
+
+    def expire(self) -> None:
+        """Read each commit again at the next poll, unless the forge has asked for a pause."""
+        for commit, reading in self._readings.items():
+            self._readings[commit] = reading._replace(last_at=float("-inf"))
+
+    def seconds_since_first_read(self, commit: str) -> float:
+        """Return for how long the checks of a commit have been polled."""
+        reading = self._readings.get(commit)
+        return asyncio.get_running_loop().time() - reading.first_at if reading else 0.0
+
+    async def read(
+        self, source: Source, commit: str, *, is_newest: bool = True, must_be_current: bool = False
+    ) -> CheckResults | ChecksUnavailable:
+        """Return a recent result for a commit, or with `must_be_current` one from this poll."""
+        assert source.gates is not None
+        if not source.forge_kind:
+            return ChecksUnavailable("the source has no forge token")
+        token = self._read_secret(source.forge_secret)
+        if token is None:
+            return ChecksUnavailable(f"secret {source.forge_secret} not found")
+        now = asyncio.get_running_loop().time()
+        if now < self._rate_limited_until:
+            return self._rate_limit
+        settings = (source.gates.checks, find_followed_ref(source), token)
+        if settings != self._settings:
+            self._settings, self._readings = settings, {}
+        last = self._readings.get(commit)
+        if last is not None and (
+            commit in self._read_in_this_poll
+            or not (must_be_current or _is_due(last, now, is_newest=is_newest))
+        ):
+            return last.result
+        result = await self._read_checks(source, commit, source.gates.checks, token)
+        self._read_in_this_poll.add(commit)
+        self._readings.pop(commit, None)
+        self._readings[commit] = _CheckReading(result, last.first_at if last else now, now)
+        if len(self._readings) > MAX_CACHED_COMMITS:
+            del self._readings[next(iter(self._readings))]
+        if isinstance(result, ChecksUnavailable) and result.retry_after_s:
+            self._rate_limit = result
+            self._rate_limited_until = now + min(result.retry_after_s, MAX_RATE_LIMIT_WAIT_S)
+        return result
+
+
+def _is_due(reading: _CheckReading, now: float, *, is_newest: bool) -> bool:
+    result, age_s = reading.result, max(reading.last_at - reading.first_at, 0.0)
+    if is_newest or isinstance(result, ChecksUnavailable) or "pending" in result.outcomes.values():
+        return now >= reading.last_at + min(age_s * INTERVAL_RATIO, MAX_INTERVAL_S)
+    return now >= reading.last_at + min(age_s * IDLE_INTERVAL_RATIO, MAX_IDLE_INTERVAL_S)
