@@ -180,7 +180,7 @@ async def test_repeated_lists_reach_the_cluster_whole(
     previews = json.loads(result.out)["previews"]
     assert set(previews["branches"]) == {"fix/*", "docs/*", "try/*"}
     assert previews["secrets"] == ["a", "b"]
-    windows = ("--window", "* 9 * * *", "--window", "* 15 * * *")
-    assert (await mill.run_async("git", "gate", "app", *windows)).code == 2
+    zones = ("--window", "* 9 * * *", "--timezone", "UTC", "--timezone", "Europe/Berlin")
+    assert (await mill.run_async("git", "gate", "app", *zones)).code == 2
     assert cluster.nodes[0].state.sources["app"].gates is None
     assert json.loads((await mill.run_async("git", "gate", "app", "--json")).out)["name"] == "app"

@@ -17,6 +17,7 @@ from reconciler.fsm.state_records import DeployTrigger, GateState, GateVerdict, 
 from reconciler.language.read import read_manifest
 from tests.api.cluster import ApiTestCluster, running_cluster
 from tests.cli.conftest import CliRunner
+from tests.support.fake_forge import running_forge
 
 WAITING, HEAD = "a" * 40, "b" * 40
 """`HEAD` is the commit that the fake source operations read."""
@@ -79,6 +80,35 @@ async def test_gates_add_up_and_turn_off_one_by_one(
     assert "no gates" in await gate("--off")
 
 
+async def test_repeated_windows_add_up_and_are_replaced_together(
+    cluster: ApiTestCluster, offline: CliRunner
+) -> None:
+    windows = ("--window", "* 9-15 * * 1-4", "--window", "* 9-11 * * FRI")
+    shown = await offline.run_async("git", "gate", "prod", *windows)
+    assert "  window     * 9-15 * * 1-4; * 9-11 * * fri (UTC)\n" in shown.out
+    await offline.run_async("git", "gate", "prod", "--window", "* 9 * * *")
+    assert get_prod(cluster).gates == ReleaseGates(window="* 9 * * *")
+
+
+async def test_names_that_the_forge_reports_are_listed(
+    cluster: ApiTestCluster, offline: CliRunner
+) -> None:
+    await cluster.client().put("/v1/secrets/t", json={"value": "token"})
+    with running_forge() as forge:
+        forge.kind = "gitea"
+        forge.report_check(WAITING, "CI / test (push)", "success")
+        source = replace(PROD, name="app", forge_url=forge.url, head=HEAD, applied=WAITING)
+        source = replace(source, gates=ReleaseGates(checks=("typo",)))
+        await cluster.nodes[0].ledger.propose_command(c.PutSource(source))
+        for options in ((), ("--checks", "test: [a, b]")):
+            shown = await offline.run_async("git", "gate", "app", *options)
+            assert shown.out.endswith("reports these checks for aaaaaaa:\n  CI\n  test\n"), shown
+        forge.read_error = (401, {})
+        shown = await offline.run_async("git", "gate", "app")
+    assert (shown.code, "HTTP 401" in shown.err) == (0, True), shown
+    assert cluster.nodes[0].state.sources["app"].gates == ReleaseGates(checks=("test: [a, b]",))
+
+
 async def test_invalid_gate_is_rejected_and_changes_nothing(
     cluster: ApiTestCluster, offline: CliRunner
 ) -> None:
@@ -92,6 +122,11 @@ async def test_invalid_gate_is_rejected_and_changes_nothing(
         (("staging", "--checks", "test"), "has no forge"),
         (("prod", "--approval", "--window", "* 25 * * *"), "invalid hour"),
         (("prod", "--window", "* * * * *", "--timezone", "berlin"), "Europe/Berlin"),
+        (("prod", "--window", "* 9 * * *", "--window", ""), "five fields"),
+        (("prod", "--window", "* 22-2 * * *"), "22-23,0-5"),
+        (("prod", "--window", "* * * * * 2027"), "six fields"),
+        (("prod", "--window", "* * 30 2 mon"), "never opens"),
+        (("prod", "--window", "* * * * *", "--timezone", "localtime"), "Europe/Berlin"),
         (("prod", "--timezone", "UTC"), "has no deploy window"),
     ):
         result = await offline.run_async("git", "gate", *arguments)

@@ -110,9 +110,11 @@ def find_command_breaks(name: str, old: JsonObject, current: JsonObject | None) 
             current_param = by_option.get(option)
             if current_param is None:
                 yield f"{name} {option} is gone"
-            elif any(
-                param[key] != current_param[key] for key in ("flag", "nargs", "multiple", "type")
-            ) or not set(param.get("choices", ())) <= set(current_param.get("choices", ())):
+            elif (
+                any(param[key] != current_param[key] for key in ("flag", "nargs", "type"))
+                or (param["multiple"] and not current_param["multiple"])
+                or not set(param.get("choices", ())) <= set(current_param.get("choices", ()))
+            ):
                 yield f"{name} {option} was {param}, is {current_param}"
     old_options = {option for param in old.values() for option in param["opts"]}
     yield from (

@@ -8,7 +8,7 @@ from reconciler.api.calls import Call, Query, Route
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.declared_secrets import SourceAgeKey
 from reconciler.api.types.edit_source_settings import UpdateSourceRequest
-from reconciler.api.types.release_gates import SetReleaseGatesRequest
+from reconciler.api.types.release_gates import ReportedChecksResponse, SetReleaseGatesRequest
 from reconciler.api.types.sources import (
     AddSourceRequest,
     ConfigurePreviewsRequest,
@@ -131,6 +131,13 @@ class RemoveGates(Call[GitSourceResponse], frozen=True):
     """Turn off all release gates of a source."""
 
     route = Route("DELETE", "/v1/sources/{name}/gates", role="admin")
+    name: str
+
+
+class ListReportedChecks(Call[ReportedChecksResponse], frozen=True):
+    """List the checks that a source's forge reports."""
+
+    route = Route("GET", "/v1/sources/{name}/checks", role="read", served_by="lead")
     name: str
 
 

@@ -25,8 +25,8 @@ class ReleaseGatesRow(msgspec.Struct, frozen=True, kw_only=True):
     """The conditions that a commit must meet before a source deploys it.
 
     `checks`: the names of the checks that must have passed at the forge. `after`: the source that
-    must have run the commit. `window`: a cron expression for the minutes in which a deploy may
-    start, in `timezone`. `approval`: a user must approve the commit.
+    must have run the commit. `window`: cron expressions, separated by semicolons, for the minutes
+    in which a deploy may start, in `timezone`. `approval`: a user must approve the commit.
     """
 
     checks: tuple[str, ...]
@@ -34,6 +34,16 @@ class ReleaseGatesRow(msgspec.Struct, frozen=True, kw_only=True):
     window: str
     timezone: str
     approval: bool
+
+
+class ReportedChecksResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The names that the gate `checks` could require, as the forge reports them for `commit`.
+
+    That is the newest commit of the source, or the running one if the newest has no checks.
+    """
+
+    commit: str
+    names: tuple[str, ...]
 
 
 class GateStateRow(msgspec.Struct, frozen=True, kw_only=True):

@@ -7,11 +7,18 @@ from typing import TYPE_CHECKING, TypeVar
 import click
 from msgspec import UNSET, UnsetType
 
-from reconciler.api.calls.sources import ApproveCommit, RemoveGates, SetGates, ShowSource
+from reconciler.api.calls.sources import (
+    ApproveCommit,
+    ListReportedChecks,
+    RemoveGates,
+    SetGates,
+    ShowSource,
+)
 from reconciler.api.types.release_gates import SetReleaseGatesRequest
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
-from reconciler.cli.output import print_result, print_success, sanitize_line
+from reconciler.cli.output import print_lines, print_result, print_success, sanitize_line, warn
+from reconciler.errors import MillError
 
 if TYPE_CHECKING:
     from reconciler.api.types.sources import SourceRow
@@ -32,8 +39,9 @@ T = TypeVar("T")
 @click.option("--no-after", is_flag=True, help="Stop waiting for another source")
 @click.option(
     "--window",
+    multiple=True,
     metavar="CRON",
-    help="Minutes in which a deploy may start, such as '* 9-15 * * 1-4'",
+    help="Minutes in which a deploy may start, such as '* 9-15 * * 1-4' (repeatable)",
 )
 @click.option("--no-window", is_flag=True, help="Deploy at any time")
 @click.option("--timezone", metavar="ZONE", help="Time zone of the window (default: UTC)")
@@ -48,7 +56,7 @@ def configure_gates(
     no_checks: bool,
     after: str | None,
     no_after: bool,
-    window: str | None,
+    window: tuple[str, ...],
     no_window: bool,
     timezone: str | None,
     approval: bool,
@@ -58,7 +66,8 @@ def configure_gates(
     """Show or set the conditions for deploying a commit.
 
     A commit is deployed once all gates are open. Each option changes one gate and keeps the others.
-    Without options, shows the gates and the commit that waits at them.
+    Without options, shows the gates, the commit that waits at them, and the names of the checks
+    that the forge reports.
 
     Arguments:
       NAME: Source name
@@ -77,7 +86,7 @@ def configure_gates(
             "checks", _split_check_names(checks) if checks else None, no_checks, ()
         ),
         after=_choose_gate("after", after, no_after, ""),
-        window=_choose_gate("window", window, no_window, ""),
+        window=_choose_gate("window", "; ".join(window) if window else None, no_window, ""),
         timezone=UNSET if timezone is None else timezone,
         approval=_choose_gate("approval", approval or None, no_approval, False),
     )
@@ -87,9 +96,28 @@ def configure_gates(
     if not off and not changes:
         source, raw = send_call(settings, ShowSource(name))
         print_result(settings, raw, lambda: _format_gates_report(source))
+        _print_reported_checks(settings, source)
         return
     changed, raw = send_call(settings, RemoveGates(name) if off else SetGates(name, body))
     print_success(settings, raw, lambda: _format_gates_report(changed))
+    if checks:
+        _print_reported_checks(settings, changed)
+
+
+def _print_reported_checks(settings: CliSettings, source: SourceRow) -> None:
+    """Print the names that `--checks` could require. The command succeeds without them."""
+    if not source.forge or settings.json or settings.quiet:
+        return
+    try:
+        checks = send_call(settings, ListReportedChecks(source.name)).value
+    except MillError as error:
+        warn(str(error), settings)
+        return
+    if checks.names:
+        names = [f"  {sanitize_line(name)}" for name in checks.names]
+        print_lines([f"the forge reports these checks for {checks.commit[:7]}:", *names])
+    elif checks.commit:
+        print_lines([f"the forge reports no checks for {checks.commit[:7]}"])
 
 
 def _choose_gate(gate: str, value: T | None, is_turned_off: bool, off_value: T) -> T | UnsetType:
@@ -104,10 +132,12 @@ def _choose_gate(gate: str, value: T | None, is_turned_off: bool, off_value: T) 
 
 
 def _split_check_names(values: tuple[str, ...]) -> tuple[str, ...]:
-    """Split comma-separated names. Commas in parentheses belong to a name: `test (3.12, arm)`."""
+    """Split comma-separated names, except at commas in brackets: `test (a, b)`, `test: [a, b]`."""
     import re
 
-    names = [name.strip() for value in values for name in re.split(r",(?![^()]*\))", value)]
+    names = [
+        name.strip() for value in values for name in re.split(r",(?![^()]*\)|[^][]*\])", value)
+    ]
     if any(names) and not all(names):  # an unset shell variable must not drop a required check
         raise click.UsageError("--checks contains an empty name; list names as in: test,lint")
     return tuple(filter(None, names))

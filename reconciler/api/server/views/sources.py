@@ -185,7 +185,7 @@ def build_gates_row(source: Source) -> ReleaseGatesRow | UnsetType:
     return ReleaseGatesRow(
         checks=gates.checks,
         after=gates.after,
-        window=gates.window,
+        window=gates.windows,
         timezone=gates.timezone or "UTC",
         approval=gates.approval,
     )

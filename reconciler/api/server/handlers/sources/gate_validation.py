@@ -12,11 +12,14 @@ from reconciler.fsm.apply_sources import is_preview
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ReleaseGates, Source
 from reconciler.git.commit_status_reporter import OWN_STATUS_PREFIX
+from reconciler.git.deploy_windows import next_opening_ms
 from reconciler.git.repository_url import parse_location
 from reconciler.language.cron import check_timezone, normalize_schedule
 from reconciler.language.source_text_and_errors import DiagnosticError
+from reconciler.plan.tasks import load_time_zone
 
 MAX_CHECKS = 20
+MAX_WINDOWS = 20
 MAX_CHECK_NAME_CHARS = 255
 """The longest name of a commit status that the forges store."""
 
@@ -41,20 +44,11 @@ def merge_and_validate_gates(
         changes["checks"] = _validate_checks(state, source, body.checks)
     if body.after:
         _validate_after(state, source, body.after)
-    try:
-        if body.window:
-            changes["window"] = normalize_schedule(body.window)
-    except DiagnosticError as error:
-        hint = (
-            "write MINUTE HOUR DAY MONTH WEEKDAY, such as '* 9-15 * * 1-4' for Monday to Thursday "
-            "from 09:00 to 15:59"
-        )
-        raise Unprocessable(f"the deploy window {error.message}", hint=hint) from None
-    try:
-        if body.timezone:
-            check_timezone(body.timezone)
-    except DiagnosticError as error:
-        raise Unprocessable(f"--timezone {error.message}", hint=error.hint) from None
+    if body.window is not UNSET:
+        windows = _validate_windows(body.window) if body.window else ("",)
+        changes["window"], changes["more_windows"] = windows[0], windows[1:]
+    if body.timezone:
+        _validate_timezone(body.timezone)
     gates = replace(source.gates or ReleaseGates(), **changes)
     if not gates.window:
         if body.timezone:
@@ -64,6 +58,44 @@ def merge_and_validate_gates(
             )
         gates = replace(gates, timezone="")
     return None if gates == ReleaseGates() else gates
+
+
+def _validate_windows(text: str) -> tuple[str, ...]:
+    """Return the normalized cron expressions of a deploy window."""
+    expressions = text.split(";")
+    if len(expressions) > MAX_WINDOWS:
+        raise Unprocessable(
+            f"cannot set {len(expressions)} deploy windows: the limit is {MAX_WINDOWS}",
+            hint="combine them with lists, such as '* 9-11,14-16 * * 1-4'",
+        )
+    try:
+        windows = tuple(dict.fromkeys(map(normalize_schedule, expressions)))
+    except DiagnosticError as error:
+        hint = (
+            "write MINUTE HOUR DAY MONTH WEEKDAY, such as '* 9-15 * * 1-4' for Monday to Thursday "
+            "from 09:00 to 15:59, or '* 22-23,0-5 * * *' for the night"
+        )
+        raise Unprocessable(f"the deploy window {error.message}", hint=hint) from None
+    for window in windows:
+        if not next_opening_ms(window, "UTC", 0):
+            raise Unprocessable(
+                f"the deploy window {window!r} never opens, because the date does not exist",
+                hint="to pause all deploys, use mill git suspend",
+            )
+    return windows
+
+
+def _validate_timezone(timezone: str) -> None:
+    try:
+        check_timezone(timezone)
+        load_time_zone(timezone)
+    except DiagnosticError as error:
+        raise Unprocessable(f"--timezone {error.message}", hint=error.hint) from None
+    except OSError:  # such as `localtime`
+        raise Unprocessable(
+            f"--timezone {timezone} is not the same on all machines",
+            hint="use a name such as Europe/Berlin",
+        ) from None
 
 
 def _validate_checks(state: State, source: Source, checks: tuple[str, ...]) -> tuple[str, ...]:

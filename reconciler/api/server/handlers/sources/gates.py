@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 
 from reconciler.api.calls import sources as calls
@@ -11,14 +12,25 @@ from reconciler.api.server.error_responses import ForbiddenError
 from reconciler.api.server.handlers.sources.gate_validation import merge_and_validate_gates
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.views.sources import build_git_source_response
+from reconciler.api.types.release_gates import ReportedChecksResponse
 from reconciler.api.types.sources import GitSourceResponse
-from reconciler.errors import Conflict, Unprocessable
+from reconciler.errors import Conflict, MillError, Unprocessable
 from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
 from reconciler.fsm.commands import ApproveCommit, BypassReleaseGates, SetReleaseGates
+from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state_records import ReleaseGates, Source
-from reconciler.fsm.successfully_deployed_commits import find_successfully_deployed_commits
+from reconciler.fsm.successfully_deployed_commits import find_promotable_commits
+from reconciler.git.forge_checks import ChecksUnavailable, read_checks
 
 _COMMIT_PREFIX_RE = re.compile(r"[0-9a-f]{7,64}")
+LIST_CHECKS_TIMEOUT_S = 20.0
+
+
+class ForgeUnavailableError(MillError):
+    """A source's forge did not list the checks of a commit."""
+
+    problem_type = "forge-unavailable"
+    status = 502
 
 
 async def set_gates(ctx: RequestContext, call: calls.SetGates) -> GitSourceResponse:
@@ -41,6 +53,34 @@ async def _store_gates(
             SetReleaseGates(source.name, gates, was=source.gates, by=ctx.caller_name)
         )
     return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
+
+
+async def list_reported_checks(
+    ctx: RequestContext, call: calls.ListReportedChecks
+) -> ReportedChecksResponse:
+    """Ask a source's forge for the names of the checks of its newest commit that has any."""
+    source = require_source(ctx.local_cluster_state, call.name)
+    secret = ctx.local_cluster_state.secrets.get(source.forge_secret)
+    if not source.forge_kind or secret is None:
+        raise Unprocessable(
+            f"cannot list the checks: source {source.name} has no forge token",
+            hint=f"set one with: mill git set {source.name} --forge-token SECRET",
+        )
+    token = decrypt_latest_secret_version(ctx.server_dependencies.cluster_key, secret)
+    for commit in dict.fromkeys(filter(None, (source.head, source.applied))):
+        try:
+            async with asyncio.timeout(LIST_CHECKS_TIMEOUT_S):
+                checks = await read_checks(source, commit, (), token)
+        except TimeoutError:
+            checks = ChecksUnavailable(f"{source.forge_url} is not responding")
+        if isinstance(checks, ChecksUnavailable):
+            raise ForgeUnavailableError(
+                f"cannot list the checks of {commit[:7]}: {checks.reason}",
+                hint="check the forge and the source's forge token",
+            )
+        if checks.reported:
+            return ReportedChecksResponse(commit=commit, names=checks.reported)
+    return ReportedChecksResponse(commit=source.head, names=())
 
 
 async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitSourceResponse:
@@ -75,7 +115,7 @@ async def _resolve_commit_to_approve(ctx: RequestContext, source: Source, prefix
     known = [source.head, verdict.branch_head if verdict else ""]
     if source.gates and source.gates.after:
         now_ms = ctx.server_dependencies.clock.wall_ms()
-        known += find_successfully_deployed_commits(
+        known += find_promotable_commits(
             ctx.local_cluster_state, source.gates.after, now_ms
         ).commits[:1]
     if commit := next((commit for commit in known if commit.startswith(prefix)), ""):
@@ -129,5 +169,6 @@ async def bypass_release_gates_for_newest_commit(
 CALLS = bind(
     calls.SetGates.handled_by(set_gates),
     calls.RemoveGates.handled_by(remove_gates),
+    calls.ListReportedChecks.handled_by(list_reported_checks),
     calls.ApproveCommit.handled_by(approve_commit),
 )
