@@ -215,9 +215,8 @@ class Service(ImmutableRecord, frozen=True, kw_only=True):
 
     def find_revision(self, number: int) -> Revision | None:
         """Return the retained revision with this number, or None."""
-        for revision in reversed(
-            self.revisions
-        ):  # hot path: called for every service on every change
+        for revision in reversed(self.revisions):
+            # Hot path: called for every service on every change.
             if revision.number == number:
                 return revision
         return None
@@ -1060,11 +1059,6 @@ def volume_dir_name(cluster: str, name: str, index: int, time_ms: int) -> str:
     """
     entry = f"{cluster}/{index}/{time_ms}/{name}"
     return f"{name}.{hashlib.sha256(entry.encode()).hexdigest()[:8]}"
-
-
-def format_volume_names(volumes: Iterable[VolumeRecord]) -> str:
-    """Return the sorted, comma-separated names of volumes, for use in a message."""
-    return ", ".join(sorted(volume.name for volume in volumes))
 
 
 # Backups: their location, the snapshots of each volume, and running jobs.

@@ -181,9 +181,8 @@ class RepositoryPoller:
             result = await self._run_commit_query(target, max(remaining_s, 1.0))
         match result:
             case CommitRejected(reason, ""):
-                return CommitRejected(
-                    reason, head.sha
-                )  # name the commit, so that each poll does not reread it
+                # Name the commit, so that each poll does not reread it.
+                return CommitRejected(reason, head.sha)
             case (
                 CommitManifests()
                 | BranchOrPathMissing()
