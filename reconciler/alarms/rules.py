@@ -53,6 +53,7 @@ from reconciler.plan.backups import missing_image_hints, services_awaiting_image
 from reconciler.plan.capacity import find_node_for_replica
 from reconciler.plan.diff import outdated_secret_warnings
 from reconciler.plan.placement import CapacityShortage
+from reconciler.plan.releases.next_step import find_next_step_for_service
 from reconciler.plan.volumes import (
     requested_volume_size,
     start_blocked_reason,
@@ -670,14 +671,9 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
         service, spec = state.services[name], state.live_spec(name)
         if service.owner in state.previewed:
             continue  # Previews raise no alarms.
-        if service.diverged:
+        if step := find_next_step_for_service(state, service):
             yield make_alarm(
-                AlarmKind.HOTFIX,
-                name,
-                "soon",
-                f"{name} diverged from source {service.owner}",
-                hint="commit the change or discard it",
-                line=f"mill hotfix discard {name}",
+                AlarmKind.HOTFIX, name, "soon", step.situation, hint=step.advice, line=step.command
             )
         if spec is None:
             continue

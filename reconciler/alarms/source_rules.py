@@ -10,18 +10,16 @@ from reconciler.alarms.alarm import Alarm, make_alarm
 from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.events import ClusterEventData
-from reconciler.fsm.source_deploy_holds import describe_source_hold
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source, hosted_repository_name
 from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.plan.releases.next_step import find_next_step_for_source
 from reconciler.util.clock import format_rfc3339
 
 BLOCKED_GRACE_MS = 90_000
 """How long a commit may be blocked, as by a lack of capacity or an unavailable registry."""
 BUSY_GRACE_MS = 2 * 3_600_000
 """How long a source may wait for its first build, or for other deploys."""
-HOLD_REMINDER_MS = 86_400_000
-"""How long a source may be held (its deploys paused) after a rollback before it raises an alarm."""
 FORGE_GRACE_MS = 3_600_000
 """How long a commit may be gated because its checks cannot be read."""
 
@@ -55,25 +53,25 @@ class _SourceEpisode(NamedTuple):
 
 
 def evaluate_git_source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
-    """Yield an alarm for each git source that is failing, unreachable or stuck. Previews raise
-    none.
+    """Yield an alarm for each git source that is failing, unreachable, held or stuck. Previews
+    raise none.
     """
     for name, source in sorted(state.sources.items()):
         if source.status == "gated":
             yield from _forge_alarms(source, now_ms)
-        if name in state.previewed or source.status not in _HINTS_BY_STATUS or _has_no_push(source):
+        step = find_next_step_for_source(state, source)
+        if step is not None and source.hold is not None and source.status != "unreachable":
+            yield make_alarm(
+                AlarmKind.SOURCE,
+                name,
+                "soon",
+                step.situation,
+                since_ms=source.hold.at_ms,
+                line=step.command,
+                hint=step.advice,
+            )
             continue
-        if source.hold is not None and source.status == "held":
-            if now_ms - source.hold.at_ms >= HOLD_REMINDER_MS:
-                yield make_alarm(
-                    AlarmKind.SOURCE,
-                    name,
-                    "soon",
-                    f"source {name} is still {describe_source_hold(source.hold)}",
-                    since_ms=source.hold.at_ms,
-                    line=f"mill git resume {name}",
-                    hint="revert or fix the commit, then resume the source",
-                )
+        if name in state.previewed or source.status not in _HINTS_BY_STATUS or _has_no_push(source):
             continue
         since_ms = _problem_since_ms(state, source, now_ms)
         if since_ms is None:

@@ -18,6 +18,8 @@ def format_deploy_origin(record: DeployRecord | DeployReceipt) -> str:
     deploy_origin = record.origin
     if deploy_origin.kind == "git":
         return f"{deploy_origin.source}@{deploy_origin.commit[:SHORT_COMMIT_CHARS]}"
+    if deploy_origin.kind == "watch":
+        return "mill (watch)"
     if not deploy_origin.author:
         return deploy_origin.kind
     return (

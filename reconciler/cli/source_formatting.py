@@ -49,6 +49,27 @@ def describe_out_of_sync_services(source: SourceRow) -> str:
     return f"out of sync: {', '.join(rows)}" if rows else ""
 
 
+def describe_next_step(source: SourceRow) -> str:
+    """Return the server's advice for a held source, with the command to start with."""
+    step = source.next_step
+    if not step:
+        return f"see: mill git show {sanitize_line(source.name)}"
+    return sanitize_line(f"{step.advice}; start with: {step.command}")
+
+
+def format_release_lines(source: SourceRow) -> list[str]:
+    """Format the lines of `mill git show` for the live release, the one before it, and advice."""
+    output = [
+        f"  {label:<11}{release.id}: "
+        + sanitize_line(f"{release.commit[:SHORT_COMMIT_CHARS]} {release.subject}".rstrip())
+        for label, release in (("release", source.release), ("previous", source.rollback_to))
+        if release
+    ]
+    if source.next_step and not source.next_step.command.startswith("mill git show "):
+        output.append(f"  next step  {sanitize_line(source.next_step.command)}")
+    return output
+
+
 def format_source_table_row(row: SourceRow) -> tuple[str, ...]:
     """Return a git source's row for the sources table.
 

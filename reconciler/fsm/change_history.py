@@ -133,7 +133,7 @@ def _deploy_changes(
 ) -> Iterator[ClusterChange]:
     """Yield deploys oldest first, tracking the commit that each service runs."""
     running: dict[str, DeployedCommit] = {}
-    by_version: dict[tuple[str, str, str], DeployedCommit] = {}
+    by_version: dict[tuple[object, ...], DeployedCommit] = {}
     records = sorted(state.deploys.values(), key=lambda deploy: int(deploy.id.removeprefix("d-")))
     for deploy in (*records, *builds):
         origin = deploy.origin
@@ -154,10 +154,11 @@ def _deploy_changes(
             version = (change.service, change.spec_hash, change.digest)
             if change.action == "unchanged":
                 continue
-            if origin.kind in ("restart", "scale"):
+            if origin.kind in ("restart", "scale") or (origin.kind == "git" and change.diverged):
                 commit = running.get(change.service)
             elif origin.kind in ("rollback", "watch"):  # a watch may name the failed commit
-                commit = by_version.get(
+                # Two commits may differ only in a secret.
+                commit = by_version.get((*version, change.secrets)) or by_version.get(
                     version, origin_commit if origin.kind == "rollback" else None
                 )
             else:
@@ -168,6 +169,7 @@ def _deploy_changes(
                 running.pop(change.service, None)
                 if commit is not None:
                     running[change.service] = by_version[version] = commit
+                    by_version[*version, change.secrets] = commit
         owners = (origin.source, *(change.owner for change in deploy.changes))
         preview = next(
             (

@@ -29,6 +29,8 @@ from reconciler.net.external_http import (
     post_json,
     rate_limit_delay_s,
 )
+from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.next_step import describe_source_status, is_head_rolled_back
 
 log = structlog.get_logger()
 
@@ -149,18 +151,27 @@ def current_commit_status(source: Source, url: str = "") -> CommitStatus | None:
 
 def find_final_status(state: State, source: Source, commit: str) -> CommitStatus:
     """Return the status of a commit that was pending, and that its source has moved on from."""
-    if commit in source.quarantined:
+    releases = find_release_history(state, source.name).releases.values()
+    states = {release.state for release in releases if release.commit == commit}
+    if commit in source.quarantined or states == {"rolled_back"}:
         return CommitStatus(commit, "failing", "rolled back")
-    if commit == source.applied or any(
-        (deploy.origin.source, deploy.origin.commit) == (source.name, commit)
-        and (deploy.origin.kind, deploy.outcome) == ("git", "deployed")
-        for deploy in state.deploys.values()
-    ):
+    if commit == source.applied or states:
         return CommitStatus(commit, "synced", "deployed")
     if source.name not in state.sources:
         return CommitStatus(commit, "replaced", "not deployed: the source was removed")
     successor = source.head[:SHORT_COMMIT_CHARS] or "another commit"
     return CommitStatus(commit, "replaced", f"not deployed: replaced by {successor}")
+
+
+def find_commit_status(state: State, source: Source) -> CommitStatus | None:
+    """Return the status for a source's head. A commit that a user rolled back has failed."""
+    status = current_commit_status(source, preview_url(state, source.name))
+    if status is None or source.hold is None:
+        return status
+    reason = describe_source_status(state, source)
+    if is_head_rolled_back(state, source):
+        return status._replace(status="failing", reason=reason)
+    return status._replace(reason=reason) if status.status == "held" else status
 
 
 def build_status_request(
@@ -292,7 +303,7 @@ class CommitStatusReporter:
             source = state.sources.get(name)
             if source is None:
                 return None
-            current = current_commit_status(source, preview_url(state, name))
+            current = find_commit_status(state, source)
             if current not in (None, last_sent):
                 return current
             waiting = (source.head, self._find_passed_over_head(source))

@@ -79,6 +79,7 @@ from reconciler.git.sync_decisions import (
 from reconciler.git.tag_poller import TagPoller
 from reconciler.git.tag_selection import resolve_followed_ref
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.releases.next_step import hint_for_held_source
 
 log = structlog.get_logger()
 
@@ -258,7 +259,7 @@ class SourceController:
         if self._get_source(name).hold is not None and options.requires_redeploy:
             raise Conflict(
                 f"source {name} is held after a rollback",
-                hint=f"to deploy its branch again, run: mill git resume {name}",
+                hint=hint_for_held_source(self._ledger.state, self._get_source(name)),
             )
         poll_state = self._poll_states.get(name)
         if poll_state is None:

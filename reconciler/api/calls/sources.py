@@ -149,6 +149,9 @@ class ApproveCommit(Call[GitSourceResponse], frozen=True):
     commit: Annotated[
         str, Query("Commit to approve; by default, the one that is waiting", is_audited=True)
     ] = ""
+    release: Annotated[
+        str, Query("Reject the request unless this release, which the plan named, is still live")
+    ] = ""
 
 
 class SetPreviews(Call[GitSourceResponse], frozen=True):

@@ -159,6 +159,8 @@ class DeployRecord(msgspec.Struct, frozen=True, kw_only=True):
     watched_requests: int | UnsetType = UNSET
     secrets: tuple[DeployServiceChangeRow, ...] | UnsetType = UNSET
     warnings: tuple[str, ...] | UnsetType = UNSET
+    rolled_back_by: str | UnsetType = UNSET
+    """The deploy that rolled back this commit's release, automatically or for a user."""
 
 
 class PostDeployWatchRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -229,6 +231,8 @@ class ServiceRow(msgspec.Struct, frozen=True, kw_only=True):
     allocations: tuple[AllocationRow, ...]
     commit: str | UnsetType = UNSET
     subject: str | UnsetType = UNSET
+    release: str | UnsetType = UNSET
+    """The release of that commit, which introduced the version that runs."""
     environment: str | UnsetType = UNSET
     """Its environment, such as `staging`; absent in production."""
 
@@ -243,6 +247,7 @@ class RevisionRow(msgspec.Struct, frozen=True, kw_only=True):
     at: str | None
     commit: str | UnsetType = UNSET
     subject: str | UnsetType = UNSET
+    replicas: int | UnsetType = UNSET
 
 
 class RouteRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -305,6 +310,8 @@ class ServiceResponse(ServiceRow, frozen=True, kw_only=True):
     ports: tuple[PublishedPortRow, ...] | UnsetType = UNSET
     waiting: str | UnsetType = UNSET
     """Why the service's `nodes`, devices or volumes leave no node for its missing replicas."""
+    rollback_to: int | UnsetType = UNSET
+    """The revision that a rollback goes to by default; absent if there is none."""
 
 
 class ServiceList(ApiResponse, frozen=True, kw_only=True):
@@ -316,13 +323,15 @@ class ServiceList(ApiResponse, frozen=True, kw_only=True):
 class RollbackServiceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The request body for rolling a service back to an earlier revision.
 
-    `to` is the target revision; null selects the latest revision that differs from the live one,
-    and keeps the current number of replicas.
+    `to` is the target revision; null selects the latest revision that differs from the live one
+    and was not rolled back, and keeps the current number of replicas. The request is rejected if
+    the target is not `expected_to`.
     """
 
     to: int | None = None
     hold: bool | UnsetType = UNSET
     reason: str | UnsetType = UNSET
+    expected_to: int | UnsetType = UNSET
 
 
 class ScaleServiceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

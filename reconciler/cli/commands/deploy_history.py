@@ -130,6 +130,8 @@ def cancel_deploy(settings: CliSettings, deploy: str) -> None:
 def _format_outcome(record: DeployRecord) -> str:
     if record.reverted_by:
         return f"reverted by {record.reverted_by}"
+    if record.rolled_back_by:
+        return f"rolled back by {record.rolled_back_by}"
     return "building" if record.building else record.outcome
 
 
@@ -158,6 +160,8 @@ def _format_deploy_details(record: DeployRecord) -> list[str]:
     output += [f"  reason    {sanitize_line(record.reason)}"] if record.reason else []
     output += [f"  warning   {sanitize_line(warning)}" for warning in record.warnings or ()]
     output += [f"  reverted by {record.reverted_by}"] if record.reverted_by else []
+    if record.rolled_back_by and not record.reverted_by:
+        output.append(f"  rolled back by {record.rolled_back_by}")
     output += [f"  reverts {record.reverts}"] if record.reverts else []
     if isinstance(record.watched_requests, int):
         output.append(f"  watched   {record.watched_requests} requests for HTTP errors")
@@ -260,6 +264,8 @@ def _format_change_heading(row: SettingHistoryRow) -> str:
             f"{sanitize_line(deploy_origin.author or deploy_origin.source)}{subject} "
             f"({commit}, {row.deploy})"
         )
+    elif deploy_origin.kind == "watch":
+        author = f"mill, by an automatic rollback ({row.deploy})"
     else:
         how = "manually" if deploy_origin.kind == "manual" else f"by a {deploy_origin.kind}"
         user_name = sanitize_line(deploy_origin.author or deploy_origin.token or "unknown user")

@@ -34,13 +34,20 @@ def _validate_commit_option(
     return (value or "").lower()
 
 
+def _validate_target_option(
+    context: click.Context, option: click.Parameter, value: str | None
+) -> str:
+    is_release = value is not None and re.fullmatch(r"d-[0-9]{1,20}", value)
+    return value if value and is_release else _validate_commit_option(context, option, value)
+
+
 @click.command("rollback", cls=MillCommand)
 @click.argument("name", metavar="SOURCE")
 @click.option(
     "--to",
     metavar="COMMIT",
-    callback=_validate_commit_option,
-    help="Roll back to this deployed commit instead of the previous one",
+    callback=_validate_target_option,
+    help="Deployed commit, or release such as d-12, to roll back to instead of the previous one",
 )
 @click.option(
     "--reason",
@@ -53,7 +60,8 @@ def rollback_source(settings: CliSettings, name: str, to: str, reason: str) -> i
     """Roll all services of a source back to an earlier commit.
 
     This is one atomic deploy. Nothing is built, and migrations are not undone. The source is then
-    held until `mill git resume`, or until the branch is reverted.
+    held until `mill git resume`, or until the branch is reverted. A change of the source's settings
+    is rolled back like a commit.
 
     Arguments:
       SOURCE: Source name
@@ -141,7 +149,8 @@ def wait_until_commit_deployed(settings: CliSettings, name: str, commit: str, ti
 
 
 def is_commit_running(source: SourceRow, commit: str) -> bool:
-    """Return True if the git source has deployed the commit and its services still match it.
+    """Return True if the git source has deployed the commit and its services still run it,
+    whatever their number of replicas.
 
     Raises Conflict if they do not and further waiting cannot help.
     """
@@ -152,7 +161,7 @@ def is_commit_running(source: SourceRow, commit: str) -> bool:
     if (
         commit
         and source.applied.startswith(commit)
-        and not source.out_of_sync
+        and all(row.kind == "scale" for row in source.out_of_sync or ())
         and not source.hold
         and (source.status in ("synced", "suspended") or not is_head)
     ):

@@ -154,7 +154,9 @@ def _format_result(source: GitSourceResponse) -> str:
     name = sanitize_line(source.name)
     paused = "suspended" if source.status == "suspended" else "held" if source.hold else ""
     next_step = (
-        f"it is still {paused}; resume it with: mill git resume {name}"
+        f"it is still held after a rollback; check it with: mill git show {name}"
+        if paused == "held"
+        else f"it is still {paused}; resume it with: mill git resume {name}"
         if paused
         else f"check it with: mill git show {name}"
     )

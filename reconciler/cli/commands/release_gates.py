@@ -18,6 +18,7 @@ from reconciler.api.types.release_gates import SetReleaseGatesRequest
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import print_lines, print_result, print_success, sanitize_line, warn
+from reconciler.cli.source_formatting import describe_next_step
 from reconciler.errors import MillError
 
 if TYPE_CHECKING:
@@ -210,6 +211,11 @@ def _describe_approval(source: SourceRow, commit: str) -> str:
     name, waiting = sanitize_line(source.name), source.gated
     states = waiting.gates if waiting and waiting.commit.startswith(commit) else ()
     closed = "; ".join(state.detail for state in states if not state.open)
+    if source.hold:
+        return (
+            f"{name}: approved {commit[:7]}, but the source is held after a rollback, so only a "
+            f"revert is deployed; {describe_next_step(source)}"
+        )
     return f"{name}: approved {commit[:7]}; " + (
         f"it is still gated: {sanitize_line(closed)}"
         if closed

@@ -56,9 +56,11 @@ from reconciler.cli.output import (
 from reconciler.cli.source_formatting import (
     SOURCE_HEADERS,
     describe_followed_refs,
+    describe_next_step,
     describe_out_of_sync_services,
     format_commit_with_tag,
     format_followed_ref_lines,
+    format_release_lines,
     format_source_table_row,
     format_sync_status,
 )
@@ -480,15 +482,19 @@ def resume_git_source(settings: CliSettings, name: str) -> None:
     send_call_and_print_result(
         settings,
         ResumeSource(name),
-        lambda response: (
-            f"{sanitize_line(name)}: no longer suspended, but still held after a rollback, so "
-            "nothing is deployed; to deploy the head of its branch, run again: mill git resume "
-            f"{sanitize_line(name)}"
-            if response.hold
-            else f"{sanitize_line(name)}: sync requested; check it with: mill git show "
-            f"{sanitize_line(name)}"
-        ),
+        _describe_resume,
     )
+
+
+def _describe_resume(source: GitSourceResponse) -> str:
+    name = sanitize_line(source.name)
+    if source.hold:
+        return (
+            f"{name}: no longer suspended, but still held after a rollback, so nothing is "
+            f"deployed; {describe_next_step(source)}"
+        )
+    warnings = "".join(f"; warning: {sanitize_line(text)}" for text in source.warnings or ())
+    return f"{name}: sync requested{warnings}; check it with: mill git show {name}"
 
 
 def _update_source(settings: CliSettings, call: Call[GitSourceResponse], message: str) -> None:
@@ -588,6 +594,7 @@ def _format_source_details(source: GitSourceResponse) -> list[str]:
         f"  path       {sanitize_line(source.path)}",
         f"  head       {source.head or '-'}",
         f"  applied    {format_commit_with_tag(source.applied, source.applied_tag)}",
+        *format_release_lines(source),
         f"  poll       every {source.poll}",
         f"  next poll  {source.next_poll or '-'}",
     ]

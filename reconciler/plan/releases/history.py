@@ -124,6 +124,11 @@ def find_release_history(state: State, source: str) -> ReleaseHistory:
     return _index_deploys(_DeploysKey(state.deploys)).find_history(source)
 
 
+def find_release_of_deploy(state: State, deploy: Deploy) -> Release | None:
+    """Return the release that a deploy made, or None if it deployed no commit."""
+    return find_release_history(state, deploy.origin.source).releases.get(deploy.id)
+
+
 def list_deploys_of_source(state: State, source: str) -> list[Deploy]:
     """Return the deploys of a source's commits and those of its services, oldest first."""
     return _index_deploys(_DeploysKey(state.deploys)).deploys.get(source, [])

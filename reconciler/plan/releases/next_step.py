@@ -12,7 +12,7 @@ import msgspec
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Service, Source
-from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.history import deploy_number, find_release_history
 from reconciler.plan.releases.running import find_service_difference
 
 MAX_SUGGESTED_COMMAND_CHARS = 300
@@ -36,6 +36,44 @@ def describe_hold(source: Source) -> str:
     return f"held after a rollback{target}{author}" + (f" ({hold.reason})" if hold.reason else "")
 
 
+def is_head_rolled_back(state: State, source: Source) -> bool:
+    """Return True if a held source's head, with its present settings, is what was rolled back."""
+    history = find_release_history(state, source.name)
+    releases = [item.release for item in history.rollbacks_since_last_release]
+    releases += [item for item in history.releases.values() if item.state == "rolled_back"]
+    at_head = [release for release in releases if release.commit == source.head]
+    if not at_head:
+        replaced = source.hold.replaced if source.hold else ""
+        return bool(source.head) and source.head in (replaced, *source.quarantined)
+    # Of the other settings, a release records nothing; a pending change of them is a new attempt.
+    last = max(deploy_number(release.id) for release in at_head)
+    variables = dict(source.variables)
+    return source.redeploy_index < last or any(
+        release.variables == variables != (history.live.variables if history.live else None)
+        for release in at_head
+    )
+
+
+def describe_resume(state: State, source: Source) -> str:
+    """Return the warning for a user who ends a source's hold now, or ""."""
+    if (
+        source.hold is None
+        or source.status == "suspended"
+        or not is_head_rolled_back(state, source)
+    ):
+        return ""
+    return (
+        f"the head {source.head[:7]} is what was rolled back, and it is no longer kept from being "
+        "deployed"
+    )
+
+
+def hint_for_held_source(state: State, source: Source) -> str:
+    """Return the hint of an error that a source's hold causes."""
+    step = find_next_step_for_source(state, source)
+    return f"{step.advice}; start with: {step.command}" if step else ""
+
+
 def describe_source_status(state: State, source: Source) -> str:
     """Return the reason for a source's status. During a hold, it includes the current advice."""
     step = find_next_step_for_source(state, source) if source.status == "held" else None
@@ -50,17 +88,9 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
         return None
     name, history = source.name, find_release_history(state, source.name)
     situation = f"source {name} is {describe_hold(source)}"
-    rolled_back = [item.release for item in history.rollbacks_since_last_release]
-    rolled_back += [item for item in history.releases.values() if item.state == "rolled_back"]
-    at_head = [release for release in rolled_back if release.commit == source.head]
-    variables = dict(source.variables)
-    is_unchanged = (
-        any(release.variables in (None, variables) for release in at_head)
-        if at_head
-        else source.head in (source.hold.replaced, "", *source.quarantined)
-    )
-    if not is_unchanged:
-        change = "the new settings fix" if at_head else f"{source.head[:7]} fixes"
+    if source.head and not is_head_rolled_back(state, source):
+        is_new = source.head not in (source.applied, source.hold.replaced)
+        change = f"{source.head[:7]} fixes" if is_new else "the new settings fix"
         return NextStep(
             situation,
             f"review the plan, and resume the source if {change} the cause",

@@ -45,7 +45,13 @@ class Difference(msgspec.Struct, frozen=True):
 def find_commit_of_revision(
     state: State, service: Service, revision: Revision
 ) -> DeployTrigger | None:
-    """Return the commit whose content a revision runs, or None for a hotfix or an unknown commit.
+    """Return the commit whose content a revision runs, or None for a hotfix or if unknown."""
+    release = find_release_of_revision(state, service, revision)
+    return release.deploy.origin if release else None
+
+
+def find_release_of_revision(state: State, service: Service, revision: Revision) -> Release | None:
+    """Return the release that introduced the version which a revision runs, if there is one.
 
     A restart, a scaling and a rollback run the version of a commit too.
     """
@@ -62,19 +68,19 @@ def find_commit_of_revision(
             first = history.releases[release.services[service.name].release]
             # Only a hotfix outlives a change of its secrets without a new version.
             is_same = is_revision_of_release(state, service.name, revision, first)
-            return (first if is_same else release).deploy.origin
-    return _find_commit_of_previous_owner(state, service, revision)
+            return first if is_same else release
+    return _find_release_of_previous_owner(state, service, revision)
 
 
-def _find_commit_of_previous_owner(
+def _find_release_of_previous_owner(
     state: State, service: Service, revision: Revision
-) -> DeployTrigger | None:
+) -> Release | None:
     for earlier in reversed(service.revisions):
         deploy = state.deploys.get(earlier.deploy)
         if deploy and deploy.origin.kind == "git" and deploy.origin.source != service.owner:
             release = find_release_history(state, deploy.origin.source).releases.get(deploy.id)
             if release and is_revision_of_release(state, service.name, revision, release):
-                return deploy.origin
+                return release
     return None
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.alarms.source_rules import HOLD_REMINDER_MS, evaluate_git_source_alarms
+from reconciler.alarms.source_rules import evaluate_git_source_alarms
 from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
 from reconciler.executor.requests import DeployRequest
@@ -122,9 +122,9 @@ async def test_rollback_of_several_services_holds_only_if_requested(harness: Adm
         c.RecordSourcePoll(name="shop", status="synced")
     )  # a late observation
     assert state.sources["shop"].status == "held"
-    assert not list(evaluate_git_source_alarms(state, state.time_ms))
-    [reminder] = evaluate_git_source_alarms(state, state.time_ms + HOLD_REMINDER_MS)
-    assert reminder.line == "mill git resume shop"
+    [alarm] = evaluate_git_source_alarms(state, state.time_ms)
+    assert alarm.what == "source shop is held after a rollback by ada"
+    assert alarm.line == "mill git show shop"
     late = c.StartDeploy(
         changes=(), budget_ms=1, origin=DeployTrigger(kind="git", source="shop", commit="c" * 40)
     )

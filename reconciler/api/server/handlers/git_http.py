@@ -84,6 +84,7 @@ from reconciler.git.tag_selection import (
     is_highest_matching_tag_ref,
     is_matching_tag_ref,
 )
+from reconciler.plan.releases.next_step import describe_source_status
 
 log = structlog.get_logger()
 
@@ -735,7 +736,8 @@ class GitPushSession(msgspec.Struct, frozen=True):
                 return ""
             if source.head == commit:
                 if source.status == "held" and source.hold is not None:
-                    self.hook.send_message(f"  {name} is {sanitize_line(source.reason)}")
+                    reason = describe_source_status(state, source)
+                    self.hook.send_message(f"  {name} is {sanitize_line(reason)}")
                     return f"{name} is held after a rollback"
                 if source.status in ("failing", "held"):
                     return source.reason.splitlines()[0]

@@ -14,6 +14,7 @@ from reconciler.fsm.state_records import FieldChange, Service, Task
 from reconciler.git.sync_decisions import SyncOptions
 from reconciler.plan.diff import WorkloadSpec, changed_fields
 from reconciler.plan.git_commit_annotations import describe_hotfix_commit_difference
+from reconciler.plan.releases.running import find_service_difference
 
 
 async def list_hotfixes(ctx: RequestContext, _call: calls.ListHotfixes) -> HotfixList:
@@ -48,7 +49,10 @@ async def discard_hotfix(ctx: RequestContext, call: calls.DiscardHotfix) -> Dele
 
 def _build_service_hotfix_row(state: State, service: Service) -> HotfixRow:
     live = service.find_revision(service.live)
-    deploy = state.deploys.get(live.deploy) if live else None
+    difference = find_service_difference(state, service)
+    deploy = difference.deploy if difference else None
+    # A restart or an automatic rollback may have created the live revision since.
+    live = next((r for r in service.revisions if deploy and r.deploy == deploy.id), live)
     return HotfixRow(
         service=service.name,
         source=service.owner,

@@ -28,6 +28,7 @@ from reconciler.fsm.state_records import ENDED_STATUSES, Revision, Service
 from reconciler.language.service_and_task_blocks import render_spec_fields
 from reconciler.plan.diff import truncate_and_append_hash
 from reconciler.plan.plan_json import format_pinned_image
+from reconciler.plan.releases.rollback_targets import find_previous_revision
 from reconciler.plan.releases.running import find_commit_of_revision
 from reconciler.plan.volumes import start_blocked_reason
 
@@ -59,7 +60,7 @@ async def show_service(ctx: RequestContext, call: calls.ShowService) -> ServiceR
         if alloc.service == name and alloc.status in ENDED_STATUSES
     ]
     ended.sort(key=lambda alloc: alloc.ended_ms, reverse=True)
-    spec = state.live_spec(name)
+    spec, previous = state.live_spec(name), find_previous_revision(state, service)
     return ServiceResponse(
         **msgspec.structs.asdict(
             build_service_row(
@@ -79,6 +80,7 @@ async def show_service(ctx: RequestContext, call: calls.ShowService) -> ServiceR
         routes=live_route_rows(state, ctx.server_dependencies, name) or UNSET,
         ports=build_listen_port_rows(state, ctx.server_dependencies.ports, name) or UNSET,
         waiting=_describe_waiting_reason(state, name) or UNSET,
+        rollback_to=previous.number if previous else UNSET,
     )
 
 
@@ -113,6 +115,7 @@ def _build_revision_row(state: State, service: Service, revision: Revision) -> R
         at=responses.format_optional_timestamp(revision.at_ms),
         commit=origin.commit if origin else UNSET,
         subject=origin.subject if origin else UNSET,
+        replicas=spec.replicas if spec else UNSET,
     )
 
 

@@ -11,7 +11,7 @@ from reconciler.api.server import responses
 from reconciler.api.types.rows import AllocationRow, ReplicaCounts, ServiceRow
 from reconciler.fsm.state import State, sort_allocations_by_id
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Service
-from reconciler.plan.releases.running import find_commit_of_revision
+from reconciler.plan.releases.running import find_release_of_revision
 
 
 def build_service_rows(
@@ -46,7 +46,8 @@ def build_service_row(
     if spec is None and change is not None:
         spec, digest = state.specs.get(change.spec_hash), change.digest
     live = [alloc for alloc in allocations if alloc.live] if revision else allocations
-    origin = find_commit_of_revision(state, service, revision) if revision else None
+    release = find_release_of_revision(state, service, revision) if revision else None
+    origin = release.deploy.origin if release else None
     return ServiceRow(
         name=service.name,
         image=spec.image if spec else "",
@@ -61,6 +62,7 @@ def build_service_row(
         environment=spec.environment.name if spec and spec.environment else UNSET,
         commit=origin.commit if origin else UNSET,
         subject=origin.subject if origin else UNSET,
+        release=release.id if release else UNSET,
         allocations=tuple(
             build_allocation_row(state, alloc, unhealthy_reasons.get(alloc.id, ""))
             for alloc in allocations

@@ -16,6 +16,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, ServiceChange
 from reconciler.language.container_settings import attribute_granting_host_access
 from reconciler.plan.deploy_plan import DeployPlan
+from reconciler.plan.releases.next_step import hint_for_held_source
 from reconciler.plan.releases.rolled_back import (
     RolledBackPart,
     find_failed_versions,
@@ -131,7 +132,7 @@ def _check_hold(plan: DeployPlan, state: State, request: DeployRequest) -> None:
     ):
         raise Unprocessable(
             f"cannot deploy the commit: source {source.name} is held after a rollback",
-            hint=f"see what to do with: mill git show {source.name}",
+            hint=hint_for_held_source(state, source),
         )
 
 

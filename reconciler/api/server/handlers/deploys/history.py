@@ -25,11 +25,11 @@ from reconciler.api.server.scope import check_services_in_token_scope
 from reconciler.api.server.views.deploys import build_deploy_record
 from reconciler.api.server.views.releases import build_release_row
 from reconciler.api.types.releases import ReleaseList
-from reconciler.api.types.rows import DeployList, DeployResponse
+from reconciler.api.types.rows import DeployList, DeployRecord, DeployResponse
 from reconciler.errors import Conflict, NotFound
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
-from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.history import find_release_history, find_release_of_deploy
 
 DEFAULT_DEPLOY_LIMIT = 100
 
@@ -45,7 +45,7 @@ async def list_deploys(ctx: RequestContext, call: calls.ListDeploys) -> DeployLi
     )
     build_ids = builds.build_ids_by_deploy()
     rows = tuple(
-        replace(build_deploy_record(deploy, now_ms), build=build_ids.get(deploy.id, UNSET))
+        replace(_build_record(state, deploy, now_ms), build=build_ids.get(deploy.id, UNSET))
         for deploy in list(merged)[: call.limit or DEFAULT_DEPLOY_LIMIT]
     )
     return DeployList(
@@ -124,8 +124,14 @@ def _find_deploy(ctx: RequestContext, state: State, deploy_id: str) -> Deploy:
     return deploy
 
 
+def _build_record(state: State, deploy: Deploy, now_ms: int) -> DeployRecord:
+    release = find_release_of_deploy(state, deploy)
+    rolled_back_by = release.rolled_back_by if release else ""
+    return replace(build_deploy_record(deploy, now_ms), rolled_back_by=rolled_back_by or UNSET)
+
+
 def _deploy_response(ctx: RequestContext, state: State, deploy: Deploy) -> DeployResponse:
-    row = build_deploy_record(deploy, ctx.server_dependencies.clock.wall_ms())
+    row = _build_record(state, deploy, ctx.server_dependencies.clock.wall_ms())
     return DeployResponse(
         **msgspec.structs.asdict(row),
         index=state.index,

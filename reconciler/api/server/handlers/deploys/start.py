@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from msgspec import UNSET
 from starlette.responses import Response
 
 from reconciler.api.calls import deploys as calls
@@ -117,6 +118,7 @@ async def rollback_services(ctx: RequestContext, call: calls.RollbackServices) -
             also=also,
             hold=bool(body.hold),
             reason=reason,
+            expected_to=None if body.expected_to is UNSET else body.expected_to,
         ),
     )
 

@@ -21,6 +21,8 @@ from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state_records import ReleaseGates, Source
 from reconciler.fsm.successfully_deployed_commits import find_promotable_commits
 from reconciler.git.forge_checks import ChecksUnavailable, read_checks
+from reconciler.plan.releases.next_step import hint_for_held_source
+from reconciler.plan.releases.rollback_targets import check_live_release
 
 _COMMIT_PREFIX_RE = re.compile(r"[0-9a-f]{7,64}")
 LIST_CHECKS_TIMEOUT_S = 20.0
@@ -92,6 +94,9 @@ async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitS
             hint=f"to require it, run: mill git gate {source.name} --approval",
         )
     commit = await _resolve_commit_to_approve(ctx, source, call.commit.lower())
+    check_live_release(
+        ctx.local_cluster_state, source.name, call.release, f"cannot approve {commit[:7]}"
+    )
     await ctx.server_dependencies.ledger.propose_command(
         ApproveCommit(source.name, commit, ctx.caller_name)
     )
@@ -151,7 +156,8 @@ async def bypass_release_gates_for_newest_commit(
         raise Conflict(
             f"cannot deploy now: source {name} is "
             + ("suspended" if source.status == "suspended" else "held after a rollback"),
-            hint=f"resume it first with: mill git resume {name}",
+            hint=hint_for_held_source(ctx.local_cluster_state, source)
+            or f"resume it first with: mill git resume {name}",
         )
     head = (await ctx.server_dependencies.sources.read_commit(name, "", "")).sha
     if head == source.applied:

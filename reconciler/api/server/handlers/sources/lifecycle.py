@@ -19,6 +19,7 @@ from reconciler.api.types.sources import GitSourceResponse, SourceList
 from reconciler.executor.leader.admission.rebuild_decisions import check_nodes_support_no_cache
 from reconciler.git.repository_url import parse_location
 from reconciler.git.sync_decisions import SyncOptions
+from reconciler.plan.releases.next_step import describe_resume
 
 
 async def list_sources(ctx: RequestContext, _call: calls.ListSources) -> SourceList:
@@ -83,9 +84,13 @@ async def suspend_source(ctx: RequestContext, call: calls.SuspendSource) -> GitS
 async def resume_source(ctx: RequestContext, call: calls.ResumeSource) -> GitSourceResponse:
     """Resume the automatic deploys of a paused git source, and check it for new commits now."""
     check_token_may_resume_source(ctx, call.name)
-    name = require_source(ctx.local_cluster_state, call.name).name
-    await ctx.server_dependencies.sources.resume(name)
-    return build_git_source_response(ctx, ctx.local_cluster_state, name)
+    source = require_source(ctx.local_cluster_state, call.name)
+    warning = describe_resume(ctx.local_cluster_state, source)
+    await ctx.server_dependencies.sources.resume(source.name)
+    response = build_git_source_response(ctx, ctx.local_cluster_state, source.name)
+    return (
+        replace(response, warnings=(warning, *(response.warnings or ()))) if warning else response
+    )
 
 
 async def remove_source(ctx: RequestContext, call: calls.RemoveSource) -> DeletedResourceResponse:
