@@ -18,6 +18,7 @@ from reconciler.alarms.alarm import (
     format_name_list,
     make_alarm,
 )
+from reconciler.alarms.http_error_rules import evaluate_http_error_alarms
 from reconciler.alarms.source_rules import evaluate_git_source_alarms
 from reconciler.alarms.stalled_operation_rules import evaluate_stalled_operation_alarms
 from reconciler.alarms.task_rules import evaluate_task_alarms
@@ -125,12 +126,14 @@ def evaluate_alarms(
     The ids are unique, and every `cause` refers to an alarm in the result.
     """
     deploys = tuple(_rollback_alarms(state, now_ms))
+    services = tuple(evaluate_service_alarms(state, now_ms))
     all_alarms = tuple(
         chain(
             _machine_alarms(state, observed),
             _node_alarms(state, observed),
             deploys,
-            evaluate_service_alarms(state, now_ms),
+            services,
+            evaluate_http_error_alarms(state, services),
             evaluate_task_alarms(state, {alarm.subject for alarm in deploys}),
             _secret_alarms(state),
             evaluate_git_source_alarms(state, now_ms),

@@ -1,4 +1,4 @@
-"""Apply the commands for alarm receivers, sent notifications and silences."""
+"""Apply the commands for alarm receivers, sent notifications, silences and HTTP errors."""
 
 from __future__ import annotations
 
@@ -72,3 +72,11 @@ def silence_alarm(state: State, command: c.SilenceAlarm) -> State:
         state,
         silences=copy_mapping_with_key(silences, command.name, state.time_ms + command.for_ms),
     )
+
+
+def record_http_errors(state: State, command: c.RecordHttpErrors) -> State:
+    """Start, update or end a service's episode of HTTP errors."""
+    episodes = copy_mapping_without_keys(state.http_errors, command.service)
+    if command.episode is not None and command.service in state.services:
+        episodes = copy_mapping_with_key(episodes, command.service, command.episode)
+    return replace(state, http_errors=episodes)

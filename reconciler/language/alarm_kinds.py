@@ -91,6 +91,9 @@ class AlarmKind(StrEnum):
         concerns_revision=True,
         command_intro="Logs:",
     )
+    ERRORS = "errors", AlarmTraits(
+        "a service keeps failing HTTP requests", _SERVICE, command_intro="Logs:"
+    )
     RESTARTS = "restarts", AlarmTraits(
         "a service keeps restarting", _SERVICE, concerns_revision=True, command_intro="Logs:"
     )

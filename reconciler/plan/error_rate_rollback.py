@@ -39,6 +39,8 @@ class ResponseCounts(VersionedStruct, frozen=True, kw_only=True):
     total_requests: int = 0
     has_other_errors: bool = added_in_format(1, False)
     """Some of the errors had no 5xx status."""
+    total_errors: int = added_in_format(1, 0)
+    """Like `total_requests`. It is reported only for a single allocation."""
 
 
 def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:

@@ -1,4 +1,5 @@
-"""Count the recent HTTP responses of each allocation at this node's edge, for `watch_errors`.
+"""Count the recent HTTP responses of each allocation at this node's edge, for `watch_errors` and
+the `errors` alarm.
 
 Every allocation is counted, because any of them may become the old version of a watched deploy.
 
@@ -28,7 +29,7 @@ from reconciler.plan.error_rate_rollback import (
     ResponseCounts,
     merge_response_counts,
 )
-from reconciler.versioned_structs import VersionedStruct
+from reconciler.versioned_structs import VersionedStruct, added_in_format
 
 MAX_ALLOCATIONS = 5_000
 """Each takes 2 to 10 KB, and more with errors. The one without traffic for longest is dropped."""
@@ -57,6 +58,8 @@ class ResponseCountsQuery(VersionedStruct, frozen=True, kw_only=True):
     new_allocs: tuple[str, ...]
     old_allocs: tuple[str, ...]
     switch_age_s: int
+    by_alloc: bool = added_in_format(1, False)
+    """Also report each allocation that had a request in the last minute."""
 
 
 class ResponseCountsReport(VersionedStruct, frozen=True, kw_only=True):
@@ -68,6 +71,7 @@ class ResponseCountsReport(VersionedStruct, frozen=True, kw_only=True):
 
     new: ResponseCounts
     old: ResponseCounts
+    by_alloc: dict[str, ResponseCounts] = added_in_format(1, {})
 
 
 COUNT_RESPONSES = RpcMethod(
@@ -98,7 +102,8 @@ class _AllocationResponses:
         self._seconds = array("q", [0]) * RING_S
         self._requests = array("I", [0]) * RING_S
         self._errors = array("I", [0]) * RING_S
-        self._total_requests = 0
+        self._total_requests = self._total_errors = 0
+        self.last_request_s = 0
         self._last_other_error_s = -RING_S
         self._last_error_by_client: dict[str, int] = {}
         self._failed_paths: deque[tuple[int, str]] = deque(maxlen=PATH_SAMPLES)
@@ -127,10 +132,12 @@ class _AllocationResponses:
             self._seconds[slot], self._requests[slot], self._errors[slot] = at_s, 0, 0
         self._requests[slot] += 1
         self._total_requests += 1
+        self.last_request_s = max(self.last_request_s, at_s)
 
     def mark_failed(self, at_s: int, entry: AccessLogEntry) -> None:
         """Mark the request that was just added as an error."""
         self._errors[at_s % RING_S] += 1
+        self._total_errors += 1
         self._failed_paths.append((at_s, _printable_path(entry.path)))
         if entry.status < 500:
             self._last_other_error_s = at_s
@@ -151,6 +158,7 @@ class _AllocationResponses:
             ),
             paths=tuple(paths.items()),
             total_requests=self._total_requests,
+            total_errors=self._total_errors,
             has_other_errors=self._last_other_error_s in window,
         )
 
@@ -205,7 +213,15 @@ class RecentResponseCounter:
             if _was_quick(key.pattern, old)
             or (has_stopped_responding and key.pattern not in long_polls)
         )
-        return ResponseCountsReport(new=merge_response_counts((new_counts, *hangs)), old=old_counts)
+        return ResponseCountsReport(
+            new=merge_response_counts((new_counts, *hangs)),
+            old=old_counts,
+            by_alloc={
+                alloc: responses.count(window)
+                for alloc, responses in self._by_alloc.items()
+                if query.by_alloc and responses.last_request_s in window
+            },
+        )
 
     def _find(self, allocs: Iterable[str]) -> list[_AllocationResponses]:
         return [self._by_alloc[alloc] for alloc in allocs if alloc in self._by_alloc]

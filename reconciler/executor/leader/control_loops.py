@@ -32,6 +32,7 @@ from reconciler.executor.leader.lifecycle.drain import (
 )
 from reconciler.executor.leader.lifecycle.error_rate_monitor import QueryNode
 from reconciler.executor.leader.lifecycle.heal_services import AllocHealingController
+from reconciler.executor.leader.lifecycle.http_error_recorder import HttpErrorRecorder
 from reconciler.executor.leader.lifecycle.post_deploy_watch import PostDeployWatchController
 from reconciler.executor.leader.lifecycle.stop_old_allocs import OldAllocShutdownController
 from reconciler.executor.leader.tasks.controller import TaskRunController, TaskScheduleController
@@ -56,7 +57,7 @@ class LeaderLoops(msgspec.Struct):
 
     `extra_loops` are additional loops, such as the source controller. `transfer` transfers
     leadership if this node is drained. `build` builds a deploy's images. `query_responses` fetches
-    a node's response counts for `watch_errors`.
+    a node's response counts for `watch_errors` and the `errors` alarm.
     """
 
     ledger: Ledger
@@ -91,6 +92,7 @@ class LeaderLoops(msgspec.Struct):
                     self.ledger, self.agents, self.query_responses
                 ).run(),
             ),
+            ("errors", self._record_http_errors),
             ("trim", self._trim_history),
             *self.extra_loops.items(),
         ]
@@ -140,6 +142,12 @@ class LeaderLoops(msgspec.Struct):
     def _is_deploy_finished(self, deploy: str) -> bool:
         record = self.ledger.state.deploys.get(deploy)
         return record is None or record.is_finished
+
+    async def _record_http_errors(self, _term: int) -> None:
+        if self.query_responses is None:
+            await asyncio.Event().wait()
+        else:
+            await HttpErrorRecorder(self.ledger, self.query_responses).run()
 
     async def _trim_history(self, _term: int) -> None:
         while True:

@@ -1,0 +1,40 @@
+"""Alarms about services that are failing HTTP requests. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
+from reconciler.fsm.state import State
+from reconciler.language.alarm_kinds import AlarmKind
+
+
+def evaluate_http_error_alarms(state: State, services: Collection[Alarm]) -> Iterator[Alarm]:
+    """Yield an alarm for each recorded episode of HTTP errors.
+
+    `services` are the alarms about services. An outage of the service or of a dependency explains
+    the errors.
+    """
+    down = {
+        alarm.subject: alarm.id
+        for alarm in services
+        if alarm.kind == AlarmKind.SERVICE and alarm.severity == "now"
+    }
+    for name, episode in sorted(state.http_errors.items()):
+        spec = state.live_spec(name)
+        if spec is None or not spec.routes:
+            continue
+        hosts = list(dict.fromkeys(route.host for route in spec.routes))
+        paths = f", mostly {format_name_list(list(episode.paths))}" if episode.paths else ""
+        yield make_alarm(
+            AlarmKind.ERRORS,
+            name,
+            "now",
+            f"{name} is failing requests: {episode.errors} of {episode.requests} "
+            f"({episode.errors / episode.requests:.0%}) ended in an HTTP error{paths}",
+            since_ms=episode.since_ms,
+            cause=next((down[other] for other in (name, *spec.depends_on) if other in down), ""),
+            who=f"clients of {format_name_list(hosts)}",
+            hint="check its logs; if the last change caused the errors, roll it back",
+            line=f"mill logs {name}",
+        )

@@ -1,0 +1,118 @@
+"""The leader's loop that records which services are failing HTTP requests.
+
+Only the start and the end of an episode are in the log. A new leader therefore keeps the alarm, and
+ends it only after it has seen the service recover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import structlog
+from msgspec.structs import replace
+
+from reconciler.errors import MillError
+from reconciler.executor.agent.http_error_counts import ResponseCountsQuery
+from reconciler.executor.leader.lifecycle.error_rate_monitor import QueryNode
+from reconciler.fsm.commands import RecordHttpErrors
+from reconciler.fsm.state import State
+from reconciler.language.spec import ServiceSpec
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.error_rate_rollback import ResponseCounts, merge_response_counts
+from reconciler.plan.http_error_episodes import (
+    ResponseHistory,
+    decide_episode,
+    extend_history,
+    get_error_limit_percent,
+)
+from reconciler.util.aligned_timers import sleep_until_next_tick
+
+log = structlog.get_logger()
+
+POLL_INTERVAL_S = 10.0
+HTTP_ERRORS_FORMAT = 8
+_QUERY = ResponseCountsQuery(new_allocs=(), old_allocs=(), switch_age_s=0, by_alloc=True)
+
+
+class HttpErrorRecorder:
+    """Polls the nodes for the responses of all routed services, and records their episodes."""
+
+    def __init__(self, ledger: Ledger, query_node: QueryNode) -> None:
+        self._ledger, self._query_node = ledger, query_node
+        self._reports: dict[str, dict[str, ResponseCounts]] = {}
+        """Each node's previous report, by allocation."""
+        self._histories: dict[str, ResponseHistory] = {}
+
+    async def run(self) -> None:
+        while True:
+            await sleep_until_next_tick(POLL_INTERVAL_S)
+            await self.poll()
+
+    async def poll(self) -> None:
+        """Take one sample of each service, and record the episodes that start, change or end."""
+        state = self._ledger.state
+        if not state.all_nodes_support_format(HTTP_ERRORS_FORMAT):
+            return
+        nodes = [name for name, node in state.nodes.items() if node.status != "down"]
+        reports = (
+            await asyncio.gather(*map(self._fetch_new_responses, nodes))
+            if _find_monitored_services(state)
+            else []
+        )
+        state, now_ms = self._ledger.state, self._ledger.clock.wall_ms()
+        specs = _find_monitored_services(state)
+        self._histories = {
+            name: self._extend_history(state, name, reports, now_ms) for name in specs
+        }
+        for name in sorted(specs.keys() | state.http_errors.keys()):
+            before, after = state.http_errors.get(name), None
+            if name in specs:
+                limit_percent = get_error_limit_percent(specs[name])
+                after = decide_episode(before, self._histories[name], limit_percent, now_ms)
+            if after != before:
+                await self._ledger.propose_command(RecordHttpErrors(name, after))
+                if after is None:  # The errors of this episode must not start the next one.
+                    self._histories.pop(name, None)
+
+    def _extend_history(
+        self, state: State, service: str, reports: list[dict[str, ResponseCounts]], now_ms: int
+    ) -> ResponseHistory:
+        allocs = tuple(alloc.id for alloc in state.active_allocs_of_service(service) if alloc.live)
+        counts = merge_response_counts(
+            report[alloc] for report in reports for alloc in allocs if alloc in report
+        )
+        return extend_history(self._histories.get(service), allocs, counts, now_ms)
+
+    async def _fetch_new_responses(self, node: str) -> dict[str, ResponseCounts]:
+        """Return each allocation's responses at a node's edge since that node's last report."""
+        try:
+            report = (await self._query_node(node, _QUERY)).by_alloc
+        except MillError as error:
+            log.debug("response_counts_unavailable", node=node, reason=error.what)
+            return {}
+        previous, self._reports[node] = self._reports.get(node, {}), report
+        return {alloc: _subtract(counts, previous.get(alloc)) for alloc, counts in report.items()}
+
+
+def _subtract(counts: ResponseCounts, previous: ResponseCounts | None) -> ResponseCounts:
+    """Reduce the counts of the last minute to the responses that `previous` did not include.
+
+    The totals jump in either direction if the node restarts, so the minute's counts bound them.
+    """
+    if previous is None:
+        return counts
+    requests = max(0, min(counts.requests, counts.total_requests - previous.total_requests))
+    errors = max(0, min(counts.errors, requests, counts.total_errors - previous.total_errors))
+    return replace(counts, requests=requests, errors=errors, paths=counts.paths if errors else ())
+
+
+def _find_monitored_services(state: State) -> dict[str, ServiceSpec]:
+    """Return the services that have a route and should be running. Previews raise no alarms."""
+    return {
+        name: spec
+        for name, service in state.services.items()
+        if service.owner not in state.previewed
+        and (spec := state.live_spec(name))
+        and spec.routes
+        and state.desired_replicas(spec)
+    }

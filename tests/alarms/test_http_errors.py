@@ -1,0 +1,146 @@
+"""The alarm for HTTP errors, from the edge's counters through the leader's loop to the rules."""
+
+from __future__ import annotations
+
+import random
+from typing import Any, cast
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.alarms.alarm import Alarm
+from reconciler.alarms.last_change_before_alarm import find_last_change_before_each_alarm
+from reconciler.errors import Unavailable
+from reconciler.executor.agent.http_error_counts import (
+    RecentResponseCounter,
+    ResponseCountsQuery,
+    ResponseCountsReport,
+)
+from reconciler.executor.agent.request_outcomes import AccessLogEntry
+from reconciler.executor.leader.lifecycle.http_error_recorder import HttpErrorRecorder
+from reconciler.fsm import commands as c
+from reconciler.fsm.state import State
+from reconciler.versioned_structs import FORMAT
+from tests.alarms.test_rules import active_alarms
+from tests.plan.cluster import make_routes, make_service, make_three_node_cluster
+
+POLLS_PER_MINUTE = 6
+
+
+class Site:
+    """A routed service, the edge of node-1, and a ledger and clock for the leader's loop."""
+
+    def __init__(self, node_format: int = FORMAT, **fields: object) -> None:
+        self.cluster = make_three_node_cluster()
+        self.cluster.state = _with_node_format(self.cluster.state, node_format)
+        self.deploy(**fields)
+        self.clock, self.now_ms = self, self.state.time_ms
+        self.edge = RecentResponseCounter()
+        self.writes: list[bool] = []
+        self.change_leader()
+
+    @property
+    def state(self) -> State:
+        return self.cluster.state
+
+    @property
+    def alarm(self) -> Alarm | None:
+        return active_alarms(self.cluster).get("errors:web")
+
+    def wall_ms(self) -> int:
+        return self.now_ms
+
+    def deploy(self, **fields: object) -> None:
+        self.cluster.deploy(make_service("web", routes=make_routes("shop.example.com"), **fields))
+
+    def change_leader(self) -> None:
+        self.recorder = HttpErrorRecorder(cast(Any, self), self._query)
+
+    async def propose_command(self, command: c.RecordHttpErrors) -> None:
+        self.writes.append(command.episode is not None)
+        self.cluster.submit(command)
+
+    async def serve(self, good: int = 0, bad: int = 0, polls: int = 1) -> None:
+        """Serve this many requests before each of `polls` polls."""
+        (alloc,) = self.cluster.live_alloc_nodes("web")
+        for _ in range(polls):
+            self.now_ms += 10_000
+            for status in [200] * good + [502] * bad:
+                entry = AccessLogEntry(status=status, alloc=alloc, path="/pay?card=1", visitor="a")
+                self.edge.record(self.now_ms // 1000, entry)
+            await self.recorder.poll()
+
+    async def _query(self, node: str, query: ResponseCountsQuery) -> ResponseCountsReport:
+        if node != "node-1":
+            raise Unavailable(f"{node} is not responding")
+        return self.edge.report(query, self.now_ms // 1000)
+
+
+def _with_node_format(state: State, node_format: int) -> State:
+    nodes = {name: replace(node, format=node_format) for name, node in state.nodes.items()}
+    return replace(state, nodes=nodes)
+
+
+async def test_errors_without_watch_errors_raise_alarm_with_last_change() -> None:
+    site = Site()
+    await site.serve(good=45, polls=20)
+    await site.serve(good=30, bad=15, polls=3)
+    alarm = site.alarm
+    assert alarm is not None
+    assert (
+        alarm.what == "web is failing requests: 45 of 135 (33%) ended in an HTTP error, mostly /pay"
+    )
+    assert (alarm.severity, alarm.who) == ("now", "clients of shop.example.com")
+    assert "web" in find_last_change_before_each_alarm(site.state, [alarm])[alarm.id].services
+    await site.serve(good=45, polls=POLLS_PER_MINUTE + 1)
+    assert site.alarm is None
+    await site.serve(good=10, bad=1)
+    assert site.alarm is None
+
+
+async def test_short_burst_and_rate_below_watch_errors_raise_no_alarm() -> None:
+    site = Site(watch_ms=60_000, watch_errors=40)
+    await site.serve(bad=100, polls=2)
+    await site.serve(good=30, bad=15, polls=30)
+    assert site.writes == []
+
+
+async def test_alarm_outlasts_silence_leader_change_and_node_restart() -> None:
+    site = Site()
+    await site.serve(good=2, bad=4, polls=3)
+    alarm = site.alarm
+    site.change_leader()
+    site.edge = RecentResponseCounter()
+    await site.serve(polls=120 * POLLS_PER_MINUTE)
+    assert alarm is not None
+    assert site.alarm == alarm
+    await site.serve(good=10, polls=POLLS_PER_MINUTE + 1)
+    assert site.writes == [True, False]
+
+
+@pytest.mark.parametrize(("requests", "error_rate"), [(0.2, 0.33), (0.1, 1.0), (20, 0.08)])
+async def test_steady_fault_raises_one_alarm_that_stays(requests: float, error_rate: float) -> None:
+    site, rng = Site(), random.Random(1)
+    for _ in range(90 * POLLS_PER_MINUTE):
+        count = int(requests) or rng.random() < requests
+        bad = sum(rng.random() < error_rate for _ in range(count))
+        await site.serve(good=count - bad, bad=bad)
+    assert set(site.writes) == {True}
+    assert len(site.writes) < 10
+
+
+@pytest.mark.parametrize("is_fixed", [True, False])
+async def test_new_version_ends_the_alarm_only_if_it_serves(is_fixed: bool) -> None:
+    site = Site()
+    await site.serve(bad=20, polls=3)
+    alarm = site.alarm
+    site.deploy(image="web:2")
+    await site.serve(good=20 * is_fixed, bad=20 * (not is_fixed))
+    assert alarm is not None
+    assert site.alarm == (None if is_fixed else alarm)
+
+
+async def test_nothing_is_recorded_while_a_node_runs_an_older_format() -> None:
+    site = Site(node_format=7)
+    await site.serve(bad=20, polls=6)
+    assert site.writes == []
