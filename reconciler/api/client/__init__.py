@@ -53,6 +53,7 @@ from reconciler.api.client.connection import (
     iter_sse_messages,
     read_response_body,
 )
+from reconciler.api.client.endpoint_method import EndpointMethod as EndpointMethod
 from reconciler.api.client.image_push import ImagePush
 from reconciler.api.client.named_calls import NamedCalls
 from reconciler.api.decoding import decode_response
