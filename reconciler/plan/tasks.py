@@ -25,7 +25,7 @@ from reconciler.fsm.state_records import (
     Task,
     TaskChange,
 )
-from reconciler.language.cron import has_possible_date
+from reconciler.language.cron import expand_schedule, has_possible_date
 from reconciler.language.spec import TaskSpec, spec_hash
 from reconciler.plan.diff import (
     MANUAL_OWNER,
@@ -421,6 +421,8 @@ def _parse_calendars(schedule: str) -> tuple[_CronCalendar, ...]:
     either matches, as in crontab(5).
     """
     minute, hour, day, month, weekday = schedule.split()
+    # APScheduler ignores the end of `jan-dec/2` and of `feb-6`.
+    month = ",".join(map(str, sorted(expand_schedule(schedule)[3])))
     if day.startswith("*") or weekday.startswith("*"):
         return (_CronCalendar(minute, hour, day, month, _expand_weekdays(weekday)),)
     by_weekday = _CronCalendar(minute, hour, "*", month, _expand_weekdays(weekday))

@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 import pytest
 
 from reconciler.git.deploy_windows import is_window_open, next_opening_ms, remaining_open_ms
+from reconciler.plan.tasks import next_due_time_ms
 
 BERLIN = "Europe/Berlin"
 OFFICE_HOURS = "* 9-15 * * 1-4"
@@ -73,6 +74,15 @@ def test_day_must_match_every_field_of_one_expression(window: str, days: list[in
     assert days == [
         day for day in range(1, 32) if is_window_open(window, "UTC", at(f"2027-12-{day:02}T12:00"))
     ]
+
+
+def test_task_schedule_has_the_same_months_but_matches_either_day_field() -> None:
+    for schedule, due in (
+        ("0 0 1 jan-dec/2 *", "2027-05-01"),
+        ("0 0 1 feb-6 *", "2027-04-01"),
+        ("0 0 20 * fri", "2027-03-05"),
+    ):
+        assert next_due_time_ms(schedule, "UTC", at("2027-03-02T00:00")) == at(f"{due}T00:00")
 
 
 def test_rare_and_impossible_dates_are_found() -> None:
