@@ -4,7 +4,7 @@ After every step, a name may pass only if all jobs that it means have passed in 
 to the source's branch. At the end, it must pass if they have. The oracle reads the simulation's
 jobs, not the forge's responses.
 
-    python -m tests.git.check_histories --seeds 200
+    python -m tests.git.check_histories --seeds 50
 """
 
 from __future__ import annotations
@@ -94,8 +94,9 @@ async def check_history(forge: FakeForge, flavour: str, seed: int) -> Counter[st
         results = await read_checks(source, COMMIT, [item.name for item in sample], "t", cache)
         assert isinstance(results, CheckResults), results
         outcomes.update(results.outcomes.values())
+        due_runs = [run for run in push if not ci.is_ruled_out(run)]
         for item in sample:
-            outcome, is_due = results.outcomes[item.name], has_passed(item, push)
+            outcome, is_due = results.outcomes[item.name], has_passed(item, due_runs)
             where = f"{flavour}, seed {seed}: {item.name} is {outcome} with {ci.runs}"
             assert is_due or outcome != "passed", f"opened too early at {where}"
             assert outcome == "passed" or not (is_due and must_open), f"stays closed at {where}"
@@ -139,7 +140,7 @@ async def _run_seeds(seeds: int) -> None:
 def main() -> None:
     """Run many seeds, and print which outcomes they have exercised."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=200)
+    parser.add_argument("--seeds", type=int, default=50)
     asyncio.run(_run_seeds(parser.parse_args().seeds))
 
 

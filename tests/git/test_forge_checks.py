@@ -259,6 +259,20 @@ async def test_gitlab_job_does_not_wait_for_a_trigger_behind_a_manual_job(forge:
     assert await read(forge, "test", "stage") == {"test": "passed", "stage": "manual"}
 
 
+async def test_gitlab_job_waits_for_a_child_pipeline_that_may_have_its_name(
+    forge: FakeForge,
+) -> None:
+    forge.kind = "gitlab"
+    parent = Workflow("", "", (JobSpec("test"), JobSpec("build")))
+    ci = forge.ci = SimulatedCi("gitlab", [parent, Workflow("", "backend", (JobSpec("test"),))])
+    test, build, child_test = (job for run in ci.start("push", "main") for job in run.jobs)
+    for job in (test, build):
+        ci.finish(job, "success")
+        assert await read(forge, "test", "backend") == {"test": "pending", "backend": "pending"}
+    ci.finish(child_test, "failure")
+    assert await read(forge, "test", "backend") == {"test": "failed", "backend": "failed"}
+
+
 async def test_status_posted_to_gitea_replaces_the_result_of_a_job(forge: FakeForge) -> None:
     forge.kind = "gitea"
     ci = forge.ci = SimulatedCi("gitea", [Workflow("ci.yml", "", (JobSpec("lint"),))])

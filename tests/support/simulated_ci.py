@@ -121,14 +121,19 @@ class SimulatedCi:
         return next(other for other in self.runs if other.trigger == run.trigger)
 
     def has_started(self, run: Run) -> bool:
-        """Return False for a child pipeline whose trigger job awaits its parent's first job."""
+        """Return False for a child pipeline whose trigger job awaits its parent's last job."""
         parent = self.find_parent(run)
         return (
             self.flavour != "gitlab"
             or run is parent
-            or parent.jobs[0].state == "success"
+            or parent.jobs[-1].state == "success"
             or any(job.state != "blocked" for job in run.jobs)
         )
+
+    def is_ruled_out(self, run: Run) -> bool:
+        """Return True if a condition, and not a failure, has skipped a child pipeline's trigger."""
+        states = [job.state for job in self.find_parent(run).jobs]
+        return not self.has_started(run) and states[-1] == "skipped" and "failure" not in states
 
     def _schedule(self) -> None:
         for run in filter(self.has_started, self.runs):
@@ -284,7 +289,7 @@ def _serve_gitlab(ci: SimulatedCi, path: str, _: dict[str, str]) -> tuple[str, l
 
     def list_bridges(parent: Run) -> list[Row]:
         """List trigger jobs without `strategy`, which succeed once their pipeline exists."""
-        waiting = "skipped" if parent.jobs[0].state in ENDED else "created"
+        waiting = "skipped" if parent.jobs[-1].state in ENDED else "created"
         return [
             {
                 "id": run.id,
