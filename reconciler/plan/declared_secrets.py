@@ -14,6 +14,7 @@ from reconciler.language.spec import ServiceSpec, Workload, container_secret_nam
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import DesiredService, latest_secret_versions
 from reconciler.plan.plan_json import SecretPlan
+from reconciler.plan.releases.rolled_back import keep_rolled_back_secrets_out
 
 
 class DeclaredSecretsPlan(msgspec.Struct, frozen=True):
@@ -41,7 +42,8 @@ def with_declared_secret_versions(
     """Give new containers to the services that run with another version of a secret than the
     commit has. The changes must already be current in `state`.
 
-    A service with a hotfix restarts only for a secret that changes now.
+    A service with a hotfix restarts only for a secret that changes now. A manual deploy does not
+    bring back a version that its service was rolled back from.
     """
     declared, rotated = {pin.name: pin.version for pin in secrets.versions}, secrets.rotated_names
 
@@ -53,9 +55,18 @@ def with_declared_secret_versions(
             for pin in live.secrets
         )
 
+    def keep_rollback(desired: DesiredService) -> DesiredService:
+        if not all(name in state.secrets for name in container_secret_names(desired.spec)):
+            return desired  # the caller reports the missing secret
+        latest = latest_secret_versions(desired.spec, state)
+        pins = keep_rolled_back_secrets_out(state, desired.spec.name, latest)
+        return desired if pins == latest else replace(desired, secrets=pins)
+
+    if not declared:  # a manual deploy
+        return list(map(keep_rollback, desired_services))
     return [
         replace(desired, secrets=latest_secret_versions(desired.spec, state))
-        if declared and is_outdated(desired.spec.name)
+        if is_outdated(desired.spec.name)
         else desired
         for desired in desired_services
     ]

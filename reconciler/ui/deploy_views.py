@@ -93,11 +93,29 @@ def index_deploys_by_revision(state: ClusterSnapshot) -> dict[tuple[str, int], D
     deploys = [
         build_deploy_view(state, item) for item in state.deploys if item.outcome == "deployed"
     ]
-    return {
+    by_revision = {
         (service.name, service.to): _attribute_to_running_commit(state, deploy, service.name)
         for deploy in reversed(deploys)
         for service in deploy.record.services
     }
+    # Whichever deploy created a live revision, it is listed under the release that it runs.
+    by_id = {deploy.id: deploy for deploy in deploys}
+    for row in state.services:
+        release, created = by_id.get(row.release or ""), by_revision.get((row.name, row.revision))
+        if release and created and created.id != release.id:
+            action = "" if created.is_from_git else _describe_last_action(created)
+            by_revision[row.name, row.revision] = replace(
+                release, last_action=created.last_action or action
+            )
+    return by_revision
+
+
+def _describe_last_action(deploy: DeployView) -> str:
+    """Describe the rollback or manual deploy that gave a service the version of a release."""
+    if deploy.record.origin.kind == "watch":
+        return "rolled back automatically"
+    verb = "rolled back" if deploy.record.origin.kind == "rollback" else "deployed"
+    return f"{verb} by {deploy.author}"
 
 
 def _attribute_to_running_commit(

@@ -71,7 +71,15 @@ def _list_plan_rows(plan: DeployPlanResponse) -> list[PlanRow]:
         *(row for service in plan.services for row in _list_workload_rows(service)),
         *(row for task in plan.tasks for row in _list_workload_rows(task)),
         *(PlanRow(f"alarm {alarm.name}", alarm.action) for alarm in plan.alarms or ()),
-        *(PlanRow(f"secret {secret.name}", secret.action) for secret in plan.secrets or ()),
+        *(
+            PlanRow(
+                f"secret {secret.name}",
+                "may have changed" if secret.unconfirmed else secret.action,
+                "restarts" if secret.restarts else "",
+                new=join_names(secret.restarts) if secret.restarts else "",
+            )
+            for secret in plan.secrets or ()
+        ),
     ]
     return [row for row in rows if row.action != "unchanged"]
 

@@ -161,7 +161,7 @@ SOURCE_STATUS_DISPLAY = {
 
 
 class SourceDeploy(msgspec.Struct, frozen=True):
-    """A deploy of a source, and whether its commit is the one that runs."""
+    """A deploy of a source, and whether it made the live release."""
 
     deploy: DeployView
     is_live: bool
@@ -186,13 +186,10 @@ def build_source_view(
     state: ClusterSnapshot, source: SourceRow, plan: PlanResult | None
 ) -> SourceView:
     """Prepare a source for display. `plan` is that of the commit that waits at its gates."""
-    runs_applied_commit = not source.out_of_sync or bool(source.hold and source.hold.commit)
     commits = [
         SourceDeploy(
             build_deploy_view(state, deploy),
-            is_live=runs_applied_commit
-            and deploy.origin.commit == source.applied
-            and not deploy.reverted_by,
+            is_live=bool(source.release and source.release.id == deploy.id),
         )
         for deploy in state.deploys
         if deploy.origin.source == source.name

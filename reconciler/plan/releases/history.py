@@ -108,6 +108,8 @@ class ReleaseHistory(msgspec.Struct, frozen=True):
     @property
     def rollbacks_since_last_release(self) -> list[ManualRollback]:
         """The rollbacks that no commit has replaced yet."""
+        if not self.rollbacks:
+            return []
         last = max(
             (deploy_number(r.id) for r in self.releases.values() if not r.is_reverted), default=0
         )

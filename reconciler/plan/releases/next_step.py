@@ -124,11 +124,13 @@ def _format_command_to_restore_variables(source: Source, good: dict[str, str] | 
 def find_next_step_for_service(state: State, service: Service) -> NextStep | None:
     """Return what to do about a service that differs from git.
 
-    Returns None if it does not differ, or if the step for its source's hold covers it.
+    Returns None if it does not differ, or if the alarm of its source covers it.
     """
     name, source = service.name, state.sources.get(service.owner)
-    difference = find_service_difference(state, service) if service.diverged else None
-    if difference is None or (source and source.hold and difference.kind == "rollback"):
+    difference = find_service_difference(state, service)
+    if difference is None or difference.kind == "commit":
+        return None
+    if source and source.hold and difference.kind == "rollback":
         return None
     situation, show = (
         f"{name} diverged from source {service.owner}",

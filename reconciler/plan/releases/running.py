@@ -91,13 +91,17 @@ def is_revision_of_release(state: State, name: str, revision: Revision, release:
     version = release.services.get(name)
     if version is None or version.digest != revision.digest:
         return False
-    pins = {pin.name: pin.version for pin in revision.secrets}
-    if pins and any(pins.get(pin.name, pin.version) != pin.version for pin in release.secrets):
+    if _has_other_secrets(revision, release):
         return False
     if version.spec_hash == revision.spec_hash:
         return True
     spec, other = state.specs.get(revision.spec_hash), state.specs.get(version.spec_hash)
     return spec is not None and other is not None and replace(other, replicas=spec.replicas) == spec
+
+
+def _has_other_secrets(revision: Revision, release: Release) -> bool:
+    pins = {pin.name: pin.version for pin in revision.secrets}
+    return bool(pins) and any(pins.get(p.name, p.version) != p.version for p in release.secrets)
 
 
 def list_differences_from_git(state: State, source: Source) -> list[Difference]:
@@ -124,14 +128,22 @@ def list_differences_from_git(state: State, source: Source) -> list[Difference]:
 def find_service_difference(state: State, service: Service) -> Difference | None:
     """Return how a service differs from its source's branch, or None if it does not."""
     name, history = service.name, find_release_history(state, service.owner)
+    live = service.find_revision(service.live)
     if not service.diverged:
+        # A rollback of only a secret leaves the spec as git has it.
+        for item in reversed(history.rollbacks_since_last_release):
+            if (
+                live is not None
+                and item.deploy.find_service_change(name)
+                and _has_other_secrets(live, item.release)
+            ):
+                return Difference(name, "rollback", item.deploy)
         version = history.services.get(name)
         if version and history.live and history.releases[version.release].is_reverted:
             is_newer = deploy_number(version.release) > deploy_number(history.live.id)
             return Difference(name, "commit") if is_newer else None
         return None
     deploys = list(_list_manual_changes(state, service))
-    live = service.find_revision(service.live)
     runs_release = bool(
         live and history.live and is_revision_of_release(state, name, live, history.live)
     )

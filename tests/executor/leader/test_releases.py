@@ -1,0 +1,278 @@
+"""Releases: what runs, where a rollback goes, what was rolled back before, and what to do next."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.alarms.rules import evaluate_service_alarms
+from reconciler.alarms.source_rules import evaluate_git_source_alarms
+from reconciler.errors import Conflict
+from reconciler.executor.leader.admission.git_commit_safety_checks import (
+    VersionAlreadyRolledBackError,
+)
+from reconciler.executor.leader.control_loops import trim_history_command
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm import commands as c
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployFailure, DeployTrigger
+from reconciler.git.commit_status_reporter import find_commit_status
+from reconciler.plan.plan_json import SecretPlan
+from reconciler.plan.releases.changes import is_commit_on_source_branch
+from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.next_step import describe_resume, find_next_step_for_source
+from reconciler.plan.releases.retention import with_retained_revisions
+from reconciler.plan.releases.rollback_targets import (
+    find_origin_of_automatic_rollback,
+    find_previous_revision,
+)
+from reconciler.plan.releases.running import (
+    find_commit_of_revision,
+    list_differences_from_git,
+    list_workloads_running_release,
+)
+from reconciler.plan.rollout_strategy import plan_deploy_revert
+from reconciler.versioned_structs import min_data_format_version_for
+from tests.executor.admission_harness import AdmissionHarness, service_manifest
+from tests.executor.leader.test_declared_secrets import (
+    FILES,
+    FIRST,
+    FROM_FILE,
+    SECOND,
+    THIRD,
+    USES_KEY,
+    SourceUnderTest,
+    live_value,
+)
+from tests.executor.leader.test_same_image import set_format
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+ADA = DeployTrigger(kind="rollback", author="ada")
+YEAR_MS = 365 * 86_400_000
+WATCHED = '\n watch = "1m"\n route "shop.example.com" { }'
+
+
+def app(user: int | str, *, worker: int = 1) -> str:
+    """Return a manifest in which `web` is watched and reads the secret."""
+    web = service_manifest("web", extra=f'user = "{user}"\n {USES_KEY}{WATCHED}')
+    return FROM_FILE + web + service_manifest("worker", extra=f'user = "{worker}"')
+
+
+class Shop(SourceUnderTest):
+    @property
+    def state(self) -> State:
+        return self.harness.cluster.state
+
+    async def release(self, user: int, value: str = FIRST, *, worker: int = 1, **fields) -> str:
+        """Deploy a commit, and return it."""
+        return (
+            await self.push(app(user, worker=worker), FILES[value], **fields)
+        ).start.origin.commit
+
+    def revert(self) -> None:
+        """Revert the watched deploy, as the leader does."""
+        state = self.state
+        [deploy] = state.deploys_in_post_deploy_watch()
+        changes = plan_deploy_revert(state, deploy, state.allocations.keys())
+        revert = self.harness.cluster.submit(
+            c.RevertDeploy(
+                deploy.id,
+                with_retained_revisions(changes, state, is_revert=True),
+                DeployFailure(reason="500s", service="web"),
+                find_origin_of_automatic_rollback(state, deploy),
+            )
+        ).active_deploy
+        self.harness.cluster.submit(c.ConfirmDeployRoutes(revert))
+        self.harness.cluster.submit(c.FinishDeploy(revert))
+
+    def label(self, name: str = "web") -> str:
+        service, live = self.state.services[name], self.state.live_revision(name)
+        origin = find_commit_of_revision(self.state, service, live)
+        return origin.commit if origin else ""
+
+    def differences(self) -> dict[str, str]:
+        source = self.state.sources["shop"]
+        return {d.name: d.description for d in list_differences_from_git(self.state, source)}
+
+    def same_commit(self, commit: str, text: str, value: str, **fields) -> DeployRequest:
+        request = self.request(text, FILES[value], **fields)
+        return replace(request, origin=replace(request.origin, commit=commit))
+
+    async def forget_old_history(self) -> None:
+        """Push the source's deploys out of the newest 20, and let a year pass."""
+        for user in range(21):
+            await self.harness.deploy(service_manifest("other", extra=f'user = "{user}"'))
+        self.harness.cluster.submit(trim_history_command(self.state, self.state.time_ms + YEAR_MS))
+
+
+@pytest.fixture
+def shop(harness: AdmissionHarness) -> Shop:
+    return Shop(harness, forge_kind="gitea")
+
+
+async def test_reverted_secret_stays_out_until_it_is_retried(shop: Shop):
+    good = await shop.release(1)
+    await shop.release(1, SECOND)
+    shop.revert()
+    assert shop.label() == shop.state.sources["shop"].applied == good
+    watch = list(shop.state.deploys.values())[-1].origin
+    assert (watch.kind, watch.commit, watch.author) == ("watch", good, "")
+    await shop.forget_old_history()
+    with pytest.raises(VersionAlreadyRolledBackError, match=r"value of secret api\.key"):
+        await shop.release(2, SECOND)
+    request = shop.request(app(2), FILES[SECOND], is_untrusted=True, may_decrypt=True)
+    plan = await shop.harness.admission.plan(request)
+    assert plan.secrets == (SecretPlan("api.key", "update", ("web",)),)
+    assert [(part.name, part.needs_retry) for part in plan.rolled_back] == [("api.key", True)]
+    assert "unless a user retries it" in plan.warnings[0]
+    assert SECOND not in repr(plan)
+    await shop.release(2, SECOND, retry=True)
+    await shop.release(3, SECOND)
+    assert live_value(shop.harness) == SECOND
+
+
+async def test_unrelated_secret_is_no_fix_for_a_failed_version(shop: Shop):
+    await shop.release(1)
+    deploy = await shop.start(app(1, worker=2), FILES[FIRST])
+    shop.harness.cluster.submit(
+        c.RollBackDeploy(deploy, DeployFailure(reason="x", service="worker"))
+    )
+    shop.harness.cluster.submit(c.EndRollback(deploy, "rolled_back"))
+    with pytest.raises(VersionAlreadyRolledBackError, match="version of worker"):
+        await shop.release(1, SECOND, worker=2)
+
+
+async def test_commit_during_a_watch_is_rolled_back_with_it(shop: Shop):
+    good = await shop.release(1)
+    await shop.release(2)
+    await shop.release(2)
+    shop.revert()
+    history = find_release_history(shop.state, "shop")
+    assert [r.state for r in history.releases.values()] == ["live", "rolled_back", "rolled_back"]
+    assert shop.state.sources["shop"].applied == good
+    assert find_previous_revision(shop.state, shop.state.services["web"]) is None
+
+
+@pytest.mark.parametrize(("user", "value"), [(2, FIRST), (1, SECOND)])
+async def test_resume_deploys_a_rollback_again_only_at_its_own_commit(
+    shop: Shop, user: int, value: str
+):
+    good, bad = await shop.release(1), await shop.release(user, value)
+    await shop.roll_back()
+    source = shop.state.sources["shop"]
+    assert shop.label() == good
+    assert find_commit_status(shop.state, source).status == "failing"
+    assert "is what was rolled back" in describe_resume(shop.state, source)
+    alarms = [*evaluate_service_alarms(shop.state, 0), *evaluate_git_source_alarms(shop.state, 0)]
+    assert [alarm.line for alarm in alarms] == ["mill git show shop"]
+    newer = replace(source, head="f" * 40)
+    assert find_next_step_for_source(shop.state, newer).command == "mill plan --source shop"
+    assert find_commit_status(shop.state, newer).status == "held"
+    shop.harness.cluster.submit(c.ReleaseSourceHold("shop"))
+    with pytest.raises(VersionAlreadyRolledBackError):
+        await shop.release(user, value, worker=2, discards=("web",))
+    again = shop.same_commit(bad, app(user), value, discards=("web",))
+    shop.harness.execute(await shop.harness.admission.admit(shop.state, again))
+    assert shop.label() == bad
+
+
+async def test_secret_that_one_service_left_returns_with_no_restart_or_commit(shop: Shop):
+    admission = shop.harness.admission
+    good = await shop.release(1)
+    await shop.release(1, SECOND)
+    shop.harness.execute(await admission.admit_rollback(shop.state, "web", None, ADA))
+    restart = await admission.admit_restart(shop.state, ["web"], DeployTrigger(kind="restart"))
+    shop.harness.execute(restart)
+    assert (live_value(shop.harness), shop.label()) == (FIRST, good)
+    assert shop.differences() == {"web": "rolled back by ada"}
+    assert [alarm.line for alarm in evaluate_service_alarms(shop.state, 0)] == [
+        "mill git show shop"
+    ]
+    hotfix = await shop.harness.admit(service_manifest("web", extra=USES_KEY))
+    assert hotfix.start.changes[0].secrets == shop.state.live_revision("web").secrets
+    with pytest.raises(Conflict, match="were rolled back"):
+        await admission.admit_rollback(shop.state, "web", None, ADA)
+    with pytest.raises(VersionAlreadyRolledBackError):
+        await shop.release(2, SECOND)
+    await shop.release(2, THIRD)
+
+
+async def test_change_of_variables_is_a_release_that_can_be_rolled_back(shop: Shop):
+    text, admission = 'variables { user = "0" }\n' + app("${var.user}"), shop.harness.admission
+    for user in ("1", "2"):
+        source = replace(shop.state.sources["shop"], variables=(("user", user),))
+        shop.harness.cluster.submit(c.UpdateSource(source, ("variables",), "", ""))
+        request = shop.same_commit("a" * 40, text, FIRST, variables={"user": user})
+        shop.harness.execute(await admission.admit(shop.state, request))
+        shop.harness.cluster.submit(
+            c.RecordSourcePoll(name="shop", status="synced", head="a" * 40, applied="a" * 40)
+        )
+    first, second = find_release_history(shop.state, "shop").releases
+    with pytest.raises(Conflict, match=f"no longer runs release {first}"):
+        await admission.admit_source_rollback(shop.state, "shop", first, ADA, "", first)
+    shop.harness.execute(
+        await admission.admit_source_rollback(shop.state, "shop", "", ADA, "", second)
+    )
+    assert shop.state.live_spec("web").user == "1"
+    assert find_release_history(shop.state, "shop").live.variables == {"user": "1"}
+    step = find_next_step_for_source(shop.state, shop.state.sources["shop"])
+    assert step.command == "mill git set shop --var user=1"
+    request = shop.same_commit("a" * 40, text, FIRST, variables={"user": "1"})
+    shop.harness.execute(await admission.admit(shop.state, request))
+    assert (shop.state.sources["shop"].hold, shop.differences()) == (None, {})
+
+
+async def test_five_good_releases_outlive_failures_and_the_history(shop: Shop):
+    commits = [await shop.release(user) for user in range(1, 8)]
+    for user in range(10, 17):
+        await shop.release(user)
+        shop.revert()
+    await shop.forget_old_history()
+    assert len(shop.state.services["web"].revisions) <= 11
+    for user in (6, 5, 4, 3):
+        await shop.roll_back()
+        assert (shop.state.live_spec("web").user, shop.label()) == (str(user), commits[user - 1])
+
+
+async def test_differences_name_the_user_who_acted(shop: Shop):
+    harness = shop.harness
+    good = await shop.release(1)
+    by_bob = DeployTrigger(kind="scale", author="bob")
+    harness.execute(await harness.admission.admit_scale(shop.state, "web", 2, by_bob))
+    await shop.release(2)
+    shop.revert()
+    assert (shop.differences(), shop.label()) == ({"web": "scaled by bob"}, good)
+    hotfix = service_manifest("worker", extra='user = "9"')
+    await harness.deploy(hotfix, origin=DeployTrigger(author="eve"))
+    harness.execute(await harness.admission.admit_scale(shop.state, "worker", 2, by_bob))
+    assert (shop.differences()["worker"], shop.label("worker")) == ("hotfix by eve", "")
+    assert list_workloads_running_release(shop.state, shop.state.sources["shop"]) == ["web"]
+    harness.execute(await harness.admission.admit_scale(shop.state, "worker", 1, by_bob))
+    merged = await shop.release(1, worker=9)
+    assert shop.label("worker") == merged
+
+
+async def test_rollback_of_a_service_is_rejected_if_its_target_has_changed(shop: Shop):
+    for user in (1, 2, 3):
+        await shop.release(user)
+    with pytest.raises(Conflict, match="now goes to revision 2"):
+        await shop.harness.admission.admit_rollback(shop.state, "web", None, ADA, expected_to=1)
+
+
+async def test_only_the_head_of_a_source_may_be_decrypted_for_a_plan(shop: Shop):
+    head, source = await shop.release(1), shop.state.sources["shop"]
+    assert is_commit_on_source_branch(shop.state, source, head)
+    assert not is_commit_on_source_branch(shop.state, source, "b" * 40)
+    assert not is_commit_on_source_branch(shop.state, replace(source, require_signed="k"), head)
+
+
+async def test_commands_stay_readable_for_older_nodes(shop: Shop):
+    set_format(shop.harness, 7)
+    for user in range(7):
+        await shop.release(user)
+    rollback = await shop.harness.admission.admit_source_rollback(shop.state, "shop", "", ADA)
+    shop.revert()
+    await shop.forget_old_history()
+    assert min_data_format_version_for(rollback.start).format <= 7
+    assert shop.state.format <= 7
