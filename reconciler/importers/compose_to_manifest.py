@@ -147,10 +147,11 @@ def _format_reservations(parsed: ManifestReadResult) -> str:
     services = parsed.manifest.services
     if not services:
         return ""
-    cpu_milli = sum(service.cpu_milli * service.replicas for service in services)
+    cpu_milli = sum(service.guaranteed_cpu_milli * service.replicas for service in services)
     memory_bytes = sum(service.memory_bytes * service.replicas for service in services)
     cores = f"{format_cores(cpu_milli)} {'core' if cpu_milli == 1000 else 'cores'}"
-    return f"{cores} and {format_approximate_size(memory_bytes)} of memory"
+    memory = f"{format_approximate_size(memory_bytes)} of memory"
+    return f"{cores} and {memory}" if cpu_milli else memory
 
 
 _VARIABLE_DEFAULTS_BY_CONTEXT = (

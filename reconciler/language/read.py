@@ -29,7 +29,14 @@ from reconciler.language.source_text_and_errors import (
     find_size_limit_problem,
     quote_for_message,
 )
-from reconciler.language.spec import AlarmSpec, Manifest, ServiceSpec, TaskSpec, Workload
+from reconciler.language.spec import (
+    AlarmSpec,
+    Manifest,
+    ServiceSpec,
+    TaskSpec,
+    Workload,
+    without_cpu_origin,
+)
 from reconciler.language.symbol_table import (
     BlockDeclaration,
     ExclusiveResourceUse,
@@ -486,7 +493,9 @@ def required_data_format(spec: Workload) -> DataFormatRequirement:
         for field, since in MIN_FORMAT_BY_FIELD.items()
         if getattr(spec, field)
     ]
+    # The leader leaves `cpu_origin` out for older nodes.
     highest = max(
-        [min_data_format_version_for(spec), *field_requirements], key=lambda need: need.format
+        [min_data_format_version_for(without_cpu_origin(spec)), *field_requirements],
+        key=lambda need: need.format,
     )
     return highest._replace(feature=manifest_field_name(highest.feature))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import msgspec
 
 from reconciler.language import (
@@ -36,7 +38,9 @@ from reconciler.language.schema import (
 from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS, NAME_RE
 from reconciler.language.source_text_and_errors import DiagnosticError, quote_for_message
 from reconciler.language.spec import (
+    DEFAULT_CPU_MILLI,
     DEFAULT_MEMORY_BYTES,
+    CpuOrigin,
     EnvVar,
     HealthCheckSpec,
     ListenPortSpec,
@@ -333,6 +337,7 @@ def read_service_block(cursor: ManifestReadCursor, block: Block) -> ServiceSpec 
         "health": health,
         "env": _merge_env(values),
         **mounted,
+        "cpu_origin": _cpu_origin(values),
         "routes": tuple(sorted(parsed_blocks_of_type(values, "routes", Route))),
         "listens": tuple(sorted(listens)),
     }
@@ -379,9 +384,13 @@ def read_task_block(cursor: ManifestReadCursor, block: Block) -> TaskSpec | None
     if len(cursor.symbols.diagnostics) > errors_before:
         return None
     env = _merge_env(contents.values)
-    return msgspec.convert(
-        {"name": cursor.owner, **contents.values, **mounted, "env": env}, TaskSpec
-    )
+    values = {"name": cursor.owner, **contents.values, **mounted, "env": env}
+    return msgspec.convert({**values, "cpu_origin": _cpu_origin(values)}, TaskSpec)
+
+
+def _cpu_origin(values: Mapping[str, object]) -> CpuOrigin:
+    """Mark a stated `cpu` that could not otherwise be told from the default."""
+    return "stated" if values.get("cpu_milli") == DEFAULT_CPU_MILLI else ""
 
 
 def _merge_env(values: dict[str, object]) -> tuple[EnvVar, ...]:

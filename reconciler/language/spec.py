@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable
-from typing import Literal
+from typing import Literal, TypeVar
 
 import msgspec
 
@@ -325,12 +325,14 @@ class ImageBuildSpec(
     content: str = ""
 
 
+DEFAULT_CPU_MILLI = 250
 DEFAULT_MEMORY_BYTES = 256_000_000
 DEFAULT_SHM_BYTES = 64 << 20
 """The default size of `/dev/shm`, the same as Docker's."""
 
 Strategy = Literal["auto", "surge", "rolling", "recreate"]
 Seccomp = Literal["", "default", "unconfined"]
+CpuOrigin = Literal["", "default", "stated"]
 
 
 class PreviewOriginalName(VersionedStruct, frozen=True, forbid_unknown_fields=True, since=4):
@@ -356,7 +358,8 @@ class EnvironmentAlias(VersionedStruct, frozen=True, forbid_unknown_fields=True,
 class Workload(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The container settings shared by services and tasks.
 
-    `cpu_milli` is guaranteed, and idle CPU may be used up to `cpu_max_milli` (0: unlimited).
+    `cpu_milli` is the container's weight, and is guaranteed if the manifest states it. Idle CPU may
+    be used up to `cpu_max_milli` (0: unlimited).
     `memory_bytes` is reserved, and is also the limit unless `memory_max_bytes` is higher.
     `guise` is set for preview workloads, never by a manifest. An empty `seccomp` means that the
     manifest did not set it; a workload that runs with it empty was deployed before seccomp profiles
@@ -365,7 +368,7 @@ class Workload(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only
 
     name: str
     image: str
-    cpu_milli: int = 250
+    cpu_milli: int = DEFAULT_CPU_MILLI
     memory_bytes: int = DEFAULT_MEMORY_BYTES
     command: tuple[str, ...] | None = None
     entrypoint: tuple[str, ...] | None = None
@@ -401,6 +404,8 @@ class Workload(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only
     environment: EnvironmentAlias | None = added_in_format(7, None)
     """Set for the workloads of an environment such as staging, never by a manifest."""
     groups: tuple[str, ...] = added_in_format(8, ())
+    cpu_origin: CpuOrigin = added_in_format(8, "")
+    """Set only if `cpu_milli` has the default value: see `plan/cpu_origin.py`."""
 
     @property
     def name_in_manifest(self) -> str:
@@ -408,6 +413,17 @@ class Workload(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only
         if self.environment:
             return self.environment.original_name
         return self.guise.called if self.guise else self.name
+
+    @property
+    def default_cpu_milli(self) -> int:
+        """The CPU that the workload has only by default. It need not fit on a node."""
+        is_default = self.cpu_milli == DEFAULT_CPU_MILLI and self.cpu_origin != "stated"
+        return self.cpu_milli if is_default else 0
+
+    @property
+    def guaranteed_cpu_milli(self) -> int:
+        """The CPU that the manifest states, or 0."""
+        return self.cpu_milli - self.default_cpu_milli
 
     @property
     def memory_limit_bytes(self) -> int:
@@ -620,6 +636,14 @@ def spec_hash(spec: Workload) -> str:
     return hashlib.sha256(encode_canonical_spec(spec)).hexdigest()
 
 
+_Spec = TypeVar("_Spec", bound=Workload)
+
+
+def without_cpu_origin(spec: _Spec) -> _Spec:
+    """Return a spec without its `cpu_origin`, which has no effect on a container."""
+    return msgspec.structs.replace(spec, cpu_origin="") if spec.cpu_origin else spec
+
+
 def can_update_without_replacing_containers(spec: ServiceSpec, other: ServiceSpec) -> bool:
     """Return True if two specs start identical containers.
 
@@ -635,6 +659,7 @@ def _container_settings(spec: ServiceSpec) -> ServiceSpec:
         spec,
         image="" if spec.build else spec.image,
         build=None,
+        cpu_origin="",
         replicas=1,
         per_node=False,
         nodes=(),

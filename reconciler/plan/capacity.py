@@ -25,6 +25,7 @@ from reconciler.plan.placement import (
 )
 from reconciler.plan.placement_constraints import common_eligible_nodes, constraint_blocked_reason
 from reconciler.plan.resource_reservations import (
+    guaranteed_cpu_milli_of,
     is_preview_workload,
     nodes_by_image_digest,
     reservations_by_node,
@@ -96,6 +97,7 @@ def find_node_for_replica(
     demand = PlacementRequest(
         service=service,
         cpu_milli=cpu_milli,
+        default_cpu_milli=min(cpu_milli, spec.default_cpu_milli) if spec else 0,
         memory_bytes=memory_bytes,
         replicas=len(existing) + 1,
         digest=digest,
@@ -128,6 +130,7 @@ def find_node_for_task_run(
     demand = PlacementRequest(
         service=spec.name,
         cpu_milli=spec.cpu_milli,
+        default_cpu_milli=spec.default_cpu_milli,
         memory_bytes=spec.memory_bytes,
         replicas=1,
         digest=digest,
@@ -205,16 +208,16 @@ def _other_previews_usage(state: State, name: str) -> Iterator[tuple[int, int]]:
     for container in state.active_allocs_and_runs():
         spec = spec_of_container(state, container)
         if spec is not None and spec.guise is not None and spec.guise.preview != name:
-            yield container.cpu_milli, container.memory_bytes
+            yield guaranteed_cpu_milli_of(state, container), container.memory_bytes
 
 
 def _requested_resources(specs: Iterable[Workload]) -> Iterator[tuple[int, int]]:
-    """Yield the CPU and memory that each service requests. Tasks are not counted: they finish
+    """Yield the guaranteed CPU and the memory of each service. Tasks are not counted: they finish
     before their services start, and use the same capacity.
     """
     for spec in specs:
         if isinstance(spec, ServiceSpec):
-            yield spec.cpu_milli * spec.replicas, spec.memory_bytes * spec.replicas
+            yield spec.guaranteed_cpu_milli * spec.replicas, spec.memory_bytes * spec.replicas
 
 
 def choose_preview_volume_node(
@@ -265,7 +268,7 @@ def previews_to_evict(state: State) -> tuple[str, ...]:
         if node is None or name in busy_nodes:
             continue
         cpu, memory = (
-            reservation.cpu_milli - node.cpu_milli,
+            reservation.guaranteed_cpu_milli - node.cpu_milli,
             reservation.memory_bytes - node.memory_bytes,
         )
         by_preview: dict[str, list[AllocOrRun]] = {}
@@ -281,11 +284,12 @@ def previews_to_evict(state: State) -> tuple[str, ...]:
             started_ms,
             key=lambda candidate: (candidate not in evicted, -started_ms[candidate], candidate),
         ):
+            guaranteed = sum(guaranteed_cpu_milli_of(state, item) for item in by_preview[preview])
             if preview not in evicted:
-                if cpu <= 0 and memory <= 0:
-                    break
+                if memory <= 0 and (cpu <= 0 or not guaranteed):
+                    continue  # its removal would free nothing that is scarce
                 evicted.append(preview)
-            cpu -= sum(container.cpu_milli for container in by_preview[preview])
+            cpu -= guaranteed
             memory -= sum(container.memory_bytes for container in by_preview[preview])
     return tuple(evicted)
 

@@ -52,13 +52,17 @@ from reconciler.plan.placement import (
     ReplicaBeingReplaced,
     place_replicas,
     replicas_eligible_to_keep,
+    select_replicas_to_keep,
 )
 from reconciler.plan.placement_constraints import check_placement_constraints
 from reconciler.plan.plan_json import PlanView, build_plan_view
 from reconciler.plan.resource_reservations import (
+    NodeReservation,
+    guaranteed_cpu_milli_of,
     is_preview_workload,
     nodes_by_image_digest,
     reservations_by_node,
+    resource_usage_of,
 )
 from reconciler.plan.rollout_strategy import (
     StrategyChoice,
@@ -335,6 +339,7 @@ def _place_services(
             service=change_diff.service,
             allowed_nodes=allowed_nodes[change_diff.service],
             cpu_milli=change_diff.spec.cpu_milli,
+            default_cpu_milli=change_diff.spec.default_cpu_milli,
             memory_bytes=change_diff.spec.memory_bytes,
             digest=change_diff.digest,
             replicas=_replica_count(change_diff.spec, live.get(change_diff.service, ()), state),
@@ -345,7 +350,7 @@ def _place_services(
             if change_diff.keeps_containers
             else (),
             old=tuple(
-                ReplicaBeingReplaced(a.slot, a.node, a.cpu_milli, a.memory_bytes)
+                ReplicaBeingReplaced(a.slot, a.node, resource_usage_of(state, a))
                 for a in live.get(change_diff.service) or before.get(change_diff.service, ())
             ),
             strategies=("recreate",)
@@ -364,6 +369,7 @@ def _place_services(
         count_standbys=False,
         count_previews=is_preview_workload(*(change_diff.spec for change_diff in diffs)),
     )
+    requests = [_guarantee_kept_replicas(request, reservations, state) for request in requests]
     nodes_by_digest = nodes_by_image_digest(state)
     placement = place_replicas(requests, nodes, reservations, nodes_by_digest)
     if placement.shortages and any(len(request.strategies) > 1 for request in requests):
@@ -392,6 +398,30 @@ def _place_services(
             placement.shortages, _capacity_hint(requests, placement.shortages, state)
         )
     return placement
+
+
+def _guarantee_kept_replicas(
+    request: PlacementRequest, reservations: dict[str, NodeReservation], state: State
+) -> PlacementRequest:
+    """Turn the default CPU of kept replicas into a guarantee in `reservations`, if the manifest now
+    states the same value.
+
+    Return the request without the replicas whose node cannot guarantee it, so that they move.
+    """
+    if not request.guaranteed_cpu_milli:
+        return request
+    kept = []
+    for replica in select_replicas_to_keep(request):
+        if not guaranteed_cpu_milli_of(state, state.allocations[replica.alloc]):
+            reserved = reservations.get(replica.node, NodeReservation())
+            reserved = replace(
+                reserved, default_cpu_milli=reserved.default_cpu_milli - request.cpu_milli
+            )
+            if reserved.guaranteed_cpu_milli > state.nodes[replica.node].cpu_milli:
+                continue
+            reservations[replica.node] = reserved
+        kept.append(replica)
+    return replace(request, existing=tuple(kept))
 
 
 def _well_placed_replicas(

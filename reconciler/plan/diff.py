@@ -35,6 +35,7 @@ from reconciler.language.spec import (
     can_update_without_replacing_containers,
     container_secret_names,
     spec_hash,
+    without_cpu_origin,
 )
 from reconciler.plan.plan_json import format_pinned_image
 
@@ -546,6 +547,8 @@ def changed_fields(old: WorkloadSpec, new: WorkloadSpec) -> list[FieldChange]:
     A field that one spec lacks is "" on that side.
     """
     before, after = render_spec_fields(old), render_spec_fields(new)
+    if {old.cpu_origin, new.cpu_origin} == {"default", "stated"}:
+        (before if old.cpu_origin == "default" else after)["cpu"] += " (default)"
     names = [name for name in before | after if name != "image"]
     return [
         FieldChange(
@@ -608,18 +611,23 @@ def with_default_seccomp_profile(spec: _Spec, digest: str, state: State) -> _Spe
 
 
 def is_same_declared_spec(spec: Workload, other: Workload | None) -> bool:
-    """Return True if two specs are equal apart from an added default seccomp profile."""
-    return other is not None and (
-        spec == other or _without_default_seccomp(spec) == _without_default_seccomp(other)
-    )
+    """Return True if two specs are equal apart from an added default seccomp profile, and a CPU
+    origin that only one of them records.
+    """
+    if other is None:
+        return False
+    if not (spec.cpu_origin and other.cpu_origin):
+        spec, other = without_cpu_origin(spec), without_cpu_origin(other)
+    return spec == other or _without_default_seccomp(spec) == _without_default_seccomp(other)
 
 
 def without_build_inputs(spec: _Spec) -> _Spec:
     """Return a copy of a built workload's spec with its `build` and `image` cleared, for callers
     that compare the image digest instead.
 
-    A spec without a build is returned unchanged.
+    The CPU origin of any spec is cleared too, because it never makes a new version.
     """
+    spec = without_cpu_origin(spec)
     return replace(spec, image="", build=None) if spec.build else spec
 
 

@@ -2,6 +2,8 @@
 
 A service's replicas are first spread across nodes. Ties go to the node with the largest free share
 of its scarcer resource, then to a node that has the image, then to the first by name.
+
+CPU that a workload has only by default counts in that share, but never has to fit on a node.
 """
 
 from __future__ import annotations
@@ -48,8 +50,7 @@ class ReplicaBeingReplaced(msgspec.Struct, frozen=True):
 
     slot: int
     node: str
-    cpu_milli: int
-    memory_bytes: int
+    usage: ResourceUsage
 
 
 class PlacementRequest(msgspec.Struct, frozen=True):
@@ -60,6 +61,7 @@ class PlacementRequest(msgspec.Struct, frozen=True):
       `batch` replicas of `old` at a time free capacity for the next; with `recreate`, all do at
       once.
     - `per_node`: place at most one replica on each node.
+    - `default_cpu_milli`: the part of `cpu_milli` that no manifest states.
     """
 
     service: str
@@ -73,6 +75,11 @@ class PlacementRequest(msgspec.Struct, frozen=True):
     strategies: tuple[RolloutStrategy, ...] = ("surge",)
     batch: int = 1
     per_node: bool = False
+    default_cpu_milli: int = 0
+
+    @property
+    def guaranteed_cpu_milli(self) -> int:
+        return self.cpu_milli - self.default_cpu_milli
 
 
 def combined_placement_request(
@@ -86,6 +93,7 @@ def combined_placement_request(
         replicas=1,
         allowed_nodes=allowed_nodes,
         cpu_milli=sum(spec.cpu_milli * spec.replicas for spec in specs),
+        default_cpu_milli=sum(spec.default_cpu_milli * spec.replicas for spec in specs),
         memory_bytes=sum(spec.memory_bytes * spec.replicas for spec in specs),
     )
 
@@ -256,7 +264,7 @@ class NodePool:
         needs, largest first, and then by service name.
         """
         share = max(
-            request.cpu_milli * _SHARE_SCALE // self._total_cpu_milli,
+            request.guaranteed_cpu_milli * _SHARE_SCALE // self._total_cpu_milli,
             request.memory_bytes * _SHARE_SCALE // self._total_memory_bytes,
         )
         return -share, request.service
@@ -297,8 +305,9 @@ class NodePool:
         """
         capacity = self._capacities.get(node)
         if capacity is not None:
-            cpu_milli, memory_bytes, addresses = usage
-            capacity.cpu_free -= cpu_milli
+            guaranteed_milli, default_milli, memory_bytes, addresses = usage
+            capacity.cpu_free -= guaranteed_milli
+            capacity.default_cpu += default_milli
             capacity.memory_free -= memory_bytes
             capacity.addresses_free -= addresses
             capacity.update_sort_key()
@@ -317,8 +326,10 @@ class NodePool:
         ]
         if capacities:
             nearest = min(capacities, key=lambda r: (_deficit(r, request), r.name))
+            guaranteed = request.guaranteed_cpu_milli
+            cores = f"{format_cores(guaranteed)} cores and " if guaranteed else ""
             text += (
-                f"each needs {format_cores(request.cpu_milli)} cores and "
+                f"each needs {cores}"
                 f"{format_approximate_size(request.memory_bytes)} "
                 f"of memory; the closest fit is {nearest.name}, which has "
                 f"{_describe_scarce_resources(nearest, request)} free"
@@ -336,6 +347,8 @@ class NodePool:
 class _NodeCapacity(msgspec.Struct):
     """A node's total and free resources during placement. A smaller `sort_key` means more free
     capacity.
+
+    `cpu_free` is the CPU that can still be guaranteed; `default_cpu` is not subtracted from it.
     """
 
     name: str
@@ -344,24 +357,30 @@ class _NodeCapacity(msgspec.Struct):
     cpu_free: int
     memory_free: int
     addresses_free: int
+    default_cpu: int
     sort_key: int = msgspec.field(default=0)
+
+    def missing_cpu_milli(self, request: PlacementRequest) -> int:
+        guaranteed = request.guaranteed_cpu_milli
+        return max(0, guaranteed - self.cpu_free) if guaranteed else 0
 
     def can_fit(self, request: PlacementRequest) -> bool:
         return (
-            self.cpu_free >= request.cpu_milli
+            not self.missing_cpu_milli(request)
             and self.memory_free >= request.memory_bytes
             and self.addresses_free > 0
             and (request.allowed_nodes is None or self.name in request.allowed_nodes)
         )
 
     def reserve(self, request: PlacementRequest, sign: int = 1) -> None:
-        self.cpu_free -= sign * request.cpu_milli
+        self.cpu_free -= sign * request.guaranteed_cpu_milli
+        self.default_cpu += sign * request.default_cpu_milli
         self.memory_free -= sign * request.memory_bytes
         self.addresses_free -= sign
         self.update_sort_key()
 
     def update_sort_key(self) -> None:
-        cpu = self.cpu_free * _SHARE_SCALE // max(self.cpu_total, 1)
+        cpu = (self.cpu_free - self.default_cpu) * _SHARE_SCALE // max(self.cpu_total, 1)
         memory = self.memory_free * _SHARE_SCALE // max(self.memory_total, 1)
         self.sort_key = -min(cpu, memory)
 
@@ -448,9 +467,10 @@ def _free_capacity(node: Node, usage: NodeReservation) -> _NodeCapacity:
         node.name,
         node.cpu_milli,
         node.memory_bytes,
-        node.cpu_milli - usage.cpu_milli,
+        node.cpu_milli - usage.guaranteed_cpu_milli,
         node.memory_bytes - usage.memory_bytes,
         ADDRESSES_PER_NODE - usage.allocations,
+        usage.default_cpu_milli,
     )
     capacity.update_sort_key()
     return capacity
@@ -460,7 +480,7 @@ def _deficit(capacity: _NodeCapacity, request: PlacementRequest) -> int:
     """Return how far a node is from fitting one replica: the larger missing share, scaled by
     `_SHARE_SCALE`.
     """
-    cpu = max(0, request.cpu_milli - capacity.cpu_free) * _SHARE_SCALE // max(request.cpu_milli, 1)
+    cpu = capacity.missing_cpu_milli(request) * _SHARE_SCALE // max(request.guaranteed_cpu_milli, 1)
     memory = (
         max(0, request.memory_bytes - capacity.memory_free)
         * _SHARE_SCALE
@@ -471,7 +491,7 @@ def _deficit(capacity: _NodeCapacity, request: PlacementRequest) -> int:
 
 def _describe_scarce_resources(capacity: _NodeCapacity, request: PlacementRequest) -> str:
     parts: list[str] = []
-    if capacity.cpu_free < request.cpu_milli:
+    if capacity.missing_cpu_milli(request):
         parts.append(f"{format_cores(max(0, capacity.cpu_free))} cores")
     if capacity.memory_free < request.memory_bytes:
         parts.append(f"{format_approximate_size(max(0, capacity.memory_free))} of memory")
@@ -517,17 +537,22 @@ class _RolloutUsage:
 
     def __init__(self, pool: NodePool, request: PlacementRequest) -> None:
         self._pool = pool
-        self._replica_size: ResourceUsage = (request.cpu_milli, request.memory_bytes, 1)
+        self._replica_size: ResourceUsage = (
+            request.guaranteed_cpu_milli,
+            request.default_cpu_milli,
+            request.memory_bytes,
+            1,
+        )
         self._current: dict[str, ResourceUsage] = {}
         for old in request.old:
-            self._add(old.node, (old.cpu_milli, old.memory_bytes, 1))
+            self._add(old.node, old.usage)
         self._initial = dict(self._current)
         self._peak = dict(self._current)
 
     def stop(self, replicas: Iterable[ReplicaBeingReplaced]) -> None:
         """Free the capacity of the given old replicas."""
         for old in replicas:
-            usage = (-old.cpu_milli, -old.memory_bytes, -1)
+            usage = add_resource_usage(NO_USAGE, old.usage, -1)
             self._add(old.node, usage)
             self._pool.adjust_node_usage(old.node, usage)
 

@@ -22,6 +22,7 @@ from reconciler.fsm.state_records import (
     persistent_volumes,
 )
 from reconciler.language.spec import (
+    DEFAULT_CPU_MILLI,
     ServiceSpec,
     TaskSpec,
     Workload,
@@ -31,18 +32,43 @@ from reconciler.language.spec import (
 
 ADDRESSES_PER_NODE = 253
 """The number of container addresses in a node's /24 (.2 to .254)."""
-ResourceUsage = tuple[int, int, int]
-"""An amount of CPU in thousandths of a core, memory in bytes, and IP addresses."""
+ResourceUsage = tuple[int, int, int, int]
+"""An amount of guaranteed CPU and of default CPU in thousandths of a core, memory in bytes, and IP
+addresses.
+"""
 
-NO_USAGE: ResourceUsage = (0, 0, 0)
+NO_USAGE: ResourceUsage = (0, 0, 0, 0)
 
 
 class NodeReservation(msgspec.Struct, frozen=True):
-    """The CPU, memory and number of addresses reserved on a node."""
+    """The CPU, memory and number of addresses reserved on a node.
+
+    `default_cpu_milli` is the part of `cpu_milli` that no manifest states. It counts as load, but
+    never fills the node.
+    """
 
     cpu_milli: int = 0
     memory_bytes: int = 0
     allocations: int = 0
+    default_cpu_milli: int = 0
+
+    @property
+    def guaranteed_cpu_milli(self) -> int:
+        return self.cpu_milli - self.default_cpu_milli
+
+
+def guaranteed_cpu_milli_of(state: State, container: AllocOrRun) -> int:
+    """Return the CPU that a container's manifest states, or 0 if it has the default."""
+    if container.cpu_milli != DEFAULT_CPU_MILLI:
+        return container.cpu_milli
+    spec = spec_of_container(state, container)
+    return container.cpu_milli if spec and spec.cpu_origin == "stated" else 0
+
+
+def resource_usage_of(state: State, container: AllocOrRun) -> ResourceUsage:
+    """Return the resources that an allocation or run reserves."""
+    guaranteed = guaranteed_cpu_milli_of(state, container)
+    return guaranteed, container.cpu_milli - guaranteed, container.memory_bytes, 1
 
 
 def reservations_by_node(
@@ -61,6 +87,7 @@ def reservations_by_node(
     reserves.
     """
     cpu: Counter[str] = Counter()
+    guaranteed: Counter[str] = Counter()
     memory: Counter[str] = Counter()
     count: Counter[str] = Counter()
     rollouts = {
@@ -92,23 +119,29 @@ def reservations_by_node(
             count[container.node] += 1
             continue
         cpu[container.node] += container.cpu_milli
+        guaranteed[container.node] += guaranteed_cpu_milli_of(state, container)
         memory[container.node] += container.memory_bytes
         count[container.node] += 1
-    for node, (cpu_milli, memory_bytes, addresses) in chain.from_iterable(
+    for node, (guaranteed_milli, default_milli, memory_bytes, addresses) in chain.from_iterable(
         rollout.peak_usage() for rollout in rollouts.values()
     ):
         if node not in state.nodes:
             continue  # the node was removed; its replicas are restored elsewhere
-        cpu[node] += cpu_milli
+        cpu[node] += guaranteed_milli + default_milli
+        guaranteed[node] += guaranteed_milli
         memory[node] += memory_bytes
         count[node] += addresses
     for node, spec in chain.from_iterable(
         _planned_placements(state, deploy) for deploy in state.running_deploys()
     ):
         cpu[node] += spec.cpu_milli
+        guaranteed[node] += spec.guaranteed_cpu_milli
         memory[node] += spec.memory_bytes
         count[node] += 1
-    return {node: NodeReservation(cpu[node], memory[node], count[node]) for node in count}
+    return {
+        node: NodeReservation(cpu[node], memory[node], count[node], cpu[node] - guaranteed[node])
+        for node in count
+    }
 
 
 def is_preview_workload(*specs: Workload | None) -> bool:
@@ -142,7 +175,7 @@ def state_without_deploying_services(state: State) -> State:
 
 
 def overcommitted_nodes(state: State, *, count_previews: bool = True) -> frozenset[str]:
-    """Return the nodes whose reserved CPU, memory or addresses exceed their capacity.
+    """Return the nodes whose guaranteed CPU, memory or addresses exceed their capacity.
 
     Standby allocations (old replicas kept for a quick revert) count as reserved.
     """
@@ -152,7 +185,7 @@ def overcommitted_nodes(state: State, *, count_previews: bool = True) -> frozens
         for name, node in state.nodes.items()
         if (reservation := reservations.get(name)) is not None
         and (
-            reservation.cpu_milli > node.cpu_milli
+            reservation.guaranteed_cpu_milli > node.cpu_milli
             or reservation.memory_bytes > node.memory_bytes
             or reservation.allocations > ADDRESSES_PER_NODE
         )
@@ -203,6 +236,7 @@ class RolloutReservation:
     """
 
     def __init__(self, state: State, deploy: Deploy, change: ServiceChange) -> None:
+        self._state = state
         self._deploy = deploy
         self._change = change
         self._spec = state.specs.get(change.spec_hash)
@@ -234,19 +268,22 @@ class RolloutReservation:
             self._record_old_alloc(alloc)
         else:  # left over from an earlier failed deploy; no step waits for it to stop
             self._leftover_usage[alloc.node] = add_resource_usage(
-                self._leftover_usage.get(alloc.node, NO_USAGE), _usage_of(alloc)
+                self._leftover_usage.get(alloc.node, NO_USAGE),
+                resource_usage_of(self._state, alloc),
             )
             return
         if alloc.deploy != self._deploy.id or alloc.started_ms:
             self._active_usage[alloc.node] = add_resource_usage(
-                self._active_usage.get(alloc.node, NO_USAGE), _usage_of(alloc)
+                self._active_usage.get(alloc.node, NO_USAGE), resource_usage_of(self._state, alloc)
             )
 
     def peak_usage(self) -> Iterator[tuple[str, ResourceUsage]]:
         """Yield each node's peak usage over all steps of the rollout."""
         current: dict[str, ResourceUsage] = {}
         for old in self._old_by_slot.values():
-            current[old.node] = add_resource_usage(current.get(old.node, NO_USAGE), _usage_of(old))
+            current[old.node] = add_resource_usage(
+                current.get(old.node, NO_USAGE), resource_usage_of(self._state, old)
+            )
         peak = {
             node: max_resource_usage(
                 current.get(node, NO_USAGE), self._active_usage.get(node, NO_USAGE)
@@ -262,13 +299,15 @@ class RolloutReservation:
             for number in batch:
                 if self._spec and not slots[number].keep:
                     node = self._node_by_slot.get(number, slots[number].node)
-                    replica_size = self._spec.cpu_milli, self._spec.memory_bytes, 1
+                    replica_size = _replica_usage(self._spec)
                     current[node] = add_resource_usage(current.get(node, NO_USAGE), replica_size)
                     peak[node] = max_resource_usage(peak.get(node, NO_USAGE), current[node])
             for number in batch if rolling else ():
                 if number in self._old_by_slot and not slots[number].keep:
                     old = self._old_by_slot[number]
-                    current[old.node] = add_resource_usage(current[old.node], _usage_of(old), -1)
+                    current[old.node] = add_resource_usage(
+                        current[old.node], resource_usage_of(self._state, old), -1
+                    )
         for node, leftover in self._leftover_usage.items():
             peak[node] = add_resource_usage(peak.get(node, NO_USAGE), leftover)
         yield from sorted(peak.items())
@@ -285,16 +324,26 @@ class RolloutReservation:
             self._old_by_slot[alloc.slot] = alloc
 
 
-def _usage_of(alloc: Allocation) -> ResourceUsage:
-    return alloc.cpu_milli, alloc.memory_bytes, 1
+def _replica_usage(spec: Workload) -> ResourceUsage:
+    return spec.guaranteed_cpu_milli, spec.default_cpu_milli, spec.memory_bytes, 1
 
 
 def add_resource_usage(first: ResourceUsage, other: ResourceUsage, sign: int = 1) -> ResourceUsage:
-    return first[0] + sign * other[0], first[1] + sign * other[1], first[2] + sign * other[2]
+    return (
+        first[0] + sign * other[0],
+        first[1] + sign * other[1],
+        first[2] + sign * other[2],
+        first[3] + sign * other[3],
+    )
 
 
 def max_resource_usage(first: ResourceUsage, other: ResourceUsage) -> ResourceUsage:
-    return max(first[0], other[0]), max(first[1], other[1]), max(first[2], other[2])
+    return (
+        max(first[0], other[0]),
+        max(first[1], other[1]),
+        max(first[2], other[2]),
+        max(first[3], other[3]),
+    )
 
 
 # The resources that a deploy claims while it runs. Deploys with conflicting claims run in turn.

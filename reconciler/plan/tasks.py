@@ -163,6 +163,7 @@ def task_run_placement_requests(diffs: Iterable[TaskDiff], state: State) -> list
         PlacementRequest(
             service=diff.task,
             cpu_milli=diff.spec.cpu_milli,
+            default_cpu_milli=diff.spec.default_cpu_milli,
             memory_bytes=diff.spec.memory_bytes,
             replicas=1,
             digest=diff.digest,

@@ -30,7 +30,7 @@ def test_import_writes_a_valid_manifest_and_lists_its_secrets(
     assert (result.code, result.out) == (0, "")
     assert result.err.splitlines() == [
         "  imported: 1 service, 1 TODO in app.mill",
-        "  reserves: 0.25 cores and 256M of memory in total",
+        "  reserves: 256M of memory in total",
         "  mill secret set web.token   # TOKEN in .env",
     ]
     text = (offline.work_dir / "app.mill").read_text()

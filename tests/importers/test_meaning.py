@@ -294,7 +294,9 @@ def test_image_that_another_service_builds_is_built() -> None:
 def test_cpu_limit_reserves_nothing_and_total_is_reported() -> None:
     text = stack("web: {image: a, cpus: 3, scale: 2}", "db: {image: a, mem_reservation: 1g}")
     assert import_service(text).cpu_max_milli == 3000
-    assert run_import(text).reservations == "0.75 cores and 1.59G of memory"
+    assert run_import(text).reservations == "1.59G of memory"
+    stated = stack("web: {image: a, deploy: {resources: {reservations: {cpus: '0.25'}}}}")
+    assert run_import(stated).reservations == "0.25 cores and 256M of memory"
 
 
 @pytest.mark.parametrize(

@@ -113,8 +113,8 @@ def test_attribute_example_is_valid_and_appears_in_plan(kind: str, name: str) ->
 @pytest.mark.parametrize(
     ("spec_type", "schema", "label"),
     [
-        (ServiceSpec, SERVICE_SCHEMA, {"name", "guise", "environment"}),
-        (TaskSpec, TASK_SCHEMA, {"name", "guise", "environment"}),
+        (ServiceSpec, SERVICE_SCHEMA, {"name", "guise", "environment", "cpu_origin"}),
+        (TaskSpec, TASK_SCHEMA, {"name", "guise", "environment", "cpu_origin"}),
         (HealthCheckSpec, env_health_volume_blocks.HEALTH_SCHEMA, {"kind"}),
         (Route, routes.ROUTE_SCHEMA, {"host"}),
         (Volume, env_health_volume_blocks.VOLUME_SCHEMA, {"name"}),

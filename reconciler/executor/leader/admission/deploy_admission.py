@@ -111,6 +111,7 @@ from reconciler.language.spec import (
     encode_canonical_spec,
 )
 from reconciler.plan.capacity import check_preview_limits
+from reconciler.plan.cpu_origin import with_cpu_origin
 from reconciler.plan.declared_secrets import (
     add_secrets_to_plan,
     images_to_rebuild_for_changed_secrets,
@@ -628,10 +629,12 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             )
         ]
         specs = tuple(
-            with_default_seccomp_profile(spec, digests[spec.name], state) for spec in specs
+            with_cpu_origin(with_default_seccomp_profile(spec, digests[spec.name], state), state)
+            for spec in specs
         )
         tasks = tuple(
-            with_default_seccomp_profile(task, digests[task.name], state) for task in tasks
+            with_cpu_origin(with_default_seccomp_profile(task, digests[task.name], state), state)
+            for task in tasks
         )
         seccomp_warnings = tuple(
             filter(None, (new_seccomp_profile_warning(spec, state) for spec in (*specs, *tasks)))

@@ -34,6 +34,7 @@ from reconciler.language.spec import (
 )
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.capacity import find_node_for_task_run
+from reconciler.plan.cpu_origin import with_supported_cpu_origin
 from reconciler.plan.deploy_plan import InsufficientCapacityError, find_dangling_references
 from reconciler.plan.diff import latest_secret_versions, with_default_seccomp_profile
 from reconciler.versioned_structs import DataFormatRequirement, min_data_format_version_for
@@ -172,6 +173,7 @@ class TaskOperations(msgspec.Struct, frozen=True):
         self, body: StartTaskRunRequest, overrides: TaskSpec, state: State
     ) -> _RunTemplate:
         check_all_nodes_support_format(DataFormatRequirement(TASKS_FORMAT, "a run"), state)
+        overrides = with_supported_cpu_origin(overrides, state)
         if body.image:
             resolved = await resolve_images(
                 [overrides], state, self.admission.resolve, self.admission.unseal
@@ -306,6 +308,7 @@ def _apply_overrides(spec: TaskSpec, body: StartTaskRunRequest, overrides: TaskS
         env=tuple(env[key] for key in sorted(env)),
         command=overrides.command if body.command else spec.command,
         cpu_milli=overrides.cpu_milli if body.cpu is not None else spec.cpu_milli,
+        cpu_origin=overrides.cpu_origin if body.cpu is not None else spec.cpu_origin,
         memory_bytes=overrides.memory_bytes if body.memory != "" else spec.memory_bytes,
         timeout_ms=overrides.timeout_ms if body.timeout != "" else spec.timeout_ms,
     )
