@@ -35,6 +35,7 @@ from reconciler.language.spec import (
     referenced_service_names,
 )
 from reconciler.plan.backups import missing_backup_store_warnings
+from reconciler.plan.database_upgrades import database_upgrade_warnings
 from reconciler.plan.diff import (
     MANUAL_OWNER,
     DesiredService,
@@ -253,6 +254,7 @@ def make_deploy_plan(
     all_warnings = _limit_warnings(
         (
             *warnings,
+            *database_upgrade_warnings(diffs, state),
             *(warning for change_diff in diffs for warning in change_diff.warnings),
             *(warning for task_diff in task_diffs for warning in task_diff.warnings),
             *broken_dependency_warnings(specs, state, removed),

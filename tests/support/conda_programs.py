@@ -14,6 +14,7 @@ CONDA_PACKAGES = {
     "sops": "go-sops=3.13.1",
     "gitea": "gitea=1.25.5",
     "oauth2-proxy": "oauth2-proxy=7.15.1",
+    "postgres": "postgresql=18",
 }
 INSTALL_TIMEOUT_S = 300
 
@@ -25,6 +26,11 @@ def require_program(name: str) -> Path:
     """
     if on_path := shutil.which(name):
         return Path(on_path)
+    return require_conda_program(name)
+
+
+def require_conda_program(name: str) -> Path:
+    """Return the path of conda-forge's build of a program, even if the PATH has another version."""
     prefix = Path(sys.prefix) / "conda" / name
     program = prefix / "bin" / name
     prefix.parent.mkdir(exist_ok=True)

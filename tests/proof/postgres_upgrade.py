@@ -1,0 +1,172 @@
+"""Follow docs/database-upgrades.md on a real cluster: `make soak PARTS=postgres-upgrade`.
+
+The images hold Debian's PostgreSQL 15 and conda-forge's 18, with the data paths of the official
+images.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shlex
+import subprocess
+import sys
+import textwrap
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from tests.docs.pages import read_page
+from tests.end_to_end.conftest import EndToEndCluster, run_cluster
+from tests.images.build import LayerFile, build_image, build_layer, push_image
+from tests.images.registry import local_registry
+from tests.support.conda_programs import require_conda_program
+
+DEBIAN_BIN_DIR = Path("/usr/lib/postgresql/15/bin")
+PROGRAMS = ("postgres", "initdb", "psql", "pg_dump", "pg_dumpall", "vacuumdb")
+ENTRYPOINT = """set -e
+if [ "$(id -u)" = 0 ]; then
+  mkdir -p "$PGDATA"; chown -R postgres /var/lib/postgresql; chmod 700 "$PGDATA"
+  exec su -p postgres -c 'exec sh /entrypoint'
+fi
+[ -s "$PGDATA/PG_VERSION" ] || "$BIN/initdb" --no-sync --auth=trust --encoding=UTF8
+exec "$BIN/postgres" -c 'listen_addresses=*' -k /tmp
+"""
+CLIENT = """service "web" {
+  image = "registry.example.com/postgres:15"
+  entrypoint = ["sh", "-c", "trap exit TERM; sleep 9999 & wait"]
+  replicas = %d
+}
+"""
+
+
+def build_postgres_layer(bin_dir: Path, share_dir: Path, module_dir: Path) -> tuple[bytes, str]:
+    """Return a layer with busybox and a PostgreSQL installation, at the host's paths."""
+    binaries = [bin_dir / name for name in PROGRAMS]
+    binaries += [module_dir / name for name in ("plpgsql.so", "dict_snowball.so", "citext.so")]
+    linked = subprocess.run(["ldd", *binaries], capture_output=True, text=True, check=True).stdout
+    paths = {*binaries, *map(Path, re.findall(r"(/\S+) \(0x", linked)), Path("/bin/busybox")}
+    paths |= {*share_dir.glob("*.*"), Path("/usr/share/zoneinfo/UTC")}
+    for name in ("extension", "timezonesets", "tsearch_data"):
+        paths |= set((share_dir / name).iterdir())
+    files = {
+        os.path.normpath(path): LayerFile(os.path.normpath(path)[1:], path.read_bytes(), 0o755)
+        for path in paths
+        if path.is_file()
+    }
+    for name in ("sh", "su", "id", "mkdir", "chown", "chmod", "cat", "sleep"):
+        files[name] = LayerFile(f"bin/{name}", Path("/bin/busybox").read_bytes(), 0o755)
+    users = b"root:x:0:0::/:/bin/sh\npostgres:x:999:999::/tmp:/bin/sh\n"
+    extra = [
+        LayerFile("etc/passwd", users),
+        LayerFile("etc/group", b"root:x:0:\npostgres:x:999:\n"),
+        LayerFile("entrypoint", ENTRYPOINT.encode()),
+        LayerFile("tmp", mode=0o1777, is_directory=True),
+    ]
+    return build_layer([*files.values(), *extra])
+
+
+def publish_postgres_images(url: str) -> None:
+    conda = require_conda_program("postgres").parent.parent
+    installations = {
+        "15": (DEBIAN_BIN_DIR, Path("/usr/share/postgresql/15"), DEBIAN_BIN_DIR.with_name("lib")),
+        "18": (conda / "bin", conda / "share", conda / "lib"),
+    }
+    for tag, (bin_dir, share_dir, module_dir) in installations.items():
+        data = "/var/lib/postgresql/" + ("data" if tag == "15" else "18/docker")
+        env = [f"PATH={bin_dir}:/bin", f"BIN={bin_dir}", f"PGDATA={data}", "PGHOST=/tmp"]
+        image = build_image(
+            [build_postgres_layer(bin_dir, share_dir, module_dir)],
+            {"Entrypoint": ["sh", "/entrypoint"], "Env": env, "StopSignal": "SIGINT"},
+        )
+        push_image(url, "postgres", tag, image)
+
+
+def guide_blocks(language: str) -> list[str]:
+    blocks = re.findall(
+        rf"```{language}\n(.*?) *```", read_page("docs/database-upgrades.md"), re.DOTALL
+    )
+    return [textwrap.dedent(block) for block in blocks]
+
+
+@dataclass
+class Operator:
+    """Runs the CLI in a directory that has the manifest."""
+
+    cluster: EndToEndCluster
+    directory: Path
+
+    def write_manifest(self, database: str, clients: int) -> None:
+        text = (database + CLIENT % clients).replace("registry.example.com", self.cluster.registry)
+        (self.directory / "app.mill").write_text(text)
+
+    async def run(self, script: str, stdin: str = "") -> str:
+        """Run each line, which must succeed, and return all output."""
+        output = ""
+        address, token = self.cluster.dev.api_url("node-1"), self.cluster.bootstrap.token
+        for line in script.splitlines():
+            result = await asyncio.to_thread(
+                subprocess.run,
+                [Path(sys.executable).with_name("mill"), *shlex.split(line)[1:]],
+                cwd=self.directory,
+                env=os.environ | {"MILL_ADDRESS": address, "MILL_TOKEN": token},
+                input=stdin,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+            )
+            print(f"$ {line}\n{result.stdout}")
+            assert result.returncode == 0, result.stdout
+            output += result.stdout
+        return output
+
+    async def query(self, sql: str) -> list[str]:
+        psql = "mill exec -q -i db -- psql -XAtq -v ON_ERROR_STOP=1 -U postgres"
+        return (await self.run(psql, sql)).split()
+
+
+@pytest.mark.skipif(not DEBIAN_BIN_DIR.exists(), reason="needs Debian's PostgreSQL 15")
+async def test_guide_upgrades_postgres_and_keeps_the_way_back(tmp_path: Path) -> None:
+    old, new = guide_blocks("hcl")
+    take_dump, load_dump, delete_old = guide_blocks("sh")
+    check = r"""\connect shop
+        select current_setting('server_version_num')::int / 10000, count(*) from users
+          where name like 'USER%';
+        select tableowner from pg_tables where tablename = 'users';"""
+    with local_registry(tmp_path / "registry") as url:
+        publish_postgres_images(url)
+        async with run_cluster(tmp_path / "dev", url.removeprefix("http://"), nodes=1) as cluster:
+            operator = Operator(cluster, tmp_path)
+            (tmp_path / "store").mkdir()
+            await operator.run(f"mill volume store {tmp_path / 'store'}")
+            await operator.run("mill secret set db.password", "example")
+            operator.write_manifest(old, clients=1)
+            await operator.run("mill deploy")
+            await operator.query(r"""create role app login; create database shop owner app;
+                \connect shop
+                create extension citext; set role app;
+                create table users as select ('user' || n)::citext as name
+                  from generate_series(1, 1000) n;""")
+
+            operator.write_manifest(old.replace("postgres:15", "postgres:18"), clients=1)
+            assert "from PostgreSQL 15 to PostgreSQL 18" in await operator.run("mill plan")
+
+            operator.write_manifest(old, clients=0)
+            await operator.run(take_dump)
+            operator.write_manifest(new, clients=0)
+            assert "major version" not in await operator.run(load_dump)
+            operator.write_manifest(new, clients=1)
+            await operator.run("mill deploy")
+            statistics = "select count(*) from pg_stats where tablename = 'users';"
+            assert await operator.query(check + statistics) == ["18|1000", "app", "1"]
+
+            operator.write_manifest(old, clients=1)
+            assert "major version" not in await operator.run("mill deploy")
+            assert await operator.query(check) == ["15|1000", "app"]
+
+            operator.write_manifest(new, clients=1)
+            await operator.run(f"mill deploy\n{delete_old}")
+            assert await operator.query(check) == ["18|1000", "app"]
+            assert "no backup" not in await operator.run("mill status\nmill nodes")
