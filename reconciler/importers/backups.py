@@ -43,6 +43,7 @@ def add_backups(services: list[ImportedService]) -> None:
         dump = _dump_settings(service, volume)
         if not dump and _is_cache(service, volume):
             volume.add_comment("No backup, because this looks like a cache.")
+            volume.attributes["backup"] = False
         elif service.is_task:
             volume.add_todo(
                 "this volume has no backup, because only a service's volume can have a schedule. "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 
 import msgspec
@@ -332,6 +333,18 @@ def render_backup_block(backup: VolumeBackupSpec | None) -> dict[str, str]:
     )
 
 
+def _read_backup_opt_out(cursor: ManifestReadCursor, value: SyntaxValue) -> bool:
+    """Read `backup = false`, the only value that `backup` has as an attribute."""
+    with contextlib.suppress(InvalidValueError):
+        if not read_bool(cursor, value):
+            return False
+    raise InvalidValueError(
+        value.start,
+        "must be a block, or false",
+        'write backup { schedule = "0 3 * * *" }, or backup = false if the data needs none',
+    )
+
+
 VOLUME_SCHEMA = BlockSchema(
     "`volume`",
     {
@@ -345,6 +358,9 @@ VOLUME_SCHEMA = BlockSchema(
         ),
         "shared": AttributeSchema("shared", read_bool, "true", value_formatting.format_bool),
         "read_only": AttributeSchema("read_only", read_bool, "true", value_formatting.format_bool),
+        "backup": AttributeSchema(
+            "needs_backup", _read_backup_opt_out, "false", value_formatting.format_bool
+        ),
     },
     {"backup": NestedBlockSchema("backup", read_backup_block, render_backup_block)},
 )
@@ -362,6 +378,7 @@ def read_volume_block(cursor: ManifestReadCursor, block: Block) -> Volume | None
             ephemeral
             and contents.has_attribute_or_block(other)
             and contents.values.get(other) is not False
+            and (other != "backup" or "needs_backup" not in contents.values)
         ):
             cursor.report_error(
                 DiagnosticError(

@@ -298,6 +298,7 @@ _MANIFEST_NAME_BY_FIELD = {
     for name, row in schema.attributes.items()
 }
 _MANIFEST_NAME_BY_FIELD |= {row.spec_field: name for name, row in SERVICE_SCHEMA.blocks.items()}
+_MANIFEST_NAME_BY_FIELD["needs_backup"] = "backup = false"
 
 
 def render_spec_fields(spec: ServiceSpec | TaskSpec) -> dict[str, str]:

@@ -243,6 +243,8 @@ class Volume(
     shared: bool = added_in_format(3, False)
     read_only: bool = added_in_format(3, False)
     backup: VolumeBackupSpec | None = added_in_format(3, None)
+    needs_backup: bool = added_in_format(8, True)
+    """False if the manifest says `backup = false`."""
 
 
 class HostFolderMount(
@@ -679,7 +681,8 @@ def _container_settings(spec: ServiceSpec) -> ServiceSpec:
         follow="",
         # The size is a warning threshold, not a quota.
         volumes=tuple(
-            msgspec.structs.replace(volume, backup=None, size_bytes=0) for volume in spec.volumes
+            msgspec.structs.replace(volume, backup=None, needs_backup=True, size_bytes=0)
+            for volume in spec.volumes
         ),
     )
 

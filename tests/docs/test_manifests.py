@@ -161,7 +161,7 @@ def test_volume_table_is_complete_and_its_examples_are_valid() -> None:
         "size": 'path = "/a"; ',
         "ephemeral": 'path = "/a"; ',
         "path": "ephemeral = true; ",
-        **dict.fromkeys(("shared", "read_only"), 'path = "/a"; size = "1G"; '),
+        **dict.fromkeys(("shared", "read_only", "backup"), 'path = "/a"; size = "1G"; '),
     }
     for row in rows:
         attribute = _strip_backticks(row["attribute"])
