@@ -116,8 +116,9 @@ def build_service_action_buttons(
                 number=count,
                 can_rehearse=True,
                 steps=(
-                    f"Each replica reserves {item.cpu:g} cores "
-                    f"and {format_size(item.memory)}. "
+                    "Each replica reserves "
+                    f"{'' if item.cpu_is_default else f'{item.cpu:g} cores and '}"
+                    f"{format_size(item.memory)}. "
                     f"The cluster has capacity for {count_extra_replicas_that_fit(state, item)} "
                     "more.",
                     "Scaling up keeps the running replicas. Scaling down stops the newest.",

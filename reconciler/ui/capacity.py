@@ -5,6 +5,8 @@ These are estimates from totals; a plan from the leader would be more accurate.
 
 from __future__ import annotations
 
+import math
+
 import msgspec
 
 from reconciler.api.types.rows import AllocationRow, NodeRow
@@ -102,10 +104,14 @@ def find_capacity_shortages_after_node_loss(state: ClusterSnapshot, node: NodeRo
     ]
     others = [item for item in _ready_nodes(state) if item.name != node.name]
     movable_memory = node.memory.used - sum(alloc.memory for alloc in pinned_allocs)
-    movable_cpu = node.cpu.used - sum(alloc.cpu for alloc in pinned_allocs)
+    movable_cpu = (
+        node.cpu.total
+        - node.cpu.free
+        - sum(alloc.cpu for alloc in pinned_allocs if not alloc.cpu_is_default)
+    )
     is_short = {
         "memory": movable_memory > sum(item.memory.total - item.memory.used for item in others),
-        "CPU": movable_cpu > sum(item.cpu.total - item.cpu.used for item in others),
+        "CPU": movable_cpu > sum(item.cpu.free for item in others),
     }
     return [resource for resource, short in is_short.items() if short]
 
@@ -115,7 +121,7 @@ def count_extra_replicas_that_fit(state: ClusterSnapshot, alloc: AllocationRow) 
     return sum(
         int(
             min(
-                (node.cpu.total - node.cpu.used) // alloc.cpu,
+                math.inf if alloc.cpu_is_default else node.cpu.free // alloc.cpu,
                 (node.memory.total - node.memory.used) // alloc.memory,
             )
         )

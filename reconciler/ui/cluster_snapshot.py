@@ -30,6 +30,7 @@ from reconciler.api.types.rows import (
     ServiceRow,
     TaskRow,
     TaskRunRow,
+    UnprotectedVolumeRow,
 )
 from reconciler.api.types.sources import SourceRow
 from reconciler.api.types.tokens import CallerTokenResponse
@@ -65,6 +66,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     changes_by_deploy: dict[str, ChangeRow]
     events: tuple[EventRow, ...]
     volumes: tuple[VolumeRow, ...]
+    unprotected_volumes: dict[str, UnprotectedVolumeRow]
     tasks: tuple[TaskRow, ...]
     runs: tuple[TaskRunRow, ...]
     routes: tuple[RouteRow, ...]
@@ -125,6 +127,7 @@ async def fetch_cluster_snapshot(
         changes_by_deploy={change.deploy: change for change in changes.result().changes},
         events=await _fetch_events(api, path, running, deploys.result().deploys),
         volumes=volumes.result(),
+        unprotected_volumes={row.name: row for row in status.unprotected_volumes or ()},
         tasks=tasks.result().tasks,
         runs=tasks.result().runs,
         routes=routes.result().routes,

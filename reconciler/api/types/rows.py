@@ -202,7 +202,8 @@ class ReplicaCounts(msgspec.Struct, frozen=True):
 class AllocationRow(msgspec.Struct, frozen=True, kw_only=True):
     """An instance of a service on a node. Other containers connect to it at `address`.
 
-    `memory` is reserved, and is also the limit unless `memory_max` is present.
+    `memory` is reserved, and is also the limit unless `memory_max` is present. With
+    `cpu_is_default`, `cpu` is only a weight and not guaranteed.
     """
 
     id: str
@@ -210,6 +211,7 @@ class AllocationRow(msgspec.Struct, frozen=True, kw_only=True):
     status: AllocStatus
     address: str
     cpu: float
+    cpu_is_default: bool | UnsetType = UNSET
     memory: int
     started_at: str | None
     restarts: int
@@ -417,10 +419,26 @@ class TaskList(ApiResponse, frozen=True, kw_only=True):
 
 
 class CpuUse(msgspec.Struct, frozen=True):
-    """The total and reserved CPU of a node, in cores."""
+    """The total and reserved CPU of a node, in cores.
+
+    `used` includes defaults, and may exceed `total`. `guaranteed` is the part that manifests state.
+    """
 
     total: float
     used: float
+    guaranteed: float | UnsetType = UNSET
+
+    @property
+    def free(self) -> float:
+        """The cores that can still be guaranteed. An older server guarantees all that are used."""
+        return self.total - (self.used if self.guaranteed is UNSET else self.guaranteed)
+
+
+class NodeContainerUse(msgspec.Struct, frozen=True):
+    """The cores and the bytes of memory that a node's containers use now."""
+
+    cpu: float
+    memory: int
 
 
 class MemoryUse(msgspec.Struct, frozen=True):
@@ -453,7 +471,8 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
     """The API description of a cluster node, with its status, Raft role and resource usage.
 
     `allocations` counts its active allocations, and `version` is its mill version. `disk` describes
-    its data disk, and is absent while the node does not report.
+    its data disk, and is absent while the node does not report. Only `GET /v1/nodes` has `in_use`,
+    for the nodes that respond.
     """
 
     id: str
@@ -468,6 +487,7 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
     last_seen: str | None
     version: str = ""
     disk: DiskUse | UnsetType = UNSET
+    in_use: NodeContainerUse | UnsetType = UNSET
     advisories: tuple[MissingNodeFeatureNotice, ...] | UnsetType = UNSET
     labels: tuple[str, ...] | UnsetType = UNSET
 
@@ -635,6 +655,14 @@ class ImageList(ApiResponse, frozen=True, kw_only=True):
 # Cluster status and health checks.
 
 
+class UnprotectedVolumeRow(msgspec.Struct, frozen=True):
+    """A volume that has no backup, and how to fix that. With `has_alarm`, `warnings` has it too."""
+
+    name: str
+    hint: str
+    has_alarm: bool = False
+
+
 class ClusterStatusResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response with an overview of the cluster's nodes, services, sources, running deploys
     and warnings.
@@ -665,6 +693,7 @@ class ClusterStatusResponse(ApiResponse, frozen=True, kw_only=True):
     beside: tuple[DeployRecord, ...] = ()
     watches: tuple[PostDeployWatchRow, ...] = ()
     alarms: tuple[AlarmRow, ...] | UnsetType = UNSET
+    unprotected_volumes: tuple[UnprotectedVolumeRow, ...] | UnsetType = UNSET
 
 
 class LivenessResponse(msgspec.Struct, frozen=True):

@@ -113,7 +113,8 @@ class VolumeRow(msgspec.Struct, frozen=True, kw_only=True):
     `folder` is its path on `node`; both are "" if only copies remain. `used` is null if the node
     does not report it. `quota` is the mechanism that enforces `size`, or `none`, in which case mill
     only warns. `moving_to` and `moved_bytes` are set during a move, and `fault` explains why the
-    last move failed. `tried` is true if one of its backups has been verified.
+    last move failed. `tried` is true if one of its backups has been verified. `needs_backup` is
+    false for a preview's volume, and if the manifest says `backup = false`.
     """
 
     name: str
@@ -130,6 +131,7 @@ class VolumeRow(msgspec.Struct, frozen=True, kw_only=True):
     last_backup: str | None = None
     tried: bool = False
     scheduled: bool = False
+    needs_backup: bool = True
     copies: tuple[VolumeCopyRow, ...] = ()
 
 

@@ -26,6 +26,8 @@ from reconciler.cli.commands.completion import complete_node_names
 from reconciler.cli.commands.status import NODE_HEADERS, format_node_table_row
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import (
+    format_bytes,
+    format_cores,
     format_count,
     format_seconds,
     print_success,
@@ -49,6 +51,9 @@ KEY_POLL_INTERVAL_S, MAX_KEY_POLLS = 0.5, 60
 def list_nodes(settings: CliSettings) -> None:
     """List nodes and their reserved resources.
 
+    CPU and MEMORY are the reservations; CPU includes defaults, and may exceed the node's cores.
+    CPU USED and MEMORY USED are the current use of its containers.
+
     Examples:
       mill nodes
       mill nodes -o json
@@ -58,6 +63,14 @@ def list_nodes(settings: CliSettings) -> None:
         [*NODE_HEADERS],
         [[*format_node_table_row(row, unresponsive)] for row in response.nodes],
     )
+    if any(node.in_use for node in response.nodes):
+        column = headers.index("MEMORY") + 1
+        headers[column:column] = "CPU USED", "MEMORY USED"
+        for cells, node in zip(rows, response.nodes, strict=True):
+            use = node.in_use
+            cells[column:column] = (
+                (format_cores(round(use.cpu, 2)), format_bytes(use.memory)) if use else ("-", "-")
+            )
     if any(node.labels for node in response.nodes):
         headers.append("LABELS")
         for cells, node in zip(rows, response.nodes, strict=True):

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
         NodeTrafficEncryptionStatus,
         RevisionRow,
         ServiceRow,
+        UnprotectedVolumeRow,
     )
 
 SERVICE_HEADERS = ("SERVICE", "IMAGE", "REVISION", "HEALTHY", "OWNER")
@@ -108,6 +109,7 @@ def _format_status(
         f"index {response.index}{_format_encryption(response.encryption)}"
     ]
     output += [f"warning: {sanitize_line(warning)}" for warning in response.warnings]
+    output += _format_unprotected_volumes(response.unprotected_volumes or ())
     for running in (*((response.deploy,) if response.deploy else ()), *response.beside):
         output.append(
             f"{running.id} ({sanitize_line(format_deploy_origin(running))}): "
@@ -136,6 +138,22 @@ def _format_status(
             ),
         ]
     return output
+
+
+def _format_unprotected_volumes(rows: Sequence[UnprotectedVolumeRow]) -> list[str]:
+    """Return one warning for all volumes that have the same hint."""
+    names_by_hint: dict[str, list[str]] = {}
+    for row in rows:
+        if not row.has_alarm:
+            names_by_hint.setdefault(row.hint, []).append(row.name)
+    return [
+        sanitize_line(
+            f"warning: volume {names[0]} has no backup: {hint}"
+            if len(names) == 1
+            else f"warning: volumes {', '.join(names)} have no backup: {hint}"
+        )
+        for hint, names in names_by_hint.items()
+    ]
 
 
 def _format_encryption(row: NodeTrafficEncryptionStatus | UnsetType) -> str:

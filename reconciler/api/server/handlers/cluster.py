@@ -29,10 +29,12 @@ from reconciler.api.types.rows import (
     LivenessResponse,
     PostDeployWatchRow,
     ReadinessResponse,
+    UnprotectedVolumeRow,
 )
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.plan.placement_constraints import misplaced_service_warnings
+from reconciler.plan.unprotected_volumes import find_unprotected_volumes
 
 
 async def show_status(ctx: RequestContext, call: calls.ShowStatus) -> ClusterStatusResponse:
@@ -90,6 +92,11 @@ def _build_status(
         beside=tuple(deploys[1:]),
         warnings=(*format_alarm_lines(active_alarms), *misplaced_service_warnings(state)),
         encryption=build_node_encryption_status(state),
+        unprotected_volumes=tuple(
+            UnprotectedVolumeRow(volume.name, volume.hint, volume.has_alarm)
+            for volume in find_unprotected_volumes(state)
+        )
+        or UNSET,
     )
 
 

@@ -58,8 +58,11 @@ Labels = Mapping[str, str]
 Samples = Iterator[tuple[Labels, float]]
 
 
-async def _collect_node_metrics(
-    ctx: RequestContext, *, with_time_series: bool = False
+async def collect_node_metrics(
+    ctx: RequestContext,
+    *,
+    with_time_series: bool = False,
+    timeout_s: float = NODE_METRICS_TIMEOUT_S,
 ) -> dict[str, NodeMetrics]:
     """Fetch the metrics of every node that responds, by node name."""
     peers = ctx.server_dependencies.peers
@@ -72,7 +75,7 @@ async def _collect_node_metrics(
     ]
     results = await asyncio.gather(
         *(
-            peers.call(name, METRICS_RPC, MetricsRequest(with_time_series), NODE_METRICS_TIMEOUT_S)
+            peers.call(name, METRICS_RPC, MetricsRequest(with_time_series), timeout_s)
             for name in up
         ),
         return_exceptions=True,
@@ -93,7 +96,7 @@ async def _collect_node_metrics(
 async def export_metrics(ctx: RequestContext, _call: calls.ExportMetrics) -> Response:
     """Return the metrics of the whole cluster in the Prometheus text format."""
     state = await ctx.read_cluster_state()
-    node_metrics = await _collect_node_metrics(ctx)
+    node_metrics = await collect_node_metrics(ctx)
     families = chain(
         _service_metrics(state, node_metrics),
         _node_metrics(ctx, state, node_metrics),
@@ -466,7 +469,7 @@ async def show_time_series(ctx: RequestContext, _call: calls.ShowTimeSeries) -> 
     The values are combined over the nodes that respond.
     """
     state = await ctx.read_cluster_state()
-    node_metrics = await _collect_node_metrics(ctx, with_time_series=True)
+    node_metrics = await collect_node_metrics(ctx, with_time_series=True)
     from_s = max((item.from_s for item in node_metrics.values()), default=0)
     hosts: dict[str, list[list[int]]] = {}
     services: dict[str, list[list[int]]] = {}
@@ -518,7 +521,7 @@ async def show_resource_usage(
 ) -> ResourceUsageResponse:
     """Return the current resource usage of nodes and allocations, and the traffic of each host."""
     state = await ctx.read_cluster_state()
-    node_metrics = await _collect_node_metrics(ctx)
+    node_metrics = await collect_node_metrics(ctx)
     hosts: dict[str, list[int]] = {}
     requests: dict[str, dict[str, int]] = {}
     for report in node_metrics.values():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 from msgspec import UNSET
+from msgspec.structs import replace
 from starlette.datastructures import Headers
 from starlette.responses import Response
 
@@ -13,6 +14,7 @@ from reconciler.api.client.join import FORMAT, VERSION
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext, parse_bounded_duration_ms
+from reconciler.api.server.handlers.metrics import collect_node_metrics
 from reconciler.api.server.lookups import require_node_join_support
 from reconciler.api.server.views.alarms import compute_active_alarms, format_alarm_lines
 from reconciler.api.server.views.nodes import (
@@ -21,7 +23,12 @@ from reconciler.api.server.views.nodes import (
     build_node_rows,
 )
 from reconciler.api.types.answers import DeletedResourceResponse
-from reconciler.api.types.rows import NodeList, NodeResponse, NodeTrafficEncryptionResponse
+from reconciler.api.types.rows import (
+    NodeContainerUse,
+    NodeList,
+    NodeResponse,
+    NodeTrafficEncryptionResponse,
+)
 from reconciler.errors import Conflict, NotFound, Unavailable, Unprocessable, printable
 from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.executor.requests import JoinResponse
@@ -32,14 +39,29 @@ from reconciler.language.alarm_kinds import get_alarm_traits
 from reconciler.language.placement_settings import LABEL_HINT, LABEL_RE
 
 DEFAULT_DRAIN_TIMEOUT_MS = 600_000
+USAGE_TIMEOUT_S = 1.0
+"""Short, so that an unresponsive node hardly delays the list of nodes."""
 
 
 async def list_nodes(ctx: RequestContext, _call: calls.ListNodes) -> NodeList:
     """List all nodes, sorted by name."""
     state = await ctx.read_cluster_state()
+    # A stale read is the fallback during an outage, and must not wait for other nodes.
+    is_stale = responses.stale_read_response_field(ctx)
+    metrics = {} if is_stale else await collect_node_metrics(ctx, timeout_s=USAGE_TIMEOUT_S)
+    in_use = {
+        name: NodeContainerUse(
+            cpu=sum(sample.cpu_milli for sample in report.used) / 1000,
+            memory=sum(sample.memory_bytes for sample in report.used),
+        )
+        for name, report in metrics.items()
+    }
     return NodeList(
         index=state.index,
-        nodes=build_node_rows(state, ctx.server_dependencies),
+        nodes=tuple(
+            replace(row, in_use=in_use.get(row.name, UNSET))
+            for row in build_node_rows(state, ctx.server_dependencies)
+        ),
         warnings=format_alarm_lines(
             alarm
             for alarm in compute_active_alarms(state, ctx.server_dependencies)

@@ -32,6 +32,7 @@ from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups, VolumeRecord, persistent_volumes
 from reconciler.plan.restore_warnings import warn_about_secrets_newer_than_backup
+from reconciler.plan.unprotected_volumes import mounts_by_volume, needs_backup
 from reconciler.plan.volumes import requested_volume_size
 
 
@@ -132,6 +133,7 @@ def _build_volume_row(
     copy_progress = operations.loop.copy_progress.get(record.name) if operations else None
     backups = state.backups.get(record.name, VolumeBackups())
     services = tuple(services_using_volumes(state, [record.name]))
+    mounts = mounts_by_volume(state).get(record.name, [])
     return VolumeRow(
         name=record.name,
         node=record.node,
@@ -147,11 +149,8 @@ def _build_volume_row(
             backups.newest_snapshot.at_ms if backups.newest_snapshot else 0
         ),
         tried=any(item.verified_ms and not item.fault for item in backups.snapshots),
-        scheduled=any(
-            item.name == record.name and item.backup and item.backup.schedule
-            for name in services
-            for item in persistent_volumes(state.live_spec(name))
-        ),
+        scheduled=any(item.backup and item.backup.schedule for item in mounts),
+        needs_backup=needs_backup(record, mounts),
         copies=tuple(
             VolumeCopyRow(
                 node=item.node,

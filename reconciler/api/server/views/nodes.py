@@ -19,6 +19,7 @@ from reconciler.executor.rpc.messages import MachineUsage
 from reconciler.fsm.node_versions import node_mill_version
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import Allocation, Node
+from reconciler.plan.resource_reservations import guaranteed_cpu_milli_of
 
 
 def build_node_encryption_status(state: State) -> NodeTrafficEncryptionStatus | UnsetType:
@@ -36,17 +37,19 @@ def build_node_rows(state: State, backend: ApiServerDependencies) -> tuple[NodeR
     for container in state.active_allocs_and_runs():
         containers_by_node.setdefault(container.node, []).append(container)
     return tuple(
-        _build_row(state.nodes[name], containers_by_node.get(name, []), backend)
+        _build_row(state, state.nodes[name], containers_by_node.get(name, []), backend)
         for name in sorted(state.nodes)
     )
 
 
 def build_node_row(state: State, name: str, backend: ApiServerDependencies) -> NodeRow:
     """Return the API description of one node, which must exist."""
-    return _build_row(state.nodes[name], list(state.active_allocs_and_runs(name)), backend)
+    return _build_row(state, state.nodes[name], list(state.active_allocs_and_runs(name)), backend)
 
 
-def _build_row(node: Node, containers: list[AllocOrRun], backend: ApiServerDependencies) -> NodeRow:
+def _build_row(
+    state: State, node: Node, containers: list[AllocOrRun], backend: ApiServerDependencies
+) -> NodeRow:
     """Build a node's row. Task runs count towards its resource usage, but not its allocations."""
     health = backend.health.agent_reported_health(node.name)
     return NodeRow(
@@ -56,7 +59,11 @@ def _build_row(node: Node, containers: list[AllocOrRun], backend: ApiServerDepen
         voter=backend.health.is_voter(node.name),
         leader=backend.ledger.leader == node.name,
         address=node.api,
-        cpu=CpuUse(node.cpu_milli / 1000, sum(a.cpu_milli for a in containers) / 1000),
+        cpu=CpuUse(
+            node.cpu_milli / 1000,
+            sum(a.cpu_milli for a in containers) / 1000,
+            sum(guaranteed_cpu_milli_of(state, a) for a in containers) / 1000,
+        ),
         memory=MemoryUse(node.memory_bytes, sum(a.memory_bytes for a in containers)),
         allocations=sum(isinstance(container, Allocation) for container in containers),
         last_seen=responses.format_optional_timestamp(backend.health.last_seen(node.name)),

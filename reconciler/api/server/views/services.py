@@ -12,6 +12,7 @@ from reconciler.api.types.rows import AllocationRow, ReplicaCounts, ServiceRow
 from reconciler.fsm.state import State, sort_allocations_by_id
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Service
 from reconciler.plan.releases.running import find_release_of_revision
+from reconciler.plan.resource_reservations import guaranteed_cpu_milli_of
 
 
 def build_service_rows(
@@ -83,6 +84,7 @@ def build_allocation_row(
         status=alloc.status,
         address=f"{alloc.address}:{alloc.port}" if alloc.port is not None else alloc.address,
         cpu=alloc.cpu_milli / 1000,
+        cpu_is_default=not guaranteed_cpu_milli_of(state, alloc) or UNSET,
         memory=alloc.memory_bytes,
         memory_max=memory_limit if memory_limit > alloc.memory_bytes else UNSET,
         started_at=responses.format_optional_timestamp(alloc.started_ms),
