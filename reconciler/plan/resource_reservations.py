@@ -138,6 +138,9 @@ def reservations_by_node(
         guaranteed[node] += spec.guaranteed_cpu_milli
         memory[node] += spec.memory_bytes
         count[node] += 1
+    for deploy in state.running_deploys():
+        for alloc in _kept_allocs_gaining_guarantee(state, deploy):
+            guaranteed[alloc.node] += alloc.cpu_milli
     return {
         node: NodeReservation(cpu[node], memory[node], count[node], cpu[node] - guaranteed[node])
         for node in count
@@ -225,6 +228,22 @@ def _planned_placements(state: State, deploy: Deploy) -> Iterator[tuple[str, Wor
         for number, slot in enumerate(change.slots if spec else ()):
             if spec and not slot.keep and (change.service, number) not in scheduled:
                 yield slot.node, spec
+
+
+def _kept_allocs_gaining_guarantee(state: State, deploy: Deploy) -> Iterator[Allocation]:
+    """Yield the allocations whose default CPU becomes a stated one when the deploy commits."""
+    if deploy.committed or deploy.outcome != "running":
+        return
+    for change in deploy.changes:
+        spec = state.specs.get(change.spec_hash)
+        for slot in change.slots if spec and spec.cpu_origin == "stated" else ():
+            alloc = state.allocations.get(slot.keep)
+            if (
+                alloc
+                and alloc.status not in ENDED_STATUSES
+                and not guaranteed_cpu_milli_of(state, alloc)
+            ):
+                yield alloc
 
 
 class RolloutReservation:

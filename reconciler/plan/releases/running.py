@@ -96,7 +96,9 @@ def is_revision_of_release(state: State, name: str, revision: Revision, release:
     if version.spec_hash == revision.spec_hash:
         return True
     spec, other = state.specs.get(revision.spec_hash), state.specs.get(version.spec_hash)
-    return spec is not None and other is not None and replace(other, replicas=spec.replicas) == spec
+    if spec is None or other is None:
+        return False
+    return replace(other, replicas=spec.replicas, cpu_origin=spec.cpu_origin) == spec
 
 
 def _has_other_secrets(revision: Revision, release: Release) -> bool:

@@ -97,6 +97,15 @@ async def test_stating_the_default_keeps_containers_if_it_fits(small: AdmissionH
     assert (await small.admit(block("api", STATED))).start.changes[0].slots[0].keep
 
 
+async def test_running_deploy_holds_the_cpu_that_it_newly_states(small: AdmissionHarness) -> None:
+    await small.deploy(block("web", "replicas = 8"))
+    admitted = await small.admit(block("web", "replicas = 8", STATED))
+    for command in (*admitted.store_commands, admitted.start):
+        small.cluster.submit(command)
+    with pytest.raises(InsufficientCapacityError):
+        await small.admit(block("api", STATED))
+
+
 @pytest.mark.parametrize("cpu", ["", STATED])
 async def test_manifest_from_older_cluster_is_unchanged_after_upgrade(
     small: AdmissionHarness, cpu: str
