@@ -221,3 +221,52 @@ async def test_logs_follow_resumes_on_another_node_without_duplicates(
             if "meanwhile" in seen:
                 break
     assert seen == ["one", "two\x1b[2J\u202e", "a\tb", "meanwhile"]
+
+
+async def test_search_without_match_mentions_ended_containers(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    await write_history(cluster)
+    node = cluster.nodes[0]
+    node.state.nodes["node-1"] = replace(node.state.nodes["node-1"], format=5)
+    result = await mill.run_async("logs", "web", "--grep", "old")
+    assert (result.code, result.lines) == (0, [])
+    assert "ended containers" in result.err
+    for args in (("old", "--all"), ("nowhere", "--all"), ("error",)):
+        assert not (await mill.run_async("logs", "web", "--grep", *args)).err
+
+
+async def test_context_is_rejected_over_the_limit_and_with_an_older_node(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    await complete_deploy(cluster)
+    assert "200" in (await mill.run_async("logs", "web", "--grep", "a", "-A", "201")).err
+    for query in ("after_context=1", "grep=a&before_context=201"):
+        assert (await cluster.client(0).get(f"/v1/logs/web?{query}")).status_code == 422
+    node = cluster.nodes[0]
+    node.state.nodes["node-1"] = replace(node.state.nodes["node-1"], format=7)
+    for args in (("-C", "2"), ("-f", "-B", "1")):
+        result = await mill.run_async("logs", "web", "--grep", "a", *args)
+        assert "lines around a match requires a newer version: node-1" in result.err
+
+
+async def test_access_log_is_filtered_by_status(mill: CliRunner, cluster: ApiTestCluster) -> None:
+    await complete_deploy(cluster)
+    entries = [
+        {"status": 500, "service": "web/http"},
+        {"service": "web/http", "status": 404},
+        {"service": "api/http", "status": 503},
+        {"path": '/"status":500,', "service": "web/http", "status": 200},
+    ]
+    cluster.nodes[0].logs.lines["node-1"] = build_log_rows(
+        "node-1", {n: json.dumps(entry, separators=(",", ":")) for n, entry in enumerate(entries)}
+    )
+    for args, expected in (
+        ("--status 5XX", [500, 503]),
+        ("web --status 5xx,404", [500, 404]),
+        ("--status 404 --status 200", [404, 200]),
+    ):
+        result = await mill.run_async("logs", "--access", *args.split())
+        assert [json.loads(line)["status"] for line in result.lines] == expected, result.err
+    assert "invalid status" in (await mill.run_async("logs", "--access", "--status", ".*")).err
+    assert "--status 5xx" in (await mill.run_async("logs", "--access", "--grep", " 500 ")).err

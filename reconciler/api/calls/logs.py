@@ -9,6 +9,8 @@ from reconciler.api.types.rows import LogRow
 
 _Follow = Annotated[bool, Query("Keep streaming new lines")]
 MAX_TAIL = 10_000
+MAX_CONTEXT_LINES = 200
+"""Enough for a long stack trace. A node holds this many lines of up to 16 KiB for each reader."""
 _Since = Annotated[
     str, Query("Only lines newer than `10m` or an RFC 3339 time; lifts the default `tail`")
 ]
@@ -29,6 +31,14 @@ class LogCall(Stream[LogRow], frozen=True, kw_only=True):
     grep: Annotated[
         str, Query("Only lines that match this regular expression; `(?i)` ignores case")
     ] = ""
+    before_context: Annotated[
+        int | None,
+        Query("Number of lines to add before each match of `grep`", maximum=MAX_CONTEXT_LINES),
+    ] = None
+    after_context: Annotated[
+        int | None,
+        Query("Number of lines to add after each match of `grep`", maximum=MAX_CONTEXT_LINES),
+    ] = None
 
 
 class StreamLogs(LogCall, frozen=True):
@@ -55,3 +65,4 @@ class StreamAccessLog(Stream[LogRow], frozen=True):
     follow: _Follow = False
     tail: Annotated[int | None, Query("Number of recent lines per node", maximum=MAX_TAIL)] = None
     since: _Since = ""
+    status: Annotated[str, Query("Only responses with these statuses, such as `404,5xx`")] = ""

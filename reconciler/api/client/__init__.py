@@ -362,6 +362,8 @@ class Client(NamedCalls):
         since: str = "",
         until: str = "",
         grep: str = "",
+        before_context: int = 0,
+        after_context: int = 0,
     ) -> AsyncGenerator[LogRow, None]:
         """Stream the log lines of one or more services, tasks, allocations or runs.
 
@@ -377,6 +379,8 @@ class Client(NamedCalls):
                 since=since,
                 until=until,
                 grep=grep,
+                before_context=before_context,
+                after_context=after_context,
             )
         )
 
@@ -390,6 +394,8 @@ class Client(NamedCalls):
         since: str = "",
         until: str = "",
         grep: str = "",
+        before_context: int = 0,
+        after_context: int = 0,
     ) -> AsyncGenerator[list[LogRow], None]:
         """Stream log lines like `logs`, but in batches, which takes a tenth of the CPU time for
         large logs.
@@ -405,22 +411,40 @@ class Client(NamedCalls):
                 since=since,
                 until=until,
                 grep=grep,
+                before_context=before_context or None,
+                after_context=after_context or None,
             )
         )
 
     def stream_access_log(
-        self, service: str = "", *, follow: bool = False, tail: int = 100, since: str = ""
+        self,
+        service: str = "",
+        *,
+        follow: bool = False,
+        tail: int = 100,
+        since: str = "",
+        status: str = "",
     ) -> AsyncGenerator[LogRow, None]:
         """Stream the ingress access log, one row per HTTP request."""
         return _flatten_batches(
-            self.stream_access_log_batches(service, follow=follow, tail=tail, since=since)
+            self.stream_access_log_batches(
+                service, follow=follow, tail=tail, since=since, status=status
+            )
         )
 
     def stream_access_log_batches(
-        self, service: str = "", *, follow: bool = False, tail: int = 100, since: str = ""
+        self,
+        service: str = "",
+        *,
+        follow: bool = False,
+        tail: int = 100,
+        since: str = "",
+        status: str = "",
     ) -> AsyncGenerator[list[LogRow], None]:
         """Stream the ingress access log in batches of rows."""
-        return self.stream_batches(StreamAccessLog(service, follow=follow, tail=tail, since=since))
+        return self.stream_batches(
+            StreamAccessLog(service, follow=follow, tail=tail, since=since, status=status)
+        )
 
     def open_exec_session(
         self, alloc: str, params: QueryParams

@@ -35,6 +35,8 @@ class ClusterLogReader(msgspec.Struct, frozen=True):
         previous: str = "",
         until: str = "",
         grep: str = "",
+        lines_before: int = 0,
+        lines_after: int = 0,
     ) -> AsyncGenerator[list[LogRow], None]:
         """Yield an allocation's last `tail` log lines and, with `follow`, new lines as
         they arrive.
@@ -47,13 +49,15 @@ class ClusterLogReader(msgspec.Struct, frozen=True):
             previous=previous,
             until=until,
             grep=grep,
+            lines_before=lines_before,
+            lines_after=lines_after,
         )
         async with contextlib.aclosing(self._read_lines(alloc.node, request)) as batches:
             async for lines in batches:
                 yield [LogRow(line.ts, alloc.id, line.stream, line.line) for line in lines]
 
     async def follow_access_log(
-        self, node: str, tail: int, follow: bool, since: str = "", service: str = ""
+        self, node: str, tail: int, follow: bool, since: str = "", service: str = "", grep: str = ""
     ) -> AsyncGenerator[list[LogRow], None]:
         """Yield batches of lines from a node's ingress access log."""
         request = LogRequest(
@@ -62,6 +66,7 @@ class ClusterLogReader(msgspec.Struct, frozen=True):
             follow=follow,
             since=since,
             containing=access_log_filter_for_service(service) if service else "",
+            grep=grep,
         )
         async with contextlib.aclosing(self._read_lines(node, request)) as batches:
             async for lines in batches:

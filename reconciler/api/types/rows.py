@@ -597,8 +597,9 @@ class LogRow(msgspec.Struct, frozen=True):
     """One line of a container's log or of the ingress access log.
 
     In `GET /v1/logs/{name}`, the `stream` value `mill` marks a notice from the cluster, such as
-    that a node is unreachable. In `GET /v1/access`, `alloc` is the node, `stream` is `access`, and
-    `line` is the access log entry as JSON.
+    that a node is unreachable, and `gap` separates groups of lines around matches. In
+    `GET /v1/access`, `alloc` is the node, `stream` is `access`, and `line` is the access log entry
+    as JSON.
     """
 
     ts: str

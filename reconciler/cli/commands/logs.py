@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.api.calls.logs import SearchLogs
+from reconciler.api.calls.logs import MAX_CONTEXT_LINES, SearchLogs
 from reconciler.api.calls.services import ShowService
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.commands.completion import complete_service_names
@@ -45,6 +45,8 @@ STREAM_BREAK_STATUSES = (NotFound.status, Unavailable.status)
 """HTTP statuses that can result from reconnecting to an interrupted log stream."""
 NOTICE_STREAM = "mill"
 """The stream name of log rows that come from mill rather than from a container."""
+GAP_STREAM = "gap"
+"""The stream name of the rows that separate groups of lines around matches."""
 
 
 def _parse_time_option(_context: click.Context, option: click.Parameter, value: str | None) -> str:
@@ -114,6 +116,28 @@ since_option = click.option(
 )
 @click.option("-i", "--ignore-case", is_flag=True, help="Ignore case in --grep")
 @click.option(
+    "-A",
+    "--after-context",
+    type=click.IntRange(0, MAX_CONTEXT_LINES),
+    metavar="N",
+    help=f"Number of lines to show after each match of --grep (at most {MAX_CONTEXT_LINES})",
+)
+@click.option(
+    "-B",
+    "--before-context",
+    type=click.IntRange(0, MAX_CONTEXT_LINES),
+    metavar="N",
+    help=f"Number of lines to show before each match of --grep (at most {MAX_CONTEXT_LINES})",
+)
+@click.option(
+    "-C",
+    "--context-lines",
+    type=click.IntRange(0, MAX_CONTEXT_LINES),
+    default=0,
+    metavar="N",
+    help="Default for both -A and -B",
+)
+@click.option(
     "--previous",
     is_flag=True,
     help="Show the logs of the container that crashed, or of the allocations that stopped last",
@@ -123,6 +147,13 @@ since_option = click.option(
     "--access",
     is_flag=True,
     help="Show the ingress access log instead, for NAME or for all services",
+)
+@click.option(
+    "--status",
+    "statuses",
+    multiple=True,
+    metavar="CODES",
+    help="Show only responses with these HTTP statuses in --access, such as 500 or 404,5xx",
 )
 @pass_settings
 def show_logs(
@@ -135,9 +166,13 @@ def show_logs(
     until: str,
     grep: str,
     ignore_case: bool,
+    after_context: int | None,
+    before_context: int | None,
+    context_lines: int,
     previous: bool,
     everything: bool,
     access: bool,
+    statuses: tuple[str, ...],
 ) -> int:
     """Show the logs of a service, task or allocation.
 
@@ -151,7 +186,9 @@ def show_logs(
       mill logs web -f
       mill logs web --since 10m -t
       mill logs web worker --since 1h --until 30m --grep timeout
+      mill logs web --since 1h --grep Traceback -A 20
       mill logs web --previous
+      mill logs --access web --status 5xx
 
     See also:
       docs/monitoring.md#access-log
@@ -159,7 +196,19 @@ def show_logs(
     if everything:
         reject_options("since", beside="--all")
     if not grep:
-        warn_of_unused_options("ignore_case", condition="without --grep")
+        warn_of_unused_options(
+            "ignore_case",
+            "after_context",
+            "before_context",
+            "context_lines",
+            condition="without --grep",
+        )
+    before, after = (
+        (context_lines if count is None else count) if grep else 0
+        for count in (before_context, after_context)
+    )
+    if statuses and not access:
+        raise click.UsageError("--status requires --access; search container logs with --grep")
     since = since or (EPOCH_TIMESTAMP if everything else "")
     tail_lines = tail if tail is not None else MAX_TAIL if since else DEFAULT_TAIL
     grep = f"(?i){grep}" if grep and ignore_case else grep
@@ -169,12 +218,17 @@ def show_logs(
         if until or grep or len(names) > 1:
             raise click.UsageError(
                 "--access takes at most one service, and neither --grep nor "
-                "--until; filter its JSON lines with jq"
+                "--until; use --status, as in --status 5xx, or filter its JSON lines with jq"
             )
         if previous or timestamps:
             raise click.UsageError("--access cannot be combined with --previous or --timestamps")
         return _print_access_log(
-            settings, names[0] if names else "", tail_lines, since, follow=follow
+            settings,
+            names[0] if names else "",
+            tail_lines,
+            since,
+            ",".join(statuses),
+            follow=follow,
         )
     if not names:
         raise click.UsageError(
@@ -187,10 +241,26 @@ def show_logs(
         first = ""
         unread: set[str] = set()
         blocks = (
-            follow_logs(client, names, tail_lines, since, grep=grep)
+            follow_logs(
+                client,
+                names,
+                tail_lines,
+                since,
+                grep=grep,
+                before_context=before,
+                after_context=after,
+            )
             if follow
             else _read_existing_logs(
-                client, names, tail_lines, since, previous=previous, until=until, grep=grep
+                client,
+                names,
+                tail_lines,
+                since,
+                previous=previous,
+                until=until,
+                grep=grep,
+                before_context=before,
+                after_context=after,
             )
         )
         async with aclosing(blocks):
@@ -212,12 +282,19 @@ def show_logs(
                 f"no previous run of {name} found; show the current logs with: mill logs {name}",
                 settings,
             )
+        if grep and not (first or since or until or previous or follow or settings.quiet):
+            print_hint(
+                "no lines match; to also search the ended containers of a service or task, add "
+                "--since 1h or --all",
+                settings,
+            )
         return 1 if unread else 0  # 1 if some logs could not be read
 
     async def work_or_explain(client: Client) -> int:
         try:
             return await work(client)
         except MillError as error:
+            _explain_unknown_parameter(error, "-A, -B and -C", "before_context", "after_context")
             if (until or grep or len(names) > 1) and _is_unsupported(error):
                 raise Unprocessable(
                     "--grep, --until and several names need version 0.6.0 on the leader and on "
@@ -240,17 +317,26 @@ def _is_unsupported(error: MillError) -> bool:
     )
 
 
+def _explain_unknown_parameter(error: MillError, options: str, *parameters: str) -> None:
+    """Raise Unprocessable if `error` is a 0.7.0 node's rejection of one of `parameters`."""
+    if any(f"parameter {name!r}" in error.what for name in parameters):
+        raise Unprocessable(
+            f"cannot use {options}: the cluster has a node that runs a version before 0.8.0",
+            hint="upgrade it first; check the versions with: mill nodes",
+        ) from error
+
+
 def _print_access_log(
-    settings: CliSettings, service: str, tail: int, since: str, *, follow: bool
+    settings: CliSettings, service: str, tail: int, since: str, status: str, *, follow: bool
 ) -> int:
     """Print access log entries, one JSON object per line."""
 
     async def work(client: Client) -> int:
         code = 0
         blocks = (
-            follow_logs(client, service, tail, since, access=True)
+            follow_logs(client, service, tail, since, access=True, status=status)
             if follow
-            else client.stream_access_log_batches(service, tail=tail, since=since)
+            else client.stream_access_log_batches(service, tail=tail, since=since, status=status)
         )
         async with aclosing(blocks):
             async for rows in blocks:
@@ -265,7 +351,11 @@ def _print_access_log(
                 buffer.flush()
         return code
 
-    return run_with_client(settings, work)
+    try:
+        return run_with_client(settings, work)
+    except MillError as error:
+        _explain_unknown_parameter(error, "--status", "status")
+        raise
 
 
 async def _read_existing_logs(
@@ -277,6 +367,8 @@ async def _read_existing_logs(
     previous: bool,
     until: str,
     grep: str,
+    before_context: int,
+    after_context: int,
 ) -> AsyncGenerator[list[LogRow], None]:
     """Yield the existing log rows. If the cluster is too old to support `since`, filter them
     locally by this computer's clock.
@@ -286,7 +378,14 @@ async def _read_existing_logs(
     try:
         async with aclosing(
             client.stream_log_batches(
-                name, tail=tail, previous=previous, since=since, until=until, grep=grep
+                name,
+                tail=tail,
+                previous=previous,
+                since=since,
+                until=until,
+                grep=grep,
+                before_context=before_context,
+                after_context=after_context,
             )
         ) as blocks:
             async for rows in blocks:
@@ -326,7 +425,10 @@ async def follow_logs(
     since: str = "",
     *,
     access: bool = False,
+    status: str = "",
     grep: str = "",
+    before_context: int = 0,
+    after_context: int = 0,
 ) -> AsyncGenerator[list[LogRow], None]:
     """Yield log rows as they arrive. If the serving node goes away, resume from another node
     without repeating rows.
@@ -335,8 +437,18 @@ async def follow_logs(
 
     def read(tail: int, since: str) -> AsyncGenerator[list[LogRow], None]:
         if access:
-            return client.stream_access_log_batches(str(name), follow=True, tail=tail, since=since)
-        return client.stream_log_batches(name, follow=True, tail=tail, since=since, grep=grep)
+            return client.stream_access_log_batches(
+                str(name), follow=True, tail=tail, since=since, status=status
+            )
+        return client.stream_log_batches(
+            name,
+            follow=True,
+            tail=tail,
+            since=since,
+            grep=grep,
+            before_context=before_context,
+            after_context=after_context,
+        )
 
     last: dict[str, str] = {}
     attempts = 0
@@ -385,7 +497,10 @@ class LineBuffer:
 def _print_log_row(
     buffer: LineBuffer, settings: CliSettings, row: LogRow, show_alloc: bool, timestamps: bool
 ) -> None:
-    if settings.json:
+    if row.stream == GAP_STREAM:
+        if not settings.json:
+            buffer.lines.append(f"{row.alloc} | --" if show_alloc else "--")
+    elif settings.json:
         buffer.lines.append(format_json(row))
     elif row.stream == NOTICE_STREAM:
         buffer.flush()  # keep the warning in order with the lines

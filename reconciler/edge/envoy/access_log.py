@@ -8,6 +8,7 @@ Client input is escaped.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -75,6 +76,16 @@ def access_log_filter_for_service(service: str) -> str:
     Clients cannot forge it, because quotes in their input are escaped.
     """
     return f'"service":"{service}/'
+
+
+def access_log_pattern_for_statuses(statuses: Iterable[str], service: str = "") -> str:
+    """Return a regular expression for the log lines with one of `statuses`, such as `404` or `5xx`.
+
+    It includes the service, because a node counts a tail by the pattern only.
+    """
+    codes = "|".join(status.replace("x", "[0-9]") for status in statuses)
+    pattern = f'"status":(?:{codes})[,}}]'
+    return f"^(?=.*{access_log_filter_for_service(service)}).*{pattern}" if service else pattern
 
 
 AccessLogPipes = tuple[Path, ...]

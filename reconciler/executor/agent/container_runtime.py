@@ -542,7 +542,14 @@ class NodeContainerRuntime:
         follow = request.follow and not request.previous
         async with contextlib.aclosing(
             self._logs.read(
-                alloc, since, until, request.containing, follow=follow, grep=request.grep
+                alloc,
+                since,
+                until,
+                request.containing,
+                follow=follow,
+                grep=request.grep,
+                lines_before=request.lines_before,
+                lines_after=request.lines_after,
             )
         ) as blocks:
             async for block in blocks:

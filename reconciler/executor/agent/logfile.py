@@ -29,10 +29,12 @@ DECODE_CHUNK_BYTES = 16 * 1024
 """How much of a block is decoded at once. Decoded lines take ten times as much memory."""
 NOTICE_STREAM = "mill"
 """The stream name of notices that mill inserts while reading. It never appears in a file."""
+GAP_STREAM = "gap"
+"""The stream name of the `--` between groups of lines around matches. It is never in a file."""
 TIMESTAMP_BYTES = 27
 _SECOND_US = 1_000_000
 _TIMESTAMP_RE = re.compile(rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z")
-_STREAMS = {b"stdout": "stdout", b"stderr": "stderr", NOTICE_STREAM.encode(): NOTICE_STREAM}
+_STREAMS = {name.encode(): name for name in ("stdout", "stderr", NOTICE_STREAM, GAP_STREAM)}
 
 
 class LogLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -35,7 +35,7 @@ from reconciler.executor.agent.logfile import (
     read_last_lines,
     read_last_lines_including_stderr,
 )
-from reconciler.executor.agent.logsearch import LogLineFilter
+from reconciler.executor.agent.logsearch import LogLineFilter, MatchContext
 from reconciler.executor.agent.singleton_lease import mark_alloc_to_kill_on_lease_expiry
 from reconciler.util.aligned_timers import sleep_until_next_tick
 
@@ -274,6 +274,8 @@ class LogStore:
         *,
         follow: bool = True,
         grep: str = "",
+        lines_before: int = 0,
+        lines_after: int = 0,
     ) -> AsyncGenerator[bytes, None]:
         """Yield raw blocks of the lines after `after`; with `follow`, continue until the log ends.
 
@@ -282,7 +284,7 @@ class LogStore:
         """
         directory = self._directory / _validate_alloc_id(alloc)
         follower = LogFollower(directory, after)
-        matcher = LogLineFilter(grep)
+        matcher, context = LogLineFilter(grep), MatchContext(lines_before, lines_after)
         caught_up, notice_threshold_s = False, LAG_NOTICE_THRESHOLD_S
         try:
             while follower.last_read_timestamp <= until:
@@ -310,8 +312,9 @@ class LogStore:
                         f"{lag_s:.0f} s behind: the container writes logs faster than "
                         "this client reads them",
                     )
-                if matches := await matcher.select(filter_log_lines(block, until, containing)):
-                    yield matches
+                block = filter_log_lines(block, until, containing)
+                if selected := context.expand(block, await matcher.select(block)):
+                    yield selected
         finally:
             matcher.close()
             follower.close()

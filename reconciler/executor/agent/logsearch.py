@@ -11,6 +11,7 @@ import asyncio
 import re
 import subprocess
 import sys
+from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -22,6 +23,7 @@ from reconciler.executor.agent.log_regex_worker import (
     extract_log_message,
     remove_styles,
 )
+from reconciler.executor.agent.logfile import GAP_STREAM, TIMESTAMP_BYTES
 from reconciler.util.terminal_styles import STYLE_PATTERN
 
 MAX_PATTERN_CHARS = 500
@@ -151,3 +153,38 @@ class LogLineFilter:
         """Tell the regular expression worker process that this filter no longer needs it."""
         if not self._is_plain:
             _worker.thread.submit(_worker.release)
+
+
+class MatchContext:
+    """Adds the surrounding lines to the matches in consecutive blocks of one log, as `grep -B` and
+    `grep -A` do.
+    """
+
+    def __init__(self, before: int, after: int) -> None:
+        self._before, self._after = before, after
+        self._preceding: deque[bytes] = deque(maxlen=before)
+        self._unselected_count = self._remaining_after = 0
+        self._last_timestamp = b""
+
+    def expand(self, block: bytes, matches: bytes) -> bytes:
+        """Return `matches`, which are lines of `block`, with their context. No line is repeated."""
+        if not self._before and not self._after:
+            return matches
+        matching, selected = set(matches.split(b"\n")), []
+        for line in block.split(b"\n")[:-1]:
+            if line and line in matching:
+                if self._last_timestamp and self._unselected_count > self._before:
+                    # With a later timestamp, a reader that resumes here would skip a line.
+                    selected.append(b"%b %b --" % (self._last_timestamp, GAP_STREAM.encode()))
+                selected += self._preceding
+                self._preceding.clear()
+                self._unselected_count, self._remaining_after = 0, self._after
+            elif self._remaining_after:
+                self._remaining_after -= 1
+            else:
+                self._preceding.append(line)
+                self._unselected_count += 1
+                continue
+            selected.append(line)
+            self._last_timestamp = line[:TIMESTAMP_BYTES]
+        return b"".join([line + b"\n" for line in selected])

@@ -410,6 +410,7 @@ class LogRequest(VersionedStruct, frozen=True, kw_only=True):
     `previous`: only lines of the previous run. The value is the start of the current run by the
     leader's clock, for logs that do not record it.
     `containing`, `grep`: only lines with this text, or that match this regular expression.
+    `lines_before`, `lines_after`: also this many lines around each match of `grep`.
     `blocks`: respond with `bytes` that hold many lines in the log file's format. An older agent
     ignores this and responds with one LegacyLogLine per line.
 
@@ -425,6 +426,8 @@ class LogRequest(VersionedStruct, frozen=True, kw_only=True):
     blocks: bool = added_in_format(1, False)
     until: str = added_in_format(6, "")
     grep: str = added_in_format(6, "")
+    lines_before: int = added_in_format(8, 0)
+    lines_after: int = added_in_format(8, 0)
 
 
 class LegacyLogLine(VersionedStruct, frozen=True, kw_only=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import re
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, closing, suppress
@@ -22,6 +23,7 @@ from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.time_params import format_log_timestamp, parse_time_param
 from reconciler.api.sse import encode_sse_event
 from reconciler.api.types.rows import AccessLogRow, LogRow
+from reconciler.edge.envoy.access_log import access_log_pattern_for_statuses
 from reconciler.errors import MillError, NotFound, Unavailable
 from reconciler.executor.agent.logfile import (
     NOTICE_STREAM,
@@ -30,8 +32,10 @@ from reconciler.executor.agent.logfile import (
 )
 from reconciler.executor.agent.logsearch import TOO_EXPENSIVE, LogLineFilter
 from reconciler.executor.rpc.messages import MAX_TAIL_LINES
+from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.state import AllocOrRun, State, sort_allocations_by_id
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, TaskRun
+from reconciler.versioned_structs import DataFormatRequirement
 
 log = structlog.get_logger()
 
@@ -40,7 +44,12 @@ SINCE_FILTER_MIN_FORMAT = 3
 """The first format whose agents apply `since` and `previous` themselves."""
 SEARCH_MIN_FORMAT = 6
 """The first format whose agents apply `until` and `grep`."""
+CONTEXT_MIN_FORMAT = 8
+"""The first format whose agents add the lines around a match."""
 MAX_NAMES = 50
+MAX_STATUSES = 20
+_STATUS_RE = re.compile(r"[1-5](?:[0-9]{2}|[0-9]x|xx)|0")
+"""Envoy logs the status 0 if the client left before the response."""
 CLOCK_SKEW_MS = 5_000
 """The tolerated difference between the leader's clock and the timestamps of a node's lines."""
 EPOCH = "1970-01-01T00:00:00"
@@ -57,7 +66,7 @@ LogBatches = AsyncGenerator[list[LogRow], None]
 
 class LogQuery(msgspec.Struct, frozen=True):
     """Selects lines from each allocation's log: the last `tail` lines after `since` and up to
-    `until` that match `grep`.
+    `until` that match `grep`, each with its context.
 
     `previous` selects the run that ended last.
     """
@@ -67,6 +76,12 @@ class LogQuery(msgspec.Struct, frozen=True):
     previous: bool = False
     until: str = ""
     grep: str = ""
+    lines_before: int = 0
+    lines_after: int = 0
+
+    def continuing_after(self, since: str) -> LogQuery:
+        """Return the same search for all lines after `since`."""
+        return replace(self, tail=MAX_TAIL, since=since, previous=False)
 
 
 async def stream_logs(ctx: RequestContext, call: calls.StreamLogs) -> Response:
@@ -99,6 +114,10 @@ async def _stream_logs(ctx: RequestContext, call: calls.LogCall, names: list[str
     if query.until and query.until < query.since:
         raise InvalidQueryError(
             "invalid log query: until is earlier than since", hint="swap the two times"
+        )
+    if query.lines_before or query.lines_after:
+        check_all_nodes_support_format(
+            DataFormatRequirement(CONTEXT_MIN_FORMAT, "showing the lines around a match"), state
         )
     with closing(LogLineFilter(query.grep)) as matcher:
         await matcher.select(b"")  # reject an invalid pattern before the stream starts
@@ -175,9 +194,34 @@ def _parse_log_query(ctx: RequestContext, call: calls.LogCall | calls.StreamAcce
     since = parse_time_param(call.since, now_ms)
     tail = (MAX_TAIL if since else DEFAULT_TAIL) if call.tail is None else call.tail
     if isinstance(call, calls.StreamAccessLog):
-        return LogQuery(tail, since)
+        return LogQuery(tail, since, grep=_build_status_pattern(call))
+    if (call.before_context or call.after_context) and not call.grep:
+        raise InvalidQueryError(
+            "invalid log query: before_context and after_context require grep",
+            hint="add a pattern, or remove them",
+        )
     until = parse_time_param(call.until, now_ms, "until")
-    return LogQuery(tail, since, call.previous, until, call.grep)
+    return LogQuery(
+        tail,
+        since,
+        call.previous,
+        until,
+        call.grep,
+        call.before_context or 0,
+        call.after_context or 0,
+    )
+
+
+def _build_status_pattern(call: calls.StreamAccessLog) -> str:
+    if not call.status:
+        return ""
+    statuses = [status.strip() for status in call.status.lower().split(",")]
+    if len(statuses) > MAX_STATUSES or not all(map(_STATUS_RE.fullmatch, statuses)):
+        raise InvalidQueryError(
+            f"cannot filter the access log: invalid status {call.status[:40]!r}",
+            hint=f"list up to {MAX_STATUSES} codes or classes, such as 404,5xx",
+        )
+    return access_log_pattern_for_statuses(statuses, call.service)
 
 
 def _select_task_runs(state: State, name: str, *, previous: bool) -> list[TaskRun]:
@@ -351,7 +395,7 @@ def _follow_containers(
                 ):
                     if alloc.id not in followed_ids:
                         followed_ids.add(alloc.id)
-                        group.create_task(read(alloc, LogQuery(MAX_TAIL, grep=query.grep)))
+                        group.create_task(read(alloc, query.continuing_after("")))
                 state = await backend.ledger.wait_for_change(state)
 
     return _stream_from_queue(backend, ",".join(names), queue, watch)
@@ -405,10 +449,7 @@ async def _follow_with_resume(
                 async for lines in batches:
                     yield lines
                     if lines:
-                        query, error_reported = (
-                            LogQuery(MAX_TAIL, lines[-1].ts, grep=query.grep),
-                            False,
-                        )
+                        query, error_reported = query.continuing_after(lines[-1].ts), False
         except MillError as error:
             is_final = TOO_EXPENSIVE in error.what
             if is_final or not error_reported:
@@ -465,7 +506,15 @@ async def _request_container_log(
         reader = _search_older_node(backend, alloc, query, follow=follow)
     else:
         reader = backend.logs.follow(
-            alloc, query.tail, follow, query.since, started_at, query.until, query.grep
+            alloc,
+            query.tail,
+            follow,
+            query.since,
+            started_at,
+            query.until,
+            query.grep,
+            query.lines_before,
+            query.lines_after,
         )
     async with aclosing(reader) as batches:  # close promptly: it holds a connection to the node
         async for lines in batches:
@@ -542,6 +591,10 @@ async def stream_access_log(ctx: RequestContext, call: calls.StreamAccessLog) ->
     if service and service not in state.services:
         raise NotFound(f"service {service} not found", hint="list them with: mill ps")
     backend, query = ctx.server_dependencies, _parse_log_query(ctx, call)
+    if query.grep:
+        check_all_nodes_support_format(
+            DataFormatRequirement(SEARCH_MIN_FORMAT, "filtering the access log by status"), state
+        )
     if call.follow:
         lines = _follow_access_logs(backend, service, query)
     else:
@@ -578,7 +631,7 @@ def _follow_access_logs(
                 for node in sorted(state.nodes):
                     if node not in readers or readers[node].done():
                         node_query = (
-                            LogQuery(MAX_TAIL) if readers and node not in readers else query
+                            query.continuing_after("") if readers and node not in readers else query
                         )
                         readers[node] = group.create_task(read(node, node_query))
                 state = await backend.ledger.wait_for_change(state)
@@ -595,7 +648,7 @@ async def _read_access_log(
     follow: bool = False,
 ) -> LogBatches:
     async with aclosing(  # close promptly: it holds a connection to the node
-        backend.logs.follow_access_log(node, query.tail, follow, query.since, service)
+        backend.logs.follow_access_log(node, query.tail, follow, query.since, service, query.grep)
     ) as batches:
         async for lines in batches:
             yield [

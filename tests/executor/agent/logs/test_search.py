@@ -1,14 +1,21 @@
 """Searching a log on its node: patterns, tails of matches, and the limits of a search."""
 
 import asyncio
-from contextlib import closing
+import random
+from asyncio.subprocess import PIPE
+from contextlib import aclosing, closing
 from pathlib import Path
 
 import pytest
 
 from reconciler.executor.agent.logfile import LogFile, parse_log_lines, read_last_lines
 from reconciler.executor.agent.logs import LogStore
-from reconciler.executor.agent.logsearch import TOO_EXPENSIVE, LogLineFilter, PatternError
+from reconciler.executor.agent.logsearch import (
+    TOO_EXPENSIVE,
+    LogLineFilter,
+    MatchContext,
+    PatternError,
+)
 
 ALLOC = "web-aaaaaa"
 PREFIX = b"2026-01-01T00:00:00.000000Z stdout "
@@ -93,3 +100,35 @@ async def test_tail_counts_matches_across_rotated_files(tmp_path: Path, grep: st
     assert await search(99) == list(range(1000, 10_001, 1000))
     assert await search(2, until=timestamps[3500]) == [2000, 3000]
     assert await search(2, timestamps[2001], timestamps[3500]) == [3000]
+
+
+@pytest.mark.parametrize("seed", range(30))
+async def test_context_equals_that_of_grep_across_blocks(seed: int) -> None:
+    rng = random.Random(seed)
+    before, after = rng.randrange(4), rng.randrange(1, 4)
+    messages = [b"%d %b\n" % (n, rng.choice([b"hit", *[b"other"] * 6])) for n in range(60)]
+    context, output, rest = MatchContext(before, after), b"", messages
+    with closing(LogLineFilter("hit")) as matcher:
+        while rest:
+            size = rng.randrange(1, 9)
+            block, rest = b"".join(PREFIX + message for message in rest[:size]), rest[size:]
+            output += context.expand(block, await matcher.select(block))
+    grep = await asyncio.create_subprocess_exec(
+        "grep", f"-B{before}", f"-A{after}", "hit", stdin=PIPE, stdout=PIPE
+    )
+    expected, _ = await grep.communicate(b"".join(messages))
+    assert [line.line for line in parse_log_lines(output)] == expected.decode().splitlines()
+
+
+async def test_followed_match_gets_lines_that_are_written_later(tmp_path: Path) -> None:
+    (tmp_path / ALLOC).mkdir()
+    logs = LogStore(tmp_path)
+    Path(logs.output_fifo_paths(ALLOC)[0]).touch()  # the container still runs
+    with closing(LogFile(tmp_path / ALLOC)) as file:
+        file.append(b"stdout", [b"old", b"request", b"Traceback"])
+        reader = logs.read(ALLOC, grep="Traceback", lines_before=1, lines_after=1)
+        async with aclosing(reader):
+            first = await anext(reader)
+            file.append(b"stderr", [b"KeyError", b"unrelated"])
+            lines = parse_log_lines(first + await anext(reader))
+    assert [line.line for line in lines] == ["request", "Traceback", "KeyError"]
