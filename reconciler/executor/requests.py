@@ -86,6 +86,8 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     `privileged`: containers may access their host.
     `allowed_services`: the services that the caller is limited to; empty means all.
     `environment_source`: for a manual deploy to an environment, the source with its settings.
+    `directory`: the name of the directory that holds the manifest on the client, if it is known.
+    `allowed_project`: the project that the caller is limited to, if any.
     """
 
     files: dict[str, bytes]
@@ -105,6 +107,8 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     allowed_services: tuple[str, ...] = ()
     preview: PreviewNamespace | None = None
     environment_source: str = ""
+    directory: str = ""
+    allowed_project: str = ""
 
 
 class DeployQueued(msgspec.Struct, frozen=True, tag_field="phase", tag="waiting"):

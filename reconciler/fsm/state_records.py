@@ -197,6 +197,28 @@ class Revision(ImmutableRecord, frozen=True, kw_only=True):
     at_ms: int = 0
 
 
+class StackRecord(ImmutableRecord, frozen=True, kw_only=True, since=8):
+    """A description of a deployed manifest, by which a later one is recognized as the same stack.
+
+    - `source`: its git source. A manual deploy has the base names `directory` and `files` instead.
+    - `images`: each workload's name in the manifest, and the base name of its image.
+    - `env_hashes`: a hash of the variables of each workload with a persistent volume.
+    - `workloads`, `volumes`: the cluster's names of those that no later manifest has deployed.
+    """
+
+    source: str = ""
+    directory: str = ""
+    files: tuple[str, ...] = ()
+    project: str = ""
+    environment: str = ""
+    images: tuple[tuple[str, str], ...] = ()
+    env_hashes: tuple[tuple[str, str], ...] = ()
+    hosts: tuple[str, ...] = ()
+    secrets: tuple[str, ...] = ()
+    workloads: tuple[str, ...] = ()
+    volumes: tuple[str, ...] = ()
+
+
 class Service(ImmutableRecord, frozen=True, kw_only=True):
     """A service and its retained revisions, oldest first.
 
@@ -594,6 +616,8 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     secret_versions: tuple[PinnedSecretVersion, ...] = added_in_format(7, ())
     """The version of each secret that the commit reads from a file, for a rollback to it."""
     inputs: ReleaseInputs | None = added_in_format(8, None)
+    stack: StackRecord | None = added_in_format(8, None)
+    """The record to store once the deploy has succeeded."""
 
     @property
     def is_finished(self) -> bool:
@@ -643,6 +667,8 @@ class Token(ImmutableRecord, frozen=True, kw_only=True):
     issuer: str = added_in_format(5, "")
     sets_secrets: bool = added_in_format(7, False)
     """The token may set secrets although it is not an admin's."""
+    project: str = added_in_format(8, "")
+    """The only project that a `deploy` token may change; "" for all."""
 
 
 UiRole = Literal["admin", "deploy", "read"]
@@ -1033,6 +1059,7 @@ class VolumeRecord(ImmutableRecord, frozen=True, kw_only=True):
     - `fault`: why its last move failed.
     - `preview`: the preview that it was created for, and is deleted with.
     - `environment`: the environment that used it last; "" for production, or if unknown.
+    - `project`: the project that used it last, or "".
     """
 
     name: str
@@ -1046,6 +1073,7 @@ class VolumeRecord(ImmutableRecord, frozen=True, kw_only=True):
     fault: str = ""
     preview: str = added_in_format(4, "")
     environment: str = added_in_format(8, "")
+    project: str = added_in_format(8, "")
 
 
 def persistent_volumes(spec: Workload | None) -> tuple[Volume, ...]:

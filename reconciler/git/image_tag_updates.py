@@ -36,6 +36,7 @@ from reconciler.git.source_controller import (
     load_source_credentials,
 )
 from reconciler.language.image_tags import image_tag, newest_matching_tag
+from reconciler.language.project_rewriting import rewrite_for_project
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.spec import Workload
 from reconciler.ledger.replicated_state import Ledger
@@ -195,6 +196,7 @@ class ImageUpdateController:
         reading = await self._parse_manifests(commit.files, dict(source.variables))
         if commit.sha != source.head or reading.problems:
             return ""  # the next check will see another head
+        reading = rewrite_for_project(reading)
         updates = [update async for update in self._find_tag_updates(source, reading)]
         edits, applied, skipped = apply_tag_updates(
             commit.files, [update for update in updates if not update.reverted]

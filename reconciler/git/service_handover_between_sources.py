@@ -36,6 +36,7 @@ from reconciler.git.reader_messages import (
 from reconciler.git.repository_url import TAG_REF_PREFIX, is_same_repository
 from reconciler.git.sync_decisions import CommitCannotDeployYet
 from reconciler.git.tag_selection import find_followed_tag
+from reconciler.language.project_settings import ProjectSettings
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.suffixed_names import matches_any_pattern
 from reconciler.ledger.replicated_state import Ledger
@@ -43,6 +44,7 @@ from reconciler.ledger.replicated_state import Ledger
 READ_TIMEOUT_S = 20.0
 """How long reading another source's manifests may delay a deploy."""
 _BLOCK_LABEL_RE = re.compile(r'\w[ \t]+"([^"\n]{1,200})"')
+_PROJECT_LINE_RE = re.compile(r'^[ \t]*project[ \t]*=[ \t]*"([^"\n]{1,200})"', re.MULTILINE)
 _VARIABLE_RE = re.compile(r"\$\{var\.(\w+)\}")
 
 PollSource = Callable[[Source, str], Awaitable[PollResult]]
@@ -275,7 +277,7 @@ class WorkloadMoveCoordinator:
         if reading.problems:
             return None
         return frozenset(
-            stored_workload_name(source, spec.name)
+            stored_workload_name(source, reading.project.workload_name(spec.name))
             for spec in (*reading.manifest.services, *reading.manifest.tasks)
         )
 
@@ -329,10 +331,11 @@ def _guess_names_in_invalid_manifests(source: Source, files: Mapping[str, bytes]
     broken manifest must not keep a removed service alive either.
     """
     variables = dict(source.variables)
+    text = "\n".join(data.decode("utf-8-sig", errors="replace") for data in files.values())
+    text = _VARIABLE_RE.sub(lambda match: variables.get(match[1], ""), text)
+    line = _PROJECT_LINE_RE.search(text)
+    project = ProjectSettings(line[1] if line else "")
     return frozenset(
-        stored_workload_name(
-            source, _VARIABLE_RE.sub(lambda match: variables.get(match[1], ""), label)
-        )
-        for text in files.values()
-        for label in _BLOCK_LABEL_RE.findall(text.decode(errors="replace"))
+        stored_workload_name(source, project.workload_name(label))
+        for label in _BLOCK_LABEL_RE.findall(text)
     )

@@ -13,6 +13,7 @@ import msgspec
 from reconciler.language.alarm_block import read_alarm_block
 from reconciler.language.env_file import MissingFileReason
 from reconciler.language.env_health_volume_blocks import validate_block_name
+from reconciler.language.project_settings import ProjectSettings, read_project_settings
 from reconciler.language.schema import read_block_label
 from reconciler.language.secret_blocks import SecretDeclaration, read_secret_blocks
 from reconciler.language.service_and_task_blocks import (
@@ -99,6 +100,7 @@ class ManifestReadResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     field "" is the block header. `secrets` holds the valid `secret` blocks, and `sops_files` the
     files that they refer to, still encrypted. `git_references` holds the first use of `${git.tag}`
     and of each other git reference; those that no variable has set were read as placeholders.
+    `project` holds the project attributes, which `project_rewriting.py` applies.
     """
 
     manifest: Manifest
@@ -109,6 +111,7 @@ class ManifestReadResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     secrets: tuple[SecretDeclaration, ...] = ()
     sops_files: dict[str, SopsFile] = {}
     git_references: dict[str, SourcePosition] = {}
+    project: ProjectSettings = ProjectSettings()
 
     def require_valid(self) -> Manifest:
         """Return the manifest. Raises InvalidManifestError if it has problems."""
@@ -170,9 +173,10 @@ def read_manifest(
     _declare_blocks(symbols, blocks)
     manifest = _read_blocks(symbols, [entry for entry in blocks if entry.block.kind != "secret"])
     secrets, sops_files = read_secret_blocks(blocks)
+    project = read_project_settings(symbols)
     check_cross_references(symbols)
     result = _build_result(symbols, manifest)
-    return msgspec.structs.replace(result, secrets=secrets, sops_files=sops_files)
+    return msgspec.structs.replace(result, secrets=secrets, sops_files=sops_files, project=project)
 
 
 _MAX_BLOCKS_BY_KIND: dict[str, int] = {

@@ -28,6 +28,7 @@ from reconciler.language.placement_settings import (
     read_folder_block,
     render_folder_mounts,
 )
+from reconciler.language.project_settings import read_aliases
 from reconciler.language.schema import (
     AttributeSchema,
     BlockContents,
@@ -221,6 +222,9 @@ SERVICE_SCHEMA = BlockSchema(
         "replicas": AttributeSchema("replicas", make_integer_parser(0, MAX_REPLICAS), "2"),
         "per_node": AttributeSchema("per_node", read_bool, "true", value_formatting.format_bool),
         **_COMMON_ATTRIBUTES,
+        "aliases": AttributeSchema(
+            "aliases", read_aliases, '["my_db"]', value_formatting.format_nonempty_list
+        ),
         "depends_on": AttributeSchema(
             "depends_on", _read_depends_on, '["api"]', value_formatting.format_nonempty_list
         ),

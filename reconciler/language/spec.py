@@ -357,6 +357,16 @@ class EnvironmentAlias(VersionedStruct, frozen=True, forbid_unknown_fields=True,
     original_name: str
 
 
+class ProjectAlias(VersionedStruct, frozen=True, forbid_unknown_fields=True, since=8):
+    """The project that a workload was renamed for, and its name in the manifest.
+
+    `original_name` still resolves inside the project `name`.
+    """
+
+    name: str
+    original_name: str
+
+
 class Workload(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The container settings shared by services and tasks.
 
@@ -408,9 +418,21 @@ class Workload(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only
     groups: tuple[str, ...] = added_in_format(8, ())
     cpu_origin: CpuOrigin = added_in_format(8, "")
     """Set only if `cpu_milli` has the default value: see `plan/cpu_origin.py`."""
+    project: ProjectAlias | None = added_in_format(8, None)
+    """Set for the workloads of a manifest with a `project` line."""
+
+    @property
+    def project_name(self) -> str:
+        """The name of the workload's project, or "" if it has none."""
+        return self.project.name if self.project else ""
 
     @property
     def name_in_manifest(self) -> str:
+        """The workload's name before it was renamed for a project, a preview or an environment."""
+        return self.project.original_name if self.project else self.name_in_production
+
+    @property
+    def name_in_production(self) -> str:
         """The workload's name before it was renamed for a preview or an environment."""
         if self.environment:
             return self.environment.original_name
@@ -455,6 +477,7 @@ class ServiceSpec(Workload, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     listens: tuple[ListenPortSpec, ...] = ()
     watch_ms: int = added_in_format(3, 0)
     watch_errors: int = added_in_format(6, 0)
+    aliases: tuple[str, ...] = added_in_format(8, ())
 
     @property
     def basic_auth_secret_names(self) -> frozenset[str]:
@@ -529,6 +552,7 @@ class AlarmSpec(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_onl
     only: tuple[str, ...] = ()
     heartbeat: str = ""
     sender: str = added_in_format(6, "")
+    project: str = added_in_format(8, "")
 
     @property
     def secret_names_by_attribute(self) -> dict[str, str]:
@@ -679,6 +703,7 @@ def _container_settings(spec: ServiceSpec) -> ServiceSpec:
         watch_ms=0,
         watch_errors=0,
         follow="",
+        aliases=(),
         # The size is a warning threshold, not a quota.
         volumes=tuple(
             msgspec.structs.replace(volume, backup=None, needs_backup=True, size_bytes=0)

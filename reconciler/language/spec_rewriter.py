@@ -1,8 +1,8 @@
 """Rename everything in a manifest, so that a second copy of it can run next to production. Pure.
 
-Previews (`preview_rewriting.py`) and environments (`environment.py`) share this code, and differ in
-what they keep. A new attribute that names a service, secret, volume or host has to be rewritten
-here.
+Previews (`preview_rewriting.py`), environments (`environment.py`) and projects
+(`project_rewriting.py`) share this code, and differ in what they keep. A new attribute that names a
+service, secret, volume or host has to be rewritten here.
 """
 
 from __future__ import annotations
@@ -71,8 +71,12 @@ class SpecRewriter(ABC):
         """Give a renamed workload its private network and its alias."""
 
     def rename(self, name: str) -> str:
-        """Return the new name of a service, task or volume."""
+        """Return the new name of a service or task."""
         return suffixed_name(name, self._suffix)
+
+    def rename_volume(self, name: str) -> str:
+        """Return the new name of a persistent volume."""
+        return self.rename(name)
 
     def rewrite_manifest(self, reading: ManifestReadResult) -> ManifestReadResult:
         """Rewrite all specs, and the names under which errors look up their positions.
@@ -130,10 +134,13 @@ class SpecRewriter(ABC):
         """Rewrite a route, or return None to omit it."""
         if route.host not in self._hosts:
             return None
+        return self._rewrite_route_to_host(route, self._hosts[route.host])
+
+    def _rewrite_route_to_host(self, route: Route, host: str) -> Route:
         auth_target = route.forward_auth_target
         return replace(
             route,
-            host=self._hosts[route.host],
+            host=host,
             tls_secret=self._rename_optional_secret(route.tls_secret),
             auth=self._rename_optional_secret(route.auth),
             redirect=self.replace_hosts(route.redirect),
@@ -211,7 +218,7 @@ class SpecRewriter(ABC):
                 restore_command=self._rewrite_command(backup.restore_command),
                 check=self._rewrite_command(backup.check),
             )
-        return replace(volume, name=self.rename(volume.name), backup=backup)
+        return replace(volume, name=self.rename_volume(volume.name), backup=backup)
 
     def _rewrite_template(self, template: Template) -> Template:
         """Rewrite a template as one text, because a secret may stand inside a URL."""
@@ -240,7 +247,7 @@ class SpecRewriter(ABC):
         if block == "route":
             host, slash, path = label.partition("/")
             return f"route.{self._hosts.get(host, host)}{slash}{path}"
-        return f"volume.{self.rename(label)}" if block == "volume" and label else field
+        return f"volume.{self.rename_volume(label)}" if block == "volume" and label else field
 
 
 def redirects_to_other_host(route: Route) -> bool:

@@ -19,6 +19,7 @@ from reconciler.language.source_text_and_errors import (
     SourceText,
     quote_for_message,
 )
+from reconciler.language.syntax_tree import Attribute
 
 MAX_EXPANDED_CHARS = 2 * 1024 * 1024  # of variables and files, counted once per reference
 _MAX_SUGGESTION_SEARCHES = 200  # each search costs 100 us, and only 50 problems are shown
@@ -83,6 +84,8 @@ class SymbolTable:
         self.dependencies: list[NameReference] = []
         self.pre_deploy_tasks: set[str] = set()  # tasks with run = "before"
         self.addresses: list[NameReference] = []
+        self.aliases: list[NameReference] = []
+        self.top_level_attributes: list[tuple[ManifestReadCursor, Attribute]] = []
         self.secrets: list[NameReference] = []
         self.routes: list[ExclusiveResourceUse] = []
         self.certificates: list[ExclusiveResourceUse] = []

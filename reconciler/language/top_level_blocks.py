@@ -16,6 +16,7 @@ from reconciler.language.build_block import (
     read_dockerfile_path,
 )
 from reconciler.language.env_file import resolve_referenced_path
+from reconciler.language.project_settings import PROJECT_ATTRIBUTES
 from reconciler.language.routes import PAGE_ATTRIBUTES, is_maintenance_page_file_reference
 from reconciler.language.schema import TOP_LEVEL_MIGRATION_HINTS, read_attribute_value
 from reconciler.language.service_and_task_blocks import SERVICE_SCHEMA
@@ -121,7 +122,9 @@ class TopLevelBlock(NamedTuple):
 def collect_top_level_blocks(
     symbols: SymbolTable, documents: list[SyntaxDocument | None]
 ) -> list[TopLevelBlock]:
-    """Return the top-level blocks of all files, and report any other top-level statement."""
+    """Return the top-level blocks of all files, and record the project attributes in the symbol
+    table. Report any other top-level statement.
+    """
     blocks = []
     for index, document in enumerate(documents):
         if document is None:
@@ -135,6 +138,8 @@ def collect_top_level_blocks(
                 cursor.report_error(diagnostic)
             elif isinstance(statement, Block):
                 blocks.append(TopLevelBlock(cursor, statement))
+            else:
+                symbols.top_level_attributes.append((cursor, statement))
     return blocks
 
 
@@ -147,6 +152,8 @@ def _check_top_level_statement(
 ) -> DiagnosticError | None:
     match statement:
         case Attribute(name=name, start=start):
+            if name in PROJECT_ATTRIBUTES:
+                return None
             hint = "move it into a service or task block"
             if name not in _SERVICE_KEYWORDS:
                 hint = _top_level_hint(cursor, name) or hint
@@ -158,6 +165,8 @@ def _check_top_level_statement(
                 hint = _top_level_hint(cursor, kind)
                 if kind in _SERVICE_KEYWORDS:
                     hint = f"move `{kind}` into a service block"
+                elif kind == "project":
+                    hint = 'write it as an attribute: project = "NAME"'
                 return DiagnosticError(
                     start,
                     f"unknown block {quote_for_message(kind)}",
@@ -182,7 +191,7 @@ def _top_level_hint(cursor: ManifestReadCursor, name: str) -> str:
     return (
         TOP_LEVEL_MIGRATION_HINTS[name].format_hint
         if name in TOP_LEVEL_MIGRATION_HINTS
-        else cursor.symbols.suggest_similar_name(name, _LABEL_COUNT_BY_KIND)
+        else cursor.symbols.suggest_similar_name(name, (*_LABEL_COUNT_BY_KIND, *PROJECT_ATTRIBUTES))
     )
 
 

@@ -23,6 +23,7 @@ from reconciler.fsm.state_records import (
     ReplicaSlot,
     SecretChange,
     ServiceChange,
+    StackRecord,
     TaskChange,
 )
 from reconciler.language.spec import (
@@ -130,6 +131,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
     alarms: tuple[AlarmChange, ...] = ()
     secrets: tuple[SecretChange, ...] = ()
     secret_versions: tuple[PinnedSecretVersion, ...] = ()
+    stack: StackRecord | None = None
 
     def time_limit_ms(self, pull_budget_ms: int) -> int:
         """Return the deploy's time limit, measured from its start."""
@@ -161,6 +163,7 @@ def make_deploy_plan(
     *,
     owner: str = MANUAL_OWNER,
     prune: bool = False,
+    project: str = "",
     remove: Collection[str] = (),
     warnings: tuple[str, ...] = (),
     discard_hotfix: bool = False,
@@ -172,7 +175,8 @@ def make_deploy_plan(
     """Return the deterministic plan that brings `state` to the desired services and tasks.
 
     `remove` may name services, tasks and alarms. The caller must have checked references.
-    `warnings` precede the plan's own, and `strategy` overrides each service's setting.
+    `warnings` precede the plan's own, and `strategy` overrides each service's setting. A manual
+    deploy prunes only `project`.
 
     Raises OwnershipConflictError, NameConflictError, RouteConflictError or
     InsufficientCapacityError (all HTTP 409).
@@ -182,6 +186,7 @@ def make_deploy_plan(
         state,
         owner=owner,
         prune=prune,
+        project=project,
         discard_hotfix=discard_hotfix,
         discard_hotfixes_of=discard_hotfixes_of,
         remove=[name for name in remove if name in state.tasks],
@@ -191,6 +196,7 @@ def make_deploy_plan(
         state,
         owner=owner,
         prune=prune,
+        project=project,
         remove=[name for name in remove if name in state.alarms],
     )
     remove = [name for name in remove if name not in state.tasks and name not in state.alarms]
@@ -199,6 +205,7 @@ def make_deploy_plan(
         state,
         owner=owner,
         prune=prune,
+        project=project,
         remove=remove,
         discard_hotfix=discard_hotfix,
         discard_hotfixes_of=discard_hotfixes_of,

@@ -116,6 +116,7 @@ def diff_services(
     *,
     owner: str = MANUAL_OWNER,
     prune: bool = False,
+    project: str = "",
     remove: Collection[str] = (),
     discard_hotfix: bool = False,
     discard_hotfixes_of: Collection[str] = (),
@@ -132,7 +133,7 @@ def diff_services(
     ordered = sorted(desired_services, key=lambda desired: desired.spec.name)
     _check_owners(ordered, state, owner)
     removed = (
-        services_to_prune({desired.spec.name for desired in ordered}, state, owner)
+        services_to_prune({desired.spec.name for desired in ordered}, state, owner, project)
         if prune
         else tuple(sorted(remove))
     )
@@ -149,7 +150,18 @@ def diff_services(
     )
 
 
-def services_to_prune(names: Set[str], state: State, owner: str) -> tuple[str, ...]:
+def is_pruned_with_project(owner: str, project: str, other_project: str) -> bool:
+    """Return True if a manifest in `project` prunes what its owner deployed in `other_project`.
+
+    A source has one manifest, which may change its project. Manual deploys share one owner, so each
+    prunes only its own project, or only what is outside projects.
+    """
+    return owner != MANUAL_OWNER or project == other_project
+
+
+def services_to_prune(
+    names: Set[str], state: State, owner: str, project: str = ""
+) -> tuple[str, ...]:
     """Return the sorted names of the services that `owner` has deployed but no longer declares in
     `names`, which a deploy should remove. Services that are moving to another source stay.
     """
@@ -157,7 +169,10 @@ def services_to_prune(names: Set[str], state: State, owner: str) -> tuple[str, .
     return tuple(
         name
         for name, service in sorted(state.services.items())
-        if service.live and service.owner == owner and name not in kept
+        if service.owner == owner
+        and name not in kept
+        and (spec := state.live_spec(name))
+        and is_pruned_with_project(owner, project, spec.project_name)
     )
 
 
@@ -458,6 +473,7 @@ def diff_alarms(
     *,
     owner: str = MANUAL_OWNER,
     prune: bool = False,
+    project: str = "",
     remove: Iterable[str] = (),
 ) -> tuple[AlarmChange, ...]:
     """Return the changes needed to reach the desired alarm receivers, sorted by name with removals
@@ -488,7 +504,12 @@ def diff_alarms(
                 )
             )
     removed = (
-        [name for name, existing in state.alarms.items() if existing.owner == owner]
+        [
+            name
+            for name, existing in state.alarms.items()
+            if existing.owner == owner
+            and is_pruned_with_project(owner, project, existing.spec.project)
+        ]
         if prune
         else list(remove)
     )

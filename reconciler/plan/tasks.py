@@ -32,6 +32,7 @@ from reconciler.plan.diff import (
     OwnershipConflictError,
     changed_fields,
     describe_owner,
+    is_pruned_with_project,
     is_same_declared_spec,
     latest_secret_versions,
     without_build_inputs,
@@ -98,6 +99,7 @@ def diff_tasks(
     *,
     owner: str = MANUAL_OWNER,
     prune: bool = False,
+    project: str = "",
     remove: Iterable[str] = (),
     discard_hotfix: bool = False,
     discard_hotfixes_of: Collection[str] = (),
@@ -109,7 +111,7 @@ def diff_tasks(
     """
     ordered = sorted(desired_tasks, key=lambda desired: desired.spec.name)
     names = {desired.spec.name for desired in ordered}
-    removed = tasks_to_prune(names, state, owner) if prune else tuple(sorted(remove))
+    removed = tasks_to_prune(names, state, owner, project) if prune else tuple(sorted(remove))
     return (
         *(
             _diff_task(
@@ -121,7 +123,7 @@ def diff_tasks(
     )
 
 
-def tasks_to_prune(names: Set[str], state: State, owner: str) -> tuple[str, ...]:
+def tasks_to_prune(names: Set[str], state: State, owner: str, project: str = "") -> tuple[str, ...]:
     """Return the sorted names of the tasks that `owner` has deployed but no longer declares in
     `names`, which a deploy should remove. Tasks that are moving to another source stay.
     """
@@ -129,7 +131,9 @@ def tasks_to_prune(names: Set[str], state: State, owner: str) -> tuple[str, ...]
     return tuple(
         name
         for name, task in sorted(state.tasks.items())
-        if task.owner == owner and name not in kept
+        if task.owner == owner
+        and name not in kept
+        and is_pruned_with_project(owner, project, state.task_specs[task.spec_hash].project_name)
     )
 
 

@@ -88,7 +88,9 @@ def rendered_plan_fields(kind: str, attributes: dict[str, str]) -> set[tuple[str
                 "; ".join(f"{name} = {value}" for name, value in attributes.items())
             )
         )
-    result = read_texts(f'{top} "s" {{ {"; ".join(lines)} }}', 'service "api" { image = "a" }')
+    result = read_texts(
+        f'{top} "s" {{ {"; ".join(lines)} }}', 'project = "p"\nservice "api" { image = "a" }'
+    )
     assert result.problems == ()
     return set(render_spec_fields(result.specs_in_source_order()[0]).items())
 
@@ -113,8 +115,8 @@ def test_attribute_example_is_valid_and_appears_in_plan(kind: str, name: str) ->
 @pytest.mark.parametrize(
     ("spec_type", "schema", "label"),
     [
-        (ServiceSpec, SERVICE_SCHEMA, {"name", "guise", "environment", "cpu_origin"}),
-        (TaskSpec, TASK_SCHEMA, {"name", "guise", "environment", "cpu_origin"}),
+        (ServiceSpec, SERVICE_SCHEMA, {"name", "guise", "environment", "cpu_origin", "project"}),
+        (TaskSpec, TASK_SCHEMA, {"name", "guise", "environment", "cpu_origin", "project"}),
         (HealthCheckSpec, env_health_volume_blocks.HEALTH_SCHEMA, {"kind"}),
         (Route, routes.ROUTE_SCHEMA, {"host"}),
         (Volume, env_health_volume_blocks.VOLUME_SCHEMA, {"name"}),

@@ -37,7 +37,7 @@ def build_dns_zone_with_previews(
     services: dict[str, dns.DnsServiceRecord],
     allocations: dict[str, dns.DnsAllocationRecord],
 ) -> dns.DnsZone:
-    """Build a zone that includes the aliases and client addresses of each preview and environment.
+    """Build a zone that includes the aliases and clients of each project, preview and environment.
 
     A container is listed as soon as it has an address, since it may send a query right at start-up.
     """
@@ -47,7 +47,8 @@ def build_dns_zone_with_previews(
     for name, service in sorted(state.services.items()):
         spec = service_spec_used_for_routing(state, service)
         if spec is not None and (namespace := _dns_namespace(spec)):
-            aliases.setdefault(namespace, {})[spec.name_in_manifest] = name
+            names = (spec.name_in_manifest, spec.name_in_production, *spec.aliases)
+            aliases.setdefault(namespace, {}).update(dict.fromkeys(names, name))
     namespace_by_address = {
         holder.address: namespace
         for holder in state.active_allocs_and_runs()
@@ -58,20 +59,23 @@ def build_dns_zone_with_previews(
 
 
 def has_dns_aliases(state: State) -> bool:
-    """Return True if a preview or an environment exists, whose containers have their own names.
+    """Return True if a project, preview or environment exists, which has its own names.
 
     This checks the specs, because an environment's services may outlive their source.
     """
     return bool(state.previewed) or any(
-        spec.environment for specs in (state.specs, state.task_specs) for spec in specs.values()
+        spec.environment or spec.project
+        for specs in (state.specs, state.task_specs)
+        for spec in specs.values()
     )
 
 
 def _dns_namespace(spec: Workload) -> str:
-    """Return the key of the preview or environment whose aliases a workload resolves, or ""."""
-    if spec.environment:
-        return f"environment.{spec.environment.name}"  # a preview's name has no dot
-    return spec.guise.preview if spec.guise else ""
+    """Return the key of the names that a workload resolves in addition to the cluster's, or ""."""
+    if spec.guise:
+        return spec.guise.preview  # unlike the other keys, it has no dot
+    parts = [f"environment.{spec.environment.name}"] if spec.environment else []
+    return ".".join([*parts, f"project.{spec.project.name}"] if spec.project else parts)
 
 
 def allocation_dns_record(alloc: AllocOrRun) -> dns.DnsAllocationRecord | None:

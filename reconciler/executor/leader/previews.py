@@ -22,6 +22,7 @@ from reconciler.fsm.apply_volumes import containers_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, VolumeBackups
 from reconciler.language.preview_rewriting import PreviewNamespace, rewrite_for_preview
+from reconciler.language.project_rewriting import rewrite_for_project
 from reconciler.language.spec import Manifest
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.capacity import choose_preview_volume_node
@@ -88,7 +89,7 @@ class PreviewOperations(msgspec.Struct, frozen=True):
         if state.previews[namespace.parent_source].filled:
             reading = await self.parser_pool.parse_manifest(request.files, request.variables, name)
             if not reading.problems:
-                rewritten = rewrite_for_preview(reading, namespace)
+                rewritten = rewrite_for_preview(rewrite_for_project(reading), namespace)
                 if not rewritten.problems:
                     await self._seed_volumes(request, rewritten.reading.manifest, rewritten.volumes)
         return await self.deploys.start(request)

@@ -29,6 +29,7 @@ ROOT = Path(__file__).parents[3] / "reconciler"
 READ_BY = {
     "service.replicas": "plan/deploy_plan.py",
     "service.per_node": "plan/deploy_plan.py",
+    "service.aliases": "edge/dns/zone_builder.py",
     "service.nodes": "fsm/state.py",
     "task.nodes": "fsm/state.py",
     "service.depends_on": "plan/deploy_plan.py",
@@ -65,7 +66,9 @@ def parse_spec(kind: str, attributes: dict[str, str]) -> ServiceSpec | TaskSpec:
                 "; ".join(f"{name} = {value}" for name, value in attributes.items())
             )
         )
-    reading = read_texts(f'{top} "s" {{ {"; ".join(lines)} }}', 'service "api" { image = "a" }')
+    reading = read_texts(
+        f'{top} "s" {{ {"; ".join(lines)} }}', 'project = "p"\nservice "api" { image = "a" }'
+    )
     assert reading.problems == ()
     return next(spec for spec in reading.specs_in_source_order() if spec.name == "s")
 

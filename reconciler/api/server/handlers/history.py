@@ -26,6 +26,7 @@ from reconciler.fsm.change_history import list_cluster_changes
 from reconciler.fsm.deploy_receipts import revision_history
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PinnedSecretVersion, Task
+from reconciler.language.project_rewriting import rewrite_for_project
 from reconciler.language.read import ManifestReadResult, SourcePosition
 from reconciler.language.service_and_task_blocks import render_spec_fields
 from reconciler.language.spec import HealthCheckSpec, ServiceSpec, TaskSpec
@@ -350,9 +351,10 @@ async def _read_commit_manifests(
     try:
         async with asyncio.timeout(COMMIT_READ_TIMEOUT_S):
             fetched = await ctx.server_dependencies.sources.read_commit(name, "", commit)
-            return await ctx.server_dependencies.deploys.parse_manifest(
+            reading = await ctx.server_dependencies.deploys.parse_manifest(
                 fetched.files, dict(source.variables), name
             )
+            return rewrite_for_project(reading)
     except TimeoutError:
         return f"reading the repository of {name} timed out after {COMMIT_READ_TIMEOUT_S:.0f} s"
     except MillError as error:

@@ -64,6 +64,7 @@ from reconciler.executor.leader.admission.manifest_checks import (
     unresolved_image_problems,
 )
 from reconciler.executor.leader.admission.production_host_warnings import production_host_warnings
+from reconciler.executor.leader.admission.projects import check_project
 from reconciler.executor.leader.admission.rebuild_decisions import (
     check_nodes_support_build_options,
     choose_images_to_rebuild_or_reuse,
@@ -75,6 +76,11 @@ from reconciler.executor.leader.admission.release_gate_validation import (
 from reconciler.executor.leader.admission.shared_forward_auth import (
     share_production_auth_services,
     shared_auth_service_warnings,
+)
+from reconciler.executor.leader.admission.stack_identity import (
+    build_stack_record,
+    stack_record_to_store,
+    takeover_warnings,
 )
 from reconciler.executor.leader.admission.tag_source_validation import (
     find_image_updates_conflicting_with_tag_source,
@@ -101,6 +107,7 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.language.environment import rewrite_for_environment
 from reconciler.language.preview_rewriting import rewrite_for_preview
+from reconciler.language.project_rewriting import project_build_secret_problems, rewrite_for_project
 from reconciler.language.read import ManifestReadResult, required_data_format
 from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
 from reconciler.language.spec import (
@@ -203,9 +210,14 @@ class AdmittedDeploy(msgspec.Struct, frozen=True):
 
 
 class _ValidatedManifest(msgspec.Struct, frozen=True):
-    """A valid manifest with the cluster's names, and its request with the git references set."""
+    """A valid manifest with the cluster's names, and its request with the git references set.
+
+    `original` has the names as they were written, and `production` those of its project.
+    """
 
     request: DeployRequest
+    original: ManifestReadResult
+    production: Manifest
     reading: ManifestReadResult
     warnings: tuple[str, ...]
 
@@ -485,14 +497,21 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         )
 
     async def _parse_and_validate(self, request: DeployRequest, state: State) -> _ValidatedManifest:
-        """Parse the manifest, raise if it is invalid, and rewrite it if it is for a preview or an
-        environment.
+        """Parse the manifest, raise if it is invalid, and rewrite it for its project, and then for
+        its preview or environment.
         """
         reading = await self._parse(request)
         request, warnings = resolve_git_references(reading, state, request)
         if reading.git_references:
             reading = await self._parse(request)
         reading.require_valid()
+        original = reading
+        if project := original.project.name:
+            raise_if_problems(list(project_build_secret_problems(original)))
+            reading = share_production_auth_services(
+                original.manifest, rewrite_for_project(original), state, request, project
+            )
+        production = reading.manifest
         if environment := environment_of_request(state, request):
             rewritten, problems = rewrite_for_environment(reading, environment)
             raise_if_problems(problems)
@@ -506,16 +525,15 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         if request.preview is not None:
             reading, problems, _ = rewrite_for_preview(reading, request.preview)
             raise_if_problems(problems)
-        return _ValidatedManifest(request, reading, warnings)
+        return _ValidatedManifest(request, original, production, reading, warnings)
 
-    async def _rewriting_warnings(
-        self, request: DeployRequest, rewritten: Manifest, state: State
-    ) -> list[str]:
+    def _rewriting_warnings(self, validated: _ValidatedManifest, state: State) -> list[str]:
         """Return what the rewrite for a preview or an environment has omitted or left as it was."""
+        request, rewritten = validated.request, validated.reading.manifest
         environment = environment_of_request(state, request)
         if environment is None and request.preview is None:
             return []
-        original = (await self._parse(request)).manifest
+        original = validated.production
         warnings = production_host_warnings(original, rewritten, state, request, self.unseal)
         if environment is not None:
             warnings += omitted_from_environment_warnings(original, state, environment)
@@ -535,12 +553,18 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         With `inspect_images`, also read the `VOLUME` declarations of images that do not run yet.
         """
         request, reading = validated.request, validated.reading
+        project, stack = reading.project.name, build_stack_record(reading, request)
+        takeovers = takeover_warnings(stack, state) if request.preview is None else ()
+        # This must precede the secrets, which would be generated under their new names.
+        project_warnings = check_project(validated.original, reading, stack, state, request)
         secrets = plan_declared_secrets(reading, state, request, self.unseal, self.sealer)
         state = state_with_secret_changes(state, secrets.changes, self.now_ms())
         specs, tasks = reading.manifest.services, reading.manifest.tasks
-        alarms = reading.manifest.alarms
-        names = {spec.name for spec in specs}
-        removed = services_to_prune(names, state, request.owner) if request.prune else ()
+        removed = (
+            services_to_prune({*stack.workloads}, state, request.owner, project)
+            if request.prune
+            else ()
+        )
         adoption_problems, adoption_warnings = check_adopted_resources(reading, state, request)
         raise_if_problems(
             [
@@ -639,16 +663,20 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         seccomp_warnings = tuple(
             filter(None, (new_seccomp_profile_warning(spec, state) for spec in (*specs, *tasks)))
         )
-        desired_services = [DesiredService(spec, digests[spec.name]) for spec in specs]
         plan = make_deploy_plan(
-            with_declared_secret_versions(desired_services, secrets, state),
+            with_declared_secret_versions(
+                [DesiredService(spec, digests[spec.name]) for spec in specs], secrets, state
+            ),
             state,
             owner=request.owner,
             prune=request.prune,
+            project=project,
             warnings=(
+                *takeovers,
+                *project_warnings,
                 *validated.warnings,
                 *adoption_warnings,
-                *await self._rewriting_warnings(request, reading.manifest, state),
+                *self._rewriting_warnings(validated, state),
                 *promoted.warnings,
                 *resolved.warnings,
                 *image_warnings,
@@ -661,7 +689,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             discard_hotfixes_of=request.discards,
             strategy=request.strategy,
             tasks=[DesiredTask(task, digests[task.name]) for task in tasks],
-            alarms=alarms,
+            alarms=reading.manifest.alarms,
         )
         plan = add_secrets_to_plan(plan, secrets, state)
         if not request.privileged:
@@ -670,7 +698,10 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             check_git_commit_is_deployable(plan, state, request)
         if request.preview is not None:
             check_preview_limits(plan, state, request.preview)
-        return plan
+        return replace(
+            plan,
+            stack=None if request.preview else stack_record_to_store(stack, state),
+        )
 
 
 def _check_nodes_support(manifest: Manifest, state: State) -> None:
@@ -867,6 +898,7 @@ def _build_admitted_deploy(
         alarms=plan.alarms,
         secrets=plan.secrets,
         secret_versions=plan.secret_versions,
+        stack=plan.stack,
         inputs=inputs,
         seen=state.index if state.active_deploy and supports_concurrent_deploys(state) else 0,
     )

@@ -84,7 +84,7 @@ def check_manual_deploy_includes_all_routed_services(
     """
     included = {spec.name for spec in manifest.services}
     missing = [
-        spec.environment.original_name
+        spec.name_in_manifest
         for name, service in sorted(state.services.items())
         if service.owner == environment.source
         and name not in included
@@ -116,7 +116,7 @@ def environment_collision_problems(
     environment = _environment_name(specs[0])  # the same for the whole manifest
     outsiders = {
         spec.name: (spec, owner)
-        for spec, owner in _running_workloads(state)
+        for spec, owner in iter_running_workloads(state)
         if _environment_name(spec) != environment
         and not (request.origin.kind == "git" and owner == request.owner)
     }
@@ -132,7 +132,7 @@ def environment_collision_problems(
             yield reading.field_position(spec.name).to_problem(
                 f"{spec.name} already exists {_describe_location(other, owner)}",
                 f"to change it, deploy the manifest that names it "
-                f"{other.environment.original_name} with: mill deploy --environment "
+                f"{other.name_in_manifest} with: mill deploy --environment "
                 f"{other.environment.name}"
                 if other.environment and not environment
                 else f"remove or rename that {spec.name}, or use another environment name",
@@ -182,7 +182,7 @@ def _users_of_foreign_secrets(state: State, environment: str) -> dict[str, str]:
         users |= dict.fromkeys(alarm.spec.secret_names_by_attribute.values(), f"alarm {name}")
     for name, source in state.sources.items():
         users |= dict.fromkeys((source.secret_ref, source.forge_secret), f"source {name}")
-    for spec, owner in _running_workloads(state):
+    for spec, owner in iter_running_workloads(state):
         names = [name for used in referenced_resources(spec) for name in list_secret_names(used)]
         if _environment_name(spec) == environment:
             own.update(names)
@@ -215,7 +215,7 @@ def omitted_from_environment_warnings(
             )
 
 
-def _running_workloads(state: State) -> Iterator[tuple[Workload, str]]:
+def iter_running_workloads(state: State) -> Iterator[tuple[Workload, str]]:
     """Yield the spec and the owner of each live service and each task."""
     for name, service in state.services.items():
         spec: ServiceSpec | None = state.live_spec(name)

@@ -1,6 +1,6 @@
-"""Let an environment use production's authentication service if it has no copy of its own.
+"""Let an environment or a project use an outside authentication service if it has none of its own.
 
-Only the ingress calls that service, so the environment's containers still cannot reach it.
+Only the ingress calls that service, so their containers still cannot reach it.
 """
 
 from __future__ import annotations
@@ -22,19 +22,20 @@ def share_production_auth_services(
     rewritten: ManifestReadResult,
     state: State,
     request: DeployRequest,
-    environment: str,
+    suffix: str,
 ) -> ManifestReadResult:
-    """Point each `forward_auth` back at production's service if the environment will have none of
-    that name after this deploy.
+    """Point each `forward_auth` back at production's service if the environment or project
+    `suffix` will have none of that name after this deploy.
     """
     manifest = rewritten.manifest
     own = {spec.name for spec in (*manifest.services, *manifest.tasks)}
-    removed = services_to_prune(own, state, request.owner) if request.prune else ()
+    project = rewritten.project.name
+    removed = services_to_prune(own, state, request.owner, project) if request.prune else ()
     production_by_copy = {
         copy: name
         for spec in original.services
         for name in spec.forward_auth_services
-        if (copy := suffixed_name(name, environment)) not in own
+        if (copy := suffixed_name(name, suffix)) not in own
         and (copy in removed or state.live_spec(copy) is None)
         and _is_in_production(state, name)
     }

@@ -1,0 +1,230 @@
+"""Projects keep stacks apart, and a change of project never loses a stack's data."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.edge.dns.zone_builder import build_dns_zone
+from reconciler.edge.dns.zone_resolver import zone_with_preview_aliases
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm import commands as c
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger, Source
+from reconciler.language.preview_rewriting import PreviewNamespace, rewrite_for_preview
+from reconciler.language.project_rewriting import rewrite_for_project
+from reconciler.language.source_text_and_errors import InvalidManifestError
+from tests.executor.admission_harness import AdmissionHarness, service_manifest
+from tests.language.manifests import read_texts
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+DB = 'secret "password" { generate = 32 }\n' + service_manifest(
+    "db",
+    extra='env { PASSWORD = "${secret(password)}" }\nvolume "data" { path = "/data"; size = "1G" }',
+)
+PHOTOS, WIKI = 'project = "photos"\n', 'project = "wiki"\n'
+STAGING = Source(name="staging", url="/srv/a", environment="staging", environment_host="s.test")
+
+
+def make_stack(name: str = "photos") -> str:
+    extra = f'route "{name}.test" {{ }}\nenv {{ DB = "${{service.db.address}}" }}'
+    return DB + service_manifest("web", extra=extra)
+
+
+async def deploy(
+    harness: AdmissionHarness,
+    text: str,
+    path: str = "photos/app.mill",
+    source: str = "",
+    **fields: object,
+) -> AdmittedDeploy:
+    if source:
+        origin = DeployTrigger(kind="git", source=source, commit="1" * 40)
+        fields |= {"owner": source, "origin": origin, "prune": True}
+    request = DeployRequest(files={path: text.encode()}, privileged=not source, **fields)
+    admitted = await harness.admission.admit(harness.cluster.state, request)
+    harness.execute(admitted)
+    return admitted
+
+
+async def refusal(harness: AdmissionHarness, text: str, **fields: object) -> str:
+    with pytest.raises(InvalidManifestError) as caught:
+        await deploy(harness, text, **fields)
+    return "\n".join(f"{problem.message}: {problem.hint}" for problem in caught.value.problems)
+
+
+async def delete(harness: AdmissionHarness, *names: str) -> None:
+    state = harness.cluster.state
+    harness.execute(await harness.admission.admit_removal(state, names, DeployTrigger()))
+
+
+def resolve(state: State, client: str, name: str) -> str:
+    """Return the service that a container of `client` reaches under a name, or ""."""
+    zone = build_dns_zone(state)
+    address = next(a.address for a in state.allocations.values() if a.service == client and a.live)
+    record = zone_with_preview_aliases(zone, zone.inside.get(address, "")).services.get(name)
+    return next((real for real, other in zone.services.items() if other is record), "")
+
+
+async def test_projects_have_own_services_volumes_secrets_and_aliases(
+    harness: AdmissionHarness,
+) -> None:
+    cache = service_manifest("cache", extra='aliases = ["My_Cache"]')
+    await deploy(harness, PHOTOS + make_stack() + cache)
+    admitted = await deploy(harness, WIKI + make_stack("wiki"), "wiki/app.mill")
+    state = harness.cluster.state
+    assert not admitted.view.warnings
+    assert sorted(state.volumes) == ["data-photos", "data-wiki"]
+    assert sorted(state.secrets) == ["password-photos", "password-wiki"]
+    assert [route.host for route in state.live_spec("web-wiki").routes] == ["wiki.test"]
+    assert [resolve(state, f"web-{name}", "db") for name in ("photos", "wiki")] == [
+        "db-photos",
+        "db-wiki",
+    ]
+    assert resolve(state, "web-photos", "my_cache") == "cache-photos"
+    assert resolve(state, "web-wiki", "my_cache") == ""
+
+
+async def test_staging_and_preview_of_a_project_apply_both_suffixes(
+    harness: AdmissionHarness,
+) -> None:
+    harness.cluster.submit(c.PutSource(STAGING))
+    await deploy(harness, PHOTOS + make_stack())
+    await deploy(harness, PHOTOS + make_stack(), source="staging")
+    state = harness.cluster.state
+    assert sorted(state.volumes) == ["data-photos", "data-photos-staging"]
+    assert sorted(state.secrets) == ["password-photos", "password-photos-staging"]
+    for name in ("db", "db-photos"):
+        assert resolve(state, "web-photos-staging", name) == "db-photos-staging"
+    namespace = PreviewNamespace(name="a-fix", parent_source="a", slug="fix", ref="fix", domain="p")
+    preview = rewrite_for_preview(rewrite_for_project(read_texts(PHOTOS + make_stack())), namespace)
+    assert preview.problems == ()
+    assert preview.volumes == {"data-photos-fix": "data-photos"}
+    assert [(spec.name, spec.name_in_manifest) for spec in preview.reading.manifest.services] == [
+        ("db-photos-fix", "db"),
+        ("web-photos-fix", "web"),
+    ]
+
+
+async def test_manual_prune_stays_inside_its_project(harness: AdmissionHarness) -> None:
+    def extras(name: str) -> str:
+        harness.set_secret(f"hook-{name}", "https://hook.test")
+        task = service_manifest("job").replace("service", "task").replace("port = 80", "")
+        return task + 'alarm "ops" { slack = "hook" }\n'
+
+    await deploy(harness, PHOTOS + make_stack() + extras("photos"))
+    await deploy(harness, WIKI + make_stack("wiki") + extras("wiki"), "wiki/app.mill")
+    await deploy(harness, service_manifest("blog"), "blog.mill", prune=True)
+    await deploy(harness, WIKI + DB, "wiki/app.mill", prune=True)
+    state = harness.cluster.state
+    assert sorted(state.services) == ["blog", "db-photos", "db-wiki", "web-photos"]
+    assert (list(state.tasks), list(state.alarms)) == (["job-photos"], ["ops-photos"])
+
+
+@pytest.mark.parametrize("source", ["", "photos", "staging"])
+@pytest.mark.parametrize(("before", "after"), [("", PHOTOS), (PHOTOS, WIKI), (PHOTOS, "")])
+async def test_change_of_project_is_refused_with_steps_that_keep_the_data(
+    harness: AdmissionHarness, source: str, before: str, after: str
+) -> None:
+    harness.cluster.submit(c.PutSource(STAGING))
+    harness.cluster.submit(c.PutSource(Source(name="photos", url="/srv/a")))
+    await deploy(harness, before + make_stack(), source=source)
+    old = harness.cluster.state
+    steps = await refusal(harness, after + make_stack(), source=source)
+
+    text = after + "\n".join(re.findall(r"write `(global_.*?)`", steps)) + "\n" + make_stack()
+    for kind, name in re.findall(r'rename the (volume|secret) to "(.*?)"', steps):
+        text = re.sub(rf'(?<={kind}[ (])("?)\w+', rf"\g<1>{name}", text)
+    if command := re.search(r"mill delete (.*?)`", steps):
+        assert "is still used by" in await refusal(harness, text)
+        await delete(harness, *command[1].split())
+        assert "without the data" in await refusal(harness, after + make_stack())
+    await deploy(harness, text, source=source)
+    again = await deploy(harness, text, source=source)
+
+    state = harness.cluster.state
+    assert not again.start.changes
+    assert len(state.services) == 2
+    assert state.services.keys().isdisjoint(old.services)
+    assert [v.folder for v in state.volumes.values()] == [v.folder for v in old.volumes.values()]
+    assert state.secrets == old.secrets
+
+
+async def test_project_line_is_refused_from_another_checkout_and_without_a_record(
+    harness: AdmissionHarness,
+) -> None:
+    await deploy(harness, make_stack())
+    assert "without the data" in await refusal(harness, PHOTOS + make_stack(), path="ci/app.mill")
+    harness.cluster.state = replace(harness.cluster.state, stacks=())
+    assert "without the data" in await refusal(harness, PHOTOS + make_stack())
+
+
+async def test_project_starts_beside_an_unrelated_stack_without_one(
+    harness: AdmissionHarness,
+) -> None:
+    await deploy(harness, make_stack())
+    admitted = await deploy(harness, WIKI + make_stack("wiki"), "wiki/app.mill")
+    assert not admitted.view.warnings
+    assert sorted(harness.cluster.state.volumes) == ["data", "data-wiki"]
+
+
+async def test_suffixed_names_of_other_stacks_are_not_taken_over(harness: AdmissionHarness) -> None:
+    harness.cluster.submit(c.PutSource(Source(name="env", url="/srv/a", environment="photos")))
+    await deploy(harness, DB, source="env")
+    problems = await refusal(harness, PHOTOS + DB)
+    assert "db-photos already exists outside projects (managed by source env)" in problems
+    assert "may not take over the existing volume data-photos" in problems
+    assert "may not use secret password-photos" in problems
+    await deploy(harness, WIKI + DB, "wiki/app.mill")
+    problems = await refusal(harness, service_manifest("db-wiki"), path="other.mill")
+    assert "db-wiki already exists in project wiki" in problems
+
+
+async def test_project_keeps_ports_and_may_use_an_outside_auth_service(
+    harness: AdmissionHarness,
+) -> None:
+    await deploy(harness, service_manifest("sso"), "sso/sso.mill")
+    extra = 'route "a.test" { forward_auth = "http://sso" }\nlisten "tcp" { port = 2222 }'
+    await deploy(harness, PHOTOS + service_manifest("web", extra=extra))
+    spec = harness.cluster.state.live_spec("web-photos")
+    assert (spec.forward_auth_services, spec.listens[0].port) == ({"sso"}, 2222)
+
+
+async def test_takeover_of_another_stack_warns_but_an_update_does_not(
+    harness: AdmissionHarness,
+) -> None:
+    await deploy(harness, make_stack())
+    for path, text in (("ci-7/app.mill", make_stack()), ("ci-7/fix.mill", DB)):
+        assert not (await deploy(harness, text, path)).view.warnings
+    await deploy(harness, make_stack())
+    admitted = await deploy(harness, DB + service_manifest("wiki"), "wiki/app.mill")
+    (warning,) = admitted.view.warnings
+    assert "takes over db and the data in volume data" in warning
+    assert "photos/app.mill (db, web)" in warning
+    assert warning in admitted.start.warnings
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ('project = "My_Photos"\n', "a name such as"),
+        (PHOTOS + WIKI, "project"),
+        ('global_secrets = ["a"]\n', "requires a project"),
+        (service_manifest(extra='aliases = ["a"]'), "requires a project"),
+        (PHOTOS + service_manifest(extra='aliases = ["a.b"]'), "invalid host name"),
+        (PHOTOS + DB + service_manifest(extra='aliases = ["db"]'), "already stands for `db`"),
+        (PHOTOS + DB + service_manifest("db-photos"), "already stands for `db`"),
+    ],
+)
+async def test_invalid_project_settings_are_reported(text: str, message: str) -> None:
+    assert message in read_texts(text).problems[0].message
+
+
+async def test_longest_names_are_shortened_and_stay_distinct(harness: AdmissionHarness) -> None:
+    services = [service_manifest("s" * 39 + last) for last in "ab"]
+    await deploy(harness, f'project = "{"p" * 40}"\n' + "".join(services))
+    assert [len(name) for name in harness.cluster.state.services] == [40, 40]
