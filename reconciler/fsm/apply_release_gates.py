@@ -25,14 +25,18 @@ from reconciler.fsm.state_records import (
     GateVerdict,
     ReleaseGates,
     Source,
+    StageTraffic,
 )
 from reconciler.fsm.successfully_deployed_commits import (
     find_successfully_deployed_commits,
     has_workloads,
 )
 
+APPROVERS_FORMAT = 8
+"""The first data format with `ReleaseGates.approvers`."""
 MAX_APPROVALS = 20
 """The number of approvals that a source keeps. Only the newest commits can still be deployed."""
+MAX_TRAFFIC_RECORDS = 20
 BYPASS_LIFETIME_MS = 3_600_000
 """How long `mill git sync --now` lasts if the deploy cannot start, as for lack of capacity. Without
 a limit, the commit could go out days later with nobody watching."""
@@ -50,10 +54,16 @@ def set_release_gates(state: State, command: c.SetReleaseGates) -> State:
         return state
     if gates is not None and gates.after:
         _check_no_cycle(state, source.name, gates.after)
-    approvals = source.gate_progress.approvals if gates and gates.approval else ()
-    source = replace(
-        source, gates=gates, gate_progress=GateApprovalsAndVerdict(approvals=approvals)
+    progress, was = source.gate_progress, command.was
+    progress = GateApprovalsAndVerdict(
+        approvals=tuple(
+            item
+            for item in progress.approvals
+            if gates and gates.approval and is_approver(gates, item.by)
+        ),
     )
+    traffic = source.stage_traffic if gates and was and gates.after == was.after else ()
+    source = replace(source, gates=gates, gate_progress=progress, stage_traffic=traffic)
     if command.was is None and not has_workloads(state, source.name):
         # The applied commit is exempt from gates. This one runs nothing, as with a wrong path.
         source = replace(source, applied="")
@@ -90,6 +100,11 @@ def approve_commit(state: State, command: c.ApproveCommit) -> State:
             f"cannot approve a commit: source {source.name} does not require approval",
             f"to require it, run: mill git gate {source.name} --approval",
         )
+    if not is_approver(source.gates, command.by):
+        raise CommandRejectedError(
+            f"cannot approve a commit: {command.by} is not an approver of {source.name}",
+            f"ask one of: {', '.join(source.gates.approvers)}",
+        )
     if find_approval(source, command.commit) is not None:
         return state
     approval = CommitApproval(command.commit, command.by, state.time_ms)
@@ -124,6 +139,16 @@ def record_gate_verdict(state: State, command: c.RecordGateVerdict) -> State:
             f"cannot record the state of the gates of {source.name}: they have just been changed"
         )
     return _put_progress(state, source, replace(source.gate_progress, verdict=command.verdict))
+
+
+def record_stage_traffic(state: State, command: c.RecordStageTraffic) -> State:
+    """Record how many requests a source's earlier stage has served with a commit."""
+    source = state.sources.get(command.source)
+    if source is None or source.gates is None or source.gates.after != command.stage:
+        return state
+    others = (item for item in source.stage_traffic if item.commit != command.traffic.commit)
+    traffic = (*others, replace(command.traffic, at_ms=state.time_ms))[-MAX_TRAFFIC_RECORDS:]
+    return _put_source(state, replace(source, stage_traffic=traffic))
 
 
 def record_pending_sync(state: State, command: c.RecordPendingSync) -> State:
@@ -188,6 +213,31 @@ def find_approval(source: Source, commit: str) -> CommitApproval | None:
     return next((item for item in source.gate_progress.approvals if item.commit == commit), None)
 
 
+def is_approver(gates: ReleaseGates, name: str) -> bool:
+    """Return True if the gates name no approvers, or name this one.
+
+    Only ASCII letters match in either case: other characters have lookalikes in lower case.
+    """
+    approvers = {approver.encode().lower() for approver in gates.approvers}
+    return not approvers or name.encode().lower() in approvers
+
+
+def find_stage_traffic(source: Source, commit: str) -> StageTraffic | None:
+    """Return the requests that a source's earlier stage has served with a commit, if counted."""
+    return next((item for item in source.stage_traffic if item.commit == commit), None)
+
+
+def has_enough_requests(traffic: StageTraffic | None, minimum: int) -> bool:
+    """Return True if `minimum` is 0, or that many requests succeeded and not too many failed."""
+    if not minimum or traffic is None:
+        return not minimum
+    limit = traffic.error_limit_percent or 100
+    return (
+        traffic.requests - traffic.errors >= minimum
+        and 100 * traffic.errors <= limit * traffic.requests
+    )
+
+
 def find_gate_bypass(source: Source, commit: str, now_ms: int) -> CommitApproval | None:
     """Return the unused bypass of a source's gates if it is for `commit` and has not expired."""
     bypass = source.gate_progress.bypass
@@ -213,6 +263,9 @@ def describe_gates(gates: ReleaseGates | None) -> str:
         gates.after and f"after {gates.after}",
         gates.window and f"window {gates.windows} ({gates.timezone or 'UTC'})",
         "approval" if gates.approval else "",
+        gates.approvers and f"approvers {', '.join(gates.approvers)}",
+        f"after {gates.after_requests} requests" if gates.after_requests else "",
+        "protected" if gates.protected else "",
     )
     return "; ".join(part for part in parts if part)
 

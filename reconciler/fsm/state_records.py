@@ -669,6 +669,8 @@ class Token(ImmutableRecord, frozen=True, kw_only=True):
     """The token may set secrets although it is not an admin's."""
     project: str = added_in_format(8, "")
     """The only project that a `deploy` token may change; "" for all."""
+    has_unverified_name: bool = added_in_format(8, False)
+    """Its owner may have chosen the name at `issuer`, so it does not identify an approver."""
 
 
 UiRole = Literal["admin", "deploy", "read"]
@@ -723,7 +725,9 @@ class ReleaseGates(ImmutableRecord, frozen=True, kw_only=True, since=7):
     - `after`: the source that must have run the commit successfully.
     - `window`: a cron expression for the minutes in which a deploy may start, in `timezone` ("" for
       UTC). The minutes of `more_windows` are open too.
-    - `approval`: a user must approve the commit.
+    - `approval`: a user must approve the commit; if `approvers` is not empty, one of those.
+    - `after_requests`: how many requests the source `after` must have served with the commit.
+    - `protected`: only admins may change the source's services without a commit.
     """
 
     checks: tuple[str, ...] = ()
@@ -732,6 +736,9 @@ class ReleaseGates(ImmutableRecord, frozen=True, kw_only=True, since=7):
     timezone: str = ""
     approval: bool = False
     more_windows: tuple[str, ...] = added_in_format(8, ())
+    approvers: tuple[str, ...] = added_in_format(8, ())
+    after_requests: int = added_in_format(8, 0)
+    protected: bool = added_in_format(8, False)
 
     @property
     def windows(self) -> str:
@@ -784,6 +791,20 @@ class PendingSync(ImmutableRecord, frozen=True, kw_only=True, since=8):
     retry: bool = False
     allow_empty: bool = False
     no_cache: bool = False
+
+
+class StageTraffic(ImmutableRecord, frozen=True, kw_only=True, since=8):
+    """The requests that the source in the gate `after` has served with a commit, as of `at_ms`.
+
+    `errors` are the failed ones among `requests`. `error_limit_percent` is the `watch_errors` of
+    that source's services, or 0.
+    """
+
+    commit: str
+    requests: int = 0
+    errors: int = 0
+    error_limit_percent: int = 0
+    at_ms: int = 0
 
 
 class GateApprovalsAndVerdict(ImmutableRecord, frozen=True, kw_only=True):
@@ -874,6 +895,8 @@ class Source(ImmutableRecord, frozen=True, kw_only=True):
     """Its generated deploy key stays internal, even while its settings do not use the key."""
     moves: tuple[WorkloadMoveBetweenSources, ...] = added_in_format(7, ())
     pending_sync: PendingSync | None = added_in_format(8, None)
+    stage_traffic: tuple[StageTraffic, ...] = added_in_format(8, ())
+    """The requests that the source in the gate `after` has served with its latest commits."""
 
 
 class PreviewApprovalDecision(ImmutableRecord, frozen=True, since=4):

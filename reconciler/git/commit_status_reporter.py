@@ -36,6 +36,9 @@ log = structlog.get_logger()
 
 MAX_DESCRIPTION_CHARS = 140
 """GitHub's limit for a status description, the lowest of all forges."""
+MAX_COMMAND_CHARS = 110
+"""A longer command would leave no room for the reason, and is omitted."""
+_COMMAND_RE = re.compile(r" \((?:see: )?(mill [^;()]+)\)|; [\w ,]+: (mill [^;()]+)")
 MAX_FORGE_ERROR_CHARS = 200
 OWN_STATUS_PREFIX = "mill/"
 """The start of the name of every commit status that mill reports."""
@@ -163,9 +166,17 @@ def find_final_status(state: State, source: Source, commit: str) -> CommitStatus
     return CommitStatus(commit, "replaced", f"not deployed: replaced by {successor}")
 
 
-def find_commit_status(state: State, source: Source) -> CommitStatus | None:
+def find_status_link(state: State, source: Source, https_port: int) -> str:
+    """Return the URL of a preview, or of the source in the web UI if that has a host, or ""."""
+    if is_preview(state, source.name) or not state.pages.host:
+        return preview_url(state, source.name)
+    port = "" if https_port == 443 else f":{https_port}"
+    return f"https://{state.pages.host}{port}/sources#{source.name}"
+
+
+def find_commit_status(state: State, source: Source, https_port: int = 443) -> CommitStatus | None:
     """Return the status for a source's head. A commit that a user rolled back has failed."""
-    status = current_commit_status(source, preview_url(state, source.name))
+    status = current_commit_status(source, find_status_link(state, source, https_port))
     if status is None or source.hold is None:
         return status
     reason = describe_source_status(state, source)
@@ -190,7 +201,7 @@ def build_status_request(
         commit_status.status == "deploying" and commit_status.reason
     ):  # the reason is a deploy id, meaningless on its own
         text = f"mill deploy-show {text}"
-    text = text if len(text) <= MAX_DESCRIPTION_CHARS else text[: MAX_DESCRIPTION_CHARS - 1] + "…"
+    text = shorten_description(text)
     context = f"{OWN_STATUS_PREFIX}{source.name}{commit_status.context_suffix}"
     link = {"target_url": commit_status.url} if commit_status.url else {}
     return CommitStatusRequest(
@@ -200,6 +211,21 @@ def build_status_request(
         if source.forge_kind == "gitlab"
         else {"state": github_state, "context": context, "description": text} | link,
     )
+
+
+def shorten_description(text: str) -> str:
+    """Shorten a description to the forges' limit. The last command in it stays whole, because a
+    part of a command is invalid or means something else.
+    """
+    if len(text) <= MAX_DESCRIPTION_CHARS:
+        return text
+    commands = [match[1] or match[2] for match in _COMMAND_RE.finditer(text)]
+    suffix = f" ({commands[-1]})" if commands and len(commands[-1]) <= MAX_COMMAND_CHARS else ""
+    text, limit = _COMMAND_RE.sub("", text), MAX_DESCRIPTION_CHARS - len(suffix)
+    if len(text) > limit:
+        text = text[: limit - 1]
+        text = (text.rpartition(" ")[0] if suffix and " " in text else text) + "…"
+    return text + suffix
 
 
 def _find_forge_states(commit_status: CommitStatus) -> tuple[str, str]:
@@ -259,9 +285,14 @@ class CommitStatusReporter:
     """
 
     def __init__(
-        self, ledger: Ledger, read_secret: Callable[[str], str | None], problems: dict[str, str]
+        self,
+        ledger: Ledger,
+        read_secret: Callable[[str], str | None],
+        problems: dict[str, str],
+        https_port: int = 443,
     ) -> None:
         self._ledger = ledger
+        self._https_port = https_port
         self._read_secret = read_secret
         self._problems = problems
         self._unfinished: dict[str, dict[str, str]] = {}
@@ -303,7 +334,7 @@ class CommitStatusReporter:
             source = state.sources.get(name)
             if source is None:
                 return None
-            current = find_commit_status(state, source)
+            current = find_commit_status(state, source, self._https_port)
             if current not in (None, last_sent):
                 return current
             waiting = (source.head, self._find_passed_over_head(source))

@@ -53,6 +53,7 @@ class GitQuery(msgspec.Struct, frozen=True, kw_only=True):
     `tags`: list only the highest tag that matches this pattern, instead of reading the branch.
     `ancestry`: only check that `commit` descends from `since`.
     `first_parents`: list this many of the commits before `commit` on its branch.
+    `log`: describe up to this many of the commits that `commit` has and `since` lacks.
     `times_of`: return the timestamps of these commits.
     `folder`: send the files of the build context with this content hash.
     """
@@ -72,6 +73,7 @@ class GitQuery(msgspec.Struct, frozen=True, kw_only=True):
     tags: str = ""
     ancestry: bool = False
     first_parents: int = 0
+    log: int = 0
     times_of: tuple[str, ...] = ()
     folder: str = ""
 
@@ -142,10 +144,23 @@ class CommitTimestamps(msgspec.Struct, frozen=True, tag="times"):
     made_ms: dict[str, int]
 
 
+class CommitSummary(msgspec.Struct, frozen=True):
+    """A commit with its sanitized subject and author."""
+
+    sha: str
+    subject: str
+    author: str
+
+
 class CommitHistory(msgspec.Struct, frozen=True, tag="history"):
-    """The ids of the commits before a commit, following first parents, newest first."""
+    """The ids of the commits that `first_parents` or `log` selects, newest first.
+
+    Only a `log` has `summaries`. It `is_complete` if it has every commit since the query's `since`.
+    """
 
     commits: tuple[str, ...]
+    summaries: tuple[CommitSummary, ...] = ()
+    is_complete: bool = False
 
 
 PollResult = (

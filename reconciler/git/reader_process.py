@@ -22,6 +22,7 @@ from dulwich.refs import Ref
 from dulwich.repo import Repo
 
 from reconciler.git.commit_build_contexts import CommitBuildContexts, LocalDirectoryAsGitCommit
+from reconciler.git.commit_log import read_commit_log
 from reconciler.git.commit_tree_reader import (
     CommitCheckout,
     ContentUnavailableError,
@@ -83,6 +84,8 @@ def run_query(target: GitQuery, limits: GitReadLimits, mode: ReaderMode) -> GitQ
             return read_highest_tag(target)
         if target.ancestry:
             return check_ancestry(target, limits)
+        if target.log:
+            return read_commit_log(target, limits)
         if target.first_parents:
             return _read_first_parents(target, limits)
         if target.times_of:

@@ -10,10 +10,14 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from reconciler.fsm.apply_release_gates import find_approval
+from reconciler.fsm.apply_release_gates import (
+    find_approval,
+    find_stage_traffic,
+    has_enough_requests,
+)
 from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import GateState, GateVerdict, ReleaseGates, Source
+from reconciler.fsm.state_records import GateState, GateVerdict, ReleaseGates, Source, StageTraffic
 from reconciler.fsm.successfully_deployed_commits import (
     find_promotable_commits,
     find_successfully_deployed_commits,
@@ -69,9 +73,26 @@ def list_promotion_candidates(
     assert source.gates is not None
     verified = find_promotable_commits(state, source.gates.after, now_ms).commits
     newer = take_undeployed_commits(source, verified, retry=retry)
+    # If no commit has served enough requests, the newest one waits for them.
+    newer = [commit for commit in newer if commit in list_tried_commits(source)] or newer
     if head in newer:
         return [head] if source.tags or not source.gates.checks else newer[newer.index(head) :]
     return [] if source.tags else newer
+
+
+def list_tried_commits(source: Source) -> list[str]:
+    """Return the commits that have the requests which `--after-requests` requires, if it is set."""
+    minimum = source.gates.after_requests if source.gates else 0
+    traffic = source.stage_traffic if minimum else ()
+    return [item.commit for item in traffic if has_enough_requests(item, minimum)]
+
+
+def describe_stage_traffic(stage: str, traffic: StageTraffic) -> str:
+    """Return a phrase such as `staging served 120 requests, of which 2 failed`."""
+    if not traffic.requests:
+        return f"{stage} served no requests"
+    noun = "request" if traffic.requests == 1 else "requests"
+    return f"{stage} served {traffic.requests} {noun}, of which {traffic.errors} failed"
 
 
 def take_undeployed_commits(source: Source, commits: Iterable[str], *, retry: bool) -> list[str]:
@@ -101,7 +122,7 @@ def evaluate_gates(
     assert gates is not None
     states = [
         *([_evaluate_checks(checks)] if gates.checks else []),
-        *([_evaluate_after(state, gates, commit.sha, now_ms, promotion)] if gates.after else []),
+        *([_evaluate_after(state, source, commit.sha, now_ms, promotion)] if gates.after else []),
         *([_evaluate_window(gates, now_ms)] if gates.window else []),
         *([_evaluate_approval(source, commit.sha)] if gates.approval else []),
     ]
@@ -185,12 +206,21 @@ def _evaluate_checks(checks: CheckResults | ChecksUnavailable | None) -> GateSta
 
 
 def _evaluate_after(
-    state: State, gates: ReleaseGates, commit: str, now_ms: int, promotion: CommitPromotionCandidate
+    state: State, source: Source, commit: str, now_ms: int, promotion: CommitPromotionCandidate
 ) -> GateState:
-    name = gates.after
+    assert source.gates is not None
+    name, minimum = source.gates.after, source.gates.after_requests
     verified, other = find_promotable_commits(state, name, now_ms), state.sources.get(name)
     if commit == promotion.commit and commit in verified.commits:
-        return GateState("after", True, f"it ran on {name}")
+        traffic = find_stage_traffic(source, commit)
+        if has_enough_requests(traffic, minimum):
+            return GateState("after", True, f"it ran on {name}")
+        # The text has no counts, because each change of it is logged and sent to the forge.
+        if traffic is not None and traffic.requests - traffic.errors >= minimum:
+            limit = traffic.error_limit_percent
+            return GateState("after", False, f"over {limit}% of its requests failed on {name}")
+        noun = "request" if minimum == 1 else "requests"
+        return GateState("after", False, f"it needs {minimum} successful {noun} on {name}")
     if other is None or verified.problem:
         detail = verified.problem
     elif commit in other.quarantined:
@@ -227,4 +257,6 @@ def _evaluate_approval(source: Source, commit: str) -> GateState:
     if approval := find_approval(source, commit):
         return GateState("approval", True, f"approved by {approval.by}")
     command = f"mill git approve {source.name} --commit {commit[:SHORT_COMMIT_CHARS]}"
-    return GateState("approval", False, f"it needs approval ({command})")
+    approvers = source.gates.approvers if source.gates else ()
+    by = f" by {' or '.join(approvers)}" if approvers else ""
+    return GateState("approval", False, f"it needs approval{by} ({command})")

@@ -34,6 +34,7 @@ from reconciler.git.release_gate_decisions import (
     evaluate_gates,
     is_verdict_recorded,
     list_promotion_candidates,
+    list_tried_commits,
     take_undeployed_commits,
 )
 from reconciler.git.repository_url import GitCredentials, GitLocation
@@ -343,6 +344,7 @@ class ReleaseGateEvaluator:
             gates.after
             and (
                 find_promotable_commits(state, gates.after, now_ms),
+                list_tried_commits(source),
                 (other := state.sources.get(gates.after)) and (other.applied, other.quarantined),
             ),
             (gates.after or gates.checks) and (source.applied, source.quarantined),

@@ -46,6 +46,8 @@ from reconciler.versioned_structs import DECODE_ERRORS
 
 log = structlog.get_logger()
 
+MAX_LISTED_COMMITS = 200
+"""The number of commits that a release lists. Its compare link shows the rest."""
 DEFAULT_READ_TIMEOUT_S = 60.0
 BUILD_CONTEXT_TIMEOUT_S = 300.0
 BUILD_CONTEXT_LIMITS = GitReadLimits(
@@ -290,6 +292,33 @@ class RepositoryPoller:
         if isinstance(result, RepositoryUnreachable):
             return result
         return result.commits if isinstance(result, CommitHistory) else ()
+
+    async def list_commits_between(
+        self,
+        location: GitLocation,
+        branch: str,
+        since: str,
+        commit: str,
+        credentials: GitCredentials | None,
+    ) -> CommitHistory | RepositoryUnreachable:
+        """Describe the commits that `commit` has and `since` lacks, newest first."""
+        try:
+            location = await self._resolve_location(location)
+        except MillError as error:
+            return RepositoryUnreachable(error.what)
+        target = GitQuery(
+            location=location,
+            branch=branch,
+            credentials=credentials,
+            commit=commit,
+            since=since,
+            log=MAX_LISTED_COMMITS,
+        )
+        async with self._fetch_slots:
+            result = await self._run_commit_query(target, DEFAULT_READ_TIMEOUT_S)
+        if isinstance(result, CommitHistory | RepositoryUnreachable):
+            return result
+        return CommitHistory(())
 
     async def write_commit(
         self,

@@ -37,6 +37,7 @@ from reconciler.git.reader_messages import (
     NO_VARIABLES,
     BranchOrPathMissing,
     BranchUnchanged,
+    CommitHistory,
     CommitManifests,
     CommitRejected,
     PollResult,
@@ -94,6 +95,13 @@ than a short poll interval.
 REPAIR_RETRY_DELAY_S = 60.0
 """The time between attempts to rebuild a lost image while a newer commit is gated."""
 PENDING_SYNC_FORMAT = 8
+
+
+ListCommitsCallback = Callable[
+    [GitLocation, str, str, str, GitCredentials | None],
+    Awaitable[CommitHistory | RepositoryUnreachable],
+]
+"""The signature of `RepositoryPoller.list_commits_between`."""
 
 
 class ReadCommitCallback(Protocol):
@@ -342,6 +350,15 @@ class SourceController:
         """
         poll_state = self._poll_states.get(name)
         return poll_state.next_poll_ms or None if poll_state else None
+
+    async def list_commits_since_applied(
+        self, name: str, commit: str, reader: ListCommitsCallback
+    ) -> CommitHistory | RepositoryUnreachable:
+        """Describe the commits that deploying `commit` would add to a source's running commit."""
+        source = self._get_source(name)
+        location = parse_location(source.url)
+        credentials = load_source_credentials(source, location, self._read_secret)
+        return await reader(location, source.branch, source.applied, commit, credentials)
 
     async def read_commit(
         self, name: str, branch: str, commit: str, reader: ReadCommitCallback
@@ -918,6 +935,7 @@ def _source_identity(source: Source) -> tuple[str, ...]:
         gates=None,
         gate_progress=GateApprovalsAndVerdict(),
         pending_sync=None,
+        stage_traffic=(),
         seen_tags=(),
     )
     return tuple(map(str, msgspec.structs.astuple(settings)))

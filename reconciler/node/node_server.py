@@ -774,6 +774,7 @@ class NodeServer:
                 lambda: self.leadership.sources,
                 self.poller.read_commit,
                 lambda: self.leadership.previews,
+                self.poller.list_commits_between,
             ),
             health=NodeHealthView(
                 lambda: self.leadership.agents,

@@ -16,6 +16,7 @@ from functools import cache
 from typing import TYPE_CHECKING
 from urllib.parse import SplitResult, parse_qsl, quote, urlsplit
 
+from msgspec import UNSET
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp
@@ -35,6 +36,7 @@ from reconciler.api.sse import add_keepalive_comments
 from reconciler.api.token_formats import derive_root_token
 from reconciler.api.types.tokens import CreateTokenRequest
 from reconciler.errors import MillError
+from reconciler.fsm.apply_release_gates import APPROVERS_FORMAT
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import SignInProvider
@@ -472,6 +474,7 @@ class WebUiApp:
         from reconciler.api.server.oidc import (
             SignInDeniedError,
             exchange_code_for_claims,
+            is_display_name_verified,
             resolve_role_from_claims,
             user_display_name,
         )
@@ -505,6 +508,10 @@ class WebUiApp:
             role=resolve_role_from_claims(config, claims),
             name=user_display_name(claims),
             issuer=config.issuer,
+            # An older leader would reject the field.
+            unverified_name=not is_display_name_verified(claims)
+            if self._backend.ledger.state.all_nodes_support_format(APPROVERS_FORMAT)
+            else UNSET,
             expires=f"{SESSION_TTL_MS // 3_600_000}h",
         )
         created = await self._admin_client(browser).call(CreateToken(token_request))

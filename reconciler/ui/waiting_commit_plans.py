@@ -1,7 +1,6 @@
 """Fetch the plans of the commits that wait at release gates, for the sources page.
 
-They come from the same endpoint as `mill plan --source`, which treats a commit as untrusted and
-decrypts no secrets for it.
+They come from the same endpoint as `mill plan --source`.
 """
 
 from __future__ import annotations
@@ -89,7 +88,7 @@ class WaitingCommitPlanCache:
         # run the commit and so determined its images.
         revisions = [row.revision for row in cluster.services if row.owner == name]
         settings = [source.path, source.variables, source.applied]
-        gates = [gate.open for gate in gated.gates if gate.gate == "after"]
+        gates = [(gate.open, gated.traffic) for gate in gated.gates if gate.gate == "after"]
         key = (cluster.user.id, name, commit, repr((settings, revisions, gates)))
         cached = self._plans.get(key)
         if cached is None or cached.expires_at_s <= now_s:

@@ -12,6 +12,8 @@ import pytest
 from josepy.jwk import JWKOct
 
 from reconciler.api.server.browser_session import SESSION_TTL_MS
+from reconciler.fsm.commands import PutSource
+from reconciler.fsm.state_records import ReleaseGates, Source
 from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import ApiTestCluster
 from tests.ui.conftest import same_origin_headers
@@ -275,6 +277,30 @@ async def test_unverified_email_gets_only_the_wildcard_role_and_is_not_the_audit
     }
     await complete_oidc_flow(cluster, oidc)
     assert signed_in_users(cluster) == [("7", "read")]
+
+
+@pytest.mark.parametrize(
+    ("claims", "may_approve"),
+    [
+        ({"email": ADMIN_EMAIL, "email_verified": True}, True),
+        ({"email": ADMIN_EMAIL}, False),
+        ({"preferred_username": ADMIN_EMAIL, "email_verified": True}, False),
+        ({"preferred_username": "ada"}, False),
+    ],
+)
+async def test_only_a_verified_email_address_identifies_an_approver(
+    cluster: ApiTestCluster, oidc: FakeOidcProvider, claims: dict[str, object], may_approve: bool
+) -> None:
+    gates = ReleaseGates(approval=True, approvers=("ada", ADMIN_EMAIL))
+    source = Source(name="prod", url="https://git.example.com/app.git", gates=gates, head="a" * 40)
+    await cluster.nodes[0].ledger.propose_command(PutSource(source))
+    oidc.claims = {**claims, "groups": ["ops"]}
+    browser = await client_from_sign_in(cluster, await complete_oidc_flow(cluster, oidc))
+    response = await browser.post(
+        f"/sources/prod/approve/{source.head}", headers=same_origin_headers(browser)
+    )
+    assert response.status_code == (303 if may_approve else 403)
+    assert bool(cluster.nodes[0].state.sources["prod"].gate_progress.approvals) == may_approve
 
 
 async def test_hosted_domain_claim_rejects_personal_accounts(

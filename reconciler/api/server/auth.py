@@ -63,7 +63,8 @@ PERMISSIONS: dict[str, Permission] = {
         "push and pull images", frozenset({"bound", "deploy", "admin"}), own_services_only=True
     ),
     "deploy": Permission(
-        "sync sources, discard hotfixes, allow previews", frozenset({"deploy", "admin"})
+        "sync sources, approve commits, discard hotfixes, allow previews",
+        frozenset({"deploy", "admin"}),
     ),
     "push": Permission("`git push` to the cluster", frozenset({"deploy", "admin"})),
     "admin": Permission(

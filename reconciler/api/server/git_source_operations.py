@@ -22,8 +22,12 @@ from reconciler.fsm.apply_sources import (
 )
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Source
 from reconciler.git.preview_controller import PreviewController
-from reconciler.git.reader_messages import CommitManifests
-from reconciler.git.source_controller import ReadCommitCallback, SourceController
+from reconciler.git.reader_messages import CommitHistory, CommitManifests, RepositoryUnreachable
+from reconciler.git.source_controller import (
+    ListCommitsCallback,
+    ReadCommitCallback,
+    SourceController,
+)
 from reconciler.git.sync_decisions import SyncOptions
 from reconciler.ledger.replicated_state import Ledger
 
@@ -46,6 +50,7 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
     get_controller: Callable[[], SourceController | None]
     reader: ReadCommitCallback
     get_preview_controller: Callable[[], PreviewController | None]
+    history_reader: ListCommitsCallback
 
     async def add(self, source: Source) -> None:
         """Add a git source to the cluster, so that the leader starts polling and deploying it."""
@@ -61,6 +66,13 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
     async def read_commit(self, name: str, branch: str, commit: str) -> CommitManifests:
         """Read the manifests at one commit of a git source, for example to plan its deploy."""
         return await self._require_controller().read_commit(name, branch, commit, self.reader)
+
+    async def list_commits_since_applied(
+        self, name: str, commit: str
+    ) -> CommitHistory | RepositoryUnreachable:
+        """Describe the commits that deploying `commit` would add to a source's running commit."""
+        controller = self._require_controller()
+        return await controller.list_commits_since_applied(name, commit, self.history_reader)
 
     async def resolve_refs(self, name: str, refs: Sequence[str]) -> Mapping[str, str]:
         """Return the commit that each ref points to. Raises Unavailable if the repository does not

@@ -324,6 +324,12 @@ def user_display_name(claims: Claims) -> str:
     return "".join(char for char in str(user_name) if char.isprintable())[:60]
 
 
+def is_display_name_verified(claims: Claims) -> bool:
+    """Return True if the user's name is a whole email address that the provider has verified."""
+    is_email = user_display_name(claims) == claims.get("email")
+    return is_email and bool(_verification_status(claims, "email"))
+
+
 def get_oidc_claim_values(claims: Claims, claim: str) -> tuple[str, ...] | None:
     """Return the values of a claim, or None if it is absent.
 

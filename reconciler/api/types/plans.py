@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec import UNSET, UnsetType
 
 from reconciler.api.types.answers import ApiResponse
+from reconciler.api.types.release_reviews import ReleaseReview
 from reconciler.api.types.releases import ReleaseRow
 from reconciler.plan.plan_json import AlarmPlan, RolledBackPlan, SecretPlan, ServicePlan, TaskPlan
 
@@ -20,6 +21,8 @@ class DeployPlanResponse(ApiResponse, frozen=True, kw_only=True):
     rolled_back: tuple[RolledBackPlan, ...] | UnsetType = UNSET
     release: str | UnsetType = UNSET
     """For a source's commit, the id of the live release that the plan starts from."""
+    review: ReleaseReview | UnsetType = UNSET
+    """For a source's commit, the summary of the release for its approver."""
 
 
 class SourceRollbackPlanResponse(DeployPlanResponse, frozen=True, kw_only=True):

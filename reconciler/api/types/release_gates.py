@@ -19,6 +19,12 @@ class SetReleaseGatesRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_u
     window: str | UnsetType = UNSET
     timezone: str | UnsetType = UNSET
     approval: bool | UnsetType = UNSET
+    approvers: tuple[str, ...] | UnsetType = UNSET
+    """The names of the users who may approve. Naming any turns `approval` on."""
+    after_requests: int | UnsetType = UNSET
+    """How many successful requests the source `after` must have served with the commit."""
+    protected: bool | UnsetType = UNSET
+    """Only admins may change the source's services without a commit."""
 
 
 class ReleaseGatesRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,6 +40,9 @@ class ReleaseGatesRow(msgspec.Struct, frozen=True, kw_only=True):
     window: str
     timezone: str
     approval: bool
+    approvers: tuple[str, ...] | UnsetType = UNSET
+    after_requests: int | UnsetType = UNSET
+    protected: bool | UnsetType = UNSET
 
 
 class ReportedChecksResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,6 +63,16 @@ class GateStateRow(msgspec.Struct, frozen=True, kw_only=True):
     detail: str
 
 
+class StageTrafficRow(msgspec.Struct, frozen=True, kw_only=True):
+    """The requests that the earlier stage `source` has served with a commit, and how many of them
+    failed.
+    """
+
+    source: str
+    requests: int
+    failed: int
+
+
 class GatedCommitRow(msgspec.Struct, frozen=True, kw_only=True):
     """The commit that waits at a source's gates, and the state of each gate.
 
@@ -67,3 +86,4 @@ class GatedCommitRow(msgspec.Struct, frozen=True, kw_only=True):
     gates: tuple[GateStateRow, ...]
     approved_by: str
     forge_unreachable_since: str | None
+    traffic: StageTrafficRow | UnsetType = UNSET

@@ -29,6 +29,8 @@ class CreateTokenRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
     set_secrets: bool | UnsetType = UNSET
     """Lets a `read` or `deploy` token set secrets. A `deploy` token then lacks both permissions."""
     issuer: str | UnsetType = UNSET
+    unverified_name: bool | UnsetType = UNSET
+    """The holder may have chosen `name` at the issuer, so it does not identify an approver."""
 
 
 class CreateTokenResponse(ApiResponse, frozen=True, kw_only=True):

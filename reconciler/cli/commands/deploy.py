@@ -38,6 +38,7 @@ from reconciler.cli.output import (
     sanitize_line,
     warn,
 )
+from reconciler.cli.release_review_formatting import format_release_review
 from reconciler.errors import MillError
 
 if TYPE_CHECKING:
@@ -184,7 +185,8 @@ def show_deploy_plan(
 ) -> None:
     """Show what a deploy would change.
 
-    Changes nothing. With --source, plans a commit of that git source, merged or not.
+    Changes nothing. With --source, plans a commit of that git source, merged or not, and lists the
+    commits that it adds to the running one.
 
     Arguments:
       PATH: Manifest file or directory (default: mill.mill, or else every *.mill file here)
@@ -210,7 +212,8 @@ def show_deploy_plan(
         )
         with attach_manifest_excerpts_to_errors(texts):
             response, raw = send_call(settings, build_manifest_call(PlanDeploy, texts, options))
-    print_result(settings, raw, lambda: format_plan(response))
+    review = format_release_review(response.review) if response.review else []
+    print_result(settings, raw, lambda: [*review, *format_plan(response)])
 
 
 @click.command("rehearse", cls=MillCommand)

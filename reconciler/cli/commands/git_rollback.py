@@ -8,7 +8,9 @@ import re
 from typing import TYPE_CHECKING
 
 import click
+from msgspec import UNSET
 
+from reconciler.api.calls.releases import ListReleases
 from reconciler.api.calls.sources import ShowSource
 from reconciler.cli.api_requests import Reply, run_with_client, send_call_with
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
@@ -88,11 +90,17 @@ def rollback_source(settings: CliSettings, name: str, to: str, reason: str) -> i
 @click.option(
     "--timeout", default="20m", show_default=True, metavar="TIME", help="Time limit for the wait"
 )
+@click.option(
+    "--watch", is_flag=True, help="Also wait for the end of the watch, and fail after a rollback"
+)
 @pass_settings
-def wait_until_commit_deployed(settings: CliSettings, name: str, commit: str, timeout: str) -> None:
+def wait_until_commit_deployed(
+    settings: CliSettings, name: str, commit: str, timeout: str, watch: bool
+) -> None:
     """Wait until a commit is running.
 
-    Fails if the commit is not deployed, so a CI job can run it after `git push`.
+    Fails if the commit is not deployed, so a CI job can run it after `git push`. During the watch
+    that follows a deploy, the commit may still be rolled back automatically.
 
     Arguments:
       SOURCE: Source name
@@ -100,6 +108,7 @@ def wait_until_commit_deployed(settings: CliSettings, name: str, commit: str, ti
     Examples:
       mill git wait shop
       mill git wait shop --commit 9ec33af --timeout 10m
+      mill git wait shop --watch
     """
     import asyncio
 
@@ -110,24 +119,36 @@ def wait_until_commit_deployed(settings: CliSettings, name: str, commit: str, ti
         raise click.UsageError("--timeout must be a duration such as 90s or 10m")
 
     async def work(client: Client) -> Reply[GitSourceResponse]:
-        loop, last = asyncio.get_running_loop(), ""
+        loop, last, watched = asyncio.get_running_loop(), "", ""
         deadline = loop.time() + timeout_ms / 1000
         while True:
             try:
                 reply = await send_call_with(client, ShowSource(name))
+                source = reply.value
+                if not watched and is_commit_running(source, commit):
+                    watched = _find_watched_commit(source) if watch else ""
+                    if not watched:
+                        return reply
+                elif watched and not source.watch_until:
+                    await _check_commit_survived_watch(client, source, watched)
+                    return reply
             except Unavailable:  # a leader election does not decide the outcome
                 if not last or loop.time() >= deadline:
                     raise
             else:
-                source = reply.value
-                if is_commit_running(source, commit):
-                    return reply
                 progress = (
                     f"{name} is {source.status} at "
                     f"{source.head[:SHORT_COMMIT_CHARS] or 'no commit'}"
                 )
                 if source.status == "gated":
                     progress += f": {source.reason}"
+                if watched:
+                    progress = f"{watched[:SHORT_COMMIT_CHARS]} is running, and is being watched"
+                if watched and loop.time() >= deadline:
+                    raise Conflict(
+                        f"{watched[:SHORT_COMMIT_CHARS]} is still being watched after {timeout}",
+                        hint=f"the watch ends at {source.watch_until}; use a longer --timeout",
+                    )
                 if loop.time() >= deadline:
                     raise Conflict(
                         "the git source has not deployed the requested version: "
@@ -148,6 +169,34 @@ def wait_until_commit_deployed(settings: CliSettings, name: str, commit: str, ti
     )
 
 
+def _find_watched_commit(source: SourceRow) -> str:
+    """Return the source's running commit if its watch has not ended, or ""."""
+    if source.watch_until is UNSET:
+        raise Conflict(
+            "cannot wait for the watch: the cluster's leader does not report it",
+            hint="upgrade the cluster, or omit --watch",
+        )
+    return source.applied if source.watch_until else ""
+
+
+async def _check_commit_survived_watch(client: Client, source: SourceRow, commit: str) -> None:
+    """Raise Conflict if a commit was rolled back or replaced before its watch ended."""
+    releases = (await send_call_with(client, ListReleases(source.name))).value.releases
+    release = next((item for item in releases if item.commit == commit), None)
+    if release is not None and release.state == "rolled_back":
+        reason = "it was rolled back" + (f": {release.reason}" if release.reason else "")
+    elif source.applied != commit or (release is not None and release.state != "live"):
+        reason = "a newer commit replaced it"
+    elif source.hold or any(row.kind != "scale" for row in source.out_of_sync or ()):
+        reason = describe_out_of_sync_services(source) or source.reason
+    else:
+        return
+    raise Conflict(
+        f"{commit[:SHORT_COMMIT_CHARS]} did not complete its watch: {reason}",
+        hint=f"check the source with: mill git show {source.name}",
+    )
+
+
 def is_commit_running(source: SourceRow, commit: str) -> bool:
     """Return True if the git source has deployed the commit and its services still run it,
     whatever their number of replicas.
@@ -163,6 +212,8 @@ def is_commit_running(source: SourceRow, commit: str) -> bool:
         and source.applied.startswith(commit)
         and all(row.kind == "scale" for row in source.out_of_sync or ())
         and not source.hold
+        # The source learns of an automatic rollback only at its next poll.
+        and (not source.release or source.release.commit == source.applied)
         and (source.status in ("synced", "suspended") or not is_head)
     ):
         return True

@@ -39,6 +39,12 @@ T = TypeVar("T")
 @click.option("--after", metavar="SOURCE", help="Source that must have run the commit successfully")
 @click.option("--no-after", is_flag=True, help="Stop waiting for another source")
 @click.option(
+    "--after-requests",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Successful requests that the source in --after must have served with it (0: none)",
+)
+@click.option(
     "--window",
     multiple=True,
     metavar="CRON",
@@ -48,7 +54,20 @@ T = TypeVar("T")
 @click.option("--timezone", metavar="ZONE", help="Time zone of the window (default: UTC)")
 @click.option("--approval", is_flag=True, help="Require `mill git approve` for each commit")
 @click.option("--no-approval", is_flag=True, help="Stop requiring approval")
-@click.option("--off", is_flag=True, help="Turn off all gates")
+@click.option(
+    "--approvers",
+    multiple=True,
+    metavar="NAMES",
+    help="Users who may approve, such as ada,ben; implies --approval (repeatable)",
+)
+@click.option("--no-approvers", is_flag=True, help="Let every user who may deploy approve")
+@click.option(
+    "--protected",
+    is_flag=True,
+    help="Leave manual deploys of the source's services to admins; others may still roll back",
+)
+@click.option("--no-protected", is_flag=True, help="Allow manual deploys again")
+@click.option("--off", is_flag=True, help="Turn off all gates, and the protection")
 @pass_settings
 def configure_gates(
     settings: CliSettings,
@@ -57,11 +76,16 @@ def configure_gates(
     no_checks: bool,
     after: str | None,
     no_after: bool,
+    after_requests: int | None,
     window: tuple[str, ...],
     no_window: bool,
     timezone: str | None,
     approval: bool,
     no_approval: bool,
+    approvers: tuple[str, ...],
+    no_approvers: bool,
+    protected: bool,
+    no_protected: bool,
     off: bool,
 ) -> None:
     """Show or set the conditions for deploying a commit.
@@ -77,6 +101,8 @@ def configure_gates(
       mill git gate prod --checks test,lint --after staging
       mill git gate prod --window '* 9-15 * * 1-4' --timezone Europe/Berlin
       mill git gate prod --approval
+      mill git gate prod --approvers ada,ben --protected
+      mill git gate prod --after staging --after-requests 50
       mill git gate prod --no-window
 
     See also:
@@ -90,6 +116,9 @@ def configure_gates(
         window=_choose_gate("window", "; ".join(window) if window else None, no_window, ""),
         timezone=UNSET if timezone is None else timezone,
         approval=_choose_gate("approval", approval or None, no_approval, False),
+        approvers=_choose_gate("approvers", _split_approvers(approvers), no_approvers, ()),
+        after_requests=UNSET if after_requests is None else after_requests,
+        protected=_choose_gate("protected", protected or None, no_protected, False),
     )
     changes = body != SetReleaseGatesRequest()
     if off and changes:
@@ -101,6 +130,8 @@ def configure_gates(
         return
     changed, raw = send_call(settings, RemoveGates(name) if off else SetGates(name, body))
     print_success(settings, raw, lambda: _format_gates_report(changed))
+    for warning in changed.warnings or () if approvers else ():
+        warn(sanitize_line(warning), settings)
     if checks:
         _print_reported_checks(settings, changed)
 
@@ -144,10 +175,21 @@ def _split_check_names(values: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(filter(None, names))
 
 
+def _split_approvers(values: tuple[str, ...]) -> tuple[str, ...] | None:
+    """Split comma-separated names, or return None if the option was not given."""
+    names = [name.strip() for value in values for name in value.split(",")]
+    if any(names) and not all(names):
+        raise click.UsageError("--approvers contains an empty name; list names as in: ada,ben")
+    return tuple(filter(None, names)) if values else None
+
+
 def _format_gates_report(source: SourceRow) -> list[str]:
     name = sanitize_line(source.name)
     if not source.gates:
         return [f"{name}: no gates; every commit is deployed at once"]
+    gates = source.gates
+    if not (gates.checks or gates.after or gates.window or gates.approval):
+        return [f"{name}: no gates; every commit is deployed at once", *format_gates(source)]
     return [f"{name}: a commit is deployed once these gates are open", *format_gates(source)]
 
 
@@ -159,8 +201,11 @@ def format_gates(source: SourceRow) -> list[str]:
     settings = {
         "checks": ", ".join(gates.checks),
         "after": gates.after,
+        "requests": f"{gates.after_requests} on {gates.after}" if gates.after_requests else "",
         "window": gates.window and f"{gates.window} ({gates.timezone})",
         "approval": "required" if gates.approval else "",
+        "approvers": ", ".join(gates.approvers or ()),
+        "protected": "only admins may deploy manually" if gates.protected else "",
     }
     output = [f"  {gate:<10} {sanitize_line(value)}" for gate, value in settings.items() if value]
     if waiting:

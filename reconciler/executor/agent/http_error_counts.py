@@ -59,7 +59,7 @@ class ResponseCountsQuery(VersionedStruct, frozen=True, kw_only=True):
     old_allocs: tuple[str, ...]
     switch_age_s: int
     by_alloc: bool = added_in_format(1, False)
-    """Also report each allocation that had a request in the last minute."""
+    """Also report each allocation that had a request in the last minute, or is a new one."""
 
 
 class ResponseCountsReport(VersionedStruct, frozen=True, kw_only=True):
@@ -219,7 +219,8 @@ class RecentResponseCounter:
             by_alloc={
                 alloc: responses.count(window)
                 for alloc, responses in self._by_alloc.items()
-                if query.by_alloc and responses.last_request_s in window
+                if query.by_alloc
+                and (responses.last_request_s in window or alloc in query.new_allocs)
             },
         )
 

@@ -6,6 +6,7 @@ from reconciler.api.calls import hotfixes as calls
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.gate_permissions import check_token_may_redeploy
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.hotfixes import HotfixList, HotfixRow
 from reconciler.errors import Conflict, NotFound
@@ -43,6 +44,8 @@ async def discard_hotfix(ctx: RequestContext, call: calls.DiscardHotfix) -> Dele
         raise NotFound(f"service or task {name} not found", hint="list them with: mill services")
     if not service.diverged:
         raise Conflict(f"{name} has no hotfix", hint="list them with: mill hotfix list")
+    source = ctx.local_cluster_state.sources.get(service.owner)
+    check_token_may_redeploy(ctx.token, source, f"discard the hotfix of {name}")
     await ctx.server_dependencies.sources.sync(service.owner, SyncOptions(discards=(name,)))
     return DeletedResourceResponse(index=ctx.local_cluster_state.index, name=name)
 

@@ -95,6 +95,7 @@ async def create_token(ctx: RequestContext, call: calls.CreateToken) -> CreateTo
         without=without,
         sets_secrets=bool(body.set_secrets),
         issuer=_validate_issuer(body),
+        has_unverified_name=bool(body.unverified_name),
     )
     return await _store_token_and_respond(ctx, token, secret)
 

@@ -11,7 +11,12 @@ from reconciler.api.server.lookups import require_source
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.views.releases import build_release_row
 from reconciler.api.server.views.routes import live_route_rows
-from reconciler.api.types.release_gates import GatedCommitRow, GateStateRow, ReleaseGatesRow
+from reconciler.api.types.release_gates import (
+    GatedCommitRow,
+    GateStateRow,
+    ReleaseGatesRow,
+    StageTrafficRow,
+)
 from reconciler.api.types.releases import NextStepRow
 from reconciler.api.types.sources import (
     GitSourceResponse,
@@ -25,17 +30,22 @@ from reconciler.api.types.sources import (
 from reconciler.executor.leader.admission.production_host_warnings import (
     running_production_host_warnings,
 )
-from reconciler.fsm.apply_release_gates import find_approval, find_gate_verdict_of_waiting_commit
+from reconciler.fsm.apply_release_gates import (
+    find_approval,
+    find_gate_verdict_of_waiting_commit,
+    find_stage_traffic,
+)
 from reconciler.fsm.apply_sources import git_ref_display_name, workloads_owned_by_source
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version, deploy_key_secret_name
 from reconciler.fsm.service_handover_between_sources import list_pending_moves
 from reconciler.fsm.source_settings import copy_unconverted_settings
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import GateState, Source, hosted_repository_name
+from reconciler.git.release_gate_decisions import describe_stage_traffic
 from reconciler.git.ssh_keys import format_public_key
 from reconciler.git.tag_selection import find_deployed_tag, find_followed_tag
 from reconciler.language.value_formatting import format_duration
-from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.history import find_release_history, is_commit_deploy
 from reconciler.plan.releases.next_step import describe_source_status, find_next_step_for_source
 from reconciler.plan.releases.rollback_targets import list_earlier_good_releases
 from reconciler.plan.releases.running import (
@@ -94,6 +104,7 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         running=tuple(list_workloads_running_release(state, source)) or UNSET,
         rollback_to=build_release_row(previous) if previous else UNSET,
         next_step=NextStepRow(advice=step.advice, command=step.command) if step else UNSET,
+        watch_until=responses.format_optional_timestamp(_find_watch_end_ms(state, source)),
     )
 
 
@@ -188,6 +199,9 @@ def build_gates_row(source: Source) -> ReleaseGatesRow | UnsetType:
         window=gates.windows,
         timezone=gates.timezone or "UTC",
         approval=gates.approval,
+        approvers=gates.approvers or UNSET,
+        after_requests=gates.after_requests or UNSET,
+        protected=gates.protected or UNSET,
     )
 
 
@@ -197,11 +211,16 @@ def build_waiting_commit_row(source: Source) -> GatedCommitRow | UnsetType:
     if verdict is None:
         return UNSET
     approval = find_approval(source, verdict.commit)
+    traffic = find_stage_traffic(source, verdict.commit)
+    stage = source.gates.after if source.gates else ""
 
     def build_state_row(state: GateState) -> GateStateRow:
         if state.gate == "approval" and approval:  # it may be newer than the verdict
             return GateStateRow(gate="approval", open=True, detail=f"approved by {approval.by}")
-        return GateStateRow(gate=state.gate, open=state.is_open, detail=state.detail)
+        detail = state.detail
+        if state.gate == "after" and traffic:
+            detail += f" ({describe_stage_traffic(stage, traffic)})"
+        return GateStateRow(gate=state.gate, open=state.is_open, detail=detail)
 
     return GatedCommitRow(
         commit=verdict.commit,
@@ -210,6 +229,28 @@ def build_waiting_commit_row(source: Source) -> GatedCommitRow | UnsetType:
         gates=tuple(map(build_state_row, verdict.states)),
         approved_by=approval.by if approval else "",
         forge_unreachable_since=responses.format_optional_timestamp(verdict.forge_error_since_ms),
+        traffic=build_stage_traffic_row(source, verdict.commit),
+    )
+
+
+def build_stage_traffic_row(source: Source, commit: str) -> StageTrafficRow | UnsetType:
+    """Return the requests that a source's earlier stage has served with a commit, if counted."""
+    traffic = find_stage_traffic(source, commit)
+    if traffic is None or source.gates is None:
+        return UNSET
+    return StageTrafficRow(
+        source=source.gates.after, requests=traffic.requests, failed=traffic.errors
+    )
+
+
+def _find_watch_end_ms(state: State, source: Source) -> int:
+    return max(
+        (
+            deploy.watch_until_ms
+            for deploy in state.deploys_in_post_deploy_watch()
+            if is_commit_deploy(deploy, source.name)
+        ),
+        default=0,
     )
 
 

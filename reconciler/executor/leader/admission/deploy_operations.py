@@ -23,6 +23,11 @@ from reconciler.executor.leader.admission.predeploy_builds import (
     PreDeployBuildRegistry,
     ProgressCallback,
 )
+from reconciler.executor.leader.admission.source_protection import (
+    check_source_protection,
+    list_bypass_warnings,
+    record_bypass,
+)
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 from reconciler.executor.leader.rehearsal.simulation_runner import run_rehearsal
@@ -194,7 +199,9 @@ class DeployOperations(msgspec.Struct, frozen=True):
 
     async def plan(self, request: DeployRequest) -> PlanView:
         """Return the plan for a request without starting a deploy."""
-        return await self.admission.plan(request)
+        view = await self.admission.plan(request)
+        warnings = list_bypass_warnings(self.ledger.state, request.origin, view)
+        return replace(view, warnings=(*warnings, *view.warnings))
 
     def rehearse(self, request: DeployRequest) -> AsyncGenerator[RehearsalReport, None]:
         """Simulate the requested deploy, yielding a report after each scenario.
@@ -554,6 +561,11 @@ class DeployOperations(msgspec.Struct, frozen=True):
             if existing_id:
                 return existing_id
             admitted = await admit(state)
+            # Admission takes time, so use the gates and tokens of the present state.
+            check_source_protection(self.ledger.state, admitted)
+            admitted = replace(
+                admitted, start=record_bypass(self.ledger.state, admitted.start, admitted.view)
+            )
             # A generated secret exists only once its deploy does, and a build may read it.
             if build is not None and admitted.unbuilt_specs and not admitted.start.secrets:
                 await build.build_images(admitted)

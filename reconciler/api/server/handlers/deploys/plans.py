@@ -26,6 +26,7 @@ from reconciler.api.server.handlers.deploys.manifest_requests import (
 from reconciler.api.server.handlers.deploys.start import validate_rollback_target
 from reconciler.api.server.handlers.deploys.stream import stream_deploy_events
 from reconciler.api.server.lookups import require_source
+from reconciler.api.server.views.release_reviews import build_release_review
 from reconciler.api.server.views.releases import build_release_row
 from reconciler.api.sse import encode_sse_event
 from reconciler.api.types.plans import DeployPlanResponse, SourceRollbackPlanResponse
@@ -168,7 +169,16 @@ async def plan_source_commit(
         view = replace(
             view, warnings=(*view.warnings, f"cannot post the commit status: {post_error}")
         )
-    return DeployPlanResponse(index=ctx.local_cluster_state.index, **msgspec.structs.asdict(view))
+    history = (
+        await ctx.server_dependencies.sources.list_commits_since_applied(source.name, fetched.sha)
+        if source.applied not in ("", fetched.sha)
+        else None
+    )
+    return DeployPlanResponse(
+        index=ctx.local_cluster_state.index,
+        review=build_release_review(source, fetched, view, history),
+        **msgspec.structs.asdict(view),
+    )
 
 
 async def plan_source_rollback(

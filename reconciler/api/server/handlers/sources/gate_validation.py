@@ -20,6 +20,10 @@ from reconciler.plan.tasks import load_time_zone
 
 MAX_CHECKS = 20
 MAX_WINDOWS = 20
+MAX_APPROVERS = 50
+MAX_NAME_CHARS = 60
+"""The longest name of a token."""
+MAX_AFTER_REQUESTS = 1_000_000
 MAX_CHECK_NAME_CHARS = 255
 """The longest name of a commit status that the forges store."""
 
@@ -49,7 +53,28 @@ def merge_and_validate_gates(
         changes["window"], changes["more_windows"] = windows[0], windows[1:]
     if body.timezone:
         _validate_timezone(body.timezone)
+    if body.approvers:
+        changes["approvers"] = _validate_approvers(body.approvers)
+        changes.setdefault("approval", True)
+    if body.after_requests and not 0 < body.after_requests <= MAX_AFTER_REQUESTS:
+        raise Unprocessable(
+            f"invalid number of requests: {body.after_requests}",
+            hint=f"use a number from 1 to {MAX_AFTER_REQUESTS}",
+        )
     gates = replace(source.gates or ReleaseGates(), **changes)
+    if not gates.approval:
+        if body.approvers:
+            raise Unprocessable(
+                "cannot name approvers and turn approval off", hint="omit one of the two"
+            )
+        gates = replace(gates, approvers=())
+    if not gates.after:
+        if body.after_requests:
+            raise Unprocessable(
+                f"cannot require requests: source {source.name} does not wait for another source",
+                hint="name one, such as: --after staging",
+            )
+        gates = replace(gates, after_requests=0)
     if not gates.window:
         if body.timezone:
             raise Unprocessable(
@@ -58,6 +83,22 @@ def merge_and_validate_gates(
             )
         gates = replace(gates, timezone="")
     return None if gates == ReleaseGates() else gates
+
+
+def _validate_approvers(approvers: tuple[str, ...]) -> tuple[str, ...]:
+    names = tuple(dict.fromkeys(" ".join(name.split()) for name in approvers))
+    if len(names) > MAX_APPROVERS:
+        raise Unprocessable(
+            f"cannot name {len(names)} approvers: the limit is {MAX_APPROVERS}",
+            hint="name fewer, or let every user who may deploy approve: --no-approvers",
+        )
+    for name in names:
+        if not 0 < len(name) <= MAX_NAME_CHARS or not name.isprintable():
+            raise Unprocessable(
+                f"invalid approver {name[:MAX_NAME_CHARS]!r}",
+                hint="use the names that mill token list shows, such as: --approvers ada,ben",
+            )
+    return names
 
 
 def _validate_windows(text: str) -> tuple[str, ...]:

@@ -5,10 +5,16 @@ from __future__ import annotations
 import asyncio
 import re
 
+from msgspec.structs import replace
+
 from reconciler.api.calls import sources as calls
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.error_responses import ForbiddenError
+from reconciler.api.server.gate_permissions import (
+    check_token_may_approve,
+    list_unknown_approver_warnings,
+)
 from reconciler.api.server.handlers.sources.gate_validation import merge_and_validate_gates
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.views.sources import build_git_source_response
@@ -39,7 +45,11 @@ async def set_gates(ctx: RequestContext, call: calls.SetGates) -> GitSourceRespo
     """Change the gates that the request names, and keep the others."""
     source = require_source(ctx.local_cluster_state, call.name)
     gates = merge_and_validate_gates(ctx.local_cluster_state, source, call.body)
-    return await _store_gates(ctx, source, gates)
+    response = await _store_gates(ctx, source, gates)
+    warnings = list_unknown_approver_warnings(ctx.local_cluster_state, gates)
+    if not warnings:
+        return response
+    return replace(response, warnings=(*warnings, *(response.warnings or ())))
 
 
 async def remove_gates(ctx: RequestContext, call: calls.RemoveGates) -> GitSourceResponse:
@@ -93,6 +103,7 @@ async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitS
             f"cannot approve a commit: source {source.name} does not require approval",
             hint=f"to require it, run: mill git gate {source.name} --approval",
         )
+    check_token_may_approve(ctx.token, source)
     commit = await _resolve_commit_to_approve(ctx, source, call.commit.lower())
     check_live_release(
         ctx.local_cluster_state, source.name, call.release, f"cannot approve {commit[:7]}"

@@ -8,6 +8,10 @@ from reconciler.api.calls import sources as calls
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.gate_permissions import (
+    check_token_may_end_hold,
+    check_token_may_redeploy,
+)
 from reconciler.api.server.handlers.sources.gates import bypass_release_gates_for_newest_commit
 from reconciler.api.server.handlers.sources.settings import prepare_repository, validate_source
 from reconciler.api.server.handlers.sources.webhooks import generate_webhook_secret
@@ -58,6 +62,14 @@ async def sync_source(ctx: RequestContext, call: calls.SyncSource) -> GitSourceR
     """Check a git source for new commits now, without waiting for its next poll."""
     source = require_source(ctx.local_cluster_state, call.name)
     is_forced = call.retry or call.no_cache
+    for option, is_given in (
+        ("--retry", call.retry),
+        ("--no-cache", call.no_cache),
+        ("--allow-empty", call.allow_empty),
+        ("--discard-hotfix", call.discard_hotfix),
+    ):
+        if is_given:
+            check_token_may_redeploy(ctx.token, source, f"sync with {option}")
     if call.no_cache:
         check_nodes_support_no_cache(ctx.local_cluster_state)
     if call.now:
@@ -85,6 +97,7 @@ async def resume_source(ctx: RequestContext, call: calls.ResumeSource) -> GitSou
     """Resume the automatic deploys of a paused git source, and check it for new commits now."""
     check_token_may_resume_source(ctx, call.name)
     source = require_source(ctx.local_cluster_state, call.name)
+    check_token_may_end_hold(ctx.token, source)
     warning = describe_resume(ctx.local_cluster_state, source)
     await ctx.server_dependencies.sources.resume(source.name)
     response = build_git_source_response(ctx, ctx.local_cluster_state, source.name)

@@ -1,0 +1,243 @@
+"""Check a user's change to the services of a source that has release gates or a hold. Pure.
+
+Every deploy passes through here, whichever command or client started it. A protected source
+rejects the change unless it is an admin's, or a rollback to a good release. Otherwise a manual
+deploy gets a warning, and is recorded as a bypass.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from msgspec.structs import replace
+
+from reconciler.api.token_formats import ROOT_TOKEN_ID
+from reconciler.errors import MillError
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.fsm.commands import StartDeploy, StoreSpec
+from reconciler.fsm.service_handover_between_sources import find_workload_owner
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger, Revision, Service, ServiceChange, Source
+from reconciler.language.spec import (
+    ServiceSpec,
+    Workload,
+    decode_service_spec,
+    decode_task_spec,
+    referenced_resources,
+)
+from reconciler.plan.plan_json import PlanView
+from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.next_step import describe_hold
+from reconciler.plan.releases.rollback_targets import list_good_revisions, normalize_for_comparison
+from reconciler.plan.releases.rolled_back import find_rolled_back_secrets
+from reconciler.plan.releases.running import find_release_of_revision
+
+GATES_FORMAT = 7
+"""The first data format with `DeployTrigger.gates_bypassed_by`."""
+
+
+class SourceProtectedError(MillError):
+    """Only an admin may make this change to a protected source (403)."""
+
+    problem_type = "source-protected"
+    status = 403
+
+    def __init__(self, operation: str, source: str, hint: str = "") -> None:
+        super().__init__(
+            f"cannot {operation}: source {source} is protected, so that needs an admin",
+            hint=hint or f"commit the change; to undo a release, run: mill git rollback {source}",
+        )
+
+
+def is_protected(source: Source | None) -> bool:
+    return source is not None and source.gates is not None and source.gates.protected
+
+
+def is_started_by_admin(state: State, origin: DeployTrigger) -> bool:
+    """Return True if a deploy's token is an admin's. A token that was revoked since is not."""
+    token = state.tokens.get(origin.token)
+    return token.role == "admin" if token else origin.token == ROOT_TOKEN_ID
+
+
+def check_source_protection(state: State, admitted: AdmittedDeploy) -> None:
+    """Raise SourceProtectedError if a deploy changes a protected source in a way that needs an
+    admin.
+    """
+    start, origin = admitted.start, admitted.start.origin
+    protected = {name for name, source in state.sources.items() if is_protected(source)}
+    if not protected or origin.kind in ("git", "watch") or is_started_by_admin(state, origin):
+        return
+    specs = _find_deployed_specs(state, admitted)
+    if origin.kind == "rollback":
+        _check_rollback(state, start, specs, protected)
+        return
+    for change in start.changes:
+        owner = find_workload_owner(state, change.service)
+        if owner in protected and not _is_plain_restart(state, change, origin):
+            operation = {
+                "scale": f"scale {change.service}",
+                "restart": f"restart {change.service} with newer secrets",
+            }.get(origin.kind, f"deploy {change.service} manually")
+            raise SourceProtectedError(operation, owner)
+    for name, owner in _list_other_changed_objects(state, start):
+        if owner in protected:
+            raise SourceProtectedError(f"change {name} manually", owner)
+    _check_shared_resources(state, specs.values(), protected)
+
+
+def _find_deployed_specs(state: State, admitted: AdmittedDeploy) -> dict[str, Workload]:
+    """Return the specs that a deploy's commands refer to, by hash."""
+
+    def join_parts(key: str) -> bytes:
+        parts = (item for item in admitted.store_commands if isinstance(item, StoreSpec))
+        return b"".join(part.data for part in parts if part.spec_hash == key)
+
+    specs: dict[str, Workload] = {}
+    for key in filter(None, (change.spec_hash for change in admitted.start.changes)):
+        specs[key] = state.specs.get(key) or decode_service_spec(join_parts(key))
+    for key in filter(None, (change.spec_hash for change in admitted.start.tasks)):
+        specs[key] = state.task_specs.get(key) or decode_task_spec(join_parts(key))
+    return specs
+
+
+def _is_plain_restart(state: State, change: ServiceChange, origin: DeployTrigger) -> bool:
+    live = state.live_revision(change.service)
+    return origin.kind == "restart" and live is not None and live.secrets == change.secrets
+
+
+def _list_other_changed_objects(state: State, start: StartDeploy) -> Iterator[tuple[str, str]]:
+    """Yield each task, alarm and secret that a deploy changes, with its present owner."""
+    for task in start.tasks:
+        yield f"task {task.task}", find_workload_owner(state, task.task)
+    for alarm_change in start.alarms:
+        if alarm := state.alarms.get(alarm_change.alarm):
+            yield f"alarm {alarm_change.alarm}", alarm.owner
+    for secret_change in start.secrets:
+        if secret := state.secrets.get(secret_change.name):
+            yield f"secret {secret.name}", secret.source
+
+
+def _check_shared_resources(
+    state: State, specs: Iterable[Workload], protected: Collection[str]
+) -> None:
+    """Reject a workload that starts to use a host or a volume of a protected source.
+
+    A route with a longer path would take that source's requests without changing its services.
+    """
+    owners = {
+        (kind, name): workload.owner
+        for workloads in (state.services, state.tasks)
+        for workload in workloads.values()
+        if workload.owner in protected
+        for kind, name, _ in _list_hosts_and_volumes(_find_live_spec(state, workload.name))
+    }
+    for spec in specs:
+        used = _list_hosts_and_volumes(_find_live_spec(state, spec.name))
+        for kind, name, _ in sorted(_list_hosts_and_volumes(spec) - used):
+            wildcard = f"*.{name.partition('.')[2]}" if kind == "host" else name
+            if owner := owners.get((kind, name)) or owners.get((kind, wildcard)):
+                raise SourceProtectedError(
+                    f"give {spec.name} the {kind} {name}",
+                    owner,
+                    f"use another {kind}, or add {spec.name} to the repository of {owner}",
+                )
+
+
+def _find_live_spec(state: State, name: str) -> Workload | None:
+    task = state.tasks.get(name)
+    return state.task_specs.get(task.spec_hash) if task else state.live_spec(name)
+
+
+def _list_hosts_and_volumes(spec: Workload | None) -> set[tuple[str, str, str]]:
+    """Return the kind, name and path of each host and volume that a workload uses."""
+    return {
+        ("host", item.name.lower(), item.at) if item.kind == "host" else ("volume", item.name, "")
+        for item in (referenced_resources(spec) if spec else ())
+        if item.kind in ("host", "volume")
+    }
+
+
+def _check_rollback(
+    state: State, start: StartDeploy, specs: Mapping[str, Workload], protected: Collection[str]
+) -> None:
+    """Reject a rollback to a version that was rolled back, or that no gate or admin let through."""
+    hold = start.hold
+    if hold is not None and hold.commit and hold.source in protected:
+        release = find_release_history(state, hold.source).releases.get(hold.release)
+        if release is None or release.state == "rolled_back":
+            raise SourceProtectedError(
+                f"return to {hold.commit[:7]}, which was rolled back",
+                hold.source,
+                "choose another commit with --to, or push a fix",
+            )
+    for change in start.changes:
+        service, spec = state.services.get(change.service), specs.get(change.spec_hash)
+        if service is None or service.owner not in protected or change.action != "update":
+            continue
+        assert isinstance(spec, ServiceSpec)
+        if problem := _find_rollback_problem(state, service, change, spec):
+            raise SourceProtectedError(
+                f"return {service.name} to {problem}",
+                service.owner,
+                f"choose another version with --to, or run: mill git rollback {service.owner}",
+            )
+
+
+def _find_rollback_problem(
+    state: State, service: Service, change: ServiceChange, spec: ServiceSpec
+) -> str:
+    """Describe the target of a service's rollback if it needs an admin, or return ""."""
+    version = change.digest, normalize_for_comparison(spec)
+
+    def is_target(revision: Revision) -> bool:
+        other = normalize_for_comparison(state.spec_of_revision(revision))
+        return (revision.digest, other) == version
+
+    def was_authorized(revision: Revision) -> bool:
+        if release := find_release_of_revision(state, service, revision):
+            return release.state != "rolled_back"
+        deploy = state.deploys.get(revision.deploy)
+        return bool(
+            deploy and deploy.origin.kind == "manual" and is_started_by_admin(state, deploy.origin)
+        )
+
+    live = service.find_revision(service.live)
+    new_pins = set(change.secrets) - set(live.secrets if live else ())
+    if new_pins & find_rolled_back_secrets(state, service.owner).keys():
+        return "a secret's value that was rolled back"
+    if not any(map(is_target, list_good_revisions(state, service))):
+        return "a version that was rolled back"
+    if not any(map(was_authorized, filter(is_target, service.revisions))):
+        return "a version that is not from a good release"
+    return ""
+
+
+def list_bypass_warnings(state: State, origin: DeployTrigger, view: PlanView) -> tuple[str, ...]:
+    """Return a warning for each source whose gates or hold a manual deploy goes past."""
+    if origin.kind != "manual":
+        return ()
+    changed = [item.name for item in view.services if item.action != "unchanged"]
+    changed += [item.name for item in view.tasks if item.action != "unchanged"]
+    warnings = []
+    for name in sorted({find_workload_owner(state, item) for item in changed} & {*state.sources}):
+        source = state.sources[name]
+        if is_protected(source) and not is_started_by_admin(state, origin):
+            warnings.append(f"source {name} is protected: only an admin may deploy this manually")
+            continue
+        if source.gates is not None:
+            warnings.append(f"this manual deploy bypasses the release gates of source {name}")
+        if source.hold is not None:
+            warnings.append(
+                f"this manual deploy bypasses the hold of source {name}, "
+                f"which is {describe_hold(source)}"
+            )
+    return tuple(warnings)
+
+
+def record_bypass(state: State, start: StartDeploy, view: PlanView) -> StartDeploy:
+    """Return a deploy with its warnings about gates and holds, and the user who bypassed them."""
+    origin = start.origin
+    warnings = list_bypass_warnings(state, origin, view)
+    if warnings and state.all_nodes_support_format(GATES_FORMAT):
+        origin = replace(origin, gates_bypassed_by=origin.author or origin.token)
+    return replace(start, origin=origin, warnings=(*warnings, *start.warnings))
