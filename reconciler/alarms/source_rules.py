@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from reconciler.alarms.alarm import Alarm, make_alarm
-from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
+from reconciler.fsm.apply_release_gates import find_approval, find_gate_verdict_of_waiting_commit
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
@@ -59,6 +59,7 @@ def evaluate_git_source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
     for name, source in sorted(state.sources.items()):
         if source.status == "gated":
             yield from _forge_alarms(source, now_ms)
+            yield from _approval_alarms(source)
         step = find_next_step_for_source(state, source)
         if step is not None and source.hold is not None and source.status != "unreachable":
             yield make_alarm(
@@ -118,6 +119,29 @@ def _forge_alarms(source: Source, now_ms: int) -> Iterator[Alarm]:
             hint="check the forge and the source's forge token; to deploy without checks, run: "
             f"mill git sync {source.name} --now",
         )
+
+
+def _approval_alarms(source: Source) -> Iterator[Alarm]:
+    """Yield a notice once a commit waits only for its approval, and perhaps for the window."""
+    verdict = find_gate_verdict_of_waiting_commit(source)
+    if verdict is None or source.gates is None or find_approval(source, verdict.commit):
+        return
+    if {state.gate for state in verdict.states if not state.is_open} - {"window"} != {"approval"}:
+        return
+    commit, approvers = verdict.commit[:7], " or ".join(source.gates.approvers)
+    yield Alarm(
+        kind=AlarmKind.APPROVAL,
+        subject=source.name,
+        part=commit,
+        severity="soon",
+        since_ms=source.since_ms,
+        what=f"{commit} is waiting for approval to deploy to {source.name}"
+        + (f": {verdict.subject}" if verdict.subject else ""),
+        told=(),  # the source's own line says so
+        line=f"mill plan --source {source.name} --commit {verdict.commit}",
+        hint=f"review the release, then {f'have {approvers} ' if approvers else ''}run: "
+        f"mill git approve {source.name} --commit {commit}",
+    )
 
 
 def _has_no_push(source: Source) -> bool:

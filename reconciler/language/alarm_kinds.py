@@ -138,6 +138,13 @@ class AlarmKind(StrEnum):
     MESSAGE = "message", AlarmTraits(
         "a notification of an `alarm` block cannot be delivered", "/settings/notifications"
     )
+    APPROVAL = "approval", AlarmTraits(
+        "a commit is waiting for approval",
+        "/sources#{}",
+        is_intentional=True,
+        names_change=True,
+        command_intro="To review the release:",
+    )
     HOTFIX = "hotfix", AlarmTraits(
         "a service was changed manually and differs from its source",
         _SERVICE,

@@ -40,7 +40,7 @@ class AlarmCard(msgspec.Struct, frozen=True, kw_only=True):
     `author`: who made the last change. `evidence`: the container's last log line.
     `commands`: commands with their descriptions, introduced by `commands_intro`.
     `subjects`: the subjects of all alarms in the group. `icon`: `bad` (failed), `warn` (will fail)
-    or `intentional`.
+    or `intentional`. `needs_decision`: nothing is wrong, but mill waits for a user.
     """
 
     rank: int
@@ -59,6 +59,7 @@ class AlarmCard(msgspec.Struct, frozen=True, kw_only=True):
     commands: tuple[tuple[str, str], ...] = ()
     subjects: tuple[str, ...] = ()
     icon: str = "bad"
+    needs_decision: bool = False
 
 
 def build_alarm_cards(state: ClusterSnapshot) -> list[AlarmCard]:
@@ -132,6 +133,7 @@ def _build_alarm_card(
         environment=environment,
         since=root.since or "",
         icon="intentional" if traits.is_intentional else "bad" if rank <= RANK_FAILURE else "warn",
+        needs_decision=root.kind == AlarmKind.APPROVAL,
         impact=root.who,
         next_step=capitalize_and_add_period(root.hint) if root.hint else "Check the details.",
         author=author,
@@ -199,6 +201,6 @@ def alarm_icons_for_navigation_bar(cards: Iterable[AlarmCard]) -> dict[str, str]
     """Return the status icon for each navigation entry that has an alarm."""
     icons: dict[str, str] = {}
     for card in cards:
-        if card.rank < RANK_INTENTIONAL:
+        if card.rank < RANK_INTENTIONAL or card.needs_decision:
             icons.setdefault(card.link[0].split("/")[1].split("#")[0], card.icon)
     return icons
