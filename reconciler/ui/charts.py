@@ -87,8 +87,13 @@ class ServiceMetrics(msgspec.Struct, frozen=True, kw_only=True):
     x_ticks: list[tuple[float, str]]
     markers: list[DeployMarker]
     missing_nodes: tuple[str, ...]
-    interval_min: int
+    interval: str
     charts: list[Chart]
+
+
+def is_recent_range(range_name: str) -> bool:
+    """Return whether the finer series of the last hour cover a range."""
+    return TIME_RANGES.get(range_name, TIME_RANGES[DEFAULT_RANGE]).length_s <= 60 * MINUTE_S
 
 
 def build_service_metric_charts(
@@ -112,7 +117,9 @@ def build_service_metric_charts(
         x_ticks=window.ticks(),
         markers=markers,
         missing_nodes=series.silent,
-        interval_min=series.step // MINUTE_S,
+        interval=f"{series.step // MINUTE_S}-minute"
+        if series.step >= MINUTE_S
+        else f"{series.step}-second",
         charts=_build_charts(series, service.name, hosts, window),
     )
 
@@ -151,6 +158,9 @@ def _build_charts(
     def per_minute(counts: list[int]) -> list[float]:
         """Convert counts to rates. The last interval is usually still in progress."""
         last_s = window.end_s - start_s - (len(counts) - 1) * step_s
+        if step_s < MIN_RATE_INTERVAL_S and len(counts) > 1:  # Too short: include the one before.
+            last_rate = sum(counts[-2:]) / (step_s + min(step_s, max(last_s, 0)))
+            return [*(MINUTE_S * count / step_s for count in counts[:-1]), MINUTE_S * last_rate]
         lengths_s = [step_s] * (len(counts) - 1) + [min(step_s, max(last_s, MIN_RATE_INTERVAL_S))]
         return [
             MINUTE_S * count / length_s for count, length_s in zip(counts, lengths_s, strict=True)

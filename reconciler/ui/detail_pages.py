@@ -12,7 +12,7 @@ from reconciler.api.calls.plans import PlanSourceCommit
 from reconciler.api.calls.services import ShowManifest, ShowService
 from reconciler.api.calls.tasks import ShowTaskOrRun
 from reconciler.api.server.handlers.logs import MAX_NAMES
-from reconciler.api.types.alarms import AllocResourceUsage, NodeResourceUsage
+from reconciler.api.types.alarms import AllocResourceUsage, NodeResourceUsage, TimeSeriesResponse
 from reconciler.api.types.hotfixes import HotfixRow
 from reconciler.api.types.rows import (
     AllocationRow,
@@ -31,7 +31,7 @@ from reconciler.ui import action_buttons
 from reconciler.ui.action_buttons import ActionButton
 from reconciler.ui.alarm_cards import AlarmCard
 from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
-from reconciler.ui.charts import ServiceMetrics, build_service_metric_charts
+from reconciler.ui.charts import ServiceMetrics, build_service_metric_charts, is_recent_range
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.deploy_timeline import DeployTimeline, build_deploy_timeline
 from reconciler.ui.deploy_views import DeployView, build_deploy_view, index_deploys_by_revision
@@ -66,7 +66,7 @@ async def load_service(
     time_range: str,
 ) -> ServicePage:
     service, log, series = await asyncio.gather(
-        api.call(ShowService(name)), read_log_tail(api, name), api.call(ShowTimeSeries())
+        api.call(ShowService(name)), read_log_tail(api, name), _fetch_time_series(api, time_range)
     )
     routes = [route for route in build_route_views(state) if route.row.service == name]
     hosts = {route.row.host for route in routes}
@@ -85,6 +85,15 @@ async def load_service(
         alloc_nodes={alloc.id: alloc.node for alloc in service.allocations},
         metrics=build_service_metric_charts(series, service, hosts, state.now, time_range),
     )
+
+
+async def _fetch_time_series(api: InProcessApiClient, time_range: str) -> TimeSeriesResponse:
+    try:
+        return await api.call(ShowTimeSeries(recent=is_recent_range(time_range)))
+    except ApiResponseError as error:
+        if error.status not in (400, 422):
+            raise
+        return await api.call(ShowTimeSeries())  # An older leader rejects `recent`.
 
 
 class ManifestPage(Page, frozen=True, kw_only=True):

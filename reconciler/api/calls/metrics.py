@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from reconciler.api.calls import Call, RawCall, Route
+from typing import Annotated
+
+from reconciler.api.calls import Call, Query, RawCall, Route
 from reconciler.api.types.alarms import ResourceUsageResponse, TimeSeriesResponse
 
 
@@ -16,6 +18,7 @@ class ShowTimeSeries(Call[TimeSeriesResponse], frozen=True):
     """Get time series of the last 24 hours for each host and service."""
 
     route = Route("GET", "/v1/curves", role="read")
+    recent: Annotated[bool, Query("Return the last 72 minutes in 15-second steps instead")] = False
 
 
 class ShowResourceUsage(Call[ResourceUsageResponse], frozen=True):

@@ -16,6 +16,7 @@ from datetime import datetime
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from reconciler.errors import MillError
 from reconciler.executor.agent.http_error_counts import (
@@ -36,13 +37,15 @@ from reconciler.versioned_structs import DECODE_ERRORS
 
 STEP_DURATION_S, STEPS_PER_DAY = 300, 288
 """Time series cover one day, with a point every five minutes."""
+RECENT_STEP_DURATION_S = 15
+"""A second set of series has as many points, so it covers 72 minutes."""
 SAMPLE_INTERVAL_S, MAX_SAMPLE_AGE_S = 10.0, 1.0
 """How often resource usage is sampled, and the maximum age of a sample in a response."""
 ACCESS_LOG_POLL_INTERVAL_S = 2.0
 REPLAY_WINDOW_MS = 600_000
 """How much of the access log is read again at a start, so that `watch_errors` survives it."""
 MAX_SERIES = 1_000
-"""The maximum number of hosts, and of services, with a time series. Each takes 3.5 KB."""
+"""The maximum number of hosts, and of services, with a time series. Each takes 7 KB."""
 LATENCY_BUCKETS_MS = (5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000)
 """The upper bounds of the latency histogram. Slower requests go into one more bucket."""
 UNKNOWN_HOST = ""
@@ -51,9 +54,12 @@ _MEMINFO_RE = re.compile(r"Mem(Total|Available): +(\d+)")
 
 
 class MetricsRequest(msgspec.Struct, frozen=True):
-    """A request for a node's metrics. `curves`: include the time series of the last day."""
+    """A request for a node's metrics. `curves`: include the time series of the last day or, with
+    `recent`, the finer ones of the last hour. An older node ignores `recent`.
+    """
 
     curves: bool = False
+    recent: bool = False
 
 
 class TrafficCounts(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,6 +110,7 @@ class NodeMetrics(msgspec.Struct, frozen=True, kw_only=True):
     from_s: int = 0
     hosts: tuple[TimeSeries, ...] = ()
     services: tuple[TimeSeries, ...] = ()
+    step_s: int = STEP_DURATION_S
 
 
 METRICS_RPC = RpcMethod("Counted", MetricsRequest, NodeMetrics, streaming=False)
@@ -176,6 +183,68 @@ class TimeSeriesRingBuffers(msgspec.Struct):
             )
 
 
+class _SeriesRecorder:
+    """Records the time series of all hosts and services in steps of `step_s`."""
+
+    def __init__(self, clock: Clock, step_s: int) -> None:
+        self._clock, self.step_s, self.step = clock, step_s, 0
+        self.hosts, self.services = TimeSeriesRingBuffers(3), TimeSeriesRingBuffers(2)
+        self._step_counts: dict[str, _RequestCounter] = {}
+        """The request counts of the current step, by host."""
+
+    def add_request(self, host: str, code: str, duration_ms: int) -> None:
+        self._advance_step()
+        self._step_counts.setdefault(host, _RequestCounter()).add(code, duration_ms)
+
+    def set_usage(self, usage_by_service: Mapping[str, Sequence[int]]) -> None:
+        self._advance_step()
+        for service, usage in usage_by_service.items():
+            self.services.store_sample(service, self.step, tuple(usage))
+
+    def flush(self) -> None:
+        """Bring the series up to the current time, so that they can be read."""
+        self._advance_step()
+        self._update_current_point()
+
+    def save(self) -> _SavedSeries:
+        self._update_current_point()
+        return _SavedSeries(
+            self.step,
+            {name: row.tobytes() for name, row in self.hosts.rows.items()},
+            {name: row.tobytes() for name, row in self.services.rows.items()},
+        )
+
+    def restore(self, saved: _SavedSeries) -> None:
+        for rings, rows in ((self.hosts, saved.hosts), (self.services, saved.services)):
+            rings.rows = {
+                name: array("I", row)
+                for name, row in rows.items()
+                if len(row) == 4 * STEPS_PER_DAY * rings.width
+            }
+        self.step = saved.step
+
+    def _update_current_point(self) -> None:
+        """Write the current step's counts to the host series."""
+        for host, counter in self._step_counts.items():
+            buckets = counter.latency_buckets
+            point = sum(buckets), counter.codes.get("5xx", 0), estimate_p90_latency_ms(buckets)
+            self.hosts.store_sample(host, self.step, point)
+
+    def _advance_step(self) -> None:
+        """Advance to the step of the current time.
+
+        If the clock was set back, the step stays. A large jump forward clears each point once.
+        """
+        step = self._clock.wall_ms() // 1000 // self.step_s
+        if step <= self.step and self.step - step < STEPS_PER_DAY:
+            return
+        self._update_current_point()
+        for new_step in range(max(self.step + 1, step - STEPS_PER_DAY + 1), step + 1):
+            self.hosts.clear_time_step(new_step)
+            self.services.clear_time_step(new_step)
+        self.step, self._step_counts = step, {}
+
+
 class MetricsCollector:
     """Collects the metrics of one node.
 
@@ -203,11 +272,9 @@ class MetricsCollector:
         )
         self._counts: dict[tuple[str, str], _RequestCounter] = {}
         self._responses = RecentResponseCounter()
-        self._step = 0
-        self._step_counts: dict[str, _RequestCounter] = {}
-        """The request counts of the current step, by host."""
+        self._day = _SeriesRecorder(clock, STEP_DURATION_S)
+        self._recent = _SeriesRecorder(clock, RECENT_STEP_DURATION_S)
         self._route_hosts_cache: tuple[object, object, frozenset[str]] = (None, None, frozenset())
-        self._hosts, self._services = TimeSeriesRingBuffers(3), TimeSeriesRingBuffers(2)
         self._sampled_at = 0.0
         self._cpu_ns_by_alloc: dict[str, int] = {}
         self._container_usage: tuple[ContainerUsageSample, ...] = ()
@@ -228,8 +295,8 @@ class MetricsCollector:
         if self._clock.monotonic() - self._sampled_at > MAX_SAMPLE_AGE_S:
             with contextlib.suppress(MillError, OSError):
                 await self.sample_container_usage()
-        self._advance_step()
-        self._update_current_point()
+        series = self._recent if request.recent else self._day
+        series.flush()
         return NodeMetrics(
             traffic=tuple(
                 TrafficCounts(
@@ -243,9 +310,10 @@ class MetricsCollector:
             ),
             used=self._container_usage,
             use=self._read_machine_usage(),
-            from_s=(self._step - STEPS_PER_DAY + 1) * STEP_DURATION_S,
-            hosts=tuple(self._hosts.iter_series(self._step)) if request.curves else (),
-            services=tuple(self._services.iter_series(self._step)) if request.curves else (),
+            from_s=(series.step - STEPS_PER_DAY + 1) * series.step_s,
+            step_s=series.step_s,
+            hosts=tuple(series.hosts.iter_series(series.step)) if request.curves else (),
+            services=tuple(series.services.iter_series(series.step)) if request.curves else (),
         )
 
     # -- requests ------------------------------------------------------------------------------
@@ -287,29 +355,13 @@ class MetricsCollector:
 
     def record_request(self, line: AccessLogEntry) -> None:
         """Add one HTTP request from Envoy's access log to the node's traffic metrics."""
-        self._advance_step()
         service = "" if ":" in line.service else line.service.partition("/")[0]
         host, code = self._match_route_host(line.host), f"{line.status // 100}xx"
         key = host, service
         if key in self._counts or len(self._counts) < MAX_SERIES:
             self._counts.setdefault(key, _RequestCounter()).add(code, line.duration_ms)
-        self._step_counts.setdefault(host, _RequestCounter()).add(code, line.duration_ms)
-
-    def _update_current_point(self) -> None:
-        """Write the current step's counts to the host series.
-
-        0xx means that the client left early.
-        """
-        for host, counter in self._step_counts.items():
-            self._hosts.store_sample(
-                host,
-                self._step,
-                (
-                    sum(counter.latency_buckets),
-                    counter.codes.get("5xx", 0),
-                    estimate_p90_latency_ms(counter.latency_buckets),
-                ),
-            )
+        for series in (self._day, self._recent):
+            series.add_request(host, code, line.duration_ms)
 
     def _match_route_host(self, host_header: str) -> str:
         """Return the route host that matches a Host header, or UNKNOWN_HOST."""
@@ -345,7 +397,6 @@ class MetricsCollector:
         async with self._sample_lock:
             now, before_s, state = self._clock.monotonic(), self._sampled_at, self._state()
             readings = await self._read_container_usage()
-            self._advance_step()
             elapsed_s = max(now - before_s, 0.001)
             used, sums = [], dict[str, list[int]]()
             for alloc, (cpu_ns, memory_bytes) in sorted(readings.items()):
@@ -358,26 +409,12 @@ class MetricsCollector:
                 total = sums.setdefault(owner.service, [0, 0])
                 total[0] += cpu_milli
                 total[1] += memory_bytes >> 20
-            for service, (cpu_milli, memory_mib) in sums.items():
-                self._services.store_sample(service, self._step, (cpu_milli, memory_mib))
+            for series in (self._day, self._recent):
+                series.set_usage(sums)
             self._cpu_ns_by_alloc = {alloc: cpu_ns for alloc, (cpu_ns, _) in readings.items()}
             self._container_usage, self._sampled_at = tuple(used), now
 
-    # -- time ----------------------------------------------------------------------------------
-
-    def _advance_step(self) -> None:
-        """Advance to the step of the current time.
-
-        If the clock was set back, the step stays. A large jump forward clears at most one day.
-        """
-        step = self._clock.wall_ms() // 1000 // STEP_DURATION_S
-        if step <= self._step and self._step - step < STEPS_PER_DAY:
-            return
-        self._update_current_point()
-        for new_step in range(max(self._step + 1, step - STEPS_PER_DAY + 1), step + 1):
-            self._hosts.clear_time_step(new_step)
-            self._services.clear_time_step(new_step)
-        self._step, self._step_counts = step, {}
+    # -- storage -------------------------------------------------------------------------------
 
     async def _save_periodically(self) -> None:
         """Save the series (a few MB at most) once per step.
@@ -386,12 +423,7 @@ class MetricsCollector:
         """
         while True:
             await asyncio.sleep(STEP_DURATION_S)
-            self._update_current_point()
-            saved = _SavedSeries(
-                self._step,
-                {name: row.tobytes() for name, row in self._hosts.rows.items()},
-                {name: row.tobytes() for name, row in self._services.rows.items()},
-            )
+            saved = replace(self._day.save(), recent=self._recent.save())
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(
                     write_private_file, self._file, msgspec.msgpack.encode(saved)
@@ -402,19 +434,16 @@ class MetricsCollector:
             saved = msgspec.msgpack.decode(self._file.read_bytes(), type=_SavedSeries)
         except (OSError, *DECODE_ERRORS):
             return  # the first start, or a file corrupted by a power cut: start empty
-        for rings, rows in ((self._hosts, saved.hosts), (self._services, saved.services)):
-            rings.rows = {
-                name: array("I", row)
-                for name, row in rows.items()
-                if len(row) == 4 * STEPS_PER_DAY * rings.width
-            }
-        self._step = saved.step
+        self._day.restore(saved)
+        if saved.recent is not None:
+            self._recent.restore(saved.recent)
 
 
 class _SavedSeries(msgspec.Struct, frozen=True):
     step: int
     hosts: dict[str, bytes]
     services: dict[str, bytes]
+    recent: _SavedSeries | None = None
 
 
 def _read_file_version(path: Path) -> tuple[int, int, int] | None:

@@ -70,3 +70,13 @@ def test_p90_is_estimated_from_histogram() -> None:
     assert estimate_p90_latency_ms([0] * 12) == 0
     assert estimate_p90_latency_ms([90, 10, *[0] * 10]) == 5
     assert 500 < estimate_p90_latency_ms([80, 0, 0, 0, 0, 0, 0, 20, *[0] * 4]) <= 1000
+
+
+async def test_recent_series_separate_events_that_are_a_minute_apart(tmp_path: Path) -> None:
+    node = MetricsNode(tmp_path)
+    for status in (200, 500, 500, 200, 200, 200):
+        node.clock.advance(15)
+        node.collector.record_request(AccessLogEntry("app.example.com", status, 40, "web/http"))
+    metrics = await node.collector.collect(MetricsRequest(curves=True, recent=True))
+    assert metrics.step_s == 15
+    assert [row[-6:] for row in metrics.hosts[0].rows[:2]] == [(1,) * 6, (0, 1, 1, 0, 0, 0)]

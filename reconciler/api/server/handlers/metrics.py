@@ -62,6 +62,7 @@ async def collect_node_metrics(
     ctx: RequestContext,
     *,
     with_time_series: bool = False,
+    recent: bool = False,
     timeout_s: float = NODE_METRICS_TIMEOUT_S,
 ) -> dict[str, NodeMetrics]:
     """Fetch the metrics of every node that responds, by node name."""
@@ -75,7 +76,7 @@ async def collect_node_metrics(
     ]
     results = await asyncio.gather(
         *(
-            peers.call(name, METRICS_RPC, MetricsRequest(with_time_series), timeout_s)
+            peers.call(name, METRICS_RPC, MetricsRequest(with_time_series, recent), timeout_s)
             for name in up
         ),
         return_exceptions=True,
@@ -462,21 +463,22 @@ def _request_duration_samples(
 # -- time series and live usage --------------------------------------------------------------------
 
 
-async def show_time_series(ctx: RequestContext, _call: calls.ShowTimeSeries) -> TimeSeriesResponse:
+async def show_time_series(ctx: RequestContext, call: calls.ShowTimeSeries) -> TimeSeriesResponse:
     """Return the last day's time series of traffic per route host, and of CPU and memory usage per
     service.
 
     The values are combined over the nodes that respond.
     """
     state = await ctx.read_cluster_state()
-    node_metrics = await collect_node_metrics(ctx, with_time_series=True)
+    node_metrics = await collect_node_metrics(ctx, with_time_series=True, recent=call.recent)
+    if len({report.step_s for report in node_metrics.values()}) > 1:  # an older node
+        node_metrics = await collect_node_metrics(ctx, with_time_series=True)
+    step_s = max((report.step_s for report in node_metrics.values()), default=STEP_DURATION_S)
     from_s = max((item.from_s for item in node_metrics.values()), default=0)
     hosts: dict[str, list[list[int]]] = {}
     services: dict[str, list[list[int]]] = {}
     for report in node_metrics.values():
-        lag_steps = (
-            from_s - report.from_s
-        ) // STEP_DURATION_S  # its clock or response may be a step behind
+        lag_steps = (from_s - report.from_s) // step_s  # its clock or response may be a step behind
         for item in report.hosts:
             sums = hosts.setdefault(item.name, [[0] * STEPS_PER_DAY for _ in range(3)])
             for step, (requests, failed, slow_ms) in enumerate(
@@ -496,7 +498,7 @@ async def show_time_series(ctx: RequestContext, _call: calls.ShowTimeSeries) -> 
     return TimeSeriesResponse(
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
-        step=STEP_DURATION_S,
+        step=step_s,
         from_=responses.format_rfc3339(from_s * 1000),
         hosts=tuple(
             HostTrafficTimeSeries(
