@@ -19,7 +19,8 @@ class Alarm(msgspec.Struct, frozen=True, kw_only=True):
     `severity`: clients are affected `now`, something has `failed`, or it will fail `soon`. `what`:
     the summary. `cause`: the id of the alarm that caused this one. `who`: the impact. `line`: the
     suggested command. `told`: the alarm's lines in `mill status`, empty if another alarm's line
-    covers it. `part`: distinguishes alarms of the same kind and subject.
+    covers it. `part`: distinguishes alarms of the same kind and subject. `headline`: the effect on
+    users in a few words, if the first clause of `what` does not give it.
     """
 
     kind: AlarmKind
@@ -33,6 +34,7 @@ class Alarm(msgspec.Struct, frozen=True, kw_only=True):
     hint: str = ""
     line: str = ""
     part: str = ""
+    headline: str = ""
 
     @property
     def id(self) -> str:
@@ -51,6 +53,7 @@ def make_alarm(
     who: str = "",
     hint: str = "",
     line: str = "",
+    headline: str = "",
 ) -> Alarm:
     """Create an alarm whose summary is also its only line in `mill status`."""
     return Alarm(
@@ -64,6 +67,7 @@ def make_alarm(
         who=who,
         hint=hint,
         line=line,
+        headline=headline,
     )
 
 

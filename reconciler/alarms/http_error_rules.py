@@ -25,16 +25,18 @@ def evaluate_http_error_alarms(state: State, services: Collection[Alarm]) -> Ite
         if spec is None or not spec.routes:
             continue
         hosts = list(dict.fromkeys(route.host for route in spec.routes))
+        share = f"{episode.errors / episode.requests:.0%}"
         paths = f", mostly {format_name_list(list(episode.paths))}" if episode.paths else ""
         yield make_alarm(
             AlarmKind.ERRORS,
             name,
             "now",
             f"{name} is failing requests: {episode.errors} of {episode.requests} "
-            f"({episode.errors / episode.requests:.0%}) ended in an HTTP error{paths}",
+            f"({share}) ended in an HTTP error{paths}",
             since_ms=episode.since_ms,
             cause=next((down[other] for other in (name, *spec.depends_on) if other in down), ""),
             who=f"clients of {format_name_list(hosts)}",
             hint="check its logs; if the last change caused the errors, roll it back",
             line=f"mill logs {name}",
+            headline=f"{name} is failing {share} of its requests",
         )

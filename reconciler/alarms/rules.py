@@ -477,6 +477,7 @@ def _backup_alarms(state: State, observed: AlarmEvaluationInputs, now_ms: int) -
             overdue.text,
             since_ms=overdue.since_ms,
             who=overdue.impact,
+            headline=_describe_backup_problem(overdue),
             line=command,
         )
     images_without_backup = (
@@ -492,7 +493,17 @@ def _backup_alarms(state: State, observed: AlarmEvaluationInputs, now_ms: int) -
             f"the images of {format_name_list(images_without_backup)} exist only in "
             f"this cluster and have no backup: {backups.NO_STORE_MESSAGE}; {backups.NO_STORE_HINT}",
             who="these images are lost if all nodes are lost",
+            headline="some images have no backup",
         )
+
+
+def _describe_backup_problem(problem: backups.BackupProblem) -> str:
+    subject = {CLUSTER_BACKUP_KEY: "the cluster state", IMAGES_BACKUP_KEY: "the images"}.get(
+        problem.volume, f"volume {problem.volume}"
+    )
+    if problem.failed:
+        return f"the backup of {subject} failed"
+    return f"the backup of {subject} is overdue" if problem.since_ms else ""
 
 
 def _volume_alarms(state: State, observed: AlarmEvaluationInputs, now_ms: int) -> Iterator[Alarm]:
@@ -506,7 +517,8 @@ def _volume_alarms(state: State, observed: AlarmEvaluationInputs, now_ms: int) -
             observed.nodes[record.node].volume_sizes if record.node in observed.nodes else {}
         )
         used, warnings = volume_sizes.get(record.folder, -1), []
-        if size and used >= VOLUME_FULL_RATIO * size:
+        is_nearly_full = bool(size) and used >= VOLUME_FULL_RATIO * size
+        if is_nearly_full:
             warnings.append(
                 f"volume {name} on {record.node} uses {format_approximate_size(used)} of "
                 f"{format_approximate_size(size)} "
@@ -522,6 +534,7 @@ def _volume_alarms(state: State, observed: AlarmEvaluationInputs, now_ms: int) -
                 what=warnings[0],
                 told=tuple(warnings),
                 line=f"mill volume show {name}",
+                headline=f"volume {name} is nearly full" if is_nearly_full else "",
             )
 
 
@@ -571,6 +584,7 @@ def _certificate_alarms(
                 told=lines,
                 who=f"clients of {format_name_list(list(site.hosts))}",
                 line="mill routes",
+                headline=_describe_certificate_problem(site.hosts, is_rejected=is_expired),
             )
     if observed.login_errors:
         yield Alarm(
@@ -590,6 +604,7 @@ def _certificate_alarms(
             "soon",
             acme_error,
             line="mill certificates",
+            headline="certificates cannot be issued or renewed",
             since_ms=state.certificates[ACME_SERVER_ENTRY].failed_ms,
         )
     overflow_line = (
@@ -613,7 +628,17 @@ def _certificate_alarms(
             cause="certificate:authority" if acme_error else "",
             who=f"clients of {host}",
             line=f"mill certificates renew {host}",
+            headline=_describe_certificate_problem(
+                (host,), is_rejected=is_expired or record.pair is None
+            ),
         )
+
+
+def _describe_certificate_problem(hosts: Iterable[str], *, is_rejected: bool) -> str:
+    names = format_name_list(list(hosts), max_names=1)
+    if is_rejected:
+        return f"visitors of {names} get a certificate error"
+    return f"the certificate of {names} needs attention"
 
 
 def _needs_acme(state: State, now_ms: int) -> bool:

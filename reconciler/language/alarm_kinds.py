@@ -7,7 +7,12 @@ in this package because the manifest reader is the lowest layer that needs it.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import NamedTuple, Self
+from typing import Literal, NamedTuple, Self, get_args
+
+AlarmPriority = Literal["outage", "failure", "preproduction", "warning", "notice"]
+"""Worst first: production's users are affected; something failed; it failed in an environment such
+as staging; it can wait; a user intended it."""
+ALARM_PRIORITIES: tuple[AlarmPriority, ...] = get_args(AlarmPriority)
 
 
 class AlarmTraits(NamedTuple):

@@ -9,6 +9,7 @@ from msgspec import UNSET, UnsetType
 
 from reconciler.api.types.answers import ApiResponse
 from reconciler.api.types.changes import ChangeRow
+from reconciler.language.alarm_kinds import AlarmPriority
 
 
 class AlarmRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,6 +35,15 @@ class AlarmRow(msgspec.Struct, frozen=True, kw_only=True):
     also: tuple[str, ...] | UnsetType = UNSET
     last_change: ChangeRow | UnsetType = UNSET
     """The last change before the alarm started that may have caused it."""
+    headline: str | UnsetType = UNSET
+    """One short sentence about the effect on users. Only a root cause has it and `priority`."""
+    detail: str | UnsetType = UNSET
+    """The sentence that follows the headline."""
+    priority: AlarmPriority | UnsetType = UNSET
+    environment: str | UnsetType = UNSET
+    """The only environment that is affected, unless that is production."""
+    deploy: str | UnsetType = UNSET
+    """The failed or reverted deploy that the alarm is about."""
 
 
 class AlarmReceiverRow(msgspec.Struct, frozen=True, kw_only=True):

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
-from reconciler.alarms.alarm import Alarm, group_by_root_cause
+from reconciler.alarms.alarm import Alarm
 from reconciler.alarms.last_change_before_alarm import find_last_change_before_each_alarm
 from reconciler.alarms.rules import AlarmEvaluationInputs, evaluate_alarms
+from reconciler.alarms.user_impact import UserImpact, rank_alarm_groups
 from reconciler.api.address import is_loopback, parse_host
 from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import RequestContext
@@ -53,9 +55,11 @@ def format_alarm_lines(active_alarms: Iterable[Alarm]) -> tuple[str, ...]:
 
 
 def build_alarm_rows(active_alarms: tuple[Alarm, ...], ctx: RequestContext) -> tuple[AlarmRow, ...]:
-    alarms = [alarm for group in group_by_root_cause(active_alarms) for alarm in group]
+    groups = rank_alarm_groups(ctx.local_cluster_state, active_alarms)
+    alarms = [alarm for _, group in groups for alarm in group]
+    impacts = {group[0].id: impact for impact, group in groups}
     changes = find_last_change_before_each_alarm(ctx.local_cluster_state, alarms)
-    return tuple(
+    rows = (
         AlarmRow(
             id=active.id,
             kind=active.kind,
@@ -74,6 +78,18 @@ def build_alarm_rows(active_alarms: tuple[Alarm, ...], ctx: RequestContext) -> t
             silenced_until=_silenced_until(ctx, active.id, active.kind, active.subject) or UNSET,
         )
         for active in alarms
+    )
+    return tuple(_add_impact(row, impacts[row.id]) if row.id in impacts else row for row in rows)
+
+
+def _add_impact(row: AlarmRow, impact: UserImpact) -> AlarmRow:
+    return replace(
+        row,
+        headline=impact.headline,
+        detail=impact.detail or UNSET,
+        priority=impact.priority,
+        environment=impact.environment or UNSET,
+        deploy=impact.deploy or UNSET,
     )
 
 
