@@ -64,7 +64,9 @@ def build_change_view(change: ChangeRow, *, is_reverted: bool = False) -> Change
 
 def list_change_views(state: ClusterSnapshot, *, previews: bool = False) -> list[ChangeView]:
     """Return the recent changes, newest first; those of previews only if `previews` is set."""
-    reverted = {deploy.id for deploy in state.deploys if deploy.reverted_by}
+    reverted = {
+        deploy.id for deploy in state.deploys if deploy.reverted_by or deploy.rolled_back_by
+    }
     return [
         build_change_view(change, is_reverted=change.deploy in reverted)
         for change in state.changes

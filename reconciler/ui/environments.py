@@ -2,16 +2,30 @@
 
 from __future__ import annotations
 
+from functools import cached_property
+
 from msgspec.structs import replace
 
-from reconciler.api.types.rows import DeployRecord, ServiceRow, TaskRow
+from reconciler.api.types.changes import ChangeRow
+from reconciler.api.types.rows import DeployRecord, EventRow, ServiceRow, TaskRow
 from reconciler.api.types.sources import SourceRow
 from reconciler.api.types.volumes import VolumeRow
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 
 PRODUCTION, PREVIEWS = "production", "previews"
 """The groups of everything outside an environment, and of all previews."""
-FILTERED_SECTIONS = ("services", "deploys", "sources", "volumes", "tasks", "routes", "logs")
+FILTERED_SECTIONS = (
+    "",
+    "services",
+    "deploys",
+    "sources",
+    "volumes",
+    "tasks",
+    "routes",
+    "logs",
+    "events",
+)
+"""The pages that have the filter; "" is the home page."""
 
 
 class EnvironmentIndex:
@@ -31,10 +45,6 @@ class EnvironmentIndex:
         """Return the environments that have a source, service or task, production first."""
         names = {*self._sources.values(), *self._workloads.values()}
         return sorted(names, key=lambda name: (name != PRODUCTION, name == PREVIEWS, name))
-
-    def is_preproduction(self, environment: str) -> bool:
-        """Return whether users are served elsewhere, so that a failure here is not an outage."""
-        return environment not in (PRODUCTION, "prod") and PRODUCTION in self._workloads.values()
 
     def of_source(self, name: str) -> str:
         return self._sources.get(name, PRODUCTION)
@@ -57,6 +67,34 @@ class EnvironmentIndex:
             return self.of_workload(volume.services[0])
         return next((name for name in self.names if volume.name.endswith(f"-{name}")), PRODUCTION)
 
+    def _concerns(self, change: ChangeRow, name: str) -> bool:
+        """Return whether a change is in an environment. One without services, as of a node, is."""
+        if change.preview:
+            return name == PREVIEWS
+        if change.deploy in self._deploys:
+            return self._deploys[change.deploy] == name
+        return not change.services or name in map(self.of_workload, change.services)
+
+    def _is_event_in(self, event: EventRow, name: str) -> bool:
+        """Return whether an event is about an environment's resource, or about the cluster."""
+        if event.deploy:
+            return self._deploys.get(event.deploy, name) == name
+        subject = str(event.data.get("subject", ""))
+        workload = subject if subject in self._workloads else subject.rpartition("-")[0]
+        return self._other_subjects.get(subject, self._workloads.get(workload, name)) == name
+
+    @cached_property
+    def _deploys(self) -> dict[str, str]:
+        return {deploy.id: self.of_deploy(deploy) for deploy in self._state.deploys}
+
+    @cached_property
+    def _other_subjects(self) -> dict[str, str]:
+        return {
+            **self._sources,
+            **{volume.name: self.of_volume(volume) for volume in self._state.volumes},
+            **{route.host: self.of_workload(route.service) for route in self._state.routes},
+        }
+
     def select(self, name: str) -> ClusterSnapshot:
         """Return the cluster with only the resources of one environment."""
         state = self._state
@@ -67,6 +105,9 @@ class EnvironmentIndex:
             routes=tuple(row for row in state.routes if self.of_workload(row.service) == name),
             sources=tuple(row for row in state.sources if self.of_source(row.name) == name),
             deploys=tuple(row for row in state.deploys if self.of_deploy(row) == name),
+            running=tuple(row for row in state.running if self.of_deploy(row) == name),
+            changes=tuple(row for row in state.changes if self._concerns(row, name)),
+            events=tuple(row for row in state.events if self._is_event_in(row, name)),
             volumes=tuple(row for row in state.volumes if self.of_volume(row) == name),
         )
 

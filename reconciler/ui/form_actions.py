@@ -16,6 +16,7 @@ from reconciler.api.calls.deploys import (
     DeployCall,
     RestartServices,
     RollbackServices,
+    RollbackSource,
     ScaleService,
 )
 from reconciler.api.calls.nodes import DrainNode, UndrainNode
@@ -26,6 +27,7 @@ from reconciler.api.calls.tokens import RevokeToken
 from reconciler.api.calls.volumes import DeleteVolume
 from reconciler.api.types.alarms import SilenceAlarmRequest
 from reconciler.api.types.rows import RollbackServiceRequest, ScaleServiceRequest
+from reconciler.api.types.sources import RollbackSourceRequest
 from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 from reconciler.executor.requests import StartTaskRunRequest
 from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
@@ -70,6 +72,9 @@ def build_form_call(path: str, form: dict[str, str]) -> FormCall | None:
             return RestoreVolume(name)
         case ["volumes", name, "forget"] if confirmed_name == name:
             return DeleteVolume(name, lost=True)
+        case ["sources", name, "rollback", to, live] if to and live:
+            request = RollbackSourceRequest(to=to, expected_release=live)
+            return RollbackSource(name, request, detach=True)
         case ["sources", name, "sync"]:
             return SyncSource(name)
         case ["sources", name, "retry"]:

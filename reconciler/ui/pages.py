@@ -8,12 +8,15 @@ from itertools import groupby, takewhile
 from typing import TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from reconciler.api.calls.audit import ListAuditRecords
 from reconciler.api.calls.cluster import ShowStatus
 from reconciler.api.calls.volumes import ShowVolume
 from reconciler.api.types.rows import ClusterStatusResponse, ServiceRow
+from reconciler.api.types.sources import SourceRow
 from reconciler.api.types.tokens import AuditRow
+from reconciler.api.types.volumes import VolumeRow
 from reconciler.ui import capacity, detail_pages, event_history, settings_pages, view_models
 from reconciler.ui.alarm_cards import AlarmCard
 from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
@@ -25,6 +28,7 @@ from reconciler.ui.environments import EnvironmentIndex
 from reconciler.ui.event_history import EventHistoryTimeAxis, HistoryEntry
 from reconciler.ui.formatting import join_names
 from reconciler.ui.page import Page, PageRequest
+from reconciler.ui.source_releases import SourceReleases, fetch_source_releases
 from reconciler.ui.waiting_commit_plans import WaitingCommitPlanCache
 
 T = TypeVar("T")
@@ -44,11 +48,12 @@ async def load_page(
     waiting_plans: WaitingCommitPlanCache,
 ) -> Page | None:
     """Load the page at the request's path, or return None if there is no such page."""
+    cluster = state
     if request.environment and request.is_filterable:
         state = EnvironmentIndex(state).select(request.environment)
     match request.path.strip("/").split("/"):
         case [""]:
-            return _build_overview(state, cards, request)
+            return _build_overview(state, cluster, cards, request)
         case ["services"]:
             return _build_services(state, request.query.get("q"))
         case ["services", name] if state.find_service(name):
@@ -62,6 +67,8 @@ async def load_page(
             return await detail_pages.load_deploy(api, state, deploy, cards, live=request.live)
         case ["sources"]:
             return await _load_sources(api, state, waiting_plans)
+        case ["sources", name] if source := state.find_source(name):
+            return await _load_sources(api, state, waiting_plans, only=source)
         case ["nodes"]:
             return NodesPage(
                 node_views=view_models.build_node_views(state, cards),
@@ -80,7 +87,7 @@ async def load_page(
         case ["logs"]:
             return await detail_pages.load_logs(api, state, request)
         case ["events"]:
-            return await _load_events(api, state, request)
+            return await _load_events(api, state, cluster, request)
         case ["audit"]:
             return await _load_audit_log(api)
         case ["settings"] | ["settings", "secrets"]:
@@ -113,6 +120,9 @@ class OverviewPage(Page, frozen=True, kw_only=True):
     new_failure_count: int
     in_progress: list[tuple[DeployView, str]]
     service_rows: list[ServiceRow]
+    service_count: int
+    released_sources: list[SourceRow]
+    volume_rows: tuple[VolumeRow, ...]
     hidden_previews: set[str]
     memory_bars: list[capacity.NodeMemoryBar]
     failover: str
@@ -120,8 +130,9 @@ class OverviewPage(Page, frozen=True, kw_only=True):
 
 
 def _build_overview(
-    state: ClusterSnapshot, cards: list[AlarmCard], request: PageRequest
+    state: ClusterSnapshot, cluster: ClusterSnapshot, cards: list[AlarmCard], request: PageRequest
 ) -> OverviewPage:
+    """Build the home page for the selected environment. Nodes are shared by the whole `cluster`."""
     previews, running = request.shows_previews, {deploy.id for deploy in state.running}
     deploys = [build_deploy_view(state, deploy) for deploy in state.deploys if deploy.id in running]
     recent_changes = [
@@ -154,14 +165,17 @@ def _build_overview(
         service_rows=sorted(
             state.services, key=lambda service: service.replicas.healthy >= service.replicas.desired
         )[:MAX_OVERVIEW_SERVICES],
+        released_sources=[row for row in state.sources if row.release and not row.preview],
+        service_count=len(state.services),
+        volume_rows=state.volumes,
         hidden_previews={
             name
             for change in state.changes
             if change.preview and not previews
             for name in change.services
         },
-        memory_bars=capacity.build_node_memory_bars(state),
-        failover=capacity.describe_fault_tolerance(state),
+        memory_bars=capacity.build_node_memory_bars(cluster),
+        failover=capacity.describe_fault_tolerance(cluster),
         time_range=event_history.shortest_history_axis_for(state.now, timestamps),
     )
 
@@ -207,21 +221,47 @@ def _build_deploys(state: ClusterSnapshot, request: PageRequest) -> DeploysPage:
 
 
 class SourcesPage(Page, frozen=True, kw_only=True):
-    """The sources, those that are not synced first."""
+    """The sources, those that are not synced first. `only` is the source whose own page this is."""
 
     template = "sources.html"
     source_views: list[view_models.SourceView]
+    details_by_source: dict[str, SourceReleases]
+    only: SourceRow | None
 
 
 async def _load_sources(
-    api: InProcessApiClient, state: ClusterSnapshot, waiting_plans: WaitingCommitPlanCache
+    api: InProcessApiClient,
+    state: ClusterSnapshot,
+    waiting_plans: WaitingCommitPlanCache,
+    only: SourceRow | None = None,
 ) -> SourcesPage:
-    plans = await waiting_plans.fetch_plans(api, state)
+    if only is not None:
+        state = replace(state, sources=(only,))
+    plans, details = await asyncio.gather(
+        waiting_plans.fetch_plans(api, state),
+        asyncio.gather(
+            *(
+                fetch_source_releases(api, source, with_history=bool(only))
+                for source in state.sources
+            )
+        ),
+    )
+    details_by_source = dict(zip((source.name for source in state.sources), details, strict=True))
+
+    def build_view(source: SourceRow) -> view_models.SourceView:
+        view = view_models.build_source_view(state, source, plans.get(source.name))
+        # A source's own page has a button beside each release instead.
+        offers = () if only else details_by_source[source.name].offers.values()
+        rollbacks = [button for offer in offers for button in offer.buttons]
+        return replace(view, buttons=[*rollbacks, *view.buttons])
+
     return SourcesPage(
+        only=only,
+        details_by_source=details_by_source,
         source_views=[
-            view_models.build_source_view(state, source, plans.get(source.name))
+            build_view(source)
             for source in sorted(state.sources, key=lambda source: source.status == "synced")
-        ]
+        ],
     )
 
 
@@ -288,14 +328,18 @@ class EventsPage(Page, frozen=True, kw_only=True):
 
 
 async def _load_events(
-    api: InProcessApiClient, state: ClusterSnapshot, request: PageRequest
+    api: InProcessApiClient, state: ClusterSnapshot, cluster: ClusterSnapshot, request: PageRequest
 ) -> EventsPage:
     history = event_history.build_event_history(state, previews=request.shows_previews)
     at = request.query.get("at", "")
     past = (
         await _fetch_status_at(api, int(at)) if at.isdecimal() and int(at) < state.index else None
     )
-    first = min((event.index for event in state.events), default=state.index)
+    if past and request.environment:
+        then = EnvironmentIndex(replace(cluster, services=past.services, sources=past.sources))
+        selected = then.select(request.environment)
+        past = replace(past, services=selected.services, sources=selected.sources)
+    first = min((event.index for event in cluster.events), default=state.index)
     return EventsPage(
         days=_group_by_day(history, lambda entry: entry.at),
         selected_index=past.index if past else state.index,

@@ -107,13 +107,16 @@ def render_page(
     """Render a page for a signed-in user."""
     now, path = state.now, request.path
     section = path.strip("/").split("/")[0]
+    environment = request.environment if request.is_filterable else ""
+    nav_icons = alarm_icons_for_navigation_bar(cards)
+    # An alarm that may affect production is shown whatever the filter.
+    cards = [card for card in cards if not environment or card.environment in ("", environment)]
     worst = cards[0] if cards and cards[0].rank < RANK_WARNING else None
     shows_worst = (
         not section
         or (worst is not None and worst.link[0].startswith(path))
         or (isinstance(page, ServicePage) and worst in page.related_alarms)
     )
-    environment = request.environment if request.is_filterable else ""
     environments = EnvironmentIndex(state).names if request.is_filterable else []
     if environment and environment not in environments:
         environments.append(environment)
@@ -122,7 +125,7 @@ def render_page(
         path=path,
         section=section,
         pages=NAVIGATION_PAGES,
-        nav_icons=alarm_icons_for_navigation_bar(cards),
+        nav_icons=nav_icons,
         top_alarm=worst,
         banner_alarm=None if shows_worst else worst,
         other_alarms=cards[worst is not None :],

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
+from reconciler.fsm.http_errors import HttpErrorEpisode
 from reconciler.fsm.state_records import (
     DeployFailure,
     DeployTrigger,
@@ -171,3 +172,26 @@ async def test_headline_of_a_node_failure_names_the_services_that_are_down(
     client = await sign_in(sample.cluster)
     assert await read_text(client, "/", "h1") == "db is down."
     assert "db is down. node-2 is down." in await read_text(client, "/")
+
+
+async def test_filter_of_home_and_events_hides_no_alarm_of_production(
+    sample: SampleCluster,
+) -> None:
+    client = await sign_in(sample.cluster)
+    for path in ("/", "/events"):
+        assert "Add the basket" in await read_text(client, f"{path}?environment=staging")
+        assert "Count stock" not in await read_text(client, f"{path}?environment=staging")
+        assert "Add the basket" not in await read_text(client, f"{path}?environment=production")
+    await make_unhealthy(sample, "web-staging")
+    assert "web-staging is down" not in await read_text(client, "/?environment=production")
+    await make_unhealthy(sample, "thumbs")
+    assert await read_text(client, "/?environment=staging", "h1") == "thumbs is down."
+
+
+async def test_service_that_fails_requests_is_not_called_healthy(sample: SampleCluster) -> None:
+    episode = HttpErrorEpisode(since_ms=sample.ledger.state.time_ms, requests=274, errors=91)
+    await sample.ledger.propose_command(c.RecordHttpErrors("site", episode))
+    client = await sign_in(sample.cluster)
+    assert await read_text(client, "/", "h1") == "site is failing 33% of its requests."
+    assert "91 of 274" in await read_text(client, "/services/site")
+    assert "site is failing requests" in (await sample.cluster.client().get("/v1/status")).text

@@ -1,0 +1,118 @@
+"""The releases of a source, its warnings, and the buttons that roll the whole source back."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import msgspec
+
+from reconciler.api.calls.plans import PlanSourceRollback
+from reconciler.api.calls.releases import ListReleases
+from reconciler.api.calls.sources import ShowSource
+from reconciler.api.types.plans import SourceRollbackPlanResponse
+from reconciler.api.types.releases import ReleaseRow
+from reconciler.api.types.sources import SourceRow
+from reconciler.ui.action_buttons import ActionButton
+from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
+from reconciler.ui.formatting import capitalize_and_add_period, join_names
+from reconciler.ui.waiting_commit_plans import PLAN_TIMEOUT_S
+
+MAX_ROLLBACK_TARGETS = 5
+"""The cluster keeps five good releases, and each button needs a plan."""
+_VERB_BY_ACTION = {"update": "Replaces", "create": "Restores", "remove": "Removes"}
+
+
+class RollbackOffer(msgspec.Struct, frozen=True):
+    """The button that rolls back to a release, or the reason why there is none."""
+
+    buttons: list[ActionButton]
+    problem: str = ""
+
+
+class SourceReleases(msgspec.Struct, frozen=True, kw_only=True):
+    """The details of a source that the cluster status lacks. The keys are release ids."""
+
+    warnings: tuple[str, ...] = ()
+    releases: dict[str, ReleaseRow] = {}
+    offers: dict[str, RollbackOffer] = {}
+
+
+async def fetch_source_releases(
+    api: InProcessApiClient, source: SourceRow, *, with_history: bool
+) -> SourceReleases:
+    """Fetch a source's warnings and its default rollback, or `with_history` all its releases."""
+    warnings: tuple[str, ...] = ()
+    releases: tuple[ReleaseRow, ...] = ()
+    # The source may just have been removed, and an older leader does not list releases.
+    with contextlib.suppress(ApiResponseError):
+        if source.environment or (source.preview and with_history):
+            warnings = (await api.call(ShowSource(source.name))).warnings or ()
+        if with_history:
+            releases = (await api.call(ListReleases(source.name))).releases
+    candidates = [source.rollback_to.id] if source.rollback_to else []
+    candidates += [release.id for release in releases if release.state == "replaced"]
+    targets = list(dict.fromkeys(candidates))[:MAX_ROLLBACK_TARGETS]
+    if api.stale or source.preview:
+        targets = []
+    offers = await asyncio.gather(*(_fetch_offer(api, source, target) for target in targets))
+    return SourceReleases(
+        warnings=tuple(warning.removesuffix(".") for warning in warnings),
+        releases={release.id: release for release in releases},
+        offers=dict(zip(targets, offers, strict=True)),
+    )
+
+
+async def _fetch_offer(api: InProcessApiClient, source: SourceRow, target: str) -> RollbackOffer:
+    try:
+        async with asyncio.timeout(PLAN_TIMEOUT_S):
+            plan = await api.call(PlanSourceRollback(source.name, to=target))
+    except ApiResponseError as error:
+        return RollbackOffer([], capitalize_and_add_period(error.what))
+    except TimeoutError:
+        return RollbackOffer([], f"The plan timed out. Use mill git rollback {source.name}.")
+    return RollbackOffer([_build_rollback_button(source, plan)])
+
+
+def _build_rollback_button(source: SourceRow, plan: SourceRollbackPlanResponse) -> ActionButton:
+    """Describe the plan. The form names both releases, so that it does that or is rejected."""
+    name, target, live = source.name, plan.target, source.release
+    changes = [("release", _format_release(live) if live else "unknown", _format_release(target))]
+    changes += [
+        (f"secret {secret}", f"version {live.secrets[secret]}", f"version {version}")
+        for secret, version in target.secrets.items()
+        if live and live.secrets.get(secret, version) != version
+    ]
+    steps = [
+        f"{verb} {join_names(names)}."
+        for action, verb in _VERB_BY_ACTION.items()
+        if (names := _list_names_with_action(plan, action))
+    ] or ["No service or task changes."]
+    steps += [
+        f"{service.name} stops before it starts again."
+        for service in plan.services
+        if (service.action, service.strategy) == ("update", "recreate")
+    ]
+    return ActionButton(
+        name=f"Roll back to {target.commit[:7]}",
+        path=f"/sources/{name}/rollback/{target.id}/{plan.release or ''}",
+        command=f"mill git rollback {name} --to {target.id}",
+        submit_label=f"Roll back {name} to {target.commit[:7]}",
+        changes=tuple(changes),
+        steps=(
+            *steps,
+            *(f"Warning: {warning.removesuffix('.')}." for warning in plan.warnings),
+            f"Holds {name}, so that its branch does not undo the rollback.",
+        ),
+    )
+
+
+def _list_names_with_action(plan: SourceRollbackPlanResponse, action: str) -> list[str]:
+    return [
+        *(service.name for service in plan.services if service.action == action),
+        *(task.name for task in plan.tasks if task.action == action),
+    ]
+
+
+def _format_release(release: ReleaseRow) -> str:
+    return f"{release.commit[:7]} {release.subject}"
