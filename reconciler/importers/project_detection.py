@@ -2,28 +2,32 @@
 
 from __future__ import annotations
 
-import json
+import posixpath
 import re
 import shlex
 import tomllib
 from collections.abc import Iterable, Iterator
-from typing import Protocol
 
 import msgspec
 
+from reconciler.errors import NotFound
+from reconciler.importers import project_versions as versions
+from reconciler.importers.manifest_writer import TODO_PREFIX
+from reconciler.importers.procfiles import add_exec, read_procfile
+from reconciler.importers.project_directory import (
+    ProjectDirectory,
+    get_section,
+    list_gems,
+    list_npm_dependencies,
+    list_project_root,
+    read_code,
+    read_json_object,
+    read_sources,
+)
+from reconciler.importers.project_settings import find_django_settings
 
-class ProjectDirectory(Protocol):
-    """Read access to a project's files, by relative path."""
-
-    def read_text(self, path: str) -> str | None:
-        """Return a text file's content, or None."""
-        ...
-
-    def list_directory(self, path: str) -> tuple[str, ...] | None:
-        """Return the names directly in a subdirectory ("" for the root), or None if it does not
-        exist.
-        """
-        ...
+_LOOPBACK_SERVER_RE = re.compile(r"(?<![\w.])(uvicorn|hypercorn|daphne|runserver|flask run)(\s|$)")
+"""Servers that listen only on 127.0.0.1 by default."""
 
 
 class DetectedApp(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,27 +37,40 @@ class DetectedApp(msgspec.Struct, frozen=True, kw_only=True):
     - `dockerfile`: the Dockerfile to write, or "" if one exists.
     - `dockerfile_name`: the name of the file to build.
     - `port`: the port that it listens on.
-    - `assumptions`: guesses that the user should check.
+    - `is_port_known`: False if the port is a default that the code may ignore.
+    - `notes`: guesses that the user should check, and TODOs, which start with `TODO_PREFIX`.
     - `secrets`: required environment variables that are secret.
     - `dockerignore`: paths to exclude from the image.
-    - `health_path`: a path that returns 2xx once the app works.
+    - `health_path`: a path that returns 2xx once the app works, or "" if none is known.
     - `needs_init`: whether it needs an init process; as PID 1, Node.js ignores SIGTERM until it is
       killed.
+    - `is_static`: whether the image only serves files.
+    - `workdir`: the image's working directory, or "" if it is unknown.
+    - `entrypoint`: the existing Dockerfile's ENTRYPOINT as written, or "".
+    - `has_command`: whether the Dockerfile says what to run.
     """
 
     description: str
     dockerfile: str = ""
     dockerfile_name: str = "Dockerfile"
     port: int = 8000
-    assumptions: tuple[str, ...] = ()
+    is_port_known: bool = False
+    notes: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
     dockerignore: tuple[str, ...] = ()
-    health_path: str = "/"
+    health_path: str = ""
     needs_init: bool = False
+    is_static: bool = False
+    workdir: str = "/app"
+    entrypoint: str = ""
+    has_command: bool = True
 
 
 def detect_app(directory: ProjectDirectory) -> DetectedApp | None:
-    """Detect the application in a project directory, or return None."""
+    """Detect the application in a project directory, or return None.
+
+    Raises NotFound if the app cannot run in a container as it is configured.
+    """
     detectors = (
         (detect_app_from_dockerfile,)
         if detect_unsupported_language(directory)
@@ -66,12 +83,29 @@ def detect_app(directory: ProjectDirectory) -> DetectedApp | None:
             detect_static_site,
         )
     )
-    return next(filter(None, (detect(directory) for detect in detectors)), None)
+    app = next(filter(None, (detect(directory) for detect in detectors)), None)
+    if app is None or not app.dockerfile or app.is_static:
+        return app
+    return msgspec.structs.replace(app, notes=(*app.notes, *_list_start_todos(directory, app)))
 
 
-def list_project_root(directory: ProjectDirectory) -> tuple[str, ...]:
-    """Return the names at the top level of a project directory."""
-    return directory.list_directory("") or ()
+def _list_start_todos(directory: ProjectDirectory, app: DetectedApp) -> Iterator[str]:
+    """Yield the reasons why a generated Dockerfile may not give a server that can be reached."""
+    processes = read_procfile(directory)
+    if processes.keys() - {"release"} and "web" not in processes:
+        yield (
+            f"{TODO_PREFIX}the Procfile has no web process. If the app serves no HTTP, remove the "
+            "service with the route."
+        )
+    web = processes.get("web", "")
+    if _LOOPBACK_SERVER_RE.search(web) and not re.search(r"0\.0\.0\.0|::|\$\{?HOST", web):
+        yield f"{TODO_PREFIX}make the web process in the Dockerfile listen on 0.0.0.0:$PORT."
+    scripts = get_section(read_json_object(directory, "package.json"), "scripts")
+    if "build" in scripts and not app.description.startswith("JavaScript"):
+        yield (
+            f"{TODO_PREFIX}the Dockerfile does not run the build script of package.json. If the "
+            "app needs its output, add Node.js and that step."
+        )
 
 
 def render_dockerfile(
@@ -87,37 +121,22 @@ def render_dockerfile(
         "WORKDIR /app",
         *steps,
         f"ENV PORT={port} {settings}".rstrip(),
-        f"CMD exec {start}",
+        f"CMD {add_exec(start)}",
     )
     return "\n".join(lines) + "\n"
-
-
-def parse_major_minor_version(text: str | None, default: str) -> str:
-    """Extract MAJOR.MINOR, as used in image tags, from the text of a file such as
-    `.python-version`.
-    """
-    match = re.search(r"\d+\.\d+", text or "")
-    return match[0] if match else default
 
 
 def missing_entry_point_hint(name: str) -> str:
     """Return instructions for the user when none of the usual entry point files exists."""
     return (
-        f"{name} not found: set the start command in the last line of the Dockerfile, and make "
-        "the app listen on 0.0.0.0:$PORT"
+        f"{TODO_PREFIX}{name} not found: set the start command in the last line of the Dockerfile, "
+        "and make the app listen on 0.0.0.0:$PORT"
     )
-
-
-def procfile_web_command(procfile: str | None) -> str:
-    """Return the command of a Procfile's `web` process, or ""."""
-    match = re.search(r"(?m)^web:[ \t]*(\S.*?)\s*$", procfile or "")
-    return match[1].removeprefix("exec ") if match else ""
 
 
 # JavaScript and TypeScript apps, and static sites built with their tools.
 
 
-DEFAULT_NODEJS_VERSION = "24"
 NODEJS_PORT = 3000
 _NODEJS_DOCKERIGNORE = ("**/node_modules", "npm-debug.log")
 _JAVASCRIPT_ENTRY_POINTS = tuple(
@@ -145,15 +164,14 @@ _INSTALL_BUILD_TOOLS_STEP = (
 )
 """No Bun image includes these tools."""
 _JS_PACKAGE_MANAGERS = (
-    ("bun.lock", "bun", "", "bun install --frozen-lockfile"),
-    ("bun.lockb", "bun", "", "bun install --frozen-lockfile"),
-    ("pnpm-lock.yaml", "pnpm", "npm install -g pnpm", "pnpm install --frozen-lockfile"),
-    ("yarn.lock", "yarn", "", "yarn install --frozen-lockfile"),
-    ("package-lock.json", "npm", "", "npm ci"),
+    ("bun.lock", "bun", "bun install --frozen-lockfile"),
+    ("bun.lockb", "bun", "bun install --frozen-lockfile"),
+    ("pnpm-lock.yaml", "pnpm", "pnpm install --frozen-lockfile"),
+    ("yarn.lock", "yarn", "yarn install --frozen-lockfile"),
+    ("npm-shrinkwrap.json", "npm", "npm ci"),
+    ("package-lock.json", "npm", "npm ci"),
 )
-"""Rows of (lock file, package manager, command that installs the manager, command that installs
-packages).
-"""
+"""Rows of (lock file, package manager, command that installs the locked packages)."""
 _BUN_COMMAND_RE = re.compile(r"(?:^|[;&|(])\s*(?:\w+=\S*\s+)*bunx?(?:\s|$)")
 _INSTALL_NEEDS_SOURCES_RE = re.compile(
     r'"((pre|post)?install|prepare|patchedDependencies)":'
@@ -165,6 +183,7 @@ does.
 _START_COMMAND_BY_FRAMEWORK = {
     "@astrojs/node": "env HOST=0.0.0.0 node dist/server/entry.mjs",
     "@sveltejs/adapter-node": "node build",
+    "next": "node_modules/.bin/next start",
     "nuxt": "node .output/server/index.mjs",
 }
 """The command that starts each framework's build output, if package.json has no start script."""
@@ -175,12 +194,15 @@ _OUTPUT_DIR_BY_SITE_TOOL = {
     "@vue/cli-service": "dist",
     "astro": "dist",
     "gatsby": "public",
+    "next": "out",
     "react-scripts": "build",
     "vite": "dist",
 }
 """The directory to which each tool writes a static site."""
+_NODEJS_SERVER_PACKAGES = frozenset({"express", "fastify", "koa", "hono", "@remix-run/node"})
+"""With one of these, Vite builds only a part of the app."""
 _DEV_SERVER_RE = re.compile(
-    r"\b(astro dev|docusaurus start|gatsby develop|ng serve|react-scripts start"
+    r"\b(astro dev|next dev|docusaurus start|gatsby develop|ng serve|react-scripts start"
     r"|vite(?= (?:dev|preview|serve|-)|\s*$))"
 )
 """Development servers, which the `start` script of a static site usually runs."""
@@ -190,17 +212,19 @@ def detect_nodejs(directory: ProjectDirectory) -> DetectedApp | None:
     """Detect a JavaScript or TypeScript app from package.json."""
     if "package.json" not in list_project_root(directory):
         return None
-    try:
-        package = json.loads(directory.read_text("package.json") or "")
-    except ValueError:
-        package = None
-    if not isinstance(package, dict):
-        package = {}
-    scripts = _package_section(package, "scripts")
+    package = _read_package(directory)
+    scripts = get_section(package, "scripts")
     manager, install = _nodejs_install_steps(directory, package)
     steps = [
         *install,
         *(["COPY . ."] if "COPY . ." not in install else []),
+        *(
+            ["RUN node_modules/.bin/prisma generate"]
+            if "prisma" in list_npm_dependencies(package)
+            and directory.read_text("prisma/schema.prisma")
+            and "prisma generate" not in str(scripts.get("build")) + str(scripts.get("postinstall"))
+            else []
+        ),
         *([f"RUN {manager} run build"] if "build" in scripts else []),
     ]
     lock_file = next(
@@ -210,24 +234,30 @@ def detect_nodejs(directory: ProjectDirectory) -> DetectedApp | None:
         _NATIVE_NPM_PACKAGE_RE.search(directory.read_text("package.json") or "")
         or (lock_file and _NATIVE_BUILD_TOOL_RE.search(directory.read_text(lock_file) or ""))
     )
-    base = f"node:{_nodejs_version(directory, package)}{'' if needs_build_tools else '-slim'}"
+    version = versions.find_nodejs_version(directory, package)
+    base = f"node:{version}{'' if needs_build_tools else '-slim'}"
     if manager == "bun":
+        version = versions.find_package_manager_version(directory, package, "bun") or "1"
         base, steps = (
-            "oven/bun:1-slim",
+            f"oven/bun:{version}-slim",
             [*([_INSTALL_BUILD_TOOLS_STEP] if needs_build_tools else []), *steps],
         )
     start_command, assumption = (
-        procfile_web_command(directory.read_text("Procfile"))
-        or _nodejs_start_command(package, manager),
+        read_procfile(directory).get("web", "") or _nodejs_start_command(package, manager),
         "",
     )
-    output = _static_site_output_dir(package) if not start_command else ""
+    is_exported = "next" in list_npm_dependencies(package) and re.search(
+        r"""output:\s*["']export""", _read_config(directory, "next")
+    )
+    output = _static_site_output_dir(directory, package) if is_exported or not start_command else ""
     if output:
         return DetectedApp(
             description=f"static site built with {manager}, detected from package.json",
             port=80,
+            is_port_known=True,
+            is_static=True,
             dockerignore=_NODEJS_DOCKERIGNORE,
-            assumptions=(f"{manager} run build writes the site to {output}/",),
+            notes=(f"{manager} run build writes the site to {output}/",),
             dockerfile=_static_site_dockerfile(base, steps, output),
         )
     if not start_command:
@@ -242,23 +272,75 @@ def detect_nodejs(directory: ProjectDirectory) -> DetectedApp | None:
             if exists
             else missing_entry_point_hint(name)
         )
+    # A Procfile may name the programs of packages, as scripts do.
+    path = " PATH=/app/node_modules/.bin:$PATH" if read_procfile(directory) else ""
     return DetectedApp(
         description="JavaScript, detected from package.json",
         port=NODEJS_PORT,
         dockerignore=_NODEJS_DOCKERIGNORE,
         needs_init=manager != "bun",
-        assumptions=(assumption,) if assumption else (),
+        notes=(assumption,) if assumption else (),
         dockerfile=render_dockerfile(
-            base, steps, port=NODEJS_PORT, start=start_command, settings="NODE_ENV=production"
+            base,
+            steps,
+            port=NODEJS_PORT,
+            start=start_command,
+            settings=f"NODE_ENV=production{path}",
         ),
     )
+
+
+def _read_config(directory: ProjectDirectory, tool: str) -> str:
+    return "".join(read_code(directory, f"{tool}.config.{kind}") for kind in ("js", "mjs", "ts"))
+
+
+def _read_package(directory: ProjectDirectory) -> dict[str, object]:
+    """Return package.json, without the SvelteKit adapters that the project does not use.
+
+    Raises NotFound if the file is not JSON, or the adapter builds for a hosting platform.
+    """
+    package = read_json_object(directory, "package.json")
+    if not package and "".join((directory.read_text("package.json") or "").split()) != "{}":
+        raise NotFound(
+            "cannot generate a Dockerfile: package.json is not a valid JSON object",
+            hint="correct the file and try again",
+        )
+    dependencies = list_npm_dependencies(package)
+    if "astro" in dependencies and (
+        adapter := re.search(
+            r"@astrojs/(vercel|netlify|cloudflare)", _read_config(directory, "astro")
+        )
+    ):
+        raise NotFound(
+            f"cannot generate a Dockerfile: {adapter[0]} builds for a hosting platform",
+            hint="use the adapter @astrojs/node for a server, or none for a static site",
+        )
+    if "@sveltejs/kit" not in dependencies:
+        return package
+    installed = {name for name in dependencies if "adapter-" in name}
+    config = _read_config(directory, "svelte") + _read_config(directory, "vite")
+    used = set(re.findall(r"@sveltejs/adapter-\w+", config)) or installed
+    scripts = get_section(package, "scripts")
+    has_start = read_procfile(directory).get("web") or not _DEV_SERVER_RE.search(
+        str(scripts.get("start", "vite"))
+    )
+    is_supported = used & {"@sveltejs/adapter-node", "@sveltejs/adapter-static"}
+    if not is_supported and not (has_start and any("@sveltejs/" not in name for name in used)):
+        raise NotFound(
+            "cannot generate a Dockerfile: SvelteKit builds nothing that runs in a container with "
+            f"{', '.join(sorted(used)) or 'no adapter'}",
+            hint="in svelte.config.js, use @sveltejs/adapter-node for a server, or "
+            "@sveltejs/adapter-static for a static site",
+        )
+    names = (dependencies - installed) | used
+    return package | {"dependencies": dict.fromkeys(names, ""), "devDependencies": {}}
 
 
 def _nodejs_start_command(package: dict[str, object], manager: str) -> str:
     """Return the start command implied by package.json, or "" if there is none or only a
     development server.
     """
-    scripts = _package_section(package, "scripts")
+    scripts = get_section(package, "scripts")
     for name in ("start:prod", "start"):
         if name in scripts and not _DEV_SERVER_RE.search(str(scripts[name])):
             return f"{manager} run {name}"
@@ -266,17 +348,10 @@ def _nodejs_start_command(package: dict[str, object], manager: str) -> str:
         (
             start
             for candidate, start in _START_COMMAND_BY_FRAMEWORK.items()
-            if candidate in _npm_dependencies(package)
+            if candidate in list_npm_dependencies(package)
         ),
         "",
     )
-
-
-def _npm_dependencies(package: dict[str, object]) -> set[str]:
-    return {
-        *_package_section(package, "dependencies"),
-        *_package_section(package, "devDependencies"),
-    }
 
 
 def _find_nodejs_entry_point(
@@ -285,7 +360,7 @@ def _find_nodejs_entry_point(
     """Return the entry point file, and whether it exists."""
     main = package.get("main")
     declared = main if isinstance(main, str) and re.fullmatch(r"[\w./-]+", main) else ""
-    if declared and "build" in _package_section(package, "scripts"):
+    if declared and "build" in get_section(package, "scripts"):
         return declared, True  # build output is not committed, so assume that it exists
     existing = next(
         (
@@ -303,26 +378,6 @@ def _find_nodejs_entry_point(
     return existing or declared or "index.js", bool(existing)
 
 
-def _package_section(package: dict[str, object], name: str) -> dict[str, object]:
-    section = package.get(name)
-    return section if isinstance(section, dict) else {}
-
-
-def _nodejs_version(directory: ProjectDirectory, package: dict[str, object]) -> str:
-    """Return the major Node.js version that the project asks for, as an image tag."""
-    exact = re.search(
-        r"\d+", directory.read_text(".nvmrc") or directory.read_text(".node-version") or ""
-    )
-    if exact:
-        return exact[0]
-    requested = str(_package_section(package, "engines").get("node", ""))
-    match = re.search(r"\d+", requested)
-    if not match:
-        return DEFAULT_NODEJS_VERSION
-    lower_bound = re.search(r">|\|\|", requested)
-    return max(match[0], DEFAULT_NODEJS_VERSION, key=int) if lower_bound else match[0]
-
-
 def _nodejs_install_steps(
     directory: ProjectDirectory, package: dict[str, object]
 ) -> tuple[str, list[str]]:
@@ -335,20 +390,29 @@ def _nodejs_install_steps(
         or "pnpm-workspace.yaml" in root_files
         or bool(_INSTALL_NEEDS_SOURCES_RE.search(directory.read_text("package.json") or ""))
     )
-    lock, manager, setup, install = next(
-        (row for row in _JS_PACKAGE_MANAGERS if row[0] in root_files),
-        ("", "npm", "", "npm install"),
+    declared = str(package.get("packageManager") or "").partition("@")[0]
+    if declared not in ("npm", "pnpm", "yarn", "bun"):
+        declared = ""
+    lock, manager, install = next(
+        (row for row in _JS_PACKAGE_MANAGERS if row[0] in root_files and declared in ("", row[1])),
+        ("", declared or "npm", f"{declared or 'npm'} install"),
     )
     if manager != "bun" and _uses_bun(root_files, package, locked=bool(lock)):
-        manager, setup, install = "bun", "", "bun install"
-    if manager == "yarn" and (
-        ".yarnrc.yml" in root_files or "__metadata:" in (directory.read_text(lock) or "")
+        manager, install = "bun", "bun install"
+    version = versions.find_package_manager_version(directory, package, manager)
+    setup = ""
+    if manager == "pnpm" or (manager == "npm" and version):
+        setup = f"npm install -g {manager}@{version}".rstrip("@")
+    elif manager == "yarn" and (
+        ".yarnrc.yml" in root_files
+        or "__metadata:" in (directory.read_text(lock) or "")
+        or version.partition(".")[0] not in ("", "1")
     ):
-        setup, install, needs_sources = (
-            "npm install -g corepack && corepack enable",
-            "yarn install --immutable",
-            True,
-        )
+        # The image's Yarn 1 has the same path as Corepack's.
+        setup, needs_sources = "npm install -g --force corepack && corepack enable", True
+        install = "yarn install --immutable" if lock else install
+    elif manager == "yarn" and "." in version:
+        setup = f"npm install -g --force yarn@{version}"
     return manager, [
         *([f"RUN {setup}"] if setup else []),
         "COPY . ."
@@ -370,7 +434,7 @@ def _uses_bun(root_files: tuple[str, ...], package: dict[str, object], *, locked
     If another tool's lock file or name is present, only the start script counts: many projects test
     with Bun but run on Node.js.
     """
-    scripts = _package_section(package, "scripts")
+    scripts = get_section(package, "scripts")
     declared_manager = str(package.get("packageManager") or "").partition("@")[0]
     if locked or declared_manager not in ("", "bun"):
         return any(
@@ -379,22 +443,22 @@ def _uses_bun(root_files: tuple[str, ...], package: dict[str, object], *, locked
     return bool(
         declared_manager
         or "bunfig.toml" in root_files
-        or _npm_dependencies(package) & {"@types/bun", "bun-types"}
+        or list_npm_dependencies(package) & {"@types/bun", "bun-types"}
         or any(_BUN_COMMAND_RE.search(str(script)) for script in scripts.values())
     )
 
 
-def _static_site_output_dir(package: dict[str, object]) -> str:
+def _static_site_output_dir(directory: ProjectDirectory, package: dict[str, object]) -> str:
     """Return the directory to which a static site is built, or "" if the project is not one."""
-    if "build" not in _package_section(package, "scripts"):
+    dependencies = list_npm_dependencies(package)
+    if "build" not in get_section(package, "scripts"):
         return ""
-    return next(
-        (
-            output
-            for candidate, output in _OUTPUT_DIR_BY_SITE_TOOL.items()
-            if candidate in _npm_dependencies(package)
-        ),
-        "",
+    tool = next((name for name in _OUTPUT_DIR_BY_SITE_TOOL if name in dependencies), "")
+    if tool == "vite" and dependencies & _NODEJS_SERVER_PACKAGES:
+        return ""
+    configured = re.search(r"""outDir:\s*["']([\w./-]+)["']""", _read_config(directory, tool))
+    return (
+        posixpath.normpath(configured[1]) if configured else _OUTPUT_DIR_BY_SITE_TOOL.get(tool, "")
     )
 
 
@@ -423,14 +487,17 @@ def _static_site_dockerfile(base: str, steps: list[str], output: str) -> str:
 # Python apps.
 
 
-DEFAULT_PYTHON_VERSION = "3.13"
 PYTHON_PORT = 8000
 _PYTHON_DEPENDENCY_FILES = (
     "uv.lock",
     "poetry.lock",
     "Pipfile.lock",
     "requirements.txt",
+    "Pipfile",
     "pyproject.toml",
+)
+_PYTHON_PRODUCTION_FILES = tuple(
+    f"requirements/{name}.txt" for name in ("production", "prod", "base")
 )
 _PYTHON_ENTRY_POINTS = ("app.py", "main.py", "server.py", "wsgi.py", "asgi.py", "run.py")
 _PYTHON_DOCKERIGNORE = (".venv", "venv", "**/__pycache__", "**/*.pyc")
@@ -458,12 +525,24 @@ def detect_python(directory: ProjectDirectory) -> DetectedApp | None:
     """Detect a Python app from its dependency file or a conventional entry point."""
     root_files = list_project_root(directory)
     dependency_file = next((name for name in _PYTHON_DEPENDENCY_FILES if name in root_files), "")
-    if not dependency_file and not any(name in root_files for name in _PYTHON_ENTRY_POINTS):
+    if not dependency_file and not {"manage.py", *_PYTHON_ENTRY_POINTS} & {*root_files}:
         return None
+    dependency_file = dependency_file or next(
+        (path for path in _PYTHON_PRODUCTION_FILES if directory.read_text(path) is not None), ""
+    )
+    project = _read_pyproject(directory)
+    version = versions.find_python_version(
+        directory, str(project.get("requires-python") or project.get("python") or "")
+    )
     dependencies = "\n".join(
-        filter(None, map(directory.read_text, _PYTHON_DEPENDENCY_FILES))
+        read_code(directory, path)
+        for path in (*_PYTHON_DEPENDENCY_FILES, *_PYTHON_PRODUCTION_FILES)
     ).lower()
     kind, start, assumption, extra_steps = _python_start_command(directory, dependencies)
+    settings = "".join(find_django_settings(read_sources(directory)).values())
+    if "STATIC_ROOT" in settings and "collectstatic" not in start:
+        # The settings often need the environment, which the build does not have.
+        start = f"python manage.py collectstatic --noinput && {start}"
     slim = (
         ""
         if _NATIVE_PYTHON_PACKAGE_RE.search(dependencies)
@@ -484,9 +563,9 @@ def detect_python(directory: ProjectDirectory) -> DetectedApp | None:
         description=f"Python{kind}, detected from {dependency_file or 'its files'}",
         port=PYTHON_PORT,
         dockerignore=_PYTHON_DOCKERIGNORE,
-        assumptions=(assumption,) if assumption else (),
+        notes=(assumption,) if assumption else (),
         dockerfile=render_dockerfile(
-            f"python:{_python_version(directory)}{slim}",
+            f"python:{version}{slim}",
             steps,
             port=PYTHON_PORT,
             start=start,
@@ -494,26 +573,6 @@ def detect_python(directory: ProjectDirectory) -> DetectedApp | None:
             settings=f"PYTHONUNBUFFERED=1{' PYTHONPATH=/app/src' if 'src' in root_files else ''}",
         ),
     )
-
-
-def _python_version(directory: ProjectDirectory) -> str:
-    requested = directory.read_text(".python-version") or directory.read_text("runtime.txt")
-    if requested:
-        return parse_major_minor_version(requested, DEFAULT_PYTHON_VERSION)
-    exact = re.search(r'python_version = "(3\.\d+)', directory.read_text("Pipfile") or "")
-    project = _read_pyproject(directory)
-    constraint = str(project.get("requires-python") or project.get("python") or "")
-    exact = exact or re.search(r"(?:^|==|~=?)\s*(3\.\d+)", constraint)
-    if exact:
-        return exact[1]
-    lower_bound = re.search(r"(?:>=?|\^)\s*3\.(\d+)", constraint)
-    minor = max(
-        int(DEFAULT_PYTHON_VERSION.partition(".")[2]), int(lower_bound[1]) if lower_bound else 0
-    )
-    upper_bound = re.search(r"<(=?)\s*3\.(\d+)(\.[1-9])?", constraint)
-    if upper_bound:
-        minor = min(minor, int(upper_bound[2]) - (not upper_bound[1] and not upper_bound[3]))
-    return f"3.{minor}"
 
 
 def _read_pyproject(directory: ProjectDirectory) -> dict[str, object]:
@@ -544,7 +603,9 @@ def _python_dependency_steps(directory: ProjectDirectory, dependency_file: str) 
             yield "ENV PATH=/app/.venv/bin:$PATH"
         case "poetry.lock":
             # Use a separate venv, or Poetry would replace its own packages while running.
-            yield "RUN pip install --no-cache-dir poetry && python -m venv /app/.venv"
+            writer = re.search(r"by Poetry (\d[\d.]*\d)", directory.read_text("poetry.lock") or "")
+            poetry = f"poetry=={writer[1]}" if writer else "poetry"
+            yield f"RUN pip install --no-cache-dir {poetry} && python -m venv /app/.venv"
             yield "ENV VIRTUAL_ENV=/app/.venv PATH=/app/.venv/bin:$PATH"
             yield "COPY pyproject.toml poetry.lock ./"
             yield "RUN poetry install --only main --no-root"
@@ -552,6 +613,13 @@ def _python_dependency_steps(directory: ProjectDirectory, dependency_file: str) 
             yield "RUN pip install --no-cache-dir pipenv"
             yield "COPY Pipfile Pipfile.lock ./"
             yield "RUN pipenv install --system --deploy"
+        case "Pipfile":
+            yield "RUN pip install --no-cache-dir pipenv"
+            yield "COPY Pipfile ./"
+            yield "RUN pipenv lock && pipenv install --system"
+        case _ if dependency_file in _PYTHON_PRODUCTION_FILES:
+            yield "COPY requirements requirements"
+            yield f"RUN pip install --no-cache-dir -r {dependency_file}"
         case "requirements.txt":
             requirements = directory.read_text("requirements.txt") or ""
             references_other_files = re.search(
@@ -592,9 +660,10 @@ def _python_start_command(
 
     Return (framework label, start command, assumption, steps that install an unlisted server).
     """
-    web = procfile_web_command(directory.read_text("Procfile"))
+    web = read_procfile(directory).get("web", "")
     if web:
-        return "", web, "", []
+        servers = re.findall(r"(?:^|\s)(gunicorn|uvicorn)\s", web)[:1]
+        return "", web, "", [*(_server_install_steps(servers[0], dependencies) if servers else ())]
     if "manage.py" in list_project_root(directory):
         return _django_start_command(directory, dependencies)
     for path in _candidate_app_modules(directory):
@@ -695,12 +764,15 @@ def _python_server_command(kind: str, path: str, target: str) -> str:
 def _django_start_command(
     directory: ProjectDirectory, dependencies: str
 ) -> tuple[str, str, str, list[str]]:
-    match = re.search(r"""['"]([\w.]+)\.settings""", directory.read_text("manage.py") or "")
+    settings = "".join(find_django_settings(read_sources(directory)).values())
+    match = re.search(r"""WSGI_APPLICATION = ['"]([\w.]+)\.wsgi\.""", settings) or re.search(
+        r"""['"]([\w.]+)\.settings""", directory.read_text("manage.py") or ""
+    )
     project = match[1] if match else "project"
     return (
         " (Django)",
         f"gunicorn --bind 0.0.0.0:$PORT {project}.wsgi",
-        f"{project}.wsgi is the application; ALLOWED_HOSTS must include the route's host",
+        f"{project}.wsgi is the application" if match else missing_entry_point_hint("wsgi.py"),
         _server_install_steps("gunicorn", dependencies),
     )
 
@@ -713,7 +785,6 @@ def _server_install_steps(server: str, dependencies: str) -> list[str]:
 # Ruby and Go apps, static sites, and projects with their own Dockerfile.
 
 
-DEFAULT_RUBY_VERSION, DEFAULT_GO_VERSION = "3.4", "1.25"
 RACK_SERVER_COMMANDS = {
     "puma": "puma -b tcp://0.0.0.0:$PORT",
     "unicorn": "unicorn -l 0.0.0.0:$PORT",
@@ -740,17 +811,23 @@ def detect_app_from_dockerfile(directory: ProjectDirectory) -> DetectedApp | Non
     )
     if not name:
         return None
-    text = directory.read_text(name) or ""
+    text = re.sub(r"\\[ \t]*\n", " ", read_code(directory, name))
+    instructions = _final_stage_instructions(text)
     base, (secret, assumption, health) = _final_base_image(text), _rails_settings(directory)
     port = _dockerfile_port(text) or (80 if base in _PORT_80_IMAGES else 0)
     return DetectedApp(
         description=f"uses the existing {name}",
         dockerfile_name=name,
         port=port or 8080,
+        is_port_known=bool(port),
+        is_static=base in _PORT_80_IMAGES,
+        workdir="" if "$" in instructions.get("WORKDIR", "$") else instructions["WORKDIR"],
+        entrypoint=instructions.get("ENTRYPOINT", ""),
+        has_command=bool(instructions.keys() & {"CMD", "ENTRYPOINT"}),
         needs_init=base == "node",
         health_path=health,
         secrets=(secret,) if secret else (),
-        assumptions=tuple(
+        notes=tuple(
             filter(
                 None,
                 (
@@ -762,6 +839,22 @@ def detect_app_from_dockerfile(directory: ProjectDirectory) -> DetectedApp | Non
             )
         ),
     )
+
+
+def _final_stage_instructions(text: str) -> dict[str, str]:
+    """Return the WORKDIR, ENTRYPOINT and CMD of a Dockerfile's last stage, also inherited ones."""
+    stages: dict[str, dict[str, str]] = {}
+    stage: dict[str, str] = {}
+    for word, rest in re.findall(r"(?mi)^[ \t]*(FROM|WORKDIR|ENTRYPOINT|CMD)[ \t]+(.*\S)", text):
+        match word.upper(), [part for part in rest.lower().split() if not part.startswith("--")]:
+            case "FROM", [base, *alias]:
+                stage = stages["".join(alias[1:])] = dict(stages.get(base, {}))
+            case "WORKDIR", _:
+                path = posixpath.join(stage.get("WORKDIR", "/"), rest.strip("\"'"))
+                stage["WORKDIR"] = posixpath.normpath(path)
+            case keyword, _:
+                stage[keyword] = rest
+    return stage
 
 
 def _final_base_image(text: str) -> str:
@@ -789,16 +882,20 @@ def detect_ruby(directory: ProjectDirectory) -> DetectedApp | None:
     gems = directory.read_text("Gemfile")
     if gems is None:
         return None
-    gem_names = re.findall(r"""(?m)^\s*gem\s+['"]([\w-]+)""", gems)
+    gem_names = list_gems(directory)
     rails = "rails" in gem_names
-    version = parse_major_minor_version(
-        directory.read_text(".ruby-version")
-        or next(iter(re.findall(r"(?m)^\s*ruby\s+(.+)$", gems)), None),
-        DEFAULT_RUBY_VERSION,
-    )
+    version = versions.find_ruby_version(directory)
     locked = " Gemfile.lock" if "Gemfile.lock" in list_project_root(directory) else ""
-    steps = [f"COPY Gemfile{locked} ./", "RUN bundle install", "COPY . ."]
-    start = procfile_web_command(directory.read_text("Procfile"))
+    reads_other_files = re.search(
+        r"gemspec|eval_gemfile|\b(path|file):|:path\b|File\.|require_rel", gems
+    )
+    steps = (
+        ["COPY . .", "RUN bundle install"]
+        if reads_other_files
+        else [f"COPY Gemfile{locked} ./", "RUN bundle install", "COPY . ."]
+    )
+    steps.insert(0, "ENV BUNDLE_WITHOUT=development:test")
+    start = read_procfile(directory).get("web", "")
     if rails:
         steps[:0] = ["ENV RAILS_ENV=production RAILS_LOG_TO_STDOUT=1 RAILS_SERVE_STATIC_FILES=1"]
         if re.search(r"sprockets|propshaft", gems):
@@ -835,10 +932,10 @@ def detect_ruby(directory: ProjectDirectory) -> DetectedApp | None:
     return DetectedApp(
         description=f"Ruby{' on Rails' if rails else ''}, detected from Gemfile",
         port=3000,
-        assumptions=(assumption,) if assumption else (),
+        notes=(assumption,) if assumption else (),
         secrets=(secret,) if secret else (),
         health_path=health,
-        dockerignore=("log", "tmp", "vendor/bundle"),
+        dockerignore=("log/*", "tmp/*", "!tmp/pids", "vendor/bundle", "config/master.key"),
         dockerfile=render_dockerfile(f"ruby:{version}", steps, port=3000, start=start),
     )
 
@@ -847,14 +944,18 @@ def _rails_settings(directory: ProjectDirectory) -> tuple[str, str, str]:
     """Return (required secret variable, note on its value, health path) for a Rails app, or
     defaults otherwise.
     """
-    if not re.search(r"""(?m)^\s*gem\s+['"]rails['"]""", directory.read_text("Gemfile") or ""):
-        return "", "", "/"
-    health = (
-        "/up" if "rails/health#show" in (directory.read_text("config/routes.rb") or "") else "/"
-    )
+    if "rails" not in list_gems(directory):
+        return "", "", ""
+    health = "/up" if "rails/health#show" in (directory.read_text("config/routes.rb") or "") else ""
     if "credentials.yml.enc" in (directory.list_directory("config") or ()):
         return "RAILS_MASTER_KEY", "the secret's value is the content of config/master.key", health
     return "SECRET_KEY_BASE", "", health
+
+
+_CGO_RE = re.compile(
+    r'mattn/go-sqlite3|driver/sqlite\b|dialects/sqlite|confluent-kafka-go|go-duckdb|import "C"'
+)
+"""Modules that compile without cgo, but then fail at run time, or that do not compile at all."""
 
 
 def detect_go(directory: ProjectDirectory) -> DetectedApp | None:
@@ -862,12 +963,8 @@ def detect_go(directory: ProjectDirectory) -> DetectedApp | None:
     module = directory.read_text("go.mod")
     if module is None:
         return None
-    requested = re.search(r"(?m)^go\s+(\d+\.\d+)", module)
-    version = max(
-        requested[1] if requested else DEFAULT_GO_VERSION,
-        DEFAULT_GO_VERSION,
-        key=lambda candidate: int(candidate.partition(".")[2]),
-    )
+    version = versions.find_go_version(directory)
+    needs_cgo = _CGO_RE.search(module + "".join(read_sources(directory).values()))
     programs = [
         subdir
         for subdir in ("", "cmd")
@@ -880,24 +977,32 @@ def detect_go(directory: ProjectDirectory) -> DetectedApp | None:
         for name in directory.list_directory("cmd") or ()
         if directory.list_directory(f"cmd/{name}")
     ]
+    programs.sort(key=lambda path: not re.search(r"server|api|web|app", path))
     main_package = programs[0] if programs else ""
     alternatives = f" (one of {', '.join(programs)})" if len(programs) > 1 else ""
     return DetectedApp(
         description="Go, detected from go.mod",
         port=8080,
         dockerignore=("*_test.go",),
-        assumptions=(
+        notes=(
             f"{main_package or 'the program'}{alternatives} is the entry point and listens on "
-            "$PORT or 8080",
+            "$PORT or 8080"
+            if programs
+            else f"{TODO_PREFIX}package main not found: set its path in the Dockerfile",
         ),
         dockerfile="\n".join(
             (
                 f"FROM golang:{version} AS build",
                 "WORKDIR /app",
                 "COPY . .",
-                f"RUN CGO_ENABLED=0 go build -o /program ./{main_package}",
+                f"RUN CGO_ENABLED={int(bool(needs_cgo))} go build -o /program ./{main_package}",
                 "",
-                "FROM alpine",
+                # With cgo, the program needs the C library of the build stage.
+                f"FROM {'debian:stable-slim' if needs_cgo else 'alpine'}",
+                "COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/",
+                "# The program may read templates, migrations or other files of the project.",
+                "WORKDIR /app",
+                "COPY . .",
                 "COPY --from=build /program /program",
                 "ENV PORT=8080",
                 "CMD exec /program",
@@ -929,6 +1034,8 @@ def detect_static_site(directory: ProjectDirectory) -> DetectedApp | None:
         description="static site, detected from "
         f"{'' if site_dir == '.' else f'{site_dir}/'}index.html",
         port=80,
+        is_port_known=True,
+        is_static=True,
         dockerignore=(".*", "!.well-known"),
         dockerfile=f"FROM nginx:alpine\nCOPY {site_dir} /usr/share/nginx/html\n",
     )
@@ -959,3 +1066,10 @@ def detect_unsupported_language(directory: ProjectDirectory) -> tuple[str, str] 
         "",
     )
     return (_UNSUPPORTED_LANGUAGE_BY_FILE[name], name) if name else None
+
+
+def describe_undetected_project(directory: ProjectDirectory) -> tuple[str, bool]:
+    """Return why no app is detected in a directory, and whether it evidently holds one."""
+    if unsupported := detect_unsupported_language(directory):
+        return f"{unsupported[0]} projects are not supported (found {unsupported[1]})", True
+    return "project type not recognized", False

@@ -52,6 +52,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
         "pushes": [_module("tests.proof.pushes")],
         "pipelines": [_module("tests.proof.pipelines")],
         "registry": [_module("tests.proof.registry")],
+        "new-projects": [_module("tests.proof.new_projects")],
         "traffic": [_module("tests.proof.traffic")],
         "disk": [_module("tests.proof.disk --builds 300")],
         "boxes": [_module("tests.vm.soak")],

@@ -62,9 +62,10 @@ class LocalProjectDirectory:
     def list_directory(self, path: str) -> tuple[str, ...] | None:
         """Return the sorted entry names of a directory, or None if the path is not a directory."""
         file = self._resolve_relative(path)
-        if file is None or not file.is_dir():
+        try:
+            return None if file is None else tuple(sorted(entry.name for entry in file.iterdir()))
+        except OSError:  # also a database's directory that belongs to a container's user
             return None
-        return tuple(sorted(entry.name for entry in file.iterdir()))
 
     def _resolve_relative(self, path: str) -> Path | None:
         """Join a relative path to the project root, or return None for an absolute or `~` path.
@@ -148,7 +149,7 @@ def import_compose_or_kamal_file(
     relative_dir = (
         str(root.relative_to(output_dir)) if is_under_output_dir and root != output_dir else ""
     )
-    project = re.sub(r"[^a-z0-9_-]", "", root.name.lower()).lstrip("_-")
+    project = _compose_project_name(root)
     options = ImportOptions(domain, frozenset(profiles), prefix, relative_dir, project)
     result = import_compose_or_kamal(texts, LocalProjectDirectory(root), options)
     if not is_under_output_dir and " from " in result.text:
@@ -164,6 +165,10 @@ def import_compose_or_kamal_file(
     if not settings.quiet:
         _print_import_summary(result, output, settings)
     return 0
+
+
+def _compose_project_name(root: Path) -> str:
+    return re.sub(r"[^a-z0-9_-]", "", root.name.lower()).lstrip("_-")
 
 
 def _find_default_inputs() -> tuple[str, ...]:
@@ -254,15 +259,14 @@ def _print_import_summary(result: ImportResult, output: str | None, settings: Cl
 )
 @click.option("--force", is_flag=True, help="Overwrite existing files")
 @pass_settings
-@click.pass_context
 def generate_project_manifest(
-    context: click.Context, settings: CliSettings, folder: Path, domain: str, force: bool
+    settings: CliSettings, folder: Path, domain: str, force: bool
 ) -> None:
     """Generate a manifest and a Dockerfile for a project.
 
     Writes app.mill, and a Dockerfile if there is none. Detects the project from its Dockerfile,
     Compose file, Procfile, package.json, requirements, pyproject.toml, Gemfile, go.mod or
-    index.html, and prints what it guessed.
+    index.html. Prints what it guessed, and a TODO for each thing that it does not know.
 
     Arguments:
       DIR: Project directory (default: the current directory)
@@ -270,32 +274,25 @@ def generate_project_manifest(
     Examples:
       mill new
       mill new ./shop --domain example.org
-    """
-    from reconciler.importers.new_project_files import MANIFEST_FILENAME, generate_scaffold
-    from reconciler.importers.project_detection import detect_unsupported_language
 
-    compose = next((name for name in COMPOSE_FILE_NAMES if (folder / name).is_file()), None)
-    if compose is not None:
-        context.invoke(
-            import_compose_or_kamal_file,
-            files=(str(folder / compose),),
-            output=str(folder / MANIFEST_FILENAME),
-            force=force,
-            secrets=None,
-            domain=domain,
-            profiles=(),
-            prefix="",
-        )
-        return
+    See also:
+      docs/new.md
+    """
+    from reconciler.importers.new_beside_compose import complete_import
+    from reconciler.importers.new_project_files import MANIFEST_FILENAME, generate_scaffold
+    from reconciler.importers.project_detection import describe_undetected_project
+
     files = LocalProjectDirectory(folder, MAX_INPUT_BYTES)  # dependency lock files can be large
-    result = generate_scaffold(files, folder.resolve().name, domain)
+    compose = next((name for name in COMPOSE_FILE_NAMES if (folder / name).is_file()), None)
+    imported = None if compose is None else _import_for_new(folder / compose, domain)
+    result = (
+        generate_scaffold(files, folder.resolve().name, domain)
+        if imported is None
+        else complete_import(imported, files, folder.resolve().name, domain)
+    )
     if result is None:
-        reason = "project type not recognized"
-        if unsupported := detect_unsupported_language(files):
-            language, filename = unsupported
-            reason = f"{language} projects are not supported (found {filename})"
         raise NotFound(
-            f"cannot generate a Dockerfile: {reason}",
+            f"cannot generate a Dockerfile: {describe_undetected_project(files)[0]}",
             at=str(folder),
             hint="write a Dockerfile and try again; one is generated only for Python, JavaScript, "
             "Ruby, Go and static sites",
@@ -309,19 +306,38 @@ def generate_project_manifest(
         )
     for name, text in result.files.items():
         (folder / name).write_text(text, encoding="utf-8", newline="\n")
-    if not settings.quiet:
-        _print_scaffold_summary(result, folder)
+    if settings.quiet:
+        return
+    if imported is not None:
+        _print_import_summary(imported, str(folder / MANIFEST_FILENAME), settings)
+    _print_scaffold_summary(result, folder)
+
+
+def _import_for_new(compose: Path, domain: str) -> ImportResult:
+    from reconciler.importers.kamal import import_compose_or_kamal
+    from reconciler.importers.manifest_writer import ImportOptions
+
+    root = compose.absolute().parent
+    options = ImportOptions(domain, project=_compose_project_name(root))
+    texts = [(compose.name, _read_input(str(compose)))]
+    return import_compose_or_kamal(texts, LocalProjectDirectory(root), options)
 
 
 def _print_scaffold_summary(result: ProjectScaffold, directory: Path) -> None:
-    from reconciler.importers.new_project_files import list_secrets_to_set
+    from reconciler.importers.manifest_writer import TODO_PREFIX
+    from reconciler.importers.new_project_files import MANIFEST_FILENAME
 
-    click.echo(f"  {sanitize_line(result.name)}: {result.app.description}")
-    click.echo(f"  wrote {', '.join(sorted(result.files))}")
-    for guess in result.app.assumptions:
+    if result.description:
+        click.echo(f"  {sanitize_line(result.name)}: {result.description}")
+        click.echo(f"  wrote {', '.join(sorted(result.files))}")
+    for guess in result.assumptions:
         click.echo(f"  guessed: {sanitize_line(guess)}")
+    for todo in result.todos:
+        click.echo(f"  {TODO_PREFIX}{sanitize_line(todo)}")
     steps = [
-        *(f"mill secret set {name}" for name in list_secrets_to_set(result.app, result.name)),
+        *(f"mill secret set {name}" for name in result.secrets),
         f"mill deploy {sanitize_line(str(directory))}",
     ]
+    if todo_count := result.files[MANIFEST_FILENAME].count(f"# {TODO_PREFIX}"):
+        steps.insert(0, f"resolve {format_count(todo_count, 'TODO')} in {MANIFEST_FILENAME}")
     click.echo("  next: " + "\n        ".join(steps))

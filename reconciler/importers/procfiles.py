@@ -1,0 +1,49 @@
+"""Read a Procfile, and run its shell commands so that the program receives stop signals."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+
+from reconciler.importers.project_directory import ProjectDirectory, read_code
+
+_QUOTED_RE = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|`[^`]*`|\$\([^()]*\)|\$\{[^}]*\}""")
+_SEPARATOR_RE = re.compile(r"&&|\|\||;|(?<![<>])&(?!>)")
+_NO_EXEC_RE = re.compile(r"[|(){}]|^\s*(#|$|(exec|fi|done|esac|wait|eval|exit|source|\.|!)(\s|$))")
+"""Pipelines, compound commands and shell built-ins, which `exec` cannot run."""
+_PASS_THROUGH_PROGRAMS = ("tini", "dumb-init", "env", "gosu", "su-exec")
+
+
+def read_procfile(directory: ProjectDirectory) -> dict[str, str]:
+    """Return the command of each process in the Procfile."""
+    line_re = r"(?m)^[ \t]*([\w-]+)[ \t]*:[ \t]*(\S.*?)\s*$"
+    return dict(re.findall(line_re, read_code(directory, "Procfile")))
+
+
+def add_exec(command: str) -> str:
+    """Put `exec` before the last command of a shell line, so that it replaces the shell."""
+    masked = _QUOTED_RE.sub(lambda match: "_" * len(match[0]), command)
+    masked = re.split(r"\s#", masked, maxsplit=1)[0].rstrip("; \t")
+    start = max((match.end() for match in _SEPARATOR_RE.finditer(masked)), default=0)
+    if _NO_EXEC_RE.search(masked[start:]):
+        return command
+    # `exec` would take an assignment for the program's name.
+    prefix = "exec env" if re.match(r"\s*\w+=", masked[start:]) else "exec"
+    return f"{command[:start]} {prefix} {command[start:].lstrip()}".lstrip()
+
+
+def entrypoint_runs_arguments(directory: ProjectDirectory, entrypoint: str) -> bool:
+    """Return True if a Dockerfile's ENTRYPOINT, given as written, runs the container's command."""
+    if not entrypoint:
+        return True
+    if not entrypoint.startswith("["):
+        return False  # the shell form ignores arguments
+    words = [word for word in re.findall(r'"([^"]*)"', entrypoint) if not word.startswith("-")]
+    if not words or posixpath.basename(words[-1]) in _PASS_THROUGH_PROGRAMS:
+        return True
+    # The script's path in the project is some ending of its path in the image.
+    parts = words[-1].strip("/").split("/")
+    paths = ["/".join(parts[index:]) for index in range(len(parts))]
+    paths += [f"{parent}/{parts[-1]}" for parent in ("bin", "docker", "scripts")]
+    script = next(filter(None, (read_code(directory, path) for path in paths)), "")
+    return bool(re.search(r'(?m)^\s*(exec\s+((gosu|su-exec)\s+\S+\s+)?)?"?\$\{?@\}?"?\s*$', script))

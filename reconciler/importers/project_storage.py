@@ -1,0 +1,273 @@
+"""Find the files that a project must keep, such as SQLite databases, and put them on volumes."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+import shlex
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from reconciler.importers.project_directory import SOURCE_SUFFIXES, ProjectDirectory, read_code
+from reconciler.importers.project_settings import (
+    VARIABLE_READ_PATTERN,
+    DeclaredVariable,
+    find_django_settings,
+)
+
+DATA_DIR = "/data"
+_SQLITE_DRIVER_RE = re.compile(r"(.*[/@-])?(aio)?(sqlite3?|libsql)(/client|-wasm)?")
+_SQLITE_USE_RE = re.compile(
+    r"""(?m)^\s*(import|from) sqlite3\b|["'](node|bun):sqlite["']|backends\.sqlite3"""
+    r"""|["']sqlite(\+\w+)?:/"""
+    r"""|provider\s*=\s*"sqlite"|/dialects/sqlite"""
+)
+_SQLITE_URL_PATTERN = (
+    r"(?P<scheme>sqlite3?(?:\+\w+)?:(?:///)?|file:)?"
+    r"(?P<path>[\w./-]*\w\.(?:db|sqlite3?))(?P<query>\?[\w=&()%.-]*)?"
+)
+_SQLITE_LITERAL_RE = re.compile(rf"""["'`]{_SQLITE_URL_PATTERN}["'`]""")
+_NOT_A_DATABASE_RE = re.compile(r"(?i)(\b|_)tests?(\b|_)|^django\.|\.(backends|dialects)\.")
+_IMPORT_RE = re.compile(r"\b(import|from|require)\b")
+_COMPUTED_PATH_RE = re.compile(r"(?i)(join|resolve|url|sprintf)\(|[/+%]\s*$")
+_JOINED_PARTS_PATTERN = r"""((?:\s*[,/]\s*["'][\w./-]+["'])*)"""
+_UPLOAD_PACKAGES = frozenset({"multer", "carrierwave", "shrine", "paperclip", "flask-uploads"})
+
+
+class StorageProject(NamedTuple):
+    """What is known about a project when its storage is planned.
+
+    `workdir` is where the image has the project, or "" if that is unknown. `dockerfile` is the
+    project's own, or "" if it is generated and can therefore take more steps.
+    """
+
+    directory: ProjectDirectory
+    sources: Mapping[str, str]
+    dependencies: set[str]
+    variables: Mapping[str, DeclaredVariable]
+    workdir: str
+    dockerfile: str
+
+
+class StoragePlan(msgspec.Struct):
+    """The directories to mount as volumes, and how the app's files get there.
+
+    `env` holds variables to set, and `steps` Dockerfile lines that link files into a volume.
+    """
+
+    mounts: list[str] = msgspec.field(default_factory=list)
+    env: dict[str, str] = msgspec.field(default_factory=dict)
+    steps: list[str] = msgspec.field(default_factory=list)
+    assumptions: list[str] = msgspec.field(default_factory=list)
+    todos: list[str] = msgspec.field(default_factory=list)
+
+    def add_mount(self, path: str) -> None:
+        if not any(f"{path}/".startswith(f"{mount}/") for mount in self.mounts):
+            self.mounts.append(path)
+
+
+def uses_sqlite(project: StorageProject) -> bool:
+    """Return True if the app can use SQLite in production."""
+    if "rails" in project.dependencies and (settings := _read_rails_database_settings(project)):
+        adapters = re.findall(r"adapter:\s*(\w+)", _production_section(settings) or settings)
+        return "sqlite3" in (adapters or re.findall(r"adapter:\s*(\w+)", settings))
+    return (
+        any(_SQLITE_DRIVER_RE.fullmatch(name) for name in project.dependencies)
+        or any(_SQLITE_USE_RE.search(code) for code in project.sources.values())
+        or any(row.example.startswith("sqlite") for row in project.variables.values())
+    )
+
+
+def plan_storage(project: StorageProject, *, keep_sqlite: bool) -> StoragePlan:
+    """Put the app's uploads on volumes, and its SQLite databases if `keep_sqlite` is set."""
+    plan = StoragePlan()
+    if keep_sqlite and not _keep_sqlite(project, plan):
+        plan.add_mount(DATA_DIR)
+        plan.todos.append(
+            "the app uses SQLite, but the place of its file is unknown, or cannot be a volume. "
+            f"Make the app open it in {DATA_DIR}, or each deploy loses the database."
+        )
+    for path in _find_upload_directories(project):
+        if mount := _find_mount(project, path):
+            plan.add_mount(mount)
+        else:
+            plan.todos.append("add a volume for the app's uploads, or each deploy loses them.")
+    if packages := sorted(project.dependencies & _UPLOAD_PACKAGES):
+        plan.todos.append(
+            f"if {packages[0]} stores uploads on disk, add a volume, or each deploy loses them."
+        )
+    for line in re.findall(r"(?mi)^\s*VOLUME\s+(.+)", project.dockerfile):
+        for path in re.findall(r"(?<![\w$}])/[\w./-]*\w", line):
+            if path != project.workdir:
+                plan.add_mount(path)
+    return plan
+
+
+def _keep_sqlite(project: StorageProject, plan: StoragePlan) -> bool:
+    """Plan a volume for each SQLite file. Return False if the place of any is unknown."""
+    if "rails" in project.dependencies:
+        return _keep_rails_sqlite(project, plan)
+    redirected = set()
+    for variable, url in _find_sqlite_variables(project):
+        file = f"{DATA_DIR}/{posixpath.basename(url['path'])}"
+        plan.env.setdefault(variable, f"{url['scheme'] or ''}{file}{url['query'] or ''}")
+        plan.add_mount(DATA_DIR)
+        redirected.add(posixpath.basename(file))
+    files = {
+        path: None
+        for name, path in _find_sqlite_files(project)
+        if name not in redirected and (path or not redirected)
+    }
+    kept = [bool(path) and _keep_file(project, plan, path) for path in files]
+    return bool(kept or redirected) and all(kept)
+
+
+def _keep_rails_sqlite(project: StorageProject, plan: StoragePlan) -> bool:
+    production = _production_section(_read_rails_database_settings(project))
+    files = re.findall(r"[\w./-]*\w\.(?:sqlite3?|db)\b", production)
+    needs_link = not all(_find_mount(project, posixpath.dirname(file)) for file in files)
+    if len(files) > 1 or (files and not needs_link):
+        kept = [_keep_file(project, plan, file) for file in files]
+        return all(kept)
+    plan.env["DATABASE_URL"] = f"sqlite3:{DATA_DIR}/production.sqlite3"
+    plan.add_mount(DATA_DIR)
+    return "migrations_paths" not in production  # the variable sets only the primary database
+
+
+def _read_rails_database_settings(project: StorageProject) -> str:
+    """Return database.yml, or the file for SQLite that it includes."""
+    settings = read_code(project.directory, "config/database.yml")
+    return (
+        settings
+        if "production:" in settings
+        else read_code(project.directory, "config/database.sqlite.yml") or settings
+    )
+
+
+def _production_section(settings: str) -> str:
+    match = re.search(r"(?ms)^production:(.*?)(?=^\w|\Z)", settings)
+    return match[1] if match else ""
+
+
+def _find_sqlite_variables(project: StorageProject) -> Iterator[tuple[str, re.Match[str]]]:
+    """Yield the variables whose example or default is a SQLite file, each with that value."""
+    for name, variable in project.variables.items():
+        url = re.fullmatch(_SQLITE_URL_PATTERN, variable.example)
+        if url and not _NOT_A_DATABASE_RE.search(name):
+            yield name, url
+    with_default = re.compile(
+        rf"""{VARIABLE_READ_PATTERN}["']?[\])]?\s*(?:,|\|\||\?\?|or)\s*(?:default=)?"""
+        rf"""["']{_SQLITE_URL_PATTERN}["']"""
+    )
+    for code in project.sources.values():
+        for url in with_default.finditer(code):
+            if not _COMPUTED_PATH_RE.search(_line_before(code, url.start())):
+                yield url[1], url
+
+
+def _line_before(code: str, offset: int) -> str:
+    """Return the text before `offset` on its line, or from the line above if there is none."""
+    return code[max(0, offset - 200) : offset].rstrip().rpartition("\n")[2]
+
+
+def _find_sqlite_files(project: StorageProject) -> Iterator[tuple[str, str]]:
+    """Yield the name of each SQLite file in the code, and its path from the project's root.
+
+    The path is "" if the code computes it in an unknown way.
+    """
+    for source, code in project.sources.items():
+        for match in _SQLITE_LITERAL_RE.finditer(code):
+            before, path = _line_before(code, match.start()), match["path"]
+            is_unused = path not in ("test.db", "./test.db") and _NOT_A_DATABASE_RE.search(path)
+            if is_unused or _IMPORT_RE.match(before.strip()) or before.endswith("require("):
+                continue
+            if source.endswith(".prisma"):
+                path = posixpath.join(posixpath.dirname(source), path)
+            elif _COMPUTED_PATH_RE.search(before):
+                path = _resolve_joined_path(source, code, before + match[0])
+            elif match["scheme"] and "flask-sqlalchemy" in project.dependencies:
+                requirements = read_code(project.directory, "requirements.txt")
+                is_old = re.search(r"(?i)flask.sqlalchemy\s*(==\s*2|<\s*3)", requirements)
+                path = "" if is_old else posixpath.join("instance", path)
+            yield posixpath.basename(match["path"]), path and posixpath.normpath(path)
+
+
+def _resolve_joined_path(source: str, code: str, expression: str) -> str:
+    """Resolve a path such as `BASE_DIR / "db.sqlite3"` in the file `source`, or return ""."""
+    match = re.search(rf"(\w+|process\.cwd\(\)){_JOINED_PARTS_PATTERN}[\s),]*$", expression)
+    if not match or not match[2]:
+        return ""
+    definition = re.search(rf"(?m)^{re.escape(match[1])} *=(.*__file__.*)", code)
+    if match[1] == "process.cwd()":
+        base = "."
+    elif match[1] == "__dirname" and source.endswith("js"):
+        base = posixpath.dirname(source)
+    elif definition and not re.search(r"""["'\[]""", definition[1]):
+        base = source + "/.." * len(re.findall(r"\.parent\b|dirname\(", definition[1]))
+    else:
+        return ""
+    return posixpath.normpath(posixpath.join(base, *re.findall(r"""["'](.+?)["']""", match[2])))
+
+
+def _keep_file(project: StorageProject, plan: StoragePlan, path: str) -> bool:
+    """Mount a file's directory, or else link the file into a volume. Return False if neither works.
+
+    SQLite follows the link, and keeps its journal beside the real file.
+    """
+    file = posixpath.normpath(posixpath.join(project.workdir, path))
+    target = f"{DATA_DIR}/{posixpath.basename(file)}"
+    link = f"ln -s {target} {file}"
+    if mount := _find_mount(project, posixpath.dirname(path)):
+        plan.add_mount(mount)
+    elif link in project.dockerfile:
+        plan.add_mount(DATA_DIR)
+    elif (
+        project.dockerfile
+        or shlex.quote(file) != file
+        or any(f"ln -s {target} " in step for step in plan.steps)
+    ):
+        return False
+    else:
+        plan.add_mount(DATA_DIR)
+        plan.steps += [
+            "# Keep the database on the volume, which starts with what the image has there.",
+            f"RUN mkdir -p {DATA_DIR} && if [ -f {file} ]; then mv {file} {target}; fi && {link}",
+        ]
+    plan.assumptions.append(f"the app keeps a SQLite database in {file}")
+    return True
+
+
+def _find_mount(project: StorageProject, path: str) -> str:
+    """Return a directory's path in the image, or "" if a volume there would hide code.
+
+    A volume gets the image's files only once, so later versions of them would never be deployed.
+    """
+    mount = posixpath.normpath(posixpath.join(project.workdir, path))
+    if not mount.startswith("/") or f"{project.workdir}/".startswith(f"{mount.rstrip('/')}/"):
+        return ""
+    names = project.directory.list_directory(posixpath.relpath(mount, project.workdir or "/")) or ()
+    is_inside = mount.startswith(f"{project.workdir}/")
+    has_code = any(
+        name.endswith((*SOURCE_SUFFIXES, ".sql", ".html", ".json")) or name.startswith("migrat")
+        for name in names
+    )
+    return "" if is_inside and has_code else mount
+
+
+def _find_upload_directories(project: StorageProject) -> Iterator[str]:
+    """Yield where Django or Active Storage stores uploads, or "" for an unknown place."""
+    for source, code in find_django_settings(project.sources).items():
+        for value in re.findall(r"(?m)^MEDIA_ROOT *= *(.+)", code):
+            literal = re.fullmatch(r"""["']([\w./-]+)["']\s*""", value)
+            yield literal[1] if literal else _resolve_joined_path(source, code, value)
+    production = read_code(project.directory, "config/environments/production.rb")
+    has_attachments = any(
+        re.search(r"\bhas_((one|many)_attached|rich_text)\b", code)
+        for code in project.sources.values()
+    )
+    if has_attachments and re.search(r"active_storage\.service\s*=\s*:local\b", production):
+        storage = read_code(project.directory, "config/storage.yml")
+        root = re.search(r"""(?ms)^local:.*?root\.join\(["']([\w/-]+)["']\)""", storage)
+        yield root[1] if root else "storage"
