@@ -92,8 +92,10 @@ def evaluate_git_source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             what=f"{summary}: {reason}",
             told=(f"{summary} since {format_rfc3339(since_ms)}: {reason}",),
             who="none: the previous version is still running",
-            line=f"mill git show {name}",
-            hint=_HINTS_BY_STATUS[source.status].format(
+            line=step.command if step and source.hold is None else f"mill git show {name}",
+            hint=step.advice
+            if step and source.hold is None
+            else _HINTS_BY_STATUS[source.status].format(
                 target="a higher tag" if source.tags else f"to {source.branch}"
             ),
         )

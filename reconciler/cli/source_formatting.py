@@ -65,6 +65,10 @@ def format_release_lines(source: SourceRow) -> list[str]:
         for label, release in (("release", source.release), ("previous", source.rollback_to))
         if release
     ]
+    variables = source.release.variables if source.release else None
+    if isinstance(variables, dict) and variables != source.variables:
+        pairs = " ".join(f"{name}={value}" for name, value in sorted(variables.items()))
+        output.insert(1, f"  runs with  {sanitize_line(pairs) or 'no variables'}")
     if source.next_step and not source.next_step.command.startswith("mill git show "):
         output.append(f"  next step  {sanitize_line(source.next_step.command)}")
     return output

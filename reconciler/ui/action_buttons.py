@@ -58,6 +58,8 @@ class ActionButton(msgspec.Struct, frozen=True, kw_only=True):
     can_rehearse: bool = False
     holdable_source: str = ""
     """The source that the form offers to hold."""
+    expected: str = ""
+    """The revision or release that the form shows, so that the server can reject a stale form."""
 
 
 def is_action_allowed(action: ActionButton, user: CallerTokenResponse) -> bool:
@@ -125,10 +127,7 @@ def build_service_action_buttons(
                 ),
             )
         )
-    previous = next(
-        (item for item in reversed(service.revisions) if item.digest != service.digest),
-        None,
-    )
+    previous = next((row for row in service.revisions if row.number == service.rollback_to), None)
     return [_rollback_action(service, previous, strategy_text), *actions] if previous else actions
 
 
@@ -144,13 +143,20 @@ def _rollback_action(
     commit = (
         (("commit", _format_commit(live), _format_commit(previous)),) if previous.commit else ()
     )
+    # With --to, the command would also bring back that revision's number of replicas.
+    to = f" --to {previous.number}" if previous.replicas == service.replicas.desired else ""
     return ActionButton(
         name="Roll back",
         path=f"/services/{name}/rollback",
-        command=f"mill rollback {name}",
+        command=f"mill rollback {name}{to}{' --hold' if source else ''}",
+        expected=str(previous.number),
         submit_label=f"Roll back to {(previous.commit or '')[:7] or image_tag(previous.image)}",
         can_rehearse=True,
-        changes=(*commit, ("image", image_tag(service.image), image_tag(previous.image))),
+        changes=(
+            *commit,
+            ("image", image_tag(service.image), image_tag(previous.image)),
+            ("revision", str(service.revision), str(previous.number)),
+        ),
         steps=(strategy_text, drift_warning) if source else (strategy_text,),
         holdable_source=source,
     )

@@ -62,7 +62,7 @@ def build_waiting_commit(source: SourceRow, result: PlanResult | None) -> Waitin
         result=result,
         plan_rows=rows[:MAX_PLAN_ROWS],
         omitted_rows=max(len(rows) - MAX_PLAN_ROWS, 0),
-        buttons=_approval_actions(source.name, source.gated),
+        buttons=_approval_actions(source, source.gated, result.plan if result else None),
     )
 
 
@@ -99,25 +99,34 @@ def _shorten_digests(text: str) -> str:
     return _DIGEST_RE.sub(r"\1…", text)
 
 
-def _approval_actions(source: str, waiting: GatedCommitRow) -> list[ActionButton]:
+def _approval_actions(
+    row: SourceRow, waiting: GatedCommitRow, plan: DeployPlanResponse | None
+) -> list[ActionButton]:
     """Return the Approve button if the commit needs an approval. It names the full commit id, so a
     commit that arrives after the page was rendered is not approved.
     """
     closed = [gate.gate for gate in waiting.gates if not gate.open]
     if "approval" not in closed or waiting.approved_by:
         return []
-    commit = waiting.commit
+    source, commit = row.name, waiting.commit
     others = [f"--{gate}" for gate in closed if gate != "approval"]
+    if row.hold:
+        outcome = f"{source} is held after a rollback: until it is resumed, only a revert deploys."
+    elif plan and any(part.needs_retry for part in plan.rolled_back or ()):
+        outcome = "The commit contains a version that was rolled back, so it also needs a retry."
+    elif others:
+        outcome = f"The deploy starts once the other gates are open: {join_names(others)}."
+    else:
+        outcome = "All other gates are open, so the deploy starts now."
     return [
         ActionButton(
             name=f"Approve {commit[:7]}",
             path=f"/sources/{source}/approve/{commit}",
             command=f"mill git approve {source} --commit {commit[:7]}",
             submit_label=f"Approve {commit[:7]} for {source}",
+            expected=(plan.release or "") if plan else "",
             steps=(
-                f"The deploy starts once the other gates are open: {join_names(others)}."
-                if others
-                else "All other gates are open, so the deploy starts now.",
+                outcome,
                 "The approval covers only this commit, and is recorded with your name.",
             ),
         )

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 
+from reconciler.api.types.rows import RollbackServiceRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, ServiceChange, Source, SourceDeployHold
+from reconciler.ui.form_actions import build_form_call
 from tests.api.cluster import ApiTestCluster, complete_deploy, upgrade_node_format
 from tests.cli.conftest import CliRunner
 from tests.ui.conftest import sign_in
@@ -86,3 +88,20 @@ async def test_web_ui_offers_the_hold_and_shows_it(cluster: ApiTestCluster) -> N
     assert "Out of sync: web (rolled back by ada)." in page
     assert "Resume shop" in page
     assert "<span>aaaaaaa</span>" in (await browser.get("/services/web")).text
+
+
+async def test_rollbacks_go_where_their_preview_said_or_are_rejected(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    await deploy_two_commits(cluster)
+    shown = (await mill.run_async("git", "show", "shop", "--json")).out
+    live, previous = (json.loads(shown)[key] for key in ("release", "rollback_to"))
+    assert (live["commit"], previous["commit"]) == (BAD_COMMIT, GOOD_COMMIT)
+    browser = await sign_in(cluster)
+    page = (await browser.get("/services/web")).text
+    assert "mill rollback web --to 2 --hold" in page
+    assert 'name="expected" value="2"' in page
+    stale = build_form_call("/services/web/rollback", {"expected": "2", "hold": "1"})
+    assert stale.body == RollbackServiceRequest(hold=True, expected_to=2)
+    await deploy_new_digest(cluster, "a", DeployTrigger(kind="rollback", author="ada"))
+    assert "Roll back to bbbbbbb" not in (await browser.get("/services/web")).text

@@ -83,10 +83,19 @@ def describe_source_status(state: State, source: Source) -> str:
 
 
 def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
-    """Return what to do about a source's hold, or None if it has none."""
-    if source.hold is None:
-        return None
+    """Return what to do about a source's hold or about settings that failed, or None."""
     name, history = source.name, find_release_history(state, source.name)
+    if source.hold is None:
+        live = history.live
+        if source.status != "failing" or live is None or live.commit != source.head:
+            return None
+        if live.variables in (None, dict(source.variables)):
+            return None
+        return NextStep(
+            f"source {name} still runs with its earlier variables",
+            "correct the source's variables, or change them back",
+            _format_command_to_restore_variables(source, live.variables),
+        )
     situation = f"source {name} is {describe_hold(source)}"
     if source.head and not is_head_rolled_back(state, source):
         is_new = source.head not in (source.applied, source.hold.replaced)

@@ -93,6 +93,10 @@ filter?.addEventListener("input", applyFilter);
 
 document.addEventListener("input", event => {
   if ("line" in event.target.dataset) event.target.form.querySelector("code span").textContent = event.target.value;
+  if (event.target.name === "hold") {
+    const command = event.target.form.querySelector(".submit-row code");
+    command.textContent = command.textContent.replace(/ --hold$/, "") + (event.target.checked ? " --hold" : "");
+  }
 });
 document.addEventListener("click", event => {
   for (const open of document.querySelectorAll("details[open]")) if (!open.contains(event.target)) open.open = false;

@@ -223,6 +223,18 @@ async def test_change_of_variables_is_a_release_that_can_be_rolled_back(shop: Sh
     assert (shop.state.sources["shop"].hold, shop.differences()) == (None, {})
 
 
+async def test_advice_after_reverted_variables_is_to_change_them_back(shop: Shop):
+    text = 'variables { user = "0" }\n' + app("${var.user}")
+    for variables in ({}, {"user": "2"}):
+        source = replace(shop.state.sources["shop"], variables=tuple(variables.items()))
+        shop.harness.cluster.submit(c.UpdateSource(source, ("variables",), "", ""))
+        request = shop.same_commit("a" * 40, text, FIRST, variables=variables)
+        shop.harness.execute(await shop.harness.admission.admit(shop.state, request))
+    shop.revert()
+    [alarm] = evaluate_git_source_alarms(shop.state, shop.state.time_ms)
+    assert alarm.line == "mill git set shop --unset-var user"
+
+
 async def test_five_good_releases_outlive_failures_and_the_history(shop: Shop):
     commits = [await shop.release(user) for user in range(1, 8)]
     for user in range(10, 17):
