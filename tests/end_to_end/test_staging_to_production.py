@@ -13,6 +13,8 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reconciler.api.calls.plans import PlanSourceRollback
+from reconciler.api.calls.releases import ListReleases
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.end_to_end.test_tasks import run_mill
 from tests.git.git_fixtures import GitWorkTree, git
@@ -182,11 +184,16 @@ async def test_commit_goes_through_staging_checks_and_approval_to_production_and
     await team.expect_version("app.example.com", "v2")
 
     # A rollback passes no gate, and leaves staging alone.
-    await team.mill("git rollback prod --reason 'checkout fails'")
+    async with team.cluster.client() as client:
+        preview = await client.call(PlanSourceRollback("prod"))
+        await team.mill("git rollback prod --reason 'checkout fails'")
+        releases = {row.id: row for row in (await client.call(ListReleases("prod"))).releases}
+    assert (preview.target.commit, releases[preview.target.id].state) == (first, "live")
+    assert releases[preview.release].reason == "checkout fails"
     assert await team.read_digests() == first_digests
     await team.expect_version("app.example.com", "v1")
     await team.expect_version("staging.example.com", "v2")
-    await team.wait_for_status(second, "prod", "pending", having="held")
+    await team.wait_for_status(second, "prod", "failure", having="held")
 
     # The revert takes the same path, and ends the hold.
     git(clone.directory, "revert", "--no-edit", second)
