@@ -49,12 +49,15 @@ class Rehearsal(msgspec.Struct, frozen=True):
 
 def build_form_call(path: str, form: dict[str, str]) -> FormCall | None:
     """Return the call for a form posted to `path`, or None if the path or a value is invalid."""
-    confirmed_name = form.get("typed")
+    confirmed_name, expected = form.get("typed"), form.get("expected", "")
     match path.strip("/").split("/"):
         case ["services", name, "restart"]:
             return RestartServices(name, detach=True)
         case ["services", name, "rollback"]:
-            rollback = RollbackServiceRequest(hold=True if form.get("hold") else UNSET)
+            rollback = RollbackServiceRequest(
+                hold=True if form.get("hold") else UNSET,
+                expected_to=int(expected[:18]) if expected.isdecimal() else UNSET,
+            )
             return RollbackServices(name, rollback, detach=True)
         case ["services", name, "scale"] if form.get("replicas", "").isdecimal():
             return ScaleService(name, ScaleServiceRequest(int(form["replicas"][:6])), detach=True)
@@ -84,7 +87,7 @@ def build_form_call(path: str, form: dict[str, str]) -> FormCall | None:
         case ["sources", name, "resume"]:
             return ResumeSource(name)
         case ["sources", name, "approve", commit]:
-            return ApproveCommit(name, commit=commit)
+            return ApproveCommit(name, commit=commit, release=expected)
         case ["settings", "tokens", ident, "revoke"] if confirmed_name == ident:
             return RevokeToken(ident)
         case ["settings", "notifications", alarm, "silence"]:

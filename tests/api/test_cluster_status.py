@@ -43,6 +43,7 @@ async def test_service_row_has_the_documented_fields(
                 "status": "healthy",
                 "address": "10.77.1.2:3000",
                 "cpu": 0.25,
+                "cpu_is_default": True,
                 "memory": 256_000_000,
                 "started_at": "2023-11-14T22:13:20.000Z",
                 "restarts": 0,
@@ -59,6 +60,7 @@ async def test_service_row_has_the_documented_fields(
             "image": "registry.test/web:v1",
             "digest": DIGEST,
             "deploy": alloc.deploy,
+            "replicas": 1,
             "at": "2023-11-14T22:13:20.000Z",
         }
     ]
