@@ -125,6 +125,11 @@ class RenamedOption(click.Option):
         return record and (record[0].replace(f", {self.opts[-1]}", ""), record[1])
 
 
+def split_list(text: str) -> list[str]:
+    """Return the items of a `CommaListOption`."""
+    return text.replace(",", " ").split()
+
+
 class CommaListOption(click.Option):
     """An option whose value is a comma-separated list. Repeating it extends the list."""
 
@@ -369,3 +374,23 @@ def _parse_networks(
             _warn(context, f"--trusted-proxy {text} trusts the whole network {interface.network}")
         networks.add(str(interface.network))
     return tuple(sorted(networks))
+
+
+def check_project_name(
+    _context: click.Context, _parameter: click.Parameter, name: str | None
+) -> str | None:
+    """Reject an invalid `--project`. An unset shell variable must not stand for all projects."""
+    if name is None:
+        return None
+    from reconciler.language.shared_limits_and_parsers import NAME_RE
+
+    if not NAME_RE.fullmatch(name):
+        raise click.BadParameter(
+            "expected a name such as photos, with at most 40 lower-case letters, digits and `-`"
+        )
+    return name
+
+
+project_filter_option = click.option(
+    "--project", metavar="NAME", callback=check_project_name, help="List only this project"
+)

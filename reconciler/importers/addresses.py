@@ -30,7 +30,7 @@ _INTERNAL_VARIABLE_RE = re.compile(r"(?i)internal|health|listen|bind|no_proxy|^A
 def add_renamed_host_todos(services: list[ImportedService]) -> None:
     """Add a TODO if a service lost a host name and no setting of its clients could be rewritten.
 
-    The name is then likely to be a default in the client's image.
+    Unless it became an alias, the name is then likely to be a default in the client's image.
     """
     upstreams = {
         service.name: {label for label, _ in find_upstream_services(service)}
@@ -44,7 +44,11 @@ def add_renamed_host_todos(services: list[ImportedService]) -> None:
             continue
         names = _lost_hostnames(server)
         for client in clients:
-            links = [alias for alias, target in client.links.items() if target == label != alias]
+            links = [
+                alias
+                for alias, target in client.links.items()
+                if target == label != alias and not server.project.is_alias(alias)
+            ]
             is_own_worker = not server.ports and client.base == server.base
             if (names or links) and label not in upstreams[client.name] and not is_own_worker:
                 client.block.add_todo(
@@ -86,7 +90,7 @@ def _lost_hostnames(service: ImportedService) -> list[str]:
     return [
         name
         for name in dict.fromkeys([service.name, *aliases])
-        if name.lower() != service.block.label
+        if name.lower() != service.block.label and not service.project.is_alias(name)
     ]
 
 

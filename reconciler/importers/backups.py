@@ -47,7 +47,8 @@ def add_backups(services: list[ImportedService]) -> None:
         elif service.is_task:
             volume.add_todo(
                 "this volume has no backup, because only a service's volume can have a schedule. "
-                f"To back it up, run:\n  mill volume backup {volume.label}"
+                "To back it up, run:\n"
+                f"  mill volume backup {service.project.names.volume_name(volume.label)}"
             )
         else:
             schedule: dict[str, OutputValue] = {

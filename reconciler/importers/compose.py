@@ -35,6 +35,7 @@ from reconciler.importers.manifest_writer import (
     to_valid_mill_name,
 )
 from reconciler.importers.mounts import read_mounts
+from reconciler.importers.projects import choose_project
 from reconciler.importers.yaml_loader import (
     ProjectFiles,
     YamlMapping,
@@ -98,6 +99,7 @@ def import_compose(
         _resolve_volumes_from(service, selected)
         service.public_urls = tuple(public_urls.get(service.name, ()))
     _register_hostnames(selected)
+    choose_project(project, selected, project.given["COMPOSE_PROJECT_NAME"])
     convert_services(selected)
     notes = [
         *loader.missing_file_comments(),

@@ -645,6 +645,11 @@ def convert_build(service: ImportedService) -> ManifestOutputBlock | None:
         block.add_todo(
             "the build uses secrets. Create them with `mill secret set`, and list them in "
             "`secrets`."
+            + (
+                " Also list them in `global_secrets`; their names get no suffix."
+                if service.project.names.name
+                else ""
+            )
         )
     return block
 

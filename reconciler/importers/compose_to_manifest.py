@@ -6,6 +6,8 @@ import posixpath
 import re
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
 from reconciler.importers import (
     addresses,
     backups,
@@ -34,6 +36,7 @@ from reconciler.importers.manifest_writer import (
 )
 from reconciler.importers.mounts import is_global_mode_service
 from reconciler.importers.ports import find_upstream_services
+from reconciler.importers.projects import add_aliases
 from reconciler.importers.secret_merging import merge_secrets
 from reconciler.importers.yaml_loader import ProjectFiles, YamlScalar, YamlSequence
 from reconciler.language.formatter import format_manifest
@@ -53,6 +56,7 @@ def convert_services(services: list[ImportedService]) -> None:
     compose_container_settings.convert_environment(services)
     mounts.assign_volume_names(services)
     jobs.convert_jobs_to_tasks(services)
+    add_aliases(services)
     for service in services:
         compose_container_settings.convert_image(service)
         ports.infer_container_ports(service, services)
@@ -101,7 +105,11 @@ def assemble_manifest(
         *re.findall(r'\b(?:registry_)?auth += "(.*)"', manifest_text),
     }
     needed = [item for item in project.secrets.by_name.values() if item.name in used]
-    secrets = tuple(item for item in needed if not item.generated_chars)
+    secrets = tuple(
+        replace(item, name=project.names.secret_name(item.name))
+        for item in needed
+        if not item.generated_chars
+    )
     blocks[:0] = [
         generated_secret_block(item.name, item.generated_chars)
         for item in needed
@@ -125,6 +133,10 @@ def assemble_manifest(
     if block.attributes:
         blocks.insert(0, block)
     header = [f"Generated from {project.file} by mill import. Review the lines marked TODO."]
+    if project_name := project.names.name:
+        header.append(
+            f"In commands such as `mill secret set`, the names in this file end in -{project_name}."
+        )
     header += secret_setup_comments(secrets)
     header += [*project.notes, *notes]
     if any(inner.kind == "volume" and inner.blocks for item in blocks for inner in item.blocks):
@@ -135,7 +147,7 @@ def assemble_manifest(
     ]
     tasks = sum(item.is_task for item in services)
     text, parsed = comment_out_invalid_manifest_parts(
-        render_manifest(blocks, header), project.beside, project.wishes.folder
+        render_manifest(blocks, header, project_name), project.beside, project.wishes.folder
     )
     return ImportResult(
         text, secrets, len(services) - tasks, tasks, tuple(skipped), _format_reservations(parsed)

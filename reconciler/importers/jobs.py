@@ -176,8 +176,9 @@ def schedule_tasks(services: list[ImportedService], graph: dict[str, set[str]]) 
         block = task.block
         if task.name in task.project.on_demand:
             block.attributes.pop("depends_on", None)
+            name = task.project.names.workload_name(block.label)
             block.add_todo(
-                f"this task runs on demand, with `mill run {block.label}`. If cron started "
+                f"this task runs on demand, with `mill run {name}`. If cron started "
                 'it, add its schedule:\n  schedule = "0 3 * * *"'
             )
             continue

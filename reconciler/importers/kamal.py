@@ -33,6 +33,7 @@ from reconciler.importers.manifest_writer import (
     scalar_entries,
     to_valid_mill_name,
 )
+from reconciler.importers.projects import choose_project
 from reconciler.importers.unconverted_keys import (
     CoverageRule,
     compile_key_prefix_pattern,
@@ -170,6 +171,7 @@ def import_kamal(
     for service in roles:
         service.table.entries["depends_on"] = YamlMapping(dict(datastores))
     services = roles + accessories
+    choose_project(project, services, "")  # its names already start with the app's
     convert_services(services)
     for service in services:
         converter.finalize_service(service)

@@ -25,6 +25,7 @@ from reconciler.importers.yaml_loader import (
     scalar_text,
 )
 from reconciler.language.formatter import format_manifest
+from reconciler.language.project_settings import ProjectSettings
 from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS, NAME_RE
 
 OutputValue = str | int | Decimal | bool | tuple[str, ...] | list[str]
@@ -67,9 +68,10 @@ class ManifestOutputBlock(msgspec.Struct):
             block.rewrite_strings(rewrite)
 
 
-def render_manifest(blocks: list[ManifestOutputBlock], header: list[str]) -> str:
+def render_manifest(blocks: list[ManifestOutputBlock], header: list[str], project: str = "") -> str:
     """Render blocks as a formatted manifest file, with the `header` comments at the top."""
     lines = [*_render_comments(header, 0), ""] if header else []
+    lines += [f"project = {format_literal(project)}", ""] if project else []
     for block in blocks:
         lines += [*_render_block(block, 0), ""]
     return format_manifest("\n".join(lines))
@@ -626,7 +628,8 @@ class ImportOptions(msgspec.Struct, frozen=True):
     `domain`: the parent domain for routes without a host. `profiles`: the Compose profiles to
     include. `prefix`: prepended to every name, since names are cluster-wide. `folder`: the imported
     file's directory relative to the manifest, or "" if they are the same. `project`: the default
-    Compose project name, taken from the directory.
+    Compose project name, taken from the directory. `mill_project`: the manifest's project; "" for
+    none, and None to name it after the stack unless there is a prefix.
     """
 
     domain: str = "example.com"
@@ -634,6 +637,7 @@ class ImportOptions(msgspec.Struct, frozen=True):
     prefix: str = ""
     folder: str = ""
     project: str = ""
+    mill_project: str | None = None
 
 
 class ImportResult(msgspec.Struct, frozen=True):
@@ -720,6 +724,14 @@ class ProjectImportContext(msgspec.Struct):
     """The variables that each service's definition refers to, keyed by its mill name."""
     written_directories: set[str] = msgspec.field(default_factory=set)
     """The host directories that some service mounts for writing."""
+    names: ProjectSettings = ProjectSettings()
+    """The manifest's project, which gives the names for commands in comments."""
+    aliases: set[str] = msgspec.field(default_factory=set)
+    """The original host names that still resolve, in lower case."""
+
+    def is_alias(self, host: str) -> bool:
+        """Return True if an original host name still resolves, although its service was renamed."""
+        return host.lower() in self.aliases
 
     def add_todo(self, text: str) -> None:
         """Add a TODO comment at the top of the manifest."""

@@ -560,7 +560,8 @@ def _add_file_block(service: ImportedService, path: str, target: str, mount: Com
     text = service.project.beside.read_text(path) or ""
     block = ManifestOutputBlock("file", target, _file_content_attributes(service, path))
     for old, new in service.hostname_map.find_renamed_hosts(text):
-        block.add_todo(f"this file refers to {old}, which is now {new}. Update {path}.")
+        if not service.project.is_alias(old):
+            block.add_todo(f"this file refers to {old}, which is now {new}. Update {path}.")
     if text.startswith("#!"):
         block.attributes["mode"] = "0555"
     name = posixpath.basename(path)
@@ -599,7 +600,8 @@ def _add_inline_file_block(service: ImportedService, mount: ComposeMount, target
     )
     block = ManifestOutputBlock("file", target, {"content": content})
     for old, new in service.hostname_map.find_renamed_hosts(content):
-        block.add_todo(f"this file refers to {old}, which is now {new}. Update its content.")
+        if not service.project.is_alias(old):
+            block.add_todo(f"this file refers to {old}, which is now {new}. Update its content.")
     if re.fullmatch(r"0?[0-7]{3}", mount.mode):
         block.attributes["mode"] = f"0{mount.mode[-3:]}"
     elif content.startswith("#!"):
@@ -680,7 +682,8 @@ def _advise_on_copying(
     condition = "deploy once without `read_only`, and " if read_only else ""
     return (
         f"{condition}copy it once the service is running:\n"
-        f"  mill cp {source.rstrip('/')}/. {service.block.label}:{target}"
+        f"  mill cp {source.rstrip('/')}/. "
+        f"{service.project.names.workload_name(service.block.label)}:{target}"
     )
 
 

@@ -102,7 +102,7 @@ def add_folder_registration_todos(services: list[ImportedService]) -> None:
     """
     for source, name in services[0].project.folders.items() if services else ():
         users = [
-            (service.block.label, block)
+            (service.project.names.workload_name(service.block.label), block)
             for service in services
             for block in service.block.blocks
             if (block.kind, block.label) == ("folder", name)

@@ -26,12 +26,12 @@ def test_import_writes_a_valid_manifest_and_lists_its_secrets(
         COMPOSE_YAML.replace("\n", "\r\n").encode(encoding)
     )
     offline.write(".env", "TAG=v2\nTOKEN=hunter2\n")
-    result = offline("import", "-o", "app.mill")
+    result = offline("import", "-o", "app.mill", "--project", "shop")
     assert (result.code, result.out) == (0, "")
     assert result.err.splitlines() == [
         "  imported: 1 service, 1 TODO in app.mill",
         "  reserves: 256M of memory in total",
-        "  mill secret set web.token   # TOKEN in .env",
+        "  mill secret set web.token-shop   # TOKEN in .env",
     ]
     text = (offline.work_dir / "app.mill").read_text()
     assert 'image = "registry.test/web:v2"' in text
@@ -107,7 +107,7 @@ def test_secrets_script_sets_the_values_and_is_private_to_its_owner(offline: Cli
     value = 'it\'s $a "word"'
     offline.write("compose.yml", COMPOSE_YAML)
     offline.write(".env", 'TOKEN="it\'s \\$a \\"word\\""\n')
-    offline("import", "-o", "app.mill", "--secrets", "set.sh")
+    offline("import", "-o", "app.mill", "--secrets", "set.sh", "--project", "shop")
     script = offline.work_dir / "set.sh"
     assert script.stat().st_mode & 0o777 == 0o700
     (offline.work_dir / "mill").write_text('#!/bin/sh\necho "$@"; cat\n')
@@ -120,4 +120,22 @@ def test_secrets_script_sets_the_values_and_is_private_to_its_owner(offline: Cli
         env={"PATH": f"{offline.work_dir}:/usr/bin:/bin"},
         check=True,
     )
-    assert script_run.stdout == f"secret set web.token -\n{value}"
+    assert script_run.stdout == f"secret set web.token-shop -\n{value}"
+
+
+def test_import_writes_a_project_whose_names_its_instructions_use(offline: CliRunner) -> None:
+    offline.write(
+        "compose.yaml",
+        "name: My_Shop\nservices:\n"
+        "  web: {image: 'web:1', depends_on: [my_db], volumes: ['/mnt/media:/media']}\n"
+        "  my_db: {image: 'db:1', expose: [5432], environment: {DB_PASSWORD: hunter2}}\n",
+    )
+    text = offline("import", "--secrets", "set.sh").out
+    assert '\nproject = "my-shop"\n' in text
+    assert '["my_db"]' in text
+    assert "is now" not in text
+    assert "--for web-my-shop" in text
+    assert "${secret(my-db.db-password)}" in text
+    assert "mill secret set my-db.db-password-my-shop" in (offline.work_dir / "set.sh").read_text()
+    for options in (["--no-project"], ["--prefix", "a-"]):
+        assert "project =" not in offline("import", *options).out

@@ -13,7 +13,13 @@ from typing import TYPE_CHECKING
 import click
 
 from reconciler.cli.commands.manifests import COMPOSE_FILE_NAMES
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import (
+    CliSettings,
+    MillCommand,
+    check_project_name,
+    pass_settings,
+    reject_options,
+)
 from reconciler.cli.output import format_count, sanitize_line, warn
 from reconciler.errors import Conflict, Malformed, NotFound
 from reconciler.util.files import decode_text
@@ -109,8 +115,16 @@ class LocalProjectDirectory:
     "--prefix",
     default="",
     metavar="TEXT",
-    help="Prefix for every name, since names are cluster-wide",
+    help="Prefix for every name, instead of a project",
 )
+@click.option(
+    "--project",
+    "mill_project",
+    metavar="NAME",
+    callback=check_project_name,
+    help="Project of the stack (default: the Compose project's name)",
+)
+@click.option("--no-project", is_flag=True, help="Write no project, so that names are cluster-wide")
 @pass_settings
 def import_compose_or_kamal_file(
     settings: CliSettings,
@@ -121,6 +135,8 @@ def import_compose_or_kamal_file(
     domain: str,
     profiles: tuple[str, ...],
     prefix: str,
+    mill_project: str | None,
+    no_project: bool,
 ) -> int:
     """Convert a Compose file or Kamal config to a manifest.
 
@@ -141,6 +157,8 @@ def import_compose_or_kamal_file(
     from reconciler.importers.kamal import import_compose_or_kamal
     from reconciler.importers.manifest_writer import ImportOptions
 
+    if no_project:
+        reject_options("mill_project", beside="--no-project")
     names = files or _find_default_inputs()
     texts = [(_display_name(name), _read_input(name)) for name in names]
     root = _project_root(names[0])
@@ -150,7 +168,14 @@ def import_compose_or_kamal_file(
         str(root.relative_to(output_dir)) if is_under_output_dir and root != output_dir else ""
     )
     project = _compose_project_name(root)
-    options = ImportOptions(domain, frozenset(profiles), prefix, relative_dir, project)
+    options = ImportOptions(
+        domain,
+        frozenset(profiles),
+        prefix,
+        relative_dir,
+        project,
+        "" if no_project else mill_project,
+    )
     result = import_compose_or_kamal(texts, LocalProjectDirectory(root), options)
     if not is_under_output_dir and " from " in result.text:
         warn(f"the manifest refers to files in {root}: move it to that directory", settings)
@@ -186,7 +211,7 @@ def _project_root(name: str) -> Path:
     """Return the directory that paths in the file are relative to. For Kamal's config/deploy.yml,
     that is the parent of config/.
     """
-    path = Path("." if name == "-" else name).absolute()
+    path = Path(os.path.abspath("." if name == "-" else name))  # `..` is no project name
     kamal = path.parent.name == "config" and path.name.startswith("deploy")
     return path.parent.parent if kamal else path.parent if name != "-" else path
 
