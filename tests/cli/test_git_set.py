@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from tests.api.cluster import ApiTestCluster
+from tests.api.cluster import ApiTestCluster, upgrade_node_format
 from tests.cli.conftest import CliRunner
 
 
@@ -29,3 +29,16 @@ async def test_git_previews_changes_only_the_given_options(mill: CliRunner) -> N
     before = json.loads((await mill.run_async("git", "previews", "app", *first, "--json")).out)
     after = json.loads((await mill.run_async("git", "previews", "app", "--max=3", "--json")).out)
     assert after["previews"] == before["previews"] | {"most": 3}
+
+
+async def test_services_and_hosts_limit_a_source_until_they_are_cleared(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    await upgrade_node_format(cluster.nodes[0].ledger)
+    limits = ("--services", "*-photos,job", "--hosts", "photos.test")
+    await mill.run_async("git", "add", "photos", "https://git.test/photos.git", *limits)
+    source = cluster.nodes[0].state.sources["photos"]
+    assert (source.services, source.hosts) == (("*-photos", "job"), ("photos.test",))
+    await mill.run_async("git", "set", "photos", "--services", "", "--hosts", "a.test,tcp:22")
+    source = cluster.nodes[0].state.sources["photos"]
+    assert (source.services, source.hosts) == ((), ("a.test", "tcp:22"))

@@ -12,7 +12,17 @@ call's annotations.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Self, TypeVar, get_args
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    ClassVar,
+    Generic,
+    Literal,
+    Self,
+    TypeVar,
+    get_args,
+)
 
 import msgspec
 
@@ -113,6 +123,9 @@ class Route(msgspec.Struct, frozen=True):
     def accepts_stale(self) -> bool:
         """Return True if the call accepts `?stale=ok`."""
         return self.server == "read" or self.allows_local_stale
+
+
+ProjectParam = Annotated[str, Query("List only this project")]
 
 
 class HttpRequest(msgspec.Struct, frozen=True):

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from reconciler.api.calls import Call, CallOrStream, Method, Query, Route, Stream
+from reconciler.api.calls import (
+    Call,
+    CallOrStream,
+    Header,
+    Method,
+    ProjectParam,
+    Query,
+    Route,
+    Stream,
+)
 from reconciler.api.types.progress import ProgressEventData
 from reconciler.api.types.rows import (
     DeployList,
@@ -49,6 +58,17 @@ class DeployCall(CallOrStream[DetachedDeployResponse], frozen=True, kw_only=True
     ] = False
 
 
+# A header, because older nodes reject an unknown query parameter.
+MANIFEST_HEADERS = (
+    Header(
+        "directory",
+        "mill-manifest-directory",
+        "manifest directory",
+        "Name of the manifest's directory, percent-encoded; it helps to tell stacks apart",
+    ),
+)
+
+
 def _make_deploy_route(method: Method, path: str, *, accepts_manifest: bool = False) -> Route:
     return Route(
         method,
@@ -59,6 +79,7 @@ def _make_deploy_route(method: Method, path: str, *, accepts_manifest: bool = Fa
         idempotent=True,
         streams="deploy",
         accepts_manifest=accepts_manifest,
+        headers=MANIFEST_HEADERS if accepts_manifest else (),
     )
 
 
@@ -81,6 +102,7 @@ class StartDeploy(DeployCall, frozen=True):
     var: VariablesParam = ()
     no_cache: NoCacheParam = False
     environment: EnvironmentParam = None
+    directory: str = ""
 
 
 class ListDeploys(Call[DeployList], frozen=True):
@@ -90,6 +112,7 @@ class ListDeploys(Call[DeployList], frozen=True):
     limit: Annotated[
         int | None, Query("Maximum number of deploys", minimum=1, maximum=MAX_DEPLOY_LIMIT)
     ] = None
+    project: ProjectParam = ""
 
 
 class ShowDeploy(Call[DeployResponse], frozen=True):

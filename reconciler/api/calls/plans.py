@@ -6,6 +6,7 @@ from typing import Annotated
 
 from reconciler.api.calls import Call, Query, Route
 from reconciler.api.calls.deploys import (
+    MANIFEST_HEADERS,
     EnvironmentParam,
     NoCacheParam,
     PruneParam,
@@ -38,7 +39,14 @@ class PlanSourceRollback(Call[SourceRollbackPlanResponse], frozen=True):
 class PlanDeploy(Call[DeployPlanResponse], frozen=True):
     """Plan the deploy of a manifest."""
 
-    route = Route("POST", "/v1/plan", role="read", audit_exempt=True, accepts_manifest=True)
+    route = Route(
+        "POST",
+        "/v1/plan",
+        role="read",
+        audit_exempt=True,
+        accepts_manifest=True,
+        headers=MANIFEST_HEADERS,
+    )
     body: ManifestFilesRequest
     prune: PruneParam = False
     strategy: StrategyParam = ""
@@ -46,3 +54,4 @@ class PlanDeploy(Call[DeployPlanResponse], frozen=True):
     var: VariablesParam = ()
     no_cache: NoCacheParam = False
     environment: EnvironmentParam = None
+    directory: str = ""

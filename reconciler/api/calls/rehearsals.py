@@ -6,6 +6,7 @@ from typing import Annotated
 
 from reconciler.api.calls import Query, Route, Stream
 from reconciler.api.calls.deploys import (
+    MANIFEST_HEADERS,
     EnvironmentParam,
     NoCacheParam,
     PruneParam,
@@ -28,6 +29,7 @@ class RehearseDeploy(Stream[RehearsalReport], frozen=True):
         audit_exempt=True,
         streams="rehearsal",
         accepts_manifest=True,
+        headers=MANIFEST_HEADERS,
         idempotent=True,
     )
     body: ManifestFilesRequest
@@ -37,6 +39,7 @@ class RehearseDeploy(Stream[RehearsalReport], frozen=True):
     var: VariablesParam = ()
     no_cache: NoCacheParam = False
     environment: EnvironmentParam = None
+    directory: str = ""
 
 
 class RehearseService(Stream[RehearsalReport], frozen=True):

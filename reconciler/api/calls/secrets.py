@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reconciler.api.calls import Call, Route
+from reconciler.api.calls import Call, ProjectParam, Route
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.declared_secrets import (
     AssignSecretToSourceRequest,
@@ -20,6 +20,7 @@ class ListSecrets(Call[SecretList], frozen=True):
     """List the names of all secrets."""
 
     route = Route("GET", "/v1/secrets", role="read")
+    project: ProjectParam = ""
 
 
 class SetSecret(Call[SetSecretResponse], frozen=True):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reconciler.api.calls import Call, Route
+from reconciler.api.calls import Call, ProjectParam, Route
 from reconciler.api.types.manifests import EffectiveManifest
 from reconciler.api.types.rows import ServiceList, ServiceResponse
 
@@ -11,6 +11,7 @@ class ListServices(Call[ServiceList], frozen=True):
     """List services."""
 
     route = Route("GET", "/v1/services", role="read")
+    project: ProjectParam = ""
 
 
 class ShowService(Call[ServiceResponse], frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from reconciler.api.calls import Call, Query, Route
+from reconciler.api.calls import Call, ProjectParam, Query, Route
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.declared_secrets import SourceAgeKey
 from reconciler.api.types.edit_source_settings import UpdateSourceRequest
@@ -57,6 +57,7 @@ class ListSources(Call[SourceList], frozen=True):
     """List sources."""
 
     route = Route("GET", "/v1/sources", role="read")
+    project: ProjectParam = ""
 
 
 class AddSource(Call[GitSourceResponse], frozen=True):

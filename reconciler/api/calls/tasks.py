@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from reconciler.api.calls import Call, Query, Route
+from reconciler.api.calls import Call, ProjectParam, Query, Route
 from reconciler.api.types.rows import TaskList, TaskResponse, TaskRunResponse
 
 
@@ -12,6 +12,7 @@ class ListTasks(Call[TaskList], frozen=True):
     """List tasks with their schedules and runs."""
 
     route = Route("GET", "/v1/tasks", role="read")
+    project: ProjectParam = ""
 
 
 class ShowTaskOrRun(Call[TaskResponse | TaskRunResponse], frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from reconciler.api.calls import Call, Query, Route, Stream
+from reconciler.api.calls import Call, ProjectParam, Query, Route, Stream
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.progress import ProgressEventData
 from reconciler.api.types.volumes import AdoptedVolumeResponse, VolumeList, VolumeResponse
@@ -14,6 +14,7 @@ class ListVolumes(Call[VolumeList], frozen=True):
     """List volumes with their nodes and usage."""
 
     route = Route("GET", "/v1/volumes", role="read", served_by="lead")
+    project: ProjectParam = ""
 
 
 class ShowVolume(Call[VolumeResponse], frozen=True):

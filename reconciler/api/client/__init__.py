@@ -88,6 +88,7 @@ class DeployOptions:
     An empty `strategy` or `timeout` selects the default. `wait`: queue behind conflicting deploys
     instead of failing; plans never wait. `no_cache`: rebuild every image without cached steps.
     `environment`: deploy to this environment, such as staging; None means production.
+    `directory`: the name of the manifest's directory, which helps to tell stacks apart.
     """
 
     prune: bool = False
@@ -97,6 +98,7 @@ class DeployOptions:
     wait: bool = False
     no_cache: bool = False
     environment: str | None = None
+    directory: str = ""
 
     def to_query_params(self) -> list[tuple[str, str]]:
         """Return the options as query parameters."""
@@ -541,6 +543,7 @@ def build_manifest_call(
         var=tuple(f"{name}={value}" for name, value in (options.variables or {}).items()),
         no_cache=options.no_cache,
         environment=options.environment,
+        directory=options.directory,
     )
 
 

@@ -1,4 +1,4 @@
-"""Check the scope of `deploy` tokens that are limited to some services."""
+"""Check the scope of `deploy` tokens that are limited to some services or to a project."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.error_responses import ForbiddenError
 from reconciler.errors import NotFound
 from reconciler.fsm.apply_sources import workloads_owned_by_source
+from reconciler.fsm.project_membership import services_of_token
 from reconciler.language.container_settings import attribute_granting_host_access
 from reconciler.language.spec import Workload
 
@@ -52,7 +53,7 @@ def check_host_access_allowed(ctx: RequestContext, spec: Workload | None, name: 
 
 def services_allowed_for_token(ctx: RequestContext) -> tuple[str, ...]:
     """Return the services that the token is limited to, or () if it is not limited."""
-    return ctx.token.services if ctx.token else ()
+    return services_of_token(ctx.local_cluster_state, ctx.token) if ctx.token else ()
 
 
 def require_accessible_service(ctx: RequestContext, name: str) -> str:
@@ -70,7 +71,7 @@ def check_source_in_token_scope(ctx: RequestContext, name: str) -> None:
     That includes the removed services that a rollback could restore. A source that does not exist
     or owns nothing is outside the scope of every limited token.
     """
-    allowed, state = ctx.token.services if ctx.token else (), ctx.local_cluster_state
+    allowed, state = services_allowed_for_token(ctx), ctx.local_cluster_state
     if not allowed:
         return
     names = (

@@ -31,6 +31,7 @@ class CreateTokenRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
     issuer: str | UnsetType = UNSET
     unverified_name: bool | UnsetType = UNSET
     """The holder may have chosen `name` at the issuer, so it does not identify an approver."""
+    project: str | UnsetType = UNSET
 
 
 class CreateTokenResponse(ApiResponse, frozen=True, kw_only=True):
@@ -47,6 +48,7 @@ class CreateTokenResponse(ApiResponse, frozen=True, kw_only=True):
     login: str | UnsetType = UNSET
     without: tuple[str, ...] | UnsetType = UNSET
     set_secrets: bool | UnsetType = UNSET
+    project: str | UnsetType = UNSET
 
     def __repr__(self) -> str:
         return f"TokenMade(id={self.id!r}, token=***)"
@@ -71,6 +73,7 @@ class TokenRow(msgspec.Struct, frozen=True, kw_only=True):
     without: tuple[str, ...] | UnsetType = UNSET
     set_secrets: bool | UnsetType = UNSET
     issuer: str | UnsetType = UNSET
+    project: str | UnsetType = UNSET
 
 
 class TokenList(ApiResponse, frozen=True, kw_only=True):
@@ -89,6 +92,7 @@ class CallerTokenResponse(ApiResponse, frozen=True, kw_only=True):
     expires_at: str | None
     without: tuple[str, ...] | UnsetType = UNSET
     set_secrets: bool | UnsetType = UNSET
+    project: str | UnsetType = UNSET
 
 
 class LoginLinkResponse(ApiResponse, frozen=True, kw_only=True):

@@ -5,6 +5,7 @@ progress.
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
@@ -19,6 +20,7 @@ from reconciler.api.calls.services import ListServices
 from reconciler.api.calls.sources import ListSources
 from reconciler.api.client import DeployOptions, build_manifest_call
 from reconciler.api.deploy_progress_text import DeployProgressFormatter
+from reconciler.api.types.plans import DeployPlanResponse
 from reconciler.cli.api_requests import run_with_client, send_call
 from reconciler.cli.commands import manifests
 from reconciler.cli.commands.completion import complete_service_names
@@ -96,6 +98,7 @@ def _manifest_options(command: F) -> F:
     is_flag=True,
     help="Do not ask for confirmation if --prune removes most services",
 )
+@click.option("-y", "--yes", is_flag=True, help="Do not ask for any confirmation")
 @click.option("--detach", is_flag=True, help="Return as soon as the deploy has started")
 @click.option("--no-wait", is_flag=True, help="Fail instead of waiting for a conflicting deploy")
 @click.option("--no-cache", is_flag=True, help="Rebuild every image without the build cache")
@@ -110,6 +113,7 @@ def deploy_manifests(
     pairs: tuple[str, ...],
     environment: str | None,
     allow_empty: bool,
+    yes: bool,
     detach: bool,
     no_wait: bool,
     no_cache: bool,
@@ -145,8 +149,11 @@ def deploy_manifests(
         no_cache=no_cache,
     )
     with attach_manifest_excerpts_to_errors(texts):
-        if prune and not allow_empty and settings.is_interactive and sys.stdin.isatty():
-            _confirm_prune(settings, texts, options)
+        if settings.is_interactive and sys.stdin.isatty() and not yes:
+            plan = send_call(settings, build_manifest_call(PlanDeploy, texts, options)).value
+            _confirm_takeovers(plan)
+            if prune and not allow_empty:
+                _confirm_prune(plan)
         manifests.upload_build_contexts(settings, texts)
         if detach:
             return _deploy_detached(settings, texts, options)
@@ -416,7 +423,11 @@ def _build_deploy_request(
     variables = manifests.parse_manifest_variables(pairs)
     # The cluster adds an environment's variables, and they may select files: `${var.env}.yaml`.
     defaults = _fetch_environment_variables(settings, environment) if environment else {}
-    return manifests.load_files_for_deploy_request(paths, defaults | variables), DeployOptions(
+    files = manifests.load_files_for_deploy_request(paths, defaults | variables)
+    first_file = next(iter(files), "")  # the manifests precede the files that they refer to
+    directory = os.path.basename(os.path.dirname(os.path.abspath(first_file)))
+    return files, DeployOptions(
+        directory=directory.encode(errors="replace").decode(),
         prune=prune,
         strategy=strategy or "",
         timeout=timeout or "",
@@ -440,13 +451,19 @@ def _fetch_environment_variables(settings: CliSettings, environment: str) -> dic
     return matches[0].variables if matches else {}
 
 
-def _confirm_prune(
-    settings: CliSettings, texts: dict[str, str | bytes], options: DeployOptions
-) -> None:
+def _confirm_takeovers(plan: DeployPlanResponse) -> None:
+    """Ask for confirmation if the deploy would take over another stack's services or volumes."""
+    for warning in plan.takeovers or ():
+        click.echo(f"  {sanitize_line(warning)}")
+    if plan.takeovers:
+        click.confirm("  Continue?", abort=True)
+
+
+def _confirm_prune(plan: DeployPlanResponse) -> None:
     """Ask for confirmation if --prune would remove more services than it keeps, which suggests
     forgotten files. Scripts are never prompted.
     """
-    planned = send_call(settings, build_manifest_call(PlanDeploy, texts, options)).value.services
+    planned = plan.services
     removed = [sanitize_line(service.name) for service in planned if service.action == "remove"]
     kept_count = sum(service.action in ("update", "unchanged") for service in planned)
     if len(removed) > kept_count:

@@ -16,7 +16,7 @@ from reconciler.cli.deploy_formatting import (
     format_deploy_origin,
     format_gate_decisions,
 )
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import CliSettings, MillCommand, pass_settings, project_filter_option
 from reconciler.cli.output import (
     SHORT_COMMIT_CHARS,
     abbreviate_digests,
@@ -42,15 +42,16 @@ if TYPE_CHECKING:
     metavar="N",
     help="Maximum number of deploys to list",
 )
+@project_filter_option
 @pass_settings
-def list_deploys(settings: CliSettings, limit: int) -> None:
+def list_deploys(settings: CliSettings, limit: int, project: str | None) -> None:
     """List deploys, newest first.
 
     Examples:
       mill deploys
       mill deploys -n 5 --json
     """
-    response, raw = send_call(settings, ListDeploys(limit=limit))
+    response, raw = send_call(settings, ListDeploys(limit=limit, project=project or ""))
     print_table(
         settings,
         raw,

@@ -20,7 +20,7 @@ from reconciler.cli.git_source_setup import (
     read_optional_file,
     resolve_local_path,
 )
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import CliSettings, MillCommand, pass_settings, split_list
 from reconciler.cli.output import print_json, print_lines, sanitize_line
 from reconciler.cli.source_formatting import describe_followed_refs
 
@@ -37,7 +37,9 @@ _VALUE_PARSERS: dict[str, Callable[[str], object]] = {
     "url": resolve_local_path,
     "known_hosts": load_known_hosts,
     "require_signed": read_optional_file,
-    "secrets": lambda names: names.replace(",", " ").split(),
+    "secrets": split_list,
+    "services": split_list,
+    "hosts": split_list,
 }
 _UNCHANGEABLE_OPTIONS = ("environment", "object_format")
 """Accepted, so that the error can explain why they cannot change, but not listed in the help."""

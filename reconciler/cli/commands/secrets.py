@@ -18,7 +18,7 @@ from reconciler.api.calls.secrets import (
 from reconciler.api.types.declared_secrets import AssignSecretToSourceRequest
 from reconciler.api.types.rows import SetSecretRequest
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
-from reconciler.cli.options import CliSettings, MillGroup, pass_settings
+from reconciler.cli.options import CliSettings, MillGroup, pass_settings, project_filter_option
 from reconciler.cli.output import print_json, print_result, sanitize_line, warn
 from reconciler.errors import Malformed
 from reconciler.util import files
@@ -116,8 +116,9 @@ def print_secret_value(settings: CliSettings, name: str) -> None:
 
 
 @secret_command_group.command("list")
+@project_filter_option
 @pass_settings
-def list_secrets(settings: CliSettings) -> None:
+def list_secrets(settings: CliSettings, project: str | None) -> None:
     """List the names of all secrets.
 
     On a terminal, a secret that a git source declares is followed by that source and its file.
@@ -125,7 +126,7 @@ def list_secrets(settings: CliSettings) -> None:
     Examples:
       mill secret list
     """
-    response, raw = send_call(settings, ListSecrets())
+    response, raw = send_call(settings, ListSecrets(project=project or ""))
     # Scripts read one name per line.
     shows_sources = sys.stdout.isatty() and not settings.quiet
     print_result(

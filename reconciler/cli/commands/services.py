@@ -15,7 +15,13 @@ from reconciler.cli.api_requests import send_call, send_read_or_stale, split_raw
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.commands.status import build_service_table, format_commit_and_subject
 from reconciler.cli.deploy_formatting import format_deploy_origin
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import (
+    CliSettings,
+    MillCommand,
+    pass_settings,
+    project_filter_option,
+    reject_options,
+)
 from reconciler.cli.output import (
     SHORT_COMMIT_CHARS,
     format_age,
@@ -65,8 +71,9 @@ MAX_DEPLOYS = 1_000
 
 @click.command("services", cls=MillCommand)
 @click.argument("name", required=False, shell_complete=complete_service_names)
+@project_filter_option
 @pass_settings
-def list_services(settings: CliSettings, name: str | None) -> None:
+def list_services(settings: CliSettings, name: str | None, project: str | None) -> None:
     """List services, or show one in detail.
 
     Arguments:
@@ -77,17 +84,20 @@ def list_services(settings: CliSettings, name: str | None) -> None:
       mill services web
     """
     if name is not None:
+        reject_options("project", beside="a service's name")
         _show_service(settings, name)
         return
 
-    response, raw = send_call(settings, ListServices())
-    print_table(settings, raw, *build_service_table(response.services), empty=NO_SERVICES_MESSAGE)
+    response, raw = send_call(settings, ListServices(project=project or ""))
+    empty = f"no services in project {project}" if project else NO_SERVICES_MESSAGE
+    print_table(settings, raw, *build_service_table(response.services), empty=empty)
 
 
 @click.command("ps", cls=MillCommand)
 @click.argument("names", nargs=-1, metavar="[SERVICE]...", shell_complete=complete_service_names)
+@project_filter_option
 @pass_settings
-def list_allocations(settings: CliSettings, names: tuple[str, ...]) -> None:
+def list_allocations(settings: CliSettings, names: tuple[str, ...], project: str | None) -> None:
     """List allocations (containers).
 
     Arguments:
@@ -97,7 +107,7 @@ def list_allocations(settings: CliSettings, names: tuple[str, ...]) -> None:
       mill ps
       mill ps web worker
     """
-    (response, raw), _ = send_read_or_stale(settings, ListServices())
+    (response, raw), _ = send_read_or_stale(settings, ListServices(project=project or ""))
     unknown = set(names) - {service.name for service in response.services}
     if unknown:
         raise NotFound(
@@ -138,8 +148,9 @@ def list_allocations(settings: CliSettings, names: tuple[str, ...]) -> None:
 
 
 @click.command("routes", cls=MillCommand)
+@project_filter_option
 @pass_settings
-def list_routes(settings: CliSettings) -> None:
+def list_routes(settings: CliSettings, project: str | None) -> None:
     """List HTTP routes and published ports.
 
     Shows the service and the address of each, and when certificates expire.
@@ -147,7 +158,7 @@ def list_routes(settings: CliSettings) -> None:
     Examples:
       mill routes
     """
-    response, raw = send_call(settings, ListRoutes())
+    response, raw = send_call(settings, ListRoutes(project=project or ""))
     print_result(settings, raw, lambda: _format_routes(response, settings))
 
 

@@ -43,7 +43,9 @@ from reconciler.cli.options import (
     MillGroup,
     RenamedOption,
     pass_settings,
+    project_filter_option,
     reject_options,
+    split_list,
 )
 from reconciler.cli.output import (
     format_age,
@@ -177,6 +179,20 @@ git_command_group.add_command(run_git_credential_helper)
     help="Allow containers with host access; anyone who can push then has root on the nodes",
 )
 @click.option(
+    "--services",
+    cls=CommaListOption,
+    default="",
+    metavar="NAMES",
+    help="Services and tasks that it may deploy, such as '*-photos' (default: all)",
+)
+@click.option(
+    "--hosts",
+    cls=CommaListOption,
+    default="",
+    metavar="HOSTS",
+    help="Hosts and raw ports that it may use, such as '*.example.com,tcp:5432' (default: all)",
+)
+@click.option(
     "--object-format",
     type=click.Choice(("sha1", "sha256")),
     help="Hash algorithm of a hosted repository; it must match your clone (default: sha1)",
@@ -225,6 +241,8 @@ def add_git_source(
     forge_token: str,
     pairs: tuple[str, ...],
     privileged: bool,
+    services: str,
+    hosts: str,
     object_format: Literal["sha1", "sha256"] | None,
     environment: str | None,
     environment_host: str,
@@ -268,10 +286,12 @@ def add_git_source(
         no_rewrites=no_rewrites,
         require_signed=read_optional_file(require_signed),
         privileged=privileged,
+        services=tuple(split_list(services)),
+        hosts=tuple(split_list(hosts)),
         object_format=object_format or UNSET,
         environment=environment or UNSET,
         environment_host=environment_host or UNSET,
-        secrets=tuple(shared_secrets.replace(",", " ").split()) or UNSET,
+        secrets=tuple(split_list(shared_secrets)) or UNSET,
         suspended=suspended or UNSET,
     )
     response, raw = send_call(settings, AddSource(body))
@@ -360,14 +380,15 @@ def _build_forge_body(kind: str, url: str, secret: str) -> CommitStatusSettings 
 
 
 @git_command_group.command("list")
+@project_filter_option
 @pass_settings
-def list_git_sources(settings: CliSettings) -> None:
+def list_git_sources(settings: CliSettings, project: str | None) -> None:
     """List sources and their sync status.
 
     Examples:
       mill git list
     """
-    response, raw = send_call(settings, ListSources())
+    response, raw = send_call(settings, ListSources(project=project or ""))
     print_table(
         settings,
         raw,

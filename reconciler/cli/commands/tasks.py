@@ -24,7 +24,13 @@ from reconciler.cli.api_requests import (
 )
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.commands.logs import MAX_TAIL, STREAM_BREAK_STATUSES
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import (
+    CliSettings,
+    MillCommand,
+    pass_settings,
+    project_filter_option,
+    reject_options,
+)
 from reconciler.cli.output import (
     format_age,
     format_table,
@@ -268,8 +274,9 @@ def stop_task_runs(settings: CliSettings, runs: tuple[str, ...]) -> None:
 
 @click.command("tasks", cls=MillCommand)
 @click.argument("name", required=False, shell_complete=complete_service_names)
+@project_filter_option
 @pass_settings
-def list_tasks(settings: CliSettings, name: str | None) -> None:
+def list_tasks(settings: CliSettings, name: str | None, project: str | None) -> None:
     """List tasks, their schedules and last results.
 
     Arguments:
@@ -280,9 +287,10 @@ def list_tasks(settings: CliSettings, name: str | None) -> None:
       mill tasks report
     """
     if name is not None:
+        reject_options("project", beside="a task's name")
         _show_task(settings, name)
         return
-    response, raw = send_call(settings, ListTasks())
+    response, raw = send_call(settings, ListTasks(project=project or ""))
     if settings.json:
         print_json(raw)
         return

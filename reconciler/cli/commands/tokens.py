@@ -21,7 +21,13 @@ from reconciler.cli.contexts import (
     load_contexts,
     save_and_select_context,
 )
-from reconciler.cli.options import CliSettings, MillCommand, MillGroup, pass_settings
+from reconciler.cli.options import (
+    CliSettings,
+    MillCommand,
+    MillGroup,
+    check_project_name,
+    pass_settings,
+)
 from reconciler.cli.output import (
     format_age,
     print_notice,
@@ -67,7 +73,7 @@ def token_command_group() -> None:
     "--role",
     type=click.Choice(["admin", "deploy", "read"]),
     help="Role: read views, deploy also deploys, scales and restarts, admin may do "
-    "everything (default with --name: deploy)",
+    "everything (default with --name or --project: deploy)",
 )
 @click.option(
     "--service",
@@ -75,6 +81,12 @@ def token_command_group() -> None:
     multiple=True,
     metavar="SERVICE",
     help="With --role deploy: restrict the token to this service (repeatable)",
+)
+@click.option(
+    "--project",
+    metavar="NAME",
+    callback=check_project_name,
+    help="With --role deploy: restrict the token's changes, shells and secrets to this project",
 )
 @click.option("--no-exec", is_flag=True, help="Deny running commands in containers")
 @click.option("--no-secrets", is_flag=True, help="Deny reading the values of secrets")
@@ -107,6 +119,7 @@ def create_token(
     name: str,
     role: Literal["admin", "deploy", "read"] | None,
     services: tuple[str, ...],
+    project: str | None,
     no_exec: bool,
     no_secrets: bool,
     set_secrets: bool,
@@ -121,6 +134,7 @@ def create_token(
     Examples:
       mill token create --name alice --role admin
       mill token create --role deploy --service web > ci-token
+      mill token create --name ci --project photos
       mill token create --name bob --set-secrets
       mill token create --join --uses 2
 
@@ -128,7 +142,7 @@ def create_token(
       docs/security.md#tokens-and-roles
     """
 
-    if name and role is None and not join:
+    if (name or project) and role is None and not join:
         role = "deploy"
     if join == (role is not None):
         raise click.UsageError("exactly one of --role and --join is required")
@@ -147,6 +161,7 @@ def create_token(
     body = CreateTokenRequest(
         role=role,
         services=services,
+        project=project or UNSET,
         join=join,
         uses=uses,
         expires=expires,

@@ -31,6 +31,7 @@ from reconciler.cli.options import (
     MillGroup,
     RenamedOption,
     pass_settings,
+    project_filter_option,
     reject_options,
 )
 from reconciler.cli.output import (
@@ -73,8 +74,9 @@ def volume_command_group() -> None:
 
 
 @volume_command_group.command("list")
+@project_filter_option
 @pass_settings
-def list_volumes(settings: CliSettings) -> None:
+def list_volumes(settings: CliSettings, project: str | None) -> None:
     """List volumes with their node and usage.
 
     Also lists orphaned data that containers wrote outside a volume.
@@ -85,7 +87,7 @@ def list_volumes(settings: CliSettings) -> None:
     See also:
       docs/volumes.md
     """
-    response, raw = send_call(settings, ListVolumes())
+    response, raw = send_call(settings, ListVolumes(project=project or ""))
     print_table(
         settings,
         raw,

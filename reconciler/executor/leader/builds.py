@@ -46,6 +46,7 @@ from reconciler.fsm.image_build_inputs import (
     secrets_newer_than_build_cache,
 )
 from reconciler.fsm.images import find_build_context, strip_cluster_registry_prefix
+from reconciler.fsm.project_membership import image_repositories_of_token
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     Deploy,
@@ -308,7 +309,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
             secrets=tuple(filter(None, needed)),
             commit=self.origin.commit,
             no_cache_reason=self._no_cache_reason(node),
-            bound=token.services if token else (),
+            bound=image_repositories_of_token(state, token) if token else (),
             registries=base_image_registries_for_secret(state, auth, self.origin),
         )
 

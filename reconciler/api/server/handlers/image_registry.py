@@ -42,6 +42,8 @@ from reconciler.fsm.images import (
     list_tags,
     oci_referrers_fallback_tag,
 )
+from reconciler.fsm.project_membership import image_repositories_of_token
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Token
 from reconciler.oci.build_context import CONTEXT_REPOSITORY_PREFIX
 from reconciler.oci.image import (
@@ -154,7 +156,7 @@ class RegistryServer:
         if path_match is None:
             raise NotFound(f"image registry path {path[:200]} not found")
         repository = path_match["name"]
-        _check_repository_access(token, repository)
+        _check_repository_access(images.ledger.state, token, repository)
         reference = path_match["what"] or path_match["upload"] or ""
         handler = _HANDLERS.get((path_match["kind"] or "uploads", request.method))
         if handler is None:
@@ -171,16 +173,12 @@ class RegistryServer:
         )
 
     def _catalog(self, request: Request, token: Token) -> Response:
-        repositories = {
-            name.repository
-            for image in self._server_context.backend.ledger.state.images.values()
-            for name in image.names
-        }
+        state = self._server_context.backend.ledger.state
+        scope = image_repositories_of_token(state, token)
+        repositories = {name.repository for image in state.images.values() for name in image.names}
         return _paginated_response(
             request,
-            sorted(
-                repository for repository in repositories if _is_in_token_scope(token, repository)
-            ),
+            sorted(repository for repository in repositories if _is_in_scope(scope, repository)),
             lambda page: {"repositories": page},
         )
 
@@ -564,14 +562,15 @@ _HANDLERS: Mapping[tuple[str, str], Callable[[_RegistryRequest], Awaitable[Respo
 # -- helpers ---------------------------------------------------------------------------------------
 
 
-def _check_repository_access(token: Token, repository: str) -> None:
+def _check_repository_access(state: State, token: Token, repository: str) -> None:
     if not is_valid_repository_name(repository):
         raise PushRejectedError(
             f"invalid repository name {repository[:80]!r}",
             hint="use lowercase letters and digits, separated by . _ - or /",
         )
+    scope = image_repositories_of_token(state, token)
     # Build contexts are exempt: only a client that has the content knows the name.
-    if not _is_in_token_scope(token, repository) and not repository.startswith(
+    if not _is_in_scope(scope, repository) and not repository.startswith(
         f"{CONTEXT_REPOSITORY_PREFIX}/"
     ):
         raise ForbiddenError(
@@ -580,8 +579,8 @@ def _check_repository_access(token: Token, repository: str) -> None:
         )
 
 
-def _is_in_token_scope(token: Token, repository: str) -> bool:
-    return not token.services or is_image_repository_named_after_service(repository, token.services)
+def _is_in_scope(scope: tuple[str, ...], repository: str) -> bool:
+    return not scope or is_image_repository_named_after_service(repository, scope)
 
 
 def _parse_uploaded_manifest(content_type: str, body: bytes) -> RawManifest:

@@ -24,6 +24,7 @@ from reconciler.fsm.images import (
     digests_in_use,
     is_image_repository_named_after_service,
 )
+from reconciler.fsm.project_membership import image_repositories_of_token
 from reconciler.fsm.state_records import Node
 from reconciler.ledger.replicated_state import ProposalRejectedError
 from reconciler.oci.build_context import CONTEXT_REPOSITORY_PREFIX
@@ -87,7 +88,8 @@ async def list_images(ctx: RequestContext, _call: calls.ListImages) -> ImageList
     limited to some services sees only their repositories.
     """
     state = await ctx.read_cluster_state()
-    used_digests, scope = digests_in_use(state), ctx.token.services if ctx.token else ()
+    used_digests = digests_in_use(state)
+    scope = image_repositories_of_token(state, ctx.token) if ctx.token else ()
     rows = [
         (
             name.at_ms,

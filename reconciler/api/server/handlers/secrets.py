@@ -36,6 +36,7 @@ from reconciler.fsm.commands import (
 )
 from reconciler.fsm.declared_secrets import DECLARED_SECRETS_FORMAT, is_declared_by_source
 from reconciler.fsm.node_versions import check_all_nodes_support_format
+from reconciler.fsm.project_membership import ProjectSecretOwnership, list_project_secrets
 from reconciler.fsm.secret_encryption import (
     MAX_SECRET_VALUE_BYTES,
     NONCE_BYTES,
@@ -56,10 +57,11 @@ from reconciler.pki.age_keys import age_public_key, generate_age_private_key
 from reconciler.versioned_structs import DataFormatRequirement, min_data_format_version_for
 
 
-async def list_secrets(ctx: RequestContext, _call: calls.ListSecrets) -> SecretList:
+async def list_secrets(ctx: RequestContext, call: calls.ListSecrets) -> SecretList:
     """List the names of all secrets, except mill's internal keys."""
     state = await ctx.read_cluster_state()
-    names = sorted(state.secrets.keys() - generated_secret_names(state))
+    listed = list_project_secrets(state, call.project) if call.project else state.secrets.keys()
+    names = sorted(listed - generated_secret_names(state))
     return SecretList(
         index=state.index,
         secrets=tuple(
@@ -277,6 +279,11 @@ def _check_token_may_set_secret(
     """
     if token is None or token.role == "admin":
         return
+    if token.project and not ProjectSecretOwnership(state, token.project).is_own(name):
+        raise ForbiddenError(
+            f"this token may not set secret {name}: it does not belong to project {token.project}",
+            hint=f"use a name that ends in -{token.project} and that no other stack uses",
+        )
     if registries:
         raise ForbiddenError(
             f"this token may set secret {name}, but not allow it to be sent to a registry",

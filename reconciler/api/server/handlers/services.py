@@ -12,6 +12,7 @@ from reconciler.api.calls import services as calls
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.project_filter import make_project_filter
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.views.routes import build_listen_port_rows, live_route_rows
 from reconciler.api.server.views.services import (
@@ -36,12 +37,14 @@ MAX_ENDED_ALLOCATIONS = 100
 """How many finished allocations are shown with a service: enough to see how it fails."""
 
 
-async def list_services(ctx: RequestContext, _call: calls.ListServices) -> ServiceList:
+async def list_services(ctx: RequestContext, call: calls.ListServices) -> ServiceList:
     """List all services, sorted by name."""
     state = await ctx.read_cluster_state()
+    is_listed = make_project_filter(state, call.project)
+    rows = build_service_rows(state, _unhealthy_reasons(state, ctx.server_dependencies))
     return ServiceList(
         index=state.index,
-        services=build_service_rows(state, _unhealthy_reasons(state, ctx.server_dependencies)),
+        services=tuple(row for row in rows if is_listed(row.name)),
         stale=responses.stale_read_response_field(ctx),
     )
 

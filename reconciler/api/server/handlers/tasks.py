@@ -17,6 +17,7 @@ from reconciler.api.server.endpoint_definitions import (
     parse_bounded_duration_ms,
     read_idempotency_key,
 )
+from reconciler.api.server.project_filter import make_project_filter
 from reconciler.api.server.scope import (
     check_host_access_allowed,
     check_services_in_token_scope,
@@ -35,18 +36,23 @@ MAX_LISTED_RUNS = 200
 MAX_WAIT_S = 60.0
 
 
-async def list_tasks(ctx: RequestContext, _call: calls.ListTasks) -> TaskList:
+async def list_tasks(ctx: RequestContext, call: calls.ListTasks) -> TaskList:
     """List the tasks, sorted by name and each with its last run, and the recent runs,
     newest first.
     """
     state = await ctx.read_cluster_state()
+    is_listed = make_project_filter(state, call.project)
     last = {run.name: run for run in latest_run_per_workload(state)}
-    runs = sorted(state.runs.values(), key=_newest_first_key)
+    runs = sorted(
+        (run for run in state.runs.values() if is_listed(run.name)), key=_newest_first_key
+    )
     return TaskList(
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
         tasks=tuple(
-            build_task_row(state, state.tasks[name], last.get(name)) for name in sorted(state.tasks)
+            build_task_row(state, state.tasks[name], last.get(name))
+            for name in sorted(state.tasks)
+            if is_listed(name)
         ),
         runs=tuple(build_task_run_row(run) for run in runs[:MAX_LISTED_RUNS]),
     )

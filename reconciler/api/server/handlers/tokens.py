@@ -6,7 +6,7 @@ import base64
 import hashlib
 import ssl
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from reconciler.api.address import address_to_base_url
@@ -46,6 +46,7 @@ from reconciler.api.types.tokens import (
 from reconciler.errors import Conflict, NotFound, Unavailable, Unprocessable
 from reconciler.fsm.apply_tokens import MAX_JOIN_TOKEN_USES
 from reconciler.fsm.commands import CreateToken, RevokeToken
+from reconciler.fsm.project_membership import project_scope_marker
 from reconciler.fsm.state_records import Token, TokenPermission
 from reconciler.language.shared_limits_and_parsers import MAX_DURATION_MS, NAME_RE
 
@@ -64,6 +65,7 @@ DEFAULT_JOIN_TOKEN_TTL_MS = 3_600_000
 async def create_token(ctx: RequestContext, call: calls.CreateToken) -> CreateTokenResponse:
     """Create a token. This response is the only place where its secret value is shown."""
     body = call.body
+    project = _validate_project(body)
     if body.set_secrets:
         body = _restrict_secret_setter(body)
     without = _validate_excluded_rights(ctx, body)
@@ -89,7 +91,8 @@ async def create_token(ctx: RequestContext, call: calls.CreateToken) -> CreateTo
         id=_new_token_id(ctx),
         sha256=hash_token(secret),
         role=body.role,
-        services=_validate_services(body),
+        services=(project_scope_marker(project),) if project else _validate_services(body),
+        project=project,
         expires_ms=_compute_expiry_ms(ctx, body.expires, 0),
         name=_normalize_token_name(body.name or ""),
         without=without,
@@ -98,6 +101,23 @@ async def create_token(ctx: RequestContext, call: calls.CreateToken) -> CreateTo
         has_unverified_name=bool(body.unverified_name),
     )
     return await _store_token_and_respond(ctx, token, secret)
+
+
+def _validate_project(body: CreateTokenRequest) -> str:
+    """Return the project that a new token is limited to, or ""."""
+    if isinstance(body.project, UnsetType):
+        return ""
+    if not NAME_RE.fullmatch(body.project):
+        raise Unprocessable(
+            f"invalid project name {body.project[:60]!r}",
+            hint="use the name in the manifest's `project` line",
+        )
+    if body.role != "deploy" or body.join or body.services:
+        raise Unprocessable(
+            "only a token of role deploy that lists no services can be limited to a project",
+            hint="use --role deploy without --service, or omit --project",
+        )
+    return body.project
 
 
 def _restrict_secret_setter(body: CreateTokenRequest) -> CreateTokenRequest:
@@ -236,6 +256,7 @@ async def _store_token_and_respond(
         login=_build_login_code(ctx, token, text) if token.name else UNSET,
         without=token.without or UNSET,
         set_secrets=token.sets_secrets or UNSET,
+        project=token.project or UNSET,
     )
 
 
@@ -252,6 +273,7 @@ def _build_token_row(token: Token) -> TokenRow:
         last_used=responses.format_optional_timestamp(token.used_ms),
         without=token.without or UNSET,
         set_secrets=token.sets_secrets or UNSET,
+        project=token.project or UNSET,
         issuer=token.issuer or UNSET,
     )
 
@@ -340,6 +362,7 @@ async def show_caller_token(
         expires_at=responses.format_optional_timestamp(token.expires_ms),
         without=token.without or UNSET,
         set_secrets=token.sets_secrets or UNSET,
+        project=token.project or UNSET,
     )
 
 

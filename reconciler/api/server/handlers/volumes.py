@@ -16,6 +16,7 @@ from reconciler.api.server.endpoint_definitions import (
     idempotent_request_id,
     require_leader_only_component,
 )
+from reconciler.api.server.project_filter import make_project_filter
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.volumes import (
     AdoptedVolumeResponse,
@@ -36,15 +37,17 @@ from reconciler.plan.unprotected_volumes import mounts_by_volume, needs_backup
 from reconciler.plan.volumes import requested_volume_size
 
 
-async def list_volumes(ctx: RequestContext, _call: calls.ListVolumes) -> VolumeList:
+async def list_volumes(ctx: RequestContext, call: calls.ListVolumes) -> VolumeList:
     """List all volumes by name, and the data that containers left outside volumes."""
     state, operations = await ctx.read_cluster_state(), ctx.server_dependencies.volumes()
+    is_listed = make_project_filter(state, call.project)
     return VolumeList(
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
         volumes=tuple(
             _build_volume_row(state, state.volumes[name], operations)
             for name in sorted(state.volumes)
+            if call.project in ("", state.volumes[name].project)
         ),
         left=tuple(
             OrphanedVolumeDataRow(
@@ -56,6 +59,7 @@ async def list_volumes(ctx: RequestContext, _call: calls.ListVolumes) -> VolumeL
                 until=responses.format_rfc3339(orphan.until_ms),
             )
             for node, orphan in (operations.list_orphaned_data() if operations else ())
+            if is_listed(orphan.service)
         ),
     )
 

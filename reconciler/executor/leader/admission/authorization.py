@@ -18,6 +18,7 @@ from reconciler.fsm.images import (
     is_image_repository_named_after_service,
     strip_cluster_registry_prefix,
 )
+from reconciler.fsm.project_membership import ProjectSecretOwnership
 from reconciler.fsm.secret_encryption import generated_secret_names
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source
@@ -101,11 +102,11 @@ def check_manifest_within_caller_scope(
     if request.is_untrusted or request.privileged:
         return  # no secret is sent for an untrusted caller, and a privileged caller is unrestricted
     source = state.sources.get(request.owner)
-    problems = (
-        list(_token_scope_problems(reading, state, request.allowed_services))
-        if request.allowed_services
-        else []
-    )
+    problems: list[Problem] = []
+    if request.allowed_project:
+        problems += _project_scope_problems(reading, state, request)
+    elif request.allowed_services:
+        problems += _token_scope_problems(reading, state, request.allowed_services)
     if source is None or source.services or request.preview is not None:
         problems += _unapproved_registry_problems(reading, state)
     if problems:
@@ -226,6 +227,69 @@ def _token_scope_problems(
                     "services uses it",
                     f"the token is limited to {', '.join(sorted(token_services))}; ask an admin to "
                     f"deploy {spec.name} with this reference first, or remove it",
+                )
+
+
+def check_manifest_in_caller_project(reading: ManifestReadResult, request: DeployRequest) -> None:
+    """Raise ManifestForbiddenError if the caller is limited to a project that is not the
+    manifest's. An empty manifest needs this check too, because it can prune.
+    """
+    allowed, project = request.allowed_project, reading.project.name
+    if allowed and project != allowed:
+        specs = reading.specs_in_source_order()
+        position = (
+            reading.field_position(specs[0].name)
+            if specs
+            else SourcePosition(min(request.files, default=""), 1, 1)
+        )
+        problem = position.to_problem(
+            f"this token is limited to project {allowed}, but the manifest "
+            + (f"is in project {project}" if project else "has no project"),
+            "use another token",
+        )
+        raise ManifestForbiddenError([problem])
+
+
+def _project_scope_problems(
+    reading: ManifestReadResult, state: State, request: DeployRequest
+) -> Iterator[Problem]:
+    """Yield a problem for each resource outside the token's project that the project does not use
+    yet. Unlike a token for services, this one may add volumes, secrets, ports and free hosts.
+    """
+    project, specs = request.allowed_project, reading.specs_in_source_order()
+    scope = {*request.allowed_services, *(spec.name for spec in specs)}
+    in_use, secrets = _resources_in_use(state, scope), ProjectSecretOwnership(state, project)
+    image_scope = scope | ({project} - state.services.keys() - state.tasks.keys())
+
+    def is_own(resource: ResourceRef, spec: Workload) -> bool:
+        match resource.kind:
+            case "image":
+                return spec.build is not None or _can_use_image(resource.name, state, image_scope)
+            case "host":
+                return not _service_for_route(state, resource.name, resource.at)
+            case "secret":
+                return secrets.is_own(resource.name)
+            case "volume":
+                record = state.volumes.get(resource.name)
+                if record is None:
+                    return resource.name not in reading.project.global_volumes
+                return record.project == project
+            case "port" | "network":  # a port is exclusive, and a network has the project's name
+                return True
+            case "service":
+                return False
+            case _:
+                assert_never(resource.kind)
+
+    for spec in specs:
+        for resource, field in referenced_resources(spec).items():
+            if not (
+                is_own(resource, spec) or _can_use_resource(resource, spec, state, scope, in_use)
+            ):
+                yield _resource_position(reading, spec, resource, field).to_problem(
+                    f"this token is not allowed to use {_describe_resource(resource)}, which does "
+                    f"not belong to project {project}",
+                    f"ask an admin to deploy {spec.name} with this reference first, or remove it",
                 )
 
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.executor.leader.admission.authorization import (
     SECRET_REGISTRIES_FORMAT,
+    check_manifest_in_caller_project,
     check_manifest_within_caller_scope,
     find_unauthorized_alarm_blocks,
     find_uses_of_internal_secrets,
@@ -505,6 +506,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         if reading.git_references:
             reading = await self._parse(request)
         reading.require_valid()
+        check_manifest_in_caller_project(reading, request)
         original = reading
         if project := original.project.name:
             raise_if_problems(list(project_build_secret_problems(original)))

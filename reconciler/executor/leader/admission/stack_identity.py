@@ -94,9 +94,12 @@ def is_different_stack(new: StackRecord, old: StackRecord) -> bool:
         return differences + has_other_names >= _CONCLUSIVE_DIFFERENCES
     has_other_files = {*new.files}.isdisjoint(old.files)
     has_other_directory = bool(new.directory and old.directory and new.directory != old.directory)
-    if new.project != old.project and (has_other_files or has_other_directory):
-        # Two projects, or a project in a directory of its own name, were meant to be separate.
-        differences += bool(new.project and (old.project or new.project == new.directory))
+    # Another project counts too, unless the rest looks like a stack that has been renamed.
+    if new.project and old.project and new.project != old.project:
+        has_other_content = (has_other_names or has_other_env) and {*new.hosts}.isdisjoint(
+            old.hosts
+        )
+        differences += has_other_files or has_other_directory or has_other_content
     return differences + has_other_files + has_other_directory >= _CONCLUSIVE_DIFFERENCES
 
 

@@ -21,7 +21,8 @@ from reconciler.api.server.deploy_events import (
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.handlers.deploys.stream import stream_deploy_events, stream_queued_deploy
 from reconciler.api.server.lookups import require_source
-from reconciler.api.server.scope import check_services_in_token_scope
+from reconciler.api.server.project_filter import make_project_filter
+from reconciler.api.server.scope import check_services_in_token_scope, reject_service_scoped_token
 from reconciler.api.server.views.deploys import build_deploy_record
 from reconciler.api.server.views.releases import build_release_row
 from reconciler.api.types.releases import ReleaseList
@@ -37,16 +38,22 @@ DEFAULT_DEPLOY_LIMIT = 100
 async def list_deploys(ctx: RequestContext, call: calls.ListDeploys) -> DeployList:
     """List deploys and builds, newest first."""
     state = await ctx.read_cluster_state()
+    is_listed = make_project_filter(state, call.project)
     now_ms = ctx.server_dependencies.clock.wall_ms()
     newest = sorted(state.deploys.values(), key=deploy_start_log_index, reverse=True)
     builds = ctx.server_dependencies.deploys.builds
     merged = heapq.merge(
         newest, builds.list_as_deploy_records(), key=lambda row: row.started_ms, reverse=True
     )
+    listed = [
+        deploy
+        for deploy in merged
+        if not call.project or any(map(is_listed, _changed_names(deploy)))
+    ]
     build_ids = builds.build_ids_by_deploy()
     rows = tuple(
         replace(_build_record(state, deploy, now_ms), build=build_ids.get(deploy.id, UNSET))
-        for deploy in list(merged)[: call.limit or DEFAULT_DEPLOY_LIMIT]
+        for deploy in listed[: call.limit or DEFAULT_DEPLOY_LIMIT]
     )
     return DeployList(
         index=state.index, deploys=rows, stale=responses.stale_read_response_field(ctx)
@@ -92,17 +99,20 @@ async def follow_deploy(ctx: RequestContext, call: calls.FollowDeploy) -> Respon
     )
 
 
+def _changed_names(deploy: Deploy) -> tuple[str, ...]:
+    return (
+        *(change.service for change in deploy.changes),
+        *(change.task for change in deploy.tasks),
+        *(change.alarm for change in deploy.alarms),
+    )
+
+
 async def cancel_deploy(ctx: RequestContext, call: calls.CancelDeploy) -> DeployResponse:
     """Cancel a running deploy. Its event stream reports when the rollback is complete."""
     deploy = _find_deploy(ctx, ctx.local_cluster_state, call.id)
-    check_services_in_token_scope(
-        ctx,
-        (
-            *(change.service for change in deploy.changes),
-            *(change.task for change in deploy.tasks),
-            *(change.alarm for change in deploy.alarms),
-        ),
-    )
+    check_services_in_token_scope(ctx, _changed_names(deploy))
+    if not _changed_names(deploy) and ctx.token and ctx.token.project:
+        reject_service_scoped_token(ctx, "cancel a deploy that changes none of its services")
     if deploy.is_finished:
         raise Conflict(
             f"cannot cancel {deploy.id}: it has already finished ({deploy.outcome})",

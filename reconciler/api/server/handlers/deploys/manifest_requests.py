@@ -23,6 +23,7 @@ from reconciler.language.spec import Strategy
 ManifestCall = StartDeploy | PlanDeploy | RehearseDeploy
 
 MAX_VARIABLES = 1_000
+MAX_DIRECTORY_CHARS = 255
 
 _STRATEGIES: dict[str, Strategy] = {
     "auto": "auto",
@@ -47,6 +48,8 @@ def parse_deploy_request(ctx: RequestContext, call: ManifestCall) -> DeployReque
         key=deploy_idempotency_key(ctx, files),
         privileged=ctx.token is not None and ctx.token.role == "admin",
         allowed_services=services_allowed_for_token(ctx),
+        allowed_project=ctx.token.project if ctx.token else "",
+        directory=call.directory[:MAX_DIRECTORY_CHARS],
     )
 
 

@@ -57,6 +57,8 @@ async def start_deploy(ctx: RequestContext, call: calls.StartDeploy) -> Response
 
 async def _check_deploy_scope(ctx: RequestContext, request: DeployRequest) -> None:
     """Raise a 403 error if a deploy affects anything outside the token's service scope."""
+    if request.allowed_project:
+        return  # admission keeps the manifest, and its pruning, inside that project
     if request.prune:  # pruning removes services that the manifest does not name
         reject_service_scoped_token(ctx, "prune")
     if find_deploy_by_idempotency_key(ctx.local_cluster_state, request.key) is not None:

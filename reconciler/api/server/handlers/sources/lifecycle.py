@@ -16,22 +16,27 @@ from reconciler.api.server.handlers.sources.gates import bypass_release_gates_fo
 from reconciler.api.server.handlers.sources.settings import prepare_repository, validate_source
 from reconciler.api.server.handlers.sources.webhooks import generate_webhook_secret
 from reconciler.api.server.lookups import require_source
+from reconciler.api.server.project_filter import make_project_filter
 from reconciler.api.server.scope import check_token_may_resume_source
 from reconciler.api.server.views.sources import build_git_source_response, build_source_row
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.sources import GitSourceResponse, SourceList
 from reconciler.executor.leader.admission.rebuild_decisions import check_nodes_support_no_cache
+from reconciler.fsm.apply_sources import workloads_owned_by_source
 from reconciler.git.repository_url import parse_location
 from reconciler.git.sync_decisions import SyncOptions
 from reconciler.plan.releases.next_step import describe_resume
 
 
-async def list_sources(ctx: RequestContext, _call: calls.ListSources) -> SourceList:
+async def list_sources(ctx: RequestContext, call: calls.ListSources) -> SourceList:
     """List all sources, sorted by name."""
     state = await ctx.read_cluster_state()
+    is_listed = make_project_filter(state, call.project)
     rows = tuple(
         build_source_row(state.sources[name], state, ctx.server_dependencies)
         for name in sorted(state.sources)
+        if not call.project
+        or any(is_listed(record.name) for record in workloads_owned_by_source(state, name))
     )
     return SourceList(
         index=state.index, sources=rows, stale=responses.stale_read_response_field(ctx)

@@ -1,0 +1,142 @@
+"""Tokens that are limited to a project, and lists of one project."""
+
+from __future__ import annotations
+
+import pytest
+
+from reconciler.fsm.project_membership import image_repositories_of_token
+from tests.api.admission_cluster import (
+    MODULE_EVENT_LOOP,
+    TEXT_HEADERS,
+    AdmissionCluster,
+    admission_cluster,
+    parser_pool,
+)
+from tests.api.cluster import upgrade_node_format
+
+__all__ = ["admission_cluster", "parser_pool"]
+pytestmark = MODULE_EVENT_LOOP
+
+
+def make_manifest(project: str, extra: str = "", name: str = "web") -> str:
+    return f"""project = "{project}"
+service "{name}" {{
+  image = "r.test/{project}:1"; port = 80; cpu = 0.1
+  env {{ KEY = "${{secret(key)}}" }}
+  route "{name}.{project}.test" {{ }}
+  volume "{name}" {{ path = "/data"; size = "1G" }}
+  {extra}
+}}
+task "job" {{ image = "r.test/job:1" }}
+"""
+
+
+async def deploy_two_projects(cluster: AdmissionCluster) -> None:
+    await upgrade_node_format(cluster.cluster.nodes[0].ledger)
+    for project in ("photos", "my-photos"):
+        await cluster.set_secret(f"key-{project}")
+        response = await cluster.deploy(make_manifest(project))
+        assert response.status_code == 202, response.text
+
+
+async def test_project_token_changes_only_its_project(admission_cluster: AdmissionCluster) -> None:
+    await deploy_two_projects(admission_cluster)
+    await admission_cluster.set_secret("root")
+    api = await admission_cluster.client_with_token(role="deploy", project="photos")
+    own, state = make_manifest("photos"), admission_cluster.cluster.nodes[0].state
+    (alloc,) = (a.id for a in state.allocations.values() if a.service == "web-my-photos")
+    for text in (
+        make_manifest("my-photos"),
+        own.replace('project = "photos"', ""),
+        'global_secrets = ["root"]\n' + own.replace("secret(key)", "secret(root)"),
+        'global_volumes = ["new"]\n' + own.replace('volume "web"', 'volume "new"'),
+        make_manifest("photos", 'route "web.my-photos.test" { path = "/x" }'),
+        own.replace("{ }", '{ forward_auth = "http://web-my-photos" }'),
+    ):
+        response = await admission_cluster.deploy(text, api)
+        assert response.status_code == 403, (text, response.text)
+    borrowed = own.replace("secret(key)", "secret(key-my)")
+    assert "may not use secret" in (await admission_cluster.deploy(borrowed, api)).text
+    for method, path, body in (
+        ("POST", "/v1/services/web-my-photos/scale", {"replicas": 0}),
+        ("POST", "/v1/services/web-my-photos/restart", None),
+        ("POST", "/v1/services/web-my-photos/rollback", {}),
+        ("DELETE", "/v1/services/job-my-photos", None),
+        ("POST", "/v1/tasks/spawn", {"task": "job-my-photos"}),
+        ("POST", "/v1/tasks/spawn", {"image": "r.test/a:1"}),
+        ("GET", f"/v1/exec/{alloc}?cmd=sh", None),
+        ("GET", "/v1/secrets/key-photos", None),
+        ("PUT", "/v1/secrets/key-photos", {"value": "a"}),
+        ("POST", "/v1/tokens", {"role": "admin"}),
+        ("POST", "/v1/sources/any/sync", None),
+    ):
+        response = await api.request(method, path, json=body)
+        assert response.status_code == 403, (path, response.text)
+    empty = await api.post("/v1/deploy?prune=true", content="# empty", headers=TEXT_HEADERS)
+    assert empty.status_code == 403
+
+    added = await admission_cluster.deploy(make_manifest("photos", name="api"), api)
+    assert added.status_code == 202, added.text
+    pruned = await api.post("/v1/deploy?prune=true&detach=true", content=own, headers=TEXT_HEADERS)
+    await admission_cluster.finish_deploy(pruned.json()["id"])
+    state = admission_cluster.cluster.nodes[0].state
+    assert sorted(state.services) == ["web-my-photos", "web-photos"]
+    scaled = await api.post("/v1/services/web-photos/scale?detach=true", json={"replicas": 0})
+    assert scaled.status_code == 202
+    (token,) = (token for token in state.tokens.values() if token.project)
+    repositories = image_repositories_of_token(state, token)
+    assert {"photos", "web-photos"} <= {*repositories}
+    assert "web-my-photos" not in repositories
+
+
+async def test_project_token_sets_only_its_secrets(admission_cluster: AdmissionCluster) -> None:
+    await deploy_two_projects(admission_cluster)
+    api = await admission_cluster.client_with_token(
+        role="deploy", project="photos", set_secrets=True
+    )
+    expected = {
+        "key-photos": 200,
+        "tls-photos.crt": 200,
+        "key-my-photos": 403,
+        "new-my-photos": 403,
+    }
+    for name, status in (expected | {"key": 403}).items():
+        response = await api.put(f"/v1/secrets/{name}", json={"value": "a"})
+        assert response.status_code == status, name
+
+
+@pytest.mark.parametrize(
+    "body",
+    [{"role": "admin"}, {"role": "read"}, {"join": True}, {"role": "deploy", "project": ""}],
+)
+async def test_project_limit_is_never_ignored(
+    admission_cluster: AdmissionCluster, body: dict[str, object]
+) -> None:
+    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger)
+    response = await admission_cluster.api.post("/v1/tokens", json={"project": "photos"} | body)
+    assert response.status_code == 422
+
+
+async def test_lists_show_one_project(admission_cluster: AdmissionCluster) -> None:
+    await deploy_two_projects(admission_cluster)
+    for kind in ("services", "tasks", "secrets", "volumes", "routes", "deploys"):
+        rows = (await admission_cluster.api.get(f"/v1/{kind}?project=photos")).json()[kind]
+        assert len(rows) == 1, kind
+        assert "my-photos" not in str(rows)
+
+
+async def test_older_nodes_get_takeover_warnings_but_no_projects(
+    admission_cluster: AdmissionCluster,
+) -> None:
+    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger, 7)
+    stack = 'service "db" {{ image = "r.test/db:1" }}\nservice "{}" {{ image = "r.test/a:1" }}'
+    assert (await admission_cluster.deploy(stack.format("photos"))).status_code == 202
+    plan = await admission_cluster.api.post(
+        "/v1/plan", content=stack.format("wiki"), headers=TEXT_HEADERS
+    )
+    assert "(db, photos)" in plan.json()["takeovers"][0]
+    assert (await admission_cluster.deploy(stack.format("wiki"))).status_code == 202
+    assert admission_cluster.cluster.nodes[0].state.stacks == ()
+    refused = await admission_cluster.deploy('project = "a"\n' + stack.format("a"))
+    token = await admission_cluster.api.post("/v1/tokens", json={"role": "deploy", "project": "a"})
+    assert (refused.status_code, token.status_code) == (409, 409)
