@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from reconciler.api.client import Client, RequestRejectedError
 from reconciler.fsm.project_membership import image_repositories_of_token
 from tests.api.admission_cluster import (
     MODULE_EVENT_LOOP,
@@ -64,7 +65,6 @@ async def test_project_token_changes_only_its_project(admission_cluster: Admissi
         ("DELETE", "/v1/services/job-my-photos", None),
         ("POST", "/v1/tasks/spawn", {"task": "job-my-photos"}),
         ("POST", "/v1/tasks/spawn", {"image": "r.test/a:1"}),
-        ("GET", f"/v1/exec/{alloc}?cmd=sh", None),
         ("GET", "/v1/secrets/key-photos", None),
         ("PUT", "/v1/secrets/key-photos", {"value": "a"}),
         ("POST", "/v1/tokens", {"role": "admin"}),
@@ -72,6 +72,11 @@ async def test_project_token_changes_only_its_project(admission_cluster: Admissi
     ):
         response = await api.request(method, path, json=body)
         assert response.status_code == 403, (path, response.text)
+    secret = api.headers["authorization"].removeprefix("Bearer ")
+    async with Client([admission_cluster.cluster.nodes[0].url], secret) as client:
+        with pytest.raises(RequestRejectedError, match="no access to web-my-photos"):
+            async with client.open_exec_session(alloc, []):
+                pass
     empty = await api.post("/v1/deploy?prune=true", content="# empty", headers=TEXT_HEADERS)
     assert empty.status_code == 403
 
