@@ -107,6 +107,7 @@ class PlanView(msgspec.Struct, frozen=True):
     rolled_back: tuple[RolledBackPlan, ...] | UnsetType = UNSET
     release: str | UnsetType = UNSET
     """For a source's commit, the id of the live release that the plan starts from."""
+    takeovers: tuple[str, ...] | UnsetType = UNSET
 
 
 def build_plan_view(

@@ -18,6 +18,8 @@ class DeployPlanResponse(ApiResponse, frozen=True, kw_only=True):
     tasks: tuple[TaskPlan, ...] = ()
     alarms: tuple[AlarmPlan, ...] | UnsetType = UNSET
     secrets: tuple[SecretPlan, ...] | UnsetType = UNSET
+    takeovers: tuple[str, ...] | UnsetType = UNSET
+    """The warnings about services and volumes that the deploy takes from other stacks."""
     rolled_back: tuple[RolledBackPlan, ...] | UnsetType = UNSET
     release: str | UnsetType = UNSET
     """For a source's commit, the id of the live release that the plan starts from."""

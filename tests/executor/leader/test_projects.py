@@ -77,7 +77,7 @@ async def test_projects_have_own_services_volumes_secrets_and_aliases(
     await deploy(harness, PHOTOS + make_stack() + cache)
     admitted = await deploy(harness, WIKI + make_stack("wiki"), "wiki/app.mill")
     state = harness.cluster.state
-    assert not admitted.view.warnings
+    assert not admitted.view.takeovers
     assert sorted(state.volumes) == ["data-photos", "data-wiki"]
     assert sorted(state.secrets) == ["password-photos", "password-wiki"]
     assert [route.host for route in state.live_spec("web-wiki").routes] == ["wiki.test"]
@@ -148,6 +148,7 @@ async def test_change_of_project_is_refused_with_steps_that_keep_the_data(
 
     state = harness.cluster.state
     assert not again.start.changes
+    assert not again.view.takeovers
     assert len(state.services) == 2
     assert state.services.keys().isdisjoint(old.services)
     assert [v.folder for v in state.volumes.values()] == [v.folder for v in old.volumes.values()]
@@ -199,10 +200,10 @@ async def test_takeover_of_another_stack_warns_but_an_update_does_not(
 ) -> None:
     await deploy(harness, make_stack())
     for path, text in (("ci-7/app.mill", make_stack()), ("ci-7/fix.mill", DB)):
-        assert not (await deploy(harness, text, path)).view.warnings
+        assert not (await deploy(harness, text, path)).view.takeovers
     await deploy(harness, make_stack())
     admitted = await deploy(harness, DB + service_manifest("wiki"), "wiki/app.mill")
-    (warning,) = admitted.view.warnings
+    (warning,) = admitted.view.takeovers
     assert "takes over db and the data in volume data" in warning
     assert "photos/app.mill (db, web)" in warning
     assert warning in admitted.start.warnings

@@ -703,6 +703,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         return replace(
             plan,
             stack=None if request.preview else stack_record_to_store(stack, state),
+            view=replace(plan.view, takeovers=takeovers or msgspec.UNSET),
         )
 
 
