@@ -379,15 +379,9 @@ def _parse_networks(
 def check_project_name(
     _context: click.Context, _parameter: click.Parameter, name: str | None
 ) -> str | None:
-    """Reject an invalid `--project`. An unset shell variable must not stand for all projects."""
-    if name is None:
-        return None
-    from reconciler.language.shared_limits_and_parsers import NAME_RE
-
-    if not NAME_RE.fullmatch(name):
-        raise click.BadParameter(
-            "expected a name such as photos, with at most 40 lower-case letters, digits and `-`"
-        )
+    """Reject an empty `--project`: an unset shell variable must not stand for all projects."""
+    if name == "":
+        raise click.BadParameter("expected a name, such as photos")
     return name
 
 

@@ -22,6 +22,7 @@ from reconciler.cli.options import (
 )
 from reconciler.cli.output import format_count, sanitize_line, warn
 from reconciler.errors import Conflict, Malformed, NotFound
+from reconciler.language.shared_limits_and_parsers import NAME_RE
 from reconciler.util.files import decode_text
 
 if TYPE_CHECKING:
@@ -157,6 +158,10 @@ def import_compose_or_kamal_file(
     from reconciler.importers.kamal import import_compose_or_kamal
     from reconciler.importers.manifest_writer import ImportOptions
 
+    if mill_project and not NAME_RE.fullmatch(mill_project):
+        raise click.UsageError(
+            "--project takes at most 40 lower-case letters, digits and `-`, starting with a letter"
+        )
     if no_project:
         reject_options("mill_project", beside="--no-project")
     names = files or _find_default_inputs()

@@ -125,7 +125,7 @@ class _ProjectChecker:
 
     def volume_problems(self) -> Iterator[Problem]:
         """Yield a problem for each volume that would start empty although the stack has data, and
-        for each that would silently get the data of a stranger.
+        for each that would silently get another stack's data.
         """
         volumes = {
             volume.name: spec.name
@@ -198,7 +198,7 @@ class _ProjectChecker:
         )
 
     def secret_problems(self) -> Iterator[Problem]:
-        """Yield a problem for each secret that would lose its value, or get a stranger's."""
+        """Yield a problem for each secret that would lose its value, or get another stack's."""
         is_decrypted = self._request.owner != MANUAL_OWNER
         from_files = {block.name for block in self._original.secrets if block.sops_file}
         foreign_users = self._map_foreign_secrets_to_users()
