@@ -199,7 +199,10 @@ _OUTPUT_DIR_BY_SITE_TOOL = {
     "vite": "dist",
 }
 """The directory to which each tool writes a static site."""
-_NODEJS_SERVER_PACKAGES = frozenset({"express", "fastify", "koa", "hono", "@remix-run/node"})
+_NODEJS_SERVER_PACKAGES = frozenset(
+    {"express", "fastify", "koa", "hono"}
+    | {"@remix-run/node", "@react-router/node", "@solidjs/start", "@tanstack/react-start"}
+)
 """With one of these, Vite builds only a part of the app."""
 _DEV_SERVER_RE = re.compile(
     r"\b(astro dev|next dev|docusaurus start|gatsby develop|ng serve|react-scripts start"
@@ -250,6 +253,8 @@ def detect_nodejs(directory: ProjectDirectory) -> DetectedApp | None:
         r"""output:\s*["']export""", _read_config(directory, "next")
     )
     output = _static_site_output_dir(directory, package) if is_exported or not start_command else ""
+    if re.search(r"\bnux[ti] generate\b", str(scripts.get("build"))):
+        output = ".output/public"
     if output:
         return DetectedApp(
             description=f"static site built with {manager}, detected from package.json",
@@ -796,6 +801,7 @@ RACK_SERVER_COMMANDS = {
 _RUBY_ENTRY_POINTS = ("app.rb", "server.rb", "main.rb", "web.rb")
 """A Sinatra app may be a single file that starts its own server."""
 
+_NO_SHELL_RE = re.compile(r"(?is)\bFROM\s+(scratch\s|\S*distroless)(?!.*\n\s*FROM\s)")
 _PORT_80_IMAGES = ("caddy", "httpd", "nginx")
 
 
@@ -835,6 +841,10 @@ def detect_app_from_dockerfile(directory: ProjectDirectory) -> DetectedApp | Non
                     if port
                     else f"the app listens on port 8080 or $PORT (the {name} has no EXPOSE)",
                     assumption,
+                    f"{TODO_PREFIX}the image has no `sh`: remove it from the Procfile's commands "
+                    "in the manifest."
+                    if read_procfile(directory).keys() - {"web"} and _NO_SHELL_RE.search(text)
+                    else "",
                 ),
             )
         ),
@@ -980,22 +990,31 @@ def detect_go(directory: ProjectDirectory) -> DetectedApp | None:
     programs.sort(key=lambda path: not re.search(r"server|api|web|app", path))
     main_package = programs[0] if programs else ""
     alternatives = f" (one of {', '.join(programs)})" if len(programs) > 1 else ""
+    processes = read_procfile(directory)
+    build, copy = f"-o /program ./{main_package}", "/program /program"
+    if processes:  # it names programs by their packages, with or without `bin/`
+        build, copy = "-o /programs/ ./...", "/programs /app/bin"
+    start = processes.get("web") or (posixpath.basename(main_package) if processes else "/program")
+    if any(re.search(r"\bgo run\b", command) for command in processes.values()):
+        note = f"{TODO_PREFIX}the image has no `go run`: start the programs in /app/bin instead."
+    elif not programs or not start:
+        note = f"{TODO_PREFIX}the web program was not found: set it in the Dockerfile."
+    elif "web" in processes:
+        note = "the Procfile's programs are built into /app/bin"
+    else:
+        program = f"{main_package or 'the program'}{alternatives}"
+        note = f"{program} is the entry point and listens on $PORT or 8080"
     return DetectedApp(
         description="Go, detected from go.mod",
         port=8080,
         dockerignore=("*_test.go",),
-        notes=(
-            f"{main_package or 'the program'}{alternatives} is the entry point and listens on "
-            "$PORT or 8080"
-            if programs
-            else f"{TODO_PREFIX}package main not found: set its path in the Dockerfile",
-        ),
+        notes=(note,),
         dockerfile="\n".join(
             (
                 f"FROM golang:{version} AS build",
                 "WORKDIR /app",
                 "COPY . .",
-                f"RUN CGO_ENABLED={int(bool(needs_cgo))} go build -o /program ./{main_package}",
+                f"RUN CGO_ENABLED={int(bool(needs_cgo))} go build {build}",
                 "",
                 # With cgo, the program needs the C library of the build stage.
                 f"FROM {'debian:stable-slim' if needs_cgo else 'alpine'}",
@@ -1003,9 +1022,9 @@ def detect_go(directory: ProjectDirectory) -> DetectedApp | None:
                 "# The program may read templates, migrations or other files of the project.",
                 "WORKDIR /app",
                 "COPY . .",
-                "COPY --from=build /program /program",
-                "ENV PORT=8080",
-                "CMD exec /program",
+                f"COPY --from=build {copy}",
+                f"ENV PORT=8080{' PATH=/app/bin:$PATH' if processes else ''}",
+                f"CMD {add_exec(start or 'server')}",
                 "",
             )
         ),

@@ -20,9 +20,9 @@ from reconciler.importers.project_settings import (
 DATA_DIR = "/data"
 _SQLITE_DRIVER_RE = re.compile(r"(.*[/@-])?(aio)?(sqlite3?|libsql)(/client|-wasm)?")
 _SQLITE_USE_RE = re.compile(
-    r"""(?m)^\s*(import|from) sqlite3\b|["'](node|bun):sqlite["']|backends\.sqlite3"""
+    r"""(?m)^\s*(import (\w+, *)*|from )sqlite3\b|["'](node|bun):sqlite["']|backends\.sqlite3"""
     r"""|["']sqlite(\+\w+)?:/"""
-    r"""|provider\s*=\s*"sqlite"|/dialects/sqlite"""
+    r"""|provider\s*=\s*"sqlite"|/dialects/sqlite|Open\("sqlite|SqliteDatabase\("""
 )
 _SQLITE_URL_PATTERN = (
     r"(?P<scheme>sqlite3?(?:\+\w+)?:(?:///)?|file:)?"
@@ -247,13 +247,18 @@ def _find_mount(project: StorageProject, path: str) -> str:
     mount = posixpath.normpath(posixpath.join(project.workdir, path))
     if not mount.startswith("/") or f"{project.workdir}/".startswith(f"{mount.rstrip('/')}/"):
         return ""
-    names = project.directory.list_directory(posixpath.relpath(mount, project.workdir or "/")) or ()
-    is_inside = mount.startswith(f"{project.workdir}/")
-    has_code = any(
-        name.endswith((*SOURCE_SUFFIXES, ".sql", ".html", ".json")) or name.startswith("migrat")
-        for name in names
+    if not mount.startswith(f"{project.workdir}/"):
+        return mount
+    relative = posixpath.relpath(mount, project.workdir or "/")
+    has_code = (
+        (relative == "db" and "rails" in project.dependencies)  # later migrations go there
+        or any(source.startswith(f"{relative}/") for source in project.sources)
+        or any(
+            name.endswith((*SOURCE_SUFFIXES, ".sql", ".html", ".json")) or name.startswith("migrat")
+            for name in project.directory.list_directory(relative) or ()
+        )
     )
-    return "" if is_inside and has_code else mount
+    return "" if has_code else mount
 
 
 def _find_upload_directories(project: StorageProject) -> Iterator[str]:
