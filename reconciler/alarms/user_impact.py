@@ -83,7 +83,8 @@ def _concerns_requests(alarm: Alarm) -> bool:
 def _describe_alarm(alarm: Alarm) -> tuple[str, str]:
     """Return the rule's headline or else the first clause of the text, and the rest of the text."""
     if alarm.headline:
-        return alarm.headline, alarm.what
+        repeats_headline = alarm.kind == AlarmKind.ERRORS
+        return alarm.headline, alarm.what.partition(": ")[2] if repeats_headline else alarm.what
     prefix = f"{alarm.subject}: " if alarm.what.startswith(f"{alarm.subject}: ") else ""
     clause, *rest = re.split(r"[:;] ", alarm.what.removeprefix(prefix), maxsplit=1)
     if len(prefix + clause) > MAX_HEADLINE_CHARS:

@@ -25,7 +25,7 @@ class AlarmCard(msgspec.Struct, frozen=True, kw_only=True):
 
     `summary`: one short sentence. `effects`: the cause's details, and the symptoms.
     `environment`: set if only that environment is affected, and production is not.
-    `author`: who made the last change. `evidence`: the container's last log line.
+    `author`: who made the last change, in `deploy`. `evidence`: the container's last log line.
     `commands`: commands with their descriptions, introduced by `commands_intro`.
     `subjects`: the subjects of all alarms in the group. `icon`: `bad` (failed), `warn` (will fail)
     or `intentional`. `needs_decision`: nothing is wrong, but mill waits for a user.
@@ -39,6 +39,7 @@ class AlarmCard(msgspec.Struct, frozen=True, kw_only=True):
     impact: str = ""
     author: str = ""
     commit: str = ""
+    deploy: str = ""
     change: str = ""
     evidence: str = ""
     next_step: str = ""
@@ -99,6 +100,7 @@ def _build_alarm_card(
         next_step=capitalize_and_add_period(root.hint) if root.hint else "Check the details.",
         author=author,
         commit=commit,
+        deploy=deploy.id if deploy else root.last_change.deploy if root.last_change else "",
         change=change,
         evidence=strip_styles(deploy.record.logs[-1]) if deploy and deploy.record.logs else "",
         link=link,

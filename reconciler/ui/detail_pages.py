@@ -142,9 +142,7 @@ async def load_deploy(
         deploy=deploy,
         progress=build_deploy_timeline(state, deploy),
         buttons=action_buttons.build_deploy_action_buttons(deploy),
-        deploy_alarm=next(
-            (card for card in cards if card.commit and card.commit == deploy.commit), None
-        ),
+        deploy_alarm=next((card for card in cards if card.deploy == deploy.id), None),
         plan=[] if live else await _fetch_planned_changes(api, deploy),
     )
 

@@ -114,7 +114,7 @@ def render_page(
     worst = cards[0] if cards and cards[0].rank < RANK_WARNING else None
     shows_worst = (
         not section
-        or (worst is not None and worst.link[0].startswith(path))
+        or (worst is not None and worst.link[0].partition("#")[0] == path)
         or (isinstance(page, ServicePage) and worst in page.related_alarms)
     )
     environments = EnvironmentIndex(state).names if request.is_filterable else []

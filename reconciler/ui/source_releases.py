@@ -99,11 +99,7 @@ def _build_rollback_button(source: SourceRow, plan: SourceRollbackPlanResponse) 
         command=f"mill git rollback {name} --to {target.id}",
         submit_label=f"Roll back {name} to {target.commit[:7]}",
         changes=tuple(changes),
-        steps=(
-            *steps,
-            *(f"Warning: {warning.removesuffix('.')}." for warning in plan.warnings),
-            f"Holds {name}, so that its branch does not undo the rollback.",
-        ),
+        steps=(*steps, *map(capitalize_and_add_period, plan.warnings)),
     )
 
 

@@ -17,6 +17,7 @@ from reconciler.api.types.rows import (
 )
 from reconciler.api.types.sources import SourceRow
 from reconciler.api.types.volumes import VolumeResponse
+from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.ui import action_buttons, capacity, release_gates
 from reconciler.ui.action_buttons import ActionButton
 from reconciler.ui.alarm_cards import AlarmCard
@@ -101,7 +102,7 @@ def services_waiting_for_volume(state: ClusterSnapshot) -> dict[str, str]:
 
 
 class RouteView(msgspec.Struct, frozen=True):
-    """A route. `fault` is "down" if its service has no healthy replica."""
+    """A route. `fault` is "down" or "failing requests" if its service is."""
 
     row: RouteRow
     fault: str
@@ -116,8 +117,11 @@ class HostView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def build_route_views(state: ClusterSnapshot) -> list[RouteView]:
-    down = {service.name for service in state.services if not service.replicas.healthy}
-    return [RouteView(route, "down" if route.service in down else "") for route in state.routes]
+    faults = {
+        **{row.subject: "failing requests" for row in state.alarms if row.kind == AlarmKind.ERRORS},
+        **{service.name: "down" for service in state.services if not service.replicas.healthy},
+    }
+    return [RouteView(route, faults.get(route.service, "")) for route in state.routes]
 
 
 def build_host_views(state: ClusterSnapshot) -> list[HostView]:

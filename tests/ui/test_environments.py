@@ -195,3 +195,16 @@ async def test_service_that_fails_requests_is_not_called_healthy(sample: SampleC
     assert await read_text(client, "/", "h1") == "site is failing 33% of its requests."
     assert "91 of 274" in await read_text(client, "/services/site")
     assert "site is failing requests" in (await sample.cluster.client().get("/v1/status")).text
+    for path in ("/services", "/routes"):
+        page = (await client.get(path)).text
+        assert "failing requests" in page, path
+        assert 'class="alarm-banner outage"' in page, path
+
+
+async def test_deploy_shows_only_the_alarm_that_it_may_have_caused(sample: SampleCluster) -> None:
+    earlier = await deploy_to_staging(sample, "tool-staging", "The same commit")
+    latest = await deploy_to_staging(sample, "api-staging", "The same commit")
+    await make_unhealthy(sample, "api-staging")
+    client = await sign_in(sample.cluster)
+    assert "mill logs api-staging" in await read_text(client, f"/deploys/{latest}")
+    assert "mill logs api-staging" not in await read_text(client, f"/deploys/{earlier}")
