@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 
+from reconciler.api.types.rows import RollbackServiceRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, ServiceChange, Source, SourceDeployHold
+from reconciler.ui.form_actions import build_form_call
 from tests.api.cluster import ApiTestCluster, complete_deploy, upgrade_node_format
 from tests.cli.conftest import CliRunner
 from tests.ui.conftest import sign_in
@@ -88,7 +90,7 @@ async def test_web_ui_offers_the_hold_and_shows_it(cluster: ApiTestCluster) -> N
     assert "<span>aaaaaaa</span>" in (await browser.get("/services/web")).text
 
 
-async def test_rollbacks_go_where_their_preview_said_or_are_rejected(
+async def test_rollback_dialog_shows_and_submits_the_servers_target(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:
     await deploy_two_commits(cluster)
@@ -98,5 +100,8 @@ async def test_rollbacks_go_where_their_preview_said_or_are_rejected(
     browser = await sign_in(cluster)
     page = (await browser.get("/services/web")).text
     assert "mill rollback web --to 2 --hold" in page
+    assert 'name="expected" value="2"' in page
+    call = build_form_call("/services/web/rollback", {"expected": "2", "hold": "1"})
+    assert call.body == RollbackServiceRequest(hold=True, expected_to=2)
     await deploy_new_digest(cluster, "a", DeployTrigger(kind="rollback", author="ada"))
     assert "Roll back to bbbbbbb" not in (await browser.get("/services/web")).text
