@@ -37,7 +37,8 @@ def complete_import(
 
     Raises NotFound if there are only databases, and no Dockerfile can be generated for the app.
     """
-    manifest = comment_out_invalid_manifest_parts(imported.text, directory, "")[1].manifest
+    reading = comment_out_invalid_manifest_parts(imported.text, directory, "")[1]
+    manifest = reading.manifest
     services, name = manifest.services, to_valid_mill_name(directory_name)
     has_only_databases = all(
         service.port in DATASTORE_PORTS and not service.build for service in services
@@ -82,6 +83,7 @@ def complete_import(
         return _add_todo(imported, name, missing if is_app or has_only_databases else "")
     text = f"{imported.text}\n{scaffold.files[MANIFEST_FILENAME]}"
     return scaffold._replace(
+        secrets=list(map(reading.project.secret_name, scaffold.secrets)),
         files=scaffold.files | {MANIFEST_FILENAME: text},
         assumptions=["the Compose file does not run this application", *scaffold.assumptions],
     )

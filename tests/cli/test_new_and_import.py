@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from pathlib import Path
 
@@ -139,3 +140,12 @@ def test_import_writes_a_project_whose_names_its_instructions_use(offline: CliRu
     assert "mill secret set my-db.db-password-my-shop" in (offline.work_dir / "set.sh").read_text()
     for options in (["--no-project"], ["--prefix", "a-"]):
         assert "project =" not in offline("import", *options).out
+
+
+def test_new_beside_compose_names_the_apps_secrets_with_the_project(offline: CliRunner) -> None:
+    offline.write("compose.yaml", "name: shop\nservices: {cache: {image: 'redis:7'}}\n")
+    offline.write(
+        "package.json", '{"scripts": {"start": "node a.js"}, "dependencies": {"pg": "1"}}'
+    )
+    offline.write(".env.example", "DATABASE_URL=\n")
+    assert re.search(r"mill secret set \S+\.database-url-shop\n", offline("new").out)
