@@ -35,6 +35,8 @@ BASE_IMAGES: dict[str, tuple[list[str], dict[str, str], dict[str, str]]] = {
     "ruby:3.1": (["ruby-rails", "ruby-sqlite3", "puma", "bundler", "tzdata"], {}, {}),
 }
 """The packages, links and environment of each image. A missing tag means that a pin was ignored."""
+DEFAULT_APPS = [name for name in SAMPLE_APPS if name != "go"]
+"""Go runs only by name: the copies of its two compilers may exceed a test's limit of 1 GB."""
 _FROM_RE = re.compile(r"(?m)^FROM (\S+)")
 
 
@@ -117,4 +119,4 @@ async def main(names: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(asyncio.run(main(sys.argv[1:] or list(SAMPLE_APPS))))
+    sys.exit(asyncio.run(main(sys.argv[1:] or DEFAULT_APPS)))
