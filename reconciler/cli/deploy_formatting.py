@@ -31,6 +31,10 @@ def format_deploy_origin(record: DeployRecord | DeployReceipt) -> str:
 
 def describe_deploy_state(record: DeployRecord) -> str:
     """Describe the state of a deploy: `building web`, `running`, `rolled back`."""
+    if record.reverted_by:
+        return "reverted after the traffic switch"
+    if record.rolled_back_by:
+        return "deployed, then rolled back"
     return (
         f"building {sanitize_line(', '.join(record.building))}"
         if record.building

@@ -45,6 +45,7 @@ class ClusterChange(msgspec.Struct, frozen=True, kw_only=True):
     - `preview`: the preview that the change belongs to.
     - `detail`: the reason for a failure.
     - `approved_by`, `gates_bypassed_by`: the users who let a commit through its release gates.
+    - `is_reverted`: the deploy failed only after it had received traffic.
     """
 
     index: int
@@ -60,6 +61,7 @@ class ClusterChange(msgspec.Struct, frozen=True, kw_only=True):
     detail: str = ""
     approved_by: str = ""
     gates_bypassed_by: str = ""
+    is_reverted: bool = False
 
     @property
     def is_deploy(self) -> bool:
@@ -123,7 +125,9 @@ def find_last_change_before_alarm(
         if change.kind in ("node", "drain"):
             if (change.kind, change.subject) != ("node", subject):
                 return change
-        elif change.status != "failed" and (record is None or related & set(change.services)):
+        elif (change.status != "failed" or change.is_reverted) and (
+            record is None or related & set(change.services)
+        ):
             return change
     return None
 
@@ -205,8 +209,9 @@ def _change_from_deploy(
         status="running"
         if not deploy.is_finished
         else "done"
-        if deploy.outcome == "deployed"
+        if deploy.outcome == "deployed" and not deploy.reverted_by
         else "failed",
+        is_reverted=bool(deploy.reverted_by),
         by="" if origin.kind == "watch" else origin.author or origin.token,
         preview=preview,
         detail=deploy.failure.reason if deploy.failure else "",
