@@ -64,7 +64,7 @@ LANES = {
     "raft": ("raft", "proof"),
     "containers": ("executor/containerd", "executor/agent/logs", "net"),
     "edge": ("edge", "pki"),
-    "git": ("git",),
+    "git": ("git", "releases"),
     "api": ("api", "cli", "ui", "alarms"),
     "simulations": ("executor/leader/test_leader_dies.py", "sim", "growth"),
 }

@@ -46,6 +46,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
             _module("tests.git.real_gitea_checks"),
             _module("tests.git.check_histories"),
         ],
+        "releases": [_module("tests.releases.run --seeds 0..1000")],
         "workload-moves": [_module("tests.sim.whole.workload_moves")],
         "growth": [_module("tests.sim.scale.growth")],
         "linearizability": [_module("tests.proof.rounds --rounds 50")],

@@ -16,6 +16,7 @@ SLOW_TESTS = (
     "language/test_fuzz.py",
     "proof",
     "raft/test_fuzz.py",
+    "releases",
     "sim",
     # Clusters of machines, and runs of mypy and pytest.
     "end_to_end",

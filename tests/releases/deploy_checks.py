@@ -1,0 +1,178 @@
+"""Invariants 2 to 4: compare the containers that each deploy started with what was allowed.
+
+2. A deploy changes what its plan said, and nothing else.
+3. Nothing that was rolled back runs again, unless a user retried it or approved a plan that
+   said so.
+4. No commit deploys past a closed gate or a hold without a recorded bypass.
+"""
+
+from __future__ import annotations
+
+from tests.releases.cluster import ContainerStart
+from tests.releases.world import ApprovedPlan, Deploy, SourceFacts, StoryWorld
+
+
+class DeployChecker:
+    """Checks each deploy once, after it has finished."""
+
+    def __init__(self, world: StoryWorld) -> None:
+        self._world = world
+        self._checked: set[str] = set()
+        self._blamed: set[str] = set()
+        self._explained_starts: set[ContainerStart] = set()
+        self._running_commits: dict[str, set[str]] = {name: set() for name in world.sources}
+
+    def check_new_deploys(self, deploys: list[Deploy]) -> None:
+        for number, deploy in enumerate(deploys):
+            if deploy["id"] not in self._checked:
+                self._checked.add(deploy["id"])
+                self._check_deploy(deploy, deploys[:number])
+            is_undone = deploy["reverted_by"] or deploy["outcome"] == "rolled_back"
+            if is_undone and deploy["id"] not in self._blamed:
+                self._blamed.add(deploy["id"])
+                self._record_failure(deploy)
+        for start in self._world.cluster.starts:
+            if self._is_change(start) and start not in self._explained_starts:
+                self._explained_starts.add(start)
+                self._world.report(
+                    "2-unrecorded-change", f"{start.service} started {start.version} in no deploy"
+                )
+
+    def _is_change(self, start: ContainerStart) -> bool:
+        return bool(start.replaces) and start.version not in start.replaces
+
+    def _check_deploy(self, deploy: Deploy, earlier: list[Deploy]) -> None:
+        world, origin = self._world, deploy["origin"]
+        starts = world.list_starts_of(deploy)
+        self._explained_starts.update(starts)
+        changes = [start for start in starts if self._is_change(start)]
+        plan = self._find_plan(deploy, earlier)
+        if origin["kind"] != "watch":
+            for start in changes:
+                self._check_not_rolled_back(deploy, start, plan)
+        if origin["kind"] in ("scale", "restart") and changes:
+            world.report(
+                "2-changed-version",
+                f"a {origin['kind']} changed {changes[0].service} to {changes[0].version}",
+            )
+        if origin["kind"] != "git":
+            if origin["kind"] == "rollback" and origin["commit"] and origin["source"]:
+                self._running_commits[origin["source"]].add(origin["commit"])
+            return
+        source = world.sources[origin["source"]]
+        source.may_retry = source.may_retry and not deploy["services"]
+        self._check_hold(deploy, source, changes)
+        if source.name == "prod":
+            self._check_gates(deploy, source, earlier)
+        if plan is not None:
+            self._check_plan(deploy, plan, changes)
+        if deploy["outcome"] == "deployed" and not deploy["reverted_by"]:
+            self._running_commits[source.name] = {origin["commit"]}
+
+    def _find_plan(self, deploy: Deploy, earlier: list[Deploy]) -> ApprovedPlan | None:
+        """Return the plan that was approved for this deploy, if nothing has changed since."""
+        plan, origin = self._world.approved_plan, deploy["origin"]
+        if plan is None or (origin["kind"], origin["source"]) != ("git", "prod"):
+            return None
+        ids = [item["id"] for item in earlier]
+        if origin["commit"] != plan.commit or plan.last_deploy not in ids:
+            return None
+        since = earlier[ids.index(plan.last_deploy) + 1 :]
+        is_current = all(item["origin"]["source"] == "staging" for item in since)
+        return plan if is_current and plan.commit in self._world.sources["prod"].approved else None
+
+    def _check_plan(
+        self, deploy: Deploy, seen: ApprovedPlan, changes: list[ContainerStart]
+    ) -> None:
+        world, commit = self._world, seen.commit[:7]
+        planned = {
+            row["name"]: row for row in seen.plan["services"] if row["action"] != "unchanged"
+        }
+        secrets = seen.plan.get("secrets", ())
+        restarting = {name for secret in secrets for name in secret.get("restarts", ())}
+        for start in changes:
+            row = planned.get(start.service)
+            is_rotated = all(old.key != start.version.key for old in start.replaces)
+            effect = f"{commit} changed {start.service} to {start.version}"
+            if row is None and start.service not in restarting:
+                world.report("2-plan", f"{effect}, but its plan said: unchanged")
+            elif row is not None and f":{start.version.tag}@" not in row["image"]:
+                world.report("2-plan", f"{effect}, but its plan said: {row['image']}")
+            elif is_rotated and not secrets:
+                world.report("2-plan", f"{effect}, but its plan named no secret")
+            if seen.page_text and (
+                start.service not in seen.page_text.replace(",", " ").replace(".", " ").split()
+                or (is_rotated and "api.key" not in seen.page_text)
+            ):
+                world.report("2-approval-page", f"{effect}, but the page said: {seen.page_text}")
+        if missing := planned.keys() - {service["name"] for service in deploy["services"]}:
+            world.report("2-plan", f"the plan of {commit} changes {missing}; its deploy does not")
+
+    def _check_not_rolled_back(
+        self, deploy: Deploy, start: ContainerStart, plan: ApprovedPlan | None
+    ) -> None:
+        source, version = self._world.source_of(start.service), start.version
+        item, keys = (start.service, version), {version.key} - {old.key for old in start.replaces}
+        is_retry = source.may_retry and deploy["origin"]["kind"] == "git"
+        announced = {part["name"] for part in plan.plan.get("rolled_back", ())} if plan else set()
+        effect = f"{deploy['id']} gave {start.service} what was rolled back: {version}"
+        if keys & (source.failed_keys | source.undone_keys):
+            if not is_retry and not any(name.startswith("api.key") for name in announced):
+                self._world.report("3-secret-returns", effect)
+        elif item in source.failed_versions | source.undone_versions and not (
+            is_retry or start.service in announced
+        ):
+            self._world.report("3-version-returns", effect)
+        for versions in (source.failed_versions, source.undone_versions):
+            versions.discard(item)
+        source.failed_keys -= keys
+        source.undone_keys -= keys
+
+    def _record_failure(self, deploy: Deploy) -> None:
+        """Remember the faulty versions and new keys of a commit that mill has rolled back."""
+        if deploy["origin"]["kind"] != "git":
+            return
+        source = self._world.sources[deploy["origin"]["source"]]
+        for start in filter(self._is_change, self._world.list_starts_of(deploy)):
+            is_faulty = start.version.fails_requests or start.version.tag.endswith("-sick")
+            if is_faulty and start.service == deploy["failed_for"]:
+                source.failed_versions.add((start.service, start.version))
+                source.failed_keys |= {start.version.key} - {old.key for old in start.replaces}
+
+    def _check_hold(
+        self, deploy: Deploy, source: SourceFacts, changes: list[ContainerStart]
+    ) -> None:
+        if source.held is None or int(deploy["id"][2:]) < source.held_since:
+            return
+        for start in changes:
+            if start.service in source.held:
+                self._world.report(
+                    "4-hold", f"{source.name} is held, but {start.service} got {start.version}"
+                )
+        if deploy["outcome"] == "deployed":
+            source.held = None  # the branch describes what runs
+
+    def _check_gates(self, deploy: Deploy, source: SourceFacts, earlier: list[Deploy]) -> None:
+        world, sha = self._world, deploy["origin"]["commit"]
+        commit = world.forge.find(sha)
+        assert commit is not None
+        if deploy["origin"].get("gates_bypassed_by"):
+            if sha not in source.bypassed:
+                world.report("4-gate", f"{commit} used a bypass that no admin gave")
+            return
+        if sha in self._running_commits["prod"]:
+            return  # gates apply to new commits, not to new settings
+        has_run_on_staging = any(
+            (item["origin"]["kind"], item["origin"]["source"]) == ("git", "staging")
+            and item["origin"]["commit"] == sha
+            and item["outcome"] == "deployed"
+            and not item["reverted_by"]
+            for item in earlier
+        )
+        gates = {
+            "checks": commit.check == "success",
+            "after": has_run_on_staging,
+            "approval": sha in source.approved,
+        }
+        if closed := [name for name, is_open in gates.items() if not is_open]:
+            world.report("4-gate", f"{commit} was deployed past the closed gates {closed}")

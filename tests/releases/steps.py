@@ -1,0 +1,313 @@
+"""The steps of a story, such as `push wrong-prod-key` or `rollback prod web hold`.
+
+A step is a line of words: the name of a function below, and its arguments. Any step is valid in any
+state, so that a story can shrink by dropping steps. mill may refuse it.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+from tests.releases.forge import Files
+from tests.releases.html import Element, parse_html
+from tests.releases.runtime import FIRST_KEY, OTHER_KEY, WRONG_KEY, Version
+from tests.releases.world import COMMIT_RE, ApprovedPlan, StoryWorld, find_form, label_of
+
+EXIT_UNAVAILABLE = 3
+NOTIFICATION_WAIT_S = 35
+ERROR_ALARM_WAIT_S = 60
+_READ_ONLY_RE = re.compile(
+    r"mill (git (show|list|wait|gate \S+$)|hotfix list|deploy-show|deploys|plan|logs|status|nodes|"
+    r"services|alarms$|why|changes|volume (list|show)|\S+( \S+)? --help)"
+)
+
+
+def is_read_only(command: str) -> bool:
+    return bool(_READ_ONLY_RE.match(command))
+
+
+def push(world: StoryWorld, *commits: str) -> None:
+    """Push one commit for each argument. `+` joins the changes of one commit."""
+    for changes in commits:
+        before = files = world.forge.head.files
+        for change in changes.split("+"):
+            files = _change_files(world, files, change)
+        commit = world.forge.push(f"Change {changes}", files)
+        commit.check = world.check_result
+        changed = ", ".join(f"{k}={v}" for k, v in vars(files).items() if v != vars(before)[k])
+        world.transcript.append(f"git push  # {commit.sha[:7]}: {changed or 'no change'}")
+        _forget_rollbacks_of_recommitted_versions(world, before, files)
+
+
+def _change_files(world: StoryWorld, files: Files, change: str) -> Files:
+    match change.split("-"):
+        case ["web" | "worker" as role]:
+            return replace(files, **{role: world.next_tag(role)})
+        case ["web" | "worker" as role, fault]:
+            return replace(files, **{role: f"{world.next_tag(role)}-{fault}"})
+        case ["wrong", source, "key"]:
+            return replace(files, **{f"{source}_key": WRONG_KEY})
+        case ["new", source, "key"]:
+            key = FIRST_KEY if getattr(files, f"{source}_key") == OTHER_KEY else OTHER_KEY
+            return replace(files, **{f"{source}_key": key})
+        case ["revert"]:
+            history = [commit.files for commit in world.forge.commits]
+            return files.revert(history[-2:][0], history[-1])
+        case ["hotfix"]:
+            running = {
+                role: world.running_version(world.service_name("prod", role))
+                for role in ("web", "worker")
+            }
+            tags = {role: v.tag for role, v in running.items() if v and v.tag.startswith("h")}
+            return replace(files, **tags)
+        case ["readme"]:
+            return replace(files, readme=files.readme + 1)
+    raise ValueError(f"unknown change: {change}")
+
+
+def _forget_rollbacks_of_recommitted_versions(world: StoryWorld, old: Files, new: Files) -> None:
+    """Treat a commit that changes a service back to what a user rolled back as a retry."""
+    for source in world.sources.values():
+        for service in world.list_services(source.name):
+            before, after = world.version_in(old, service), world.version_in(new, service)
+            if before != after:
+                source.undone_versions.discard((service, after))
+            if before.key != after.key:
+                source.undone_keys.discard(after.key)
+
+
+def check(world: StoryWorld, result: str) -> None:
+    """Report this result for the head, unless it has passed, and for all later commits."""
+    world.check_result = result
+    if world.forge.head.check != "success":
+        world.forge.head.check = result
+    world.transcript.append(f"# from now on, the check test reports: {result}")
+
+
+def approve(world: StoryWorld, *options: str) -> None:
+    """Read the plan of the commit that waits for production, and approve it."""
+    waiting = world.reader.get_json("/v1/sources/prod").get("gated")
+    source, commit = world.sources["prod"], waiting["commit"] if waiting else world.forge.head.sha
+    page = world.ada.open_page("/sources") if "ui" in options and waiting else parse_html("<p></p>")
+    world.transcript.append(f"ada$ mill plan --source prod --commit {commit[:7]}")
+    plan = world.reader.run(f"mill plan --source prod --commit {commit} --json")
+    if plan.code == 0:
+        as_json = json.loads(plan.stdout)
+        groups = [d for d in page.find_all("div", "section") if _describes_waiting_commit(d)]
+        last_deploy = world.list_deploys()[-1]["id"]
+        world.approved_plan = ApprovedPlan(
+            commit, as_json, groups[0].text if groups else "", last_deploy
+        )
+    form = find_form(page, "/sources/prod/approve")
+    if form is not None:
+        is_approved = world.click(world.ada, "/sources", form)
+    else:
+        result = world.run(world.ada, f"mill git approve prod --commit {commit[:7]}")
+        is_approved = result.code == 0
+        if is_approved and world.is_held("prod") and not re.search("hold|held", result.text):
+            world.report("5-approve-hides-hold", f"prod is held, but: {result.text.strip()}")
+    if is_approved:
+        source.approved.add(commit)
+
+
+def _describes_waiting_commit(element: Element) -> bool:
+    return element.attributes.get("aria-label") == "Commit waiting for prod"
+
+
+def bypass(world: StoryWorld) -> None:
+    if world.run(world.admin, "mill git sync prod --now").code == 0:
+        world.sources["prod"].bypassed.add(world.forge.head.sha)
+
+
+def retry(world: StoryWorld, source: str) -> None:
+    if world.run(world.ada, f"mill git sync {source} --retry").code == 0:
+        world.sources[source].may_retry = True
+
+
+def resume(world: StoryWorld, name: str) -> None:
+    source = world.sources[name]
+    if world.run(world.ada, f"mill git resume {name}").code == 0 and source.held is not None:
+        source.held = None
+        source.undone_versions.clear()
+        source.undone_keys.clear()
+
+
+def set_mode(world: StoryWorld, name: str, mode: str) -> None:
+    result = world.run(world.admin, f"mill git set {name} --var mode={mode}")
+    if result.code == 0:
+        _record_mode(world, name, mode)
+
+
+def _record_mode(world: StoryWorld, name: str, mode: str) -> None:
+    source = world.sources[name]
+    if mode != source.mode:
+        source.mode = mode
+        source.approved.clear()
+        source.bypassed.clear()
+        source.undone_versions = {item for item in source.undone_versions if item[1].mode != mode}
+
+
+def hotfix(world: StoryWorld, role: str, fault: str = "") -> None:
+    """Deploy a work tree to production. It has what runs there, with one new image."""
+    source, service = world.sources["prod"], world.service_name("prod", role)
+    running = {r: world.running_version(world.service_name("prod", r)) for r in ("web", "worker")}
+    if running["web"] is None or running["worker"] is None:
+        return
+    tag = "-".join(filter(None, (world.next_tag(role, "h"), fault)))
+    tags = {name: version.tag for name, version in running.items() if version} | {role: tag}
+    Path("work").mkdir(exist_ok=True)
+    for name, data in replace(world.forge.head.files, **tags).render().items():
+        Path("work", name).write_bytes(data)
+    world.transcript.append(f"# work/{role}.mill has the image {tag}")
+    result = world.run(world.bob, f"mill deploy work --var mode={running['web'].mode}")
+    source.actions |= {(name, "hotfix", "bob") for name in world.list_services("prod")}
+    if result.code == 0 and not re.search(r"\b(gates?|hold|held)\b", result.text):
+        world.report("4-silent-bypass", f"a manual deploy of {service} does not mention the gates")
+
+
+def scale(world: StoryWorld, source: str, role: str, replicas: str) -> None:
+    service = world.service_name(source, role)
+    world.run(world.ada, f"mill scale {service}={replicas}")
+    world.sources[source].actions.add((service, "scale", "ada"))
+
+
+def restart(world: StoryWorld, source: str, role: str) -> None:
+    world.run(world.bob, f"mill restart {world.service_name(source, role)}")
+
+
+def rollback(world: StoryWorld, source: str, role: str, *options: str) -> None:
+    """Roll one service back, with the option `hold`. With `ui`, use the dialog of its page."""
+    service, has_hold = world.service_name(source, role), "hold" in options
+    before, path = world.snapshot_versions(source), f"/services/{service}"
+    known = len(world.list_deploys())
+    preview = ""
+    if "ui" not in options:
+        world.run(world.ada, f"mill rollback {service} --{'' if has_hold else 'no-'}hold")
+    elif form := find_form(world.ada.open_page(path), f"{path}/rollback"):
+        preview = label_of(form)
+        boxes = [box for box in form.find_all("input") if box.attributes.get("name") == "hold"]
+        is_ticked = any("checked" in box.attributes for box in boxes)
+        if is_ticked and "mill rollback" in form.text and "--hold" not in form.text:
+            world.report("2-dialog-command", f"the dialog holds {source}; its command does not")
+        value = boxes[0].attributes.get("value", "on") if boxes and has_hold else ""
+        has_hold = bool(value) or (is_ticked and boxes[0].attributes["type"] == "hidden")
+        world.click(world.ada, path, form, hold=value)
+    _finish_rollback(world, source, before, known, preview, [service], has_hold=has_hold)
+
+
+def rollback_source(world: StoryWorld, source: str, *options: str) -> None:
+    before, known = world.snapshot_versions(source), len(world.list_deploys())
+    page = world.ada.open_page("/sources") if "ui" in options else None
+    if page and (form := find_form(page, f"/sources/{source}/rollback")):
+        preview = label_of(form)
+        world.click(world.ada, "/sources", form)
+    else:
+        output = world.run(world.ada, f"mill git rollback {source}").text
+        preview = "".join(re.findall(r"back to \w+", output)[:1])
+    _finish_rollback(world, source, before, known, preview, list(before), has_hold=True)
+
+
+def _finish_rollback(
+    world: StoryWorld,
+    name: str,
+    before: dict[str, Version | None],
+    known_deploys: int,
+    preview: str,
+    services: list[str],
+    *,
+    has_hold: bool,
+) -> None:
+    """Compare the result of a rollback with its preview, and record what it has undone."""
+    source = world.sources[name]
+    world.wait_until_idle()
+    deploys = [d for d in world.list_deploys()[known_deploys:] if d["origin"]["kind"] == "rollback"]
+    if not deploys or deploys[0]["outcome"] != "deployed":
+        return
+    changed = {service["name"] for service in deploys[0]["services"]}
+    source.actions |= {(service, "rollback", "ada") for service in services}
+    if has_hold:
+        source.held = (source.held or set()) | changed
+        source.held_since = int(deploys[0]["id"][2:])
+    started = {start.service: start for start in world.list_starts_of(deploys[0])}
+    named = re.search(COMMIT_RE, preview)
+    target = world.forge.find(named[0]) if named else None
+    for service in services:
+        start = started.get(service)
+        old, new = before[service], start.version if start else world.running_version(service)
+        if target and new and not world.is_version_of(target, service, new):
+            world.report("2-rollback-target", f'after "{preview}", {service} runs {new}')
+        if start and old and start.replaces == {old} and old != new:
+            source.undone_versions.add((service, old))
+            source.undone_keys |= {old.key} - {start.version.key}
+
+
+def follow_advice(world: StoryWorld, number: str = "0") -> None:
+    """Run one of the commands that mill has just suggested and that change something."""
+    commands = sorted({command for command in world.suggestions if not is_read_only(command)})
+    if not commands:
+        return
+    command = commands[int(number) % len(commands)]
+    world.suggestions.clear()
+    result = world.run(world.admin, command)
+    if result.code == EXIT_UNAVAILABLE and world.cluster.log.leader is None:
+        return
+    if result.code != 0:
+        world.report("5-advice-refused", f"{command}: {result.text.strip()}")
+    elif match := re.fullmatch(r"mill git approve prod --commit (\w+)", command):
+        world.sources["prod"].approved |= {c.sha for c in [world.forge.find(match[1])] if c}
+    elif match := re.fullmatch(r"mill git set (\w+) --(?:var mode=(\w+)|unset-var mode)", command):
+        _record_mode(world, match[1], match[2] or "a")
+    elif match := re.match(r"mill git sync (\w+)", command):
+        # These options are themselves the explicit retry and the recorded bypass.
+        world.sources[match[1]].may_retry |= "--retry" in command
+        world.sources[match[1]].bypassed |= {world.forge.head.sha} if "--now" in command else set()
+    elif match := re.fullmatch(r"mill git resume (\w+)", command):
+        world.sources[match[1]].held = None
+
+
+def restore(world: StoryWorld) -> None:
+    """Restore a backup of production's volume into staging."""
+    if world.forge.head.files.has_database:
+        prod, staging = world.service_name("prod", "db"), world.service_name("staging", "db")
+        world.run(world.admin, f"mill volume backup {prod}")
+        world.run(world.admin, f"mill volume restore {staging} --from {prod} --yes")
+
+
+def kill_leader(world: StoryWorld, delay_s: str) -> None:
+    """Kill the leader this long after the next step's action has begun."""
+    world.leader_kill_delay_s = float(delay_s)
+    world.transcript.append(f"# the leader is killed {delay_s} s into the next step")
+
+
+def traffic(world: StoryWorld, state: str) -> None:
+    world.cluster.has_traffic = state == "on"
+    world.transcript.append(f"# traffic is {state}")
+
+
+def hurry(world: StoryWorld) -> None:
+    """Do not wait for the end of the next step's watch."""
+    world.is_hurried = True
+    world.transcript.append("# the next step's watch is not awaited")
+
+
+def wait(world: StoryWorld) -> None:
+    """Wait long enough for a notification or, if requests are failing, for an alarm about them."""
+    is_failing = any(world.cluster.failing_for_s.values())
+    duration_s = ERROR_ALARM_WAIT_S if is_failing else NOTIFICATION_WAIT_S
+    world.transcript.append(f"sleep {duration_s}")
+    world.cluster.wait(duration_s)
+
+
+MODIFIERS = ("kill-leader", "hurry")
+"""Steps that only affect the next step."""
+STEPS: dict[str, Callable[..., None]] = {
+    function.__name__.replace("_", "-"): function
+    for function in (
+        *(push, check, approve, bypass, retry, resume, set_mode, hotfix, scale, restart),
+        *(rollback, rollback_source, follow_advice, restore, kill_leader, traffic, hurry, wait),
+    )
+}

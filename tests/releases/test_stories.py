@@ -1,0 +1,55 @@
+"""Fixed and seeded release stories. For more seeds: `make soak PARTS=releases`."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.releases.story import draw_story, run_story, shrink_story
+
+REGRESSIONS = {
+    "rolled_back_secret_stays_out": "push wrong-staging-key; push web",
+    "rotation_is_announced_and_its_revert_is_no_success": "push wrong-prod-key; approve ui",
+    "rollback_dialog_skips_a_reverted_release": (
+        "push web; approve; push web-500; bypass; rollback prod web ui"
+    ),
+    "hotfix_during_a_hold_is_named_until_it_is_committed": (
+        "push web; approve; rollback-source prod ui; hotfix worker; push revert+hotfix; approve"
+    ),
+    "advice_during_a_hold_is_accepted_and_safe": (
+        "push web; approve; rollback-source prod; follow-advice 1; follow-advice"
+    ),
+    "project_is_rolled_back_with_its_secret": (
+        "project; push new-prod-key; approve ui; rollback-source prod"
+    ),
+}
+
+
+@pytest.mark.parametrize("steps", REGRESSIONS.values(), ids=REGRESSIONS)
+def test_fixed_story_keeps_all_invariants(steps: str) -> None:
+    result = run_story(steps.split("; "))
+    assert not result.violations, str(result)
+    assert not any("error:" in line for line in result.transcript), str(result)
+
+
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_random_story_keeps_all_invariants(seed: int) -> None:
+    result = run_story(draw_story(seed))
+    assert not result.violations, (
+        f"{result}\nshrink it: python -m tests.releases.run --seeds {seed}..{seed + 1}"
+    )
+
+
+def test_story_with_a_leader_change_repeats_exactly() -> None:
+    steps = ["kill-leader 0.2", "restart prod web"]
+    assert run_story(steps) == run_story(steps)
+
+
+def test_failing_story_shrinks_to_the_steps_that_matter() -> None:
+    def fails(steps: list[str]) -> bool:
+        return any("web" in step for step in steps[:-1]) and steps[-1:] == ["bypass"]
+
+    steps = ["wait", "push readme web+worker", "approve ui", "hurry", "bypass", "restore"]
+    assert shrink_story(steps, lambda s: any(fails(s[:n]) for n in range(len(s) + 1))) == [
+        "push web",
+        "bypass",
+    ]
