@@ -10,12 +10,13 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 
 import msgspec
 
 from reconciler.language.host_replacement import is_at_or_below, registered_domain
-from reconciler.language.hosts_in_text import DecodedText, HostInText
+from reconciler.language.hosts_in_text import DecodedText, HostInText, ScanBudget, ScanLimitError
 from reconciler.language.spec import (
     EnvVar,
     FileBlock,
@@ -31,6 +32,11 @@ MAX_HOST_WARNINGS = 50
 MAX_HOSTS_PER_WARNING = 5
 HOST_WARNING_MARKER = " may lead to production"
 """Part of each warning about a host, by which it is found among a deploy's other warnings."""
+MAX_SCAN_CHARS = 1_000_000
+"""The work of one detector, in characters of ordinary text: twice the size of the largest deploy.
+The leader scans for every plan, and whenever a source is shown.
+"""
+_LOOSE_MATCH_COST = 30
 
 _IGNORED_FIELDS = frozenset(
     {"image", "name", "network", "guise", "environment", "depends_on", "nodes", "registry_auth"}
@@ -38,18 +44,22 @@ _IGNORED_FIELDS = frozenset(
 """Fields of a workload that name something in the cluster. Images are shared on purpose."""
 _IGNORED_NESTED_FIELDS = frozenset({"to", "secret", "secrets", "tls_secret", "auth", "service"})
 """A backup's location is shared on purpose, and the others name secrets and services."""
-_BASE64_RE = re.compile(r"[A-Za-z0-9+/_-]{12,}+(?:\r?\n[A-Za-z0-9+/]{2,}+(?![^=\r\n]))*+")
+_BASE64_RE = re.compile(
+    r"(?<![A-Za-z0-9+/_-])[A-Za-z0-9+/_-]{12,}+(?:\r?\n[A-Za-z0-9+/]{2,}+(?![^=\r\n]))*+"
+)
 
 
 class ProductionHostDetector:
     """Finds production's hosts in texts.
 
     `own_domain` holds the hosts of the preview or environment. `raw_ports` are production's
-    `listen` ports, which answer at any host of the cluster.
+    `listen` ports, which answer at any host of the cluster. All searches of a detector share
+    one limit, MAX_SCAN_CHARS.
     """
 
     def __init__(self, hosts: Iterable[str], own_domain: str, raw_ports: Iterable[int]) -> None:
         self._hosts = frozenset(hosts) - {"*", "localhost", "127.0.0.1"}
+        self._budget = ScanBudget(MAX_SCAN_CHARS)
         self._own_domain = own_domain
         self._raw_ports = frozenset(raw_ports)
         # The siblings of `staging.example.com` count too: production may run in another cluster.
@@ -62,12 +72,17 @@ class ProductionHostDetector:
         ]
 
     def find(self, text: str) -> list[str]:
-        """Return the hosts of production in a text, also in its base64 parts, sorted."""
-        decoded = "\n".join(map(_decode_base64, _BASE64_RE.findall(text)))
-        return sorted({*self._find_in_text(text), *self._find_in_text(decoded)})
+        """Return the hosts of production in a text, also in its base64 parts, sorted.
+
+        Raises ScanLimitError if the text exceeds the remaining limit.
+        """
+        hosts = set(self._find_in_text(text)) if text else set()
+        if decoded := "\n".join(map(_decode_base64, _BASE64_RE.findall(text))):
+            hosts.update(self._find_in_text(decoded))
+        return sorted(hosts)
 
     def _find_in_text(self, text: str) -> Iterator[str]:
-        decoded = DecodedText(text)
+        decoded = DecodedText(text, self._budget)
         unexplained, copied = [], 0
         for found in decoded.find_hosts(self._top_level_domains):
             host = self._describe(found)
@@ -78,8 +93,18 @@ class ProductionHostDetector:
                 copied = found.end
         rest = "\n".join((*unexplained, decoded.plain[copied:])).lower()
         for domain, label, pattern in self._loose_patterns:
-            if label in rest and pattern.search(rest):
+            if self._has_loose_match(rest, label, pattern):
                 yield domain
+
+    def _has_loose_match(self, text: str, label: str, pattern: re.Pattern[str]) -> bool:
+        """Try the pattern only at its first label, or at the option letter before it."""
+        self._budget.spend(len(text) // 100)
+        start = -1
+        while (start := text.find(label, start + 1)) >= 0:
+            self._budget.spend(_LOOSE_MATCH_COST)
+            if pattern.match(text, start) or pattern.match(text, max(0, start - 1)):
+                return True
+        return False
 
     def _is_own(self, host: str) -> bool:
         return is_at_or_below(host, self._own_domain) and host not in self._hosts
@@ -94,19 +119,44 @@ class ProductionHostDetector:
         return found.host if registered_domain(found.host) in self._domains else ""
 
     def describe_remaining_hosts(self, specs: Iterable[Workload]) -> list[str]:
-        """Return a warning for each value that names a host of production. No value is quoted."""
+        """Return a warning for each value that names a host of production. No value is quoted.
+
+        Short values are scanned first, and one more warning names those that exceed the limit.
+        """
+        values = [
+            (f"{field} of {spec.name}", text)
+            for spec in specs
+            for field, text in _iter_workload_texts(spec)
+        ]
+        hosts_by_text: dict[str, list[str]] = {}
+        for text in sorted(dict.fromkeys(text for _, text in values), key=len):
+            with suppress(ScanLimitError):
+                hosts_by_text[text] = self.find(text)
         warnings = iter(
             dict.fromkeys(
-                f"{field} of {spec.name}{HOST_WARNING_MARKER}: it names {_join_hosts(hosts)}; "
+                f"{place}{HOST_WARNING_MARKER}: it names {_join_names(hosts)}; "
                 "if that is not intended, set the host through a variable"
-                for spec in specs
-                for field, text in _iter_workload_texts(spec)
-                if (hosts := self.find(text))
+                for place, text in values
+                if (hosts := hosts_by_text.get(text))
             )
         )
         shown = list(islice(warnings, MAX_HOST_WARNINGS))
         omitted = sum(1 for _ in warnings)
-        return [*shown, f"{omitted} more values{HOST_WARNING_MARKER}"] if omitted else shown
+        if omitted:
+            shown.append(f"{omitted} more values{HOST_WARNING_MARKER}")
+        return shown + describe_unscanned(
+            [place for place, text in values if text not in hosts_by_text]
+        )
+
+
+def describe_unscanned(places: Sequence[str]) -> list[str]:
+    """Return one warning for the values that exceeded the limit of the scan, if there are any."""
+    if not places:
+        return []
+    return [
+        f"{_join_names(places)}{HOST_WARNING_MARKER}: not scanned for production's hosts, because "
+        "the values exceed the limit of the scan; check them yourself"
+    ]
 
 
 def _compile_loose_pattern(domain: str) -> re.Pattern[str]:
@@ -127,9 +177,9 @@ def _decode_base64(text: str) -> str:
     return base64.urlsafe_b64decode(digits + "==").decode("ascii", errors="replace")
 
 
-def _join_hosts(hosts: Sequence[str]) -> str:
-    omitted = len(hosts) - MAX_HOSTS_PER_WARNING
-    shown = ", ".join(host[:253] for host in hosts[:MAX_HOSTS_PER_WARNING])
+def _join_names(names: Sequence[str]) -> str:
+    omitted = len(names) - MAX_HOSTS_PER_WARNING
+    shown = ", ".join(name[:253] for name in names[:MAX_HOSTS_PER_WARNING])
     return f"{shown} and {omitted} more" if omitted > 0 else shown
 
 

@@ -33,7 +33,10 @@ HOSTS = {
     f"{prefix}example.com": f"{prefix}staging.example.com"
     for prefix in ("", "api.", "xn--bcher-kva.")
 }
-DETECTOR = ProductionHostDetector([*HOSTS, "old.example.org"], STAGING.host, [5432])
+
+
+def build_detector() -> ProductionHostDetector:
+    return ProductionHostDetector([*HOSTS, "old.example.org"], STAGING.host, [5432])
 
 
 def read_service(body: str, rest: str = "") -> ManifestReadResult:
@@ -75,7 +78,7 @@ def test_spelling_is_replaced_and_needs_no_warning(
     replacer: HostReplacer, value: str, expected: str
 ) -> None:
     assert replacer.replace(value) == expected
-    assert DETECTOR.find(expected) == []
+    assert build_detector().find(expected) == []
 
 
 @pytest.mark.parametrize(
@@ -93,7 +96,7 @@ def test_spelling_is_replaced_and_needs_no_warning(
 def test_mail_address_or_other_host_is_neither_replaced_nor_reported(
     replacer: HostReplacer, value: str
 ) -> None:
-    assert (replacer.replace(value), DETECTOR.find(value)) == (value, [])
+    assert (replacer.replace(value), build_detector().find(value)) == (value, [])
 
 
 @pytest.mark.parametrize(
@@ -114,7 +117,7 @@ def test_mail_address_or_other_host_is_neither_replaced_nor_reported(
 def test_uncertain_spelling_is_kept_and_reported(
     replacer: HostReplacer, value: str, reported: str
 ) -> None:
-    assert (replacer.replace(value), DETECTOR.find(value)) == (value, [reported])
+    assert (replacer.replace(value), build_detector().find(value)) == (value, [reported])
 
 
 @pytest.mark.parametrize(
@@ -179,7 +182,7 @@ def test_path_in_command_is_kept_because_the_image_is_shared() -> None:
     reading = read_service(f'image = "a"; command = ["serve", "/srv/example.com/"]\n{ROUTES}')
     (web,) = rewrite_for_environment(reading, STAGING).reading.manifest.services
     assert web.command == ("serve", "/srv/example.com/")
-    (warning,) = DETECTOR.describe_remaining_hosts([web])
+    (warning,) = build_detector().describe_remaining_hosts([web])
     assert warning.startswith("command of web-staging may lead to production: it names example.com")
 
 
@@ -193,7 +196,7 @@ def test_health_check_of_localhost_is_kept_although_a_route_has_that_host() -> N
 def test_number_of_warnings_is_limited() -> None:
     variables = "\n".join(f'V{number} = "cdn.example.com"' for number in range(60))
     services = read_service(f'image = "a"\nenv {{\n{variables}\n}}').manifest.services
-    *shown, summary = DETECTOR.describe_remaining_hosts(services)
+    *shown, summary = build_detector().describe_remaining_hosts(services)
     assert (len(shown), summary) == (MAX_HOST_WARNINGS, "10 more values may lead to production")
 
 
@@ -231,8 +234,23 @@ def test_generated_spelling_becomes_that_of_the_new_host_or_is_reported(
             value, expected = encode(value), encode(expected)
         result = replacer.replace(value)
         if result == value:
-            assert DETECTOR.find(result), value
+            assert build_detector().find(result), value
         else:
             replaced_count += 1
-            assert (result, DETECTOR.find(result)) == (expected, []), value
+            assert (result, build_detector().find(result)) == (expected, []), value
     assert replaced_count > 1_100
+
+
+@pytest.mark.parametrize("unit", ["%2525252e", "é.com ", "a@example.com ", "/a/b.com ", "example "])
+def test_value_over_the_scan_limit_is_reported_and_others_are_scanned(unit: str) -> None:
+    (web,) = read_service('image = "a"\nenv { A = "a"; B = "cdn.example.com" }').manifest.services
+    large = msgspec.structs.replace(web.env[0], value=(LiteralTextPart(unit * 50_000),))
+    web = msgspec.structs.replace(web, env=(large, web.env[1]))
+    found, unscanned = build_detector().describe_remaining_hosts([web])
+    assert found.startswith("env B of web may lead to production: it names cdn.example.com")
+    assert unscanned.startswith("env A of web may lead to production: not scanned")
+
+
+def test_ordinary_text_of_the_largest_deploy_is_scanned_to_its_end() -> None:
+    text = "location /static { proxy_set_header Host $host; expires 30d; }\n" * 8_000
+    assert build_detector().find(f"{text} cdn.example.com") == ["cdn.example.com"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
 
 import msgspec
@@ -89,7 +90,8 @@ class PreviewOperations(msgspec.Struct, frozen=True):
         if state.previews[namespace.parent_source].filled:
             reading = await self.parser_pool.parse_manifest(request.files, request.variables, name)
             if not reading.problems:
-                rewritten = rewrite_for_preview(rewrite_for_project(reading), namespace)
+                reading = await asyncio.to_thread(rewrite_for_project, reading)
+                rewritten = await asyncio.to_thread(rewrite_for_preview, reading, namespace)
                 if not rewritten.problems:
                     await self._seed_volumes(request, rewritten.reading.manifest, rewritten.volumes)
         return await self.deploys.start(request)

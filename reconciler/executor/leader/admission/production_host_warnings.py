@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from reconciler.executor.leader.admission.image_resolver import UnsealSecret
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.language.host_replacement import is_at_or_below
+from reconciler.language.hosts_in_text import ScanLimitError
 from reconciler.language.production_hosts import (
     HOST_WARNING_MARKER,
     MAX_HOST_WARNINGS,
     ProductionHostDetector,
+    describe_unscanned,
 )
 from reconciler.language.spec import Manifest, ServiceSpec, Workload, container_secret_names
 
@@ -37,7 +39,7 @@ def production_host_warnings(
     warnings = detector.describe_remaining_hosts(specs)
     # In a mere plan, the result would let its author guess a secret by choosing routes.
     if request.origin.kind == "git" and request.origin.commit and not request.is_untrusted:
-        warnings += list(_secret_warnings(specs, state, detector, unseal))[:MAX_HOST_WARNINGS]
+        warnings += _secret_warnings(specs, state, detector, unseal)
     return warnings
 
 
@@ -104,11 +106,16 @@ def _build_detector(
 
 def _secret_warnings(
     specs: Iterable[Workload], state: State, detector: ProductionHostDetector, unseal: UnsealSecret
-) -> Iterator[str]:
+) -> list[str]:
+    warnings, unscanned = [], []
     for name in sorted({name for spec in specs for name in container_secret_names(spec)}):
         secret = state.secrets.get(name)
-        if secret is not None and detector.find(unseal(secret)):
-            yield (
-                f"secret {name}{HOST_WARNING_MARKER}: its value names a host in a domain of "
-                "production, and secrets are never rewritten"
-            )
+        try:
+            if secret is not None and detector.find(unseal(secret)):
+                warnings.append(
+                    f"secret {name}{HOST_WARNING_MARKER}: its value names a host in a domain of "
+                    "production, and secrets are never rewritten"
+                )
+        except ScanLimitError:
+            unscanned.append(f"secret {name}")
+    return warnings[:MAX_HOST_WARNINGS] + describe_unscanned(unscanned)
