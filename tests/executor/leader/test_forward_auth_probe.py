@@ -110,3 +110,28 @@ def test_kept_warning_is_recorded_once_and_not_announced_again() -> None:
     for _ in range(2):
         state = warn_deploy(state, c.WarnDeploy("d-1", "open", keep=True))
     assert (state.deploys["d-1"].warnings, state.deploys["d-1"].warned) == (("open",), 1)
+
+
+@pytest.mark.parametrize("status", ["200", "500", ""])
+async def test_source_has_the_warning_until_a_later_probe_passes(
+    sso: StatusBackend, status: str
+) -> None:
+    sso.status = status
+    warnings = tuple(await probe(sso))
+    route = Route(host="*.a.test", path="/admin", forward_auth="http://sso.mill/check")
+    state = with_live_service(State(), service_spec("web", 80, route), "127.77.0.1")
+    state = replace(state, services={"web": replace(state.services["web"], owner="shop")})
+    warned = replace(deploy_of("sso"), id="d-9", routed=True, warnings=("other", *warnings))
+
+    def current(state: State, later: Deploy, source: str = "shop") -> tuple[str, ...]:
+        deploys = {"d-9": warned, "d-10": replace(later, id="d-10")}
+        return forward_auth_probe.current_forward_auth_warnings(
+            replace(state, deploys=deploys), source
+        )
+
+    unrelated = replace(deploy_of("db"), routed=True)
+    assert current(state, unrelated) == warnings != ()
+    assert current(state, replace(deploy_of("web"), outcome="rolled_back")) == warnings
+    assert current(state, replace(deploy_of("web"), routed=True)) == ()
+    assert current(state, unrelated, "blog") == ()
+    assert current(replace(state, services={}), unrelated) == ()

@@ -30,6 +30,7 @@ from reconciler.api.types.sources import (
 from reconciler.executor.leader.admission.production_host_warnings import (
     running_production_host_warnings,
 )
+from reconciler.executor.leader.deploy.forward_auth_probe import current_forward_auth_warnings
 from reconciler.fsm.apply_release_gates import (
     find_approval,
     find_gate_verdict_of_waiting_commit,
@@ -119,7 +120,11 @@ def build_git_source_response(
         stale=responses.stale_read_response_field(ctx),
         webhook_secret=secret or UNSET,
         deploy_key=_public_deploy_key(ctx, name) or UNSET,
-        warnings=running_production_host_warnings(state, state.sources[name]) or UNSET,
+        warnings=(
+            *current_forward_auth_warnings(state, name),
+            *running_production_host_warnings(state, state.sources[name]),
+        )
+        or UNSET,
     )
 
 

@@ -35,6 +35,7 @@ READ_BYTES = 64 * 1024
 CLIENT_ADDRESS = "203.0.113.1"
 """A documentation address (RFC 5737), which no rule for an internal network exempts."""
 
+_OMITTED_WARNINGS_TEXT = " more routes have warnings about `forward_auth`"
 _SAFE_PATH_CHARS = "/%:@!$&'()*+,;=~"
 
 
@@ -48,6 +49,14 @@ class _GuardedRoute(NamedTuple):
     @property
     def description(self) -> str:
         return f"route {self.route.host}{self.route.path.rstrip('/')} of {self.service}"
+
+    def is_affected_by(self, deployed_services: set[str]) -> bool:
+        return self.service in deployed_services or self.target.service in deployed_services
+
+    def is_subject_of(self, warning: str) -> bool:
+        return warning.startswith(
+            (f"`forward_auth` of {self.description} ", f"cannot tell whether {self.description} ")
+        )
 
 
 async def skip_forward_auth_probe(_state: State, _deploy: Deploy) -> list[str]:
@@ -87,18 +96,56 @@ async def probe_forward_auth(netns_path: str, state: State, deploy: Deploy) -> l
     )
     if len(warnings) > MAX_WARNINGS:
         more = len(warnings) - MAX_WARNINGS
-        warnings[MAX_WARNINGS:] = [f"{more} more routes have warnings about `forward_auth`"]
+        warnings[MAX_WARNINGS:] = [f"{more}{_OMITTED_WARNINGS_TEXT}"]
     return warnings
+
+
+def current_forward_auth_warnings(state: State, source: str) -> tuple[str, ...]:
+    """Return the warnings of the latest probe of each live guarded route of a source.
+
+    That probe may belong to another source's deploy, which changed the authentication service.
+    """
+    routes = [
+        guarded
+        for guarded in _guarded_routes(state)
+        if state.services[guarded.service].owner == source
+    ]
+    newest_first = sorted(
+        # A deploy is routed only after its probes.
+        (
+            deploy
+            for deploy in state.deploys.values()
+            if deploy.routed or deploy.outcome == "deployed"
+        ),
+        key=lambda deploy: (len(deploy.id), deploy.id),
+        reverse=True,
+    )
+    warnings: list[str] = []
+    for deploy in newest_first:
+        deployed, unprobed = {change.service for change in deploy.changes}, []
+        for guarded in routes:
+            if not guarded.is_affected_by(deployed):
+                unprobed.append(guarded)
+                continue
+            warnings += [text for text in deploy.warnings if guarded.is_subject_of(text)] or [
+                text for text in deploy.warnings if text.endswith(_OMITTED_WARNINGS_TEXT)
+            ]
+        if not (routes := unprobed):
+            break
+    return tuple(dict.fromkeys(warnings))
 
 
 def _affected_routes(state: State, deploy: Deploy) -> Iterator[_GuardedRoute]:
     """Yield the guarded routes whose own service or authentication service is in the deploy."""
     deployed = {change.service for change in deploy.changes}
+    return (guarded for guarded in _guarded_routes(state) if guarded.is_affected_by(deployed))
+
+
+def _guarded_routes(state: State) -> Iterator[_GuardedRoute]:
     for name in sorted(state.services):
         spec = state.live_spec(name)
         for route in spec.routes if spec else ():
-            target = route.forward_auth_target
-            if target and (name in deployed or target.service in deployed):
+            if target := route.forward_auth_target:
                 yield _GuardedRoute(name, route, target)
 
 
