@@ -1,4 +1,4 @@
-"""Warnings for a restore that may bring back an old password."""
+"""Warnings for a restore that may bring back an old password or an old schema."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from reconciler.fsm.apply_backups import find_volume_copy
 from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups
+from reconciler.language.spec import ServiceAddressRef, TaskSpec
 from reconciler.util.clock import format_rfc3339
 
 
@@ -17,19 +18,7 @@ def warn_about_secrets_newer_than_backup(
     `snapshot` is a prefix of a backup's id, the directory of an older copy, or "" for the newest
     backup. A backup that the cluster has not listed has no known time, and gives no warning.
     """
-    copy = find_volume_copy(state, volume, snapshot)
-    taken_ms = (
-        copy.since_ms
-        if copy
-        else max(
-            (
-                backup.at_ms
-                for backup in state.backups.get(volume, VolumeBackups()).snapshots
-                if backup.id.startswith(snapshot)
-            ),
-            default=0,
-        )
-    )
+    taken_ms = _backup_time_ms(state, volume, snapshot)
     if not taken_ms:
         return ()
     revisions = filter(None, map(state.live_revision, services_using_volumes(state, [volume])))
@@ -41,4 +30,58 @@ def warn_about_secrets_newer_than_backup(
         "passwords, the restore brings the old value back: change it there again afterwards"
         for name in sorted(names & state.secrets.keys())
         if (set_ms := state.secrets[name].versions[-1].at_ms) > taken_ms
+    )
+
+
+def warn_about_migrations_newer_than_data(
+    state: State, volume: str, snapshot: str = "", *, is_seeded: bool = False
+) -> tuple[str, ...]:
+    """Return a warning for each `run = "before"` task that restored data may not have seen.
+
+    These are the tasks deployed since the backup, or all of them if the backup is from another
+    volume or its time is unknown.
+    """
+    taken_ms = 0 if is_seeded else _backup_time_ms(state, volume, snapshot)
+    return tuple(
+        f"the restored data may have an older schema than the running code, and a restore does not "
+        f"run task {name}; if that task migrates this data, run: mill run {name}"
+        for name in _find_migration_tasks(state, volume)
+        if state.tasks[name].at_ms > taken_ms
+    )
+
+
+def _find_migration_tasks(state: State, volume: str) -> list[str]:
+    """Return the `run = "before"` tasks that name one of the volume's services, or that have the
+    same source or deploy, because a task's address of the database may be in a secret.
+    """
+    services = set(services_using_volumes(state, [volume]))
+    sources = {state.services[name].owner for name in services & state.services.keys()} - {"manual"}
+    deploys = {revision.deploy for revision in map(state.live_revision, services) if revision}
+    return [
+        name
+        for name, task in sorted(state.tasks.items())
+        if (spec := state.task_specs.get(task.spec_hash)) is not None
+        and spec.run == "before"
+        and (task.owner in sources or task.deploy in deploys or services & _named_services(spec))
+    ]
+
+
+def _named_services(spec: TaskSpec) -> set[str]:
+    parts = (part for variable in spec.env for part in variable.value)
+    return {*spec.depends_on, *(p.service for p in parts if isinstance(p, ServiceAddressRef))}
+
+
+def _backup_time_ms(state: State, volume: str, snapshot: str) -> int:
+    copy = find_volume_copy(state, volume, snapshot)
+    return (
+        copy.since_ms
+        if copy
+        else max(
+            (
+                backup.at_ms
+                for backup in state.backups.get(volume, VolumeBackups()).snapshots
+                if backup.id.startswith(snapshot)
+            ),
+            default=0,
+        )
     )

@@ -29,11 +29,18 @@ from reconciler.fsm.state_records import (
     EncryptedText,
     PreviewSettings,
     Source,
+    VolumeBackups,
 )
 from reconciler.git.preview_decisions import RefWithHeadCommit, plan_previews
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.plan.resource_reservations import is_preview_workload
-from tests.executor.admission_harness import AdmissionHarness, decrypt_secret, service_manifest
+from reconciler.plan.restore_warnings import warn_about_migrations_newer_than_data
+from tests.executor.admission_harness import (
+    PINNED,
+    AdmissionHarness,
+    decrypt_secret,
+    service_manifest,
+)
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -255,6 +262,26 @@ async def test_seeding_files_warns_about_production_password(harness: AdmissionH
     await deploy_both(harness)
     (warning,) = restore_from_other_volume_warnings(harness.cluster.state, "db-staging", "db")
     assert "secret password-staging" in warning
+
+
+async def test_restore_names_the_migrations_that_the_data_may_lack(
+    harness: AdmissionHarness,
+) -> None:
+    tasks = f'task "migrate" {{ image = "{PINNED}" }}\n'
+    tasks += f'task "report" {{ image = "{PINNED}" }}\n'
+    await deploy_both(harness, DB + tasks)
+    specs = {  # the harness cannot run a task during a deploy
+        key: replace(spec, run="before") if spec.name.startswith("migrate") else spec
+        for key, spec in harness.cluster.state.task_specs.items()
+    }
+    state = replace(harness.cluster.state, task_specs=specs)
+    (warning,) = warn_about_migrations_newer_than_data(state, "db-staging", is_seeded=True)
+    assert warning.endswith("mill run migrate-staging")
+    deployed_ms = state.tasks["migrate"].at_ms
+    for taken_ms, count in ((deployed_ms - 1, 1), (deployed_ms + 1, 0)):
+        backups = {"db": VolumeBackups(snapshots=(BackupSnapshot(id="ab", at_ms=taken_ms),))}
+        warnings = warn_about_migrations_newer_than_data(replace(state, backups=backups), "db")
+        assert [text.rpartition(": ")[2] for text in warnings] == ["mill run migrate"] * count
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,10 @@ from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups, VolumeRecord, persistent_volumes
-from reconciler.plan.restore_warnings import warn_about_secrets_newer_than_backup
+from reconciler.plan.restore_warnings import (
+    warn_about_migrations_newer_than_data,
+    warn_about_secrets_newer_than_backup,
+)
 from reconciler.plan.unprotected_volumes import mounts_by_volume, needs_backup
 from reconciler.plan.volumes import requested_volume_size
 
@@ -79,7 +82,10 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
         backup_failure=backups.failure,
-        restore_warnings=warn_about_secrets_newer_than_backup(state, name),
+        restore_warnings=(
+            *warn_about_secrets_newer_than_backup(state, name),
+            *warn_about_migrations_newer_than_data(state, name),
+        ),
         backups=tuple(
             VolumeBackupRow(
                 id=snapshot.id,

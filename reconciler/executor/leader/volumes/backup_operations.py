@@ -40,7 +40,10 @@ from reconciler.fsm.state_records import (
 from reconciler.language.backups import parse_backup_location
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.backups import NO_STORE_HINT, NO_STORE_MESSAGE, find_backup_policy
-from reconciler.plan.restore_warnings import warn_about_secrets_newer_than_backup
+from reconciler.plan.restore_warnings import (
+    warn_about_migrations_newer_than_data,
+    warn_about_secrets_newer_than_backup,
+)
 
 # Set the backup location, and start a backup, restore or verification.
 #
@@ -153,8 +156,12 @@ class BackupOperations(msgspec.Struct, frozen=True):
         """Yield a job's progress, and then its result."""
         clock, last_progress = self.ledger.clock, ""
         yield BackupJobProgress(phase="begun", volume=volume, node=job.node, message=job.kind)
+        migration_warnings: tuple[str, ...] = ()
         if job.kind == "restore":
             state = self.ledger.state
+            migration_warnings = warn_about_migrations_newer_than_data(
+                state, volume, job.snapshot, is_seeded=bool(job.like)
+            )
             for warning in (
                 restore_from_other_volume_warnings(state, volume, job.like)
                 if job.like
@@ -165,6 +172,11 @@ class BackupOperations(msgspec.Struct, frozen=True):
             backups = self.ledger.state.backups.get(volume, VolumeBackups())
             if backups.last is not None and backups.last.id == job.id:
                 snapshot_owner = self.ledger.state.backups.get(job.like or volume, backups)
+                # These come last, because their commands must not run before the data is back.
+                for warning in () if backups.last.error else migration_warnings:
+                    yield BackupJobProgress(
+                        phase="doing", volume=volume, message=f"warning: {warning}"
+                    )
                 yield _final_step(volume, snapshot_owner, backups.last)
                 return
             if backups.job is None or backups.job.id != job.id:
