@@ -286,3 +286,10 @@ def test_dev_start_waits_only_for_warnings_that_resolve_on_their_own() -> None:
     assert [
         bool(STARTUP_WARNING_RE.match(text)) for text in (*transient, service, *persistent)
     ] == 3 * [True] + 3 * [False]
+
+
+def test_dev_reset_reports_the_deletion_last(offline: CliRunner) -> None:
+    Path("data/node-1/volumes/db").mkdir(parents=True)
+    Path("data/node-1/volumes/db/rows").touch()
+    result = offline("dev", "--reset", "--data", "data")
+    assert result.lines[-1].startswith("deleted the cluster"), result

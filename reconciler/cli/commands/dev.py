@@ -352,11 +352,11 @@ def _reset_cluster(options: DevClusterOptions, echo: PrintMessage, *, volumes: b
     dev = DevCluster(options, echo)
     volume_dirs = asyncio.run(dev.reset(volumes=volumes))
     contexts.delete_context(f"dev-{dev.resource_name_tag}")
-    echo(f"deleted the cluster in {options.data}")
     for volume_dir in volume_dirs:
         echo(f"kept volume data: {volume_dir}")
     if volume_dirs:
         echo(f"to delete it too, run: mill dev --reset --volumes --data {options.data}")
+    echo(f"deleted the cluster in {options.data}")
     return 0
 
 

@@ -42,7 +42,8 @@ TOP_HOST_HEADERS = ("HOST", "REQUESTS/S", "FAILED/S", "P90 LATENCY")
 def show_resource_usage(settings: CliSettings, count: int | None) -> None:
     """Show live resource usage.
 
-    Lists nodes, services and hosts, busiest first. Press Ctrl-C to quit.
+    Lists nodes, services and hosts, busiest first. Request rates are measured over two seconds.
+    Press Ctrl-C to quit.
 
     Examples:
       mill top
@@ -54,6 +55,12 @@ def show_resource_usage(settings: CliSettings, count: int | None) -> None:
     while True:
         response, raw = send_call(settings, ShowResourceUsage())
         now = time.monotonic()
+        # Rates need two samples, and only an interactive screen is redrawn with them later.
+        is_redrawn = settings.is_interactive and remaining != 1
+        if previous is None and response.hosts and not settings.json and not is_redrawn:
+            previous, previous_at = response, now
+            time.sleep(TOP_REFRESH_INTERVAL_S)
+            continue
         if settings.json:
             print_json_line(raw)
         else:
