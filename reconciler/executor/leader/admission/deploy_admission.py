@@ -7,6 +7,7 @@ machine rejects the command.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING
@@ -508,14 +509,21 @@ class DeployAdmission(msgspec.Struct, frozen=True):
         reading.require_valid()
         check_manifest_in_caller_project(reading, request)
         original = reading
+        # The rewrites run in a thread: in unusual text, replacing hosts takes seconds.
         if project := original.project.name:
             raise_if_problems(list(project_build_secret_problems(original)))
             reading = share_production_auth_services(
-                original.manifest, rewrite_for_project(original), state, request, project
+                original.manifest,
+                await asyncio.to_thread(rewrite_for_project, original),
+                state,
+                request,
+                project,
             )
         production = reading.manifest
         if environment := environment_of_request(state, request):
-            rewritten, problems = rewrite_for_environment(reading, environment)
+            rewritten, problems = await asyncio.to_thread(
+                rewrite_for_environment, reading, environment
+            )
             raise_if_problems(problems)
             reading = share_production_auth_services(
                 reading.manifest, rewritten, state, request, environment.name
@@ -525,7 +533,9 @@ class DeployAdmission(msgspec.Struct, frozen=True):
                     reading.manifest, state, environment
                 )
         if request.preview is not None:
-            reading, problems, _ = rewrite_for_preview(reading, request.preview)
+            reading, problems, _ = await asyncio.to_thread(
+                rewrite_for_preview, reading, request.preview
+            )
             raise_if_problems(problems)
         return _ValidatedManifest(request, original, production, reading, warnings)
 
