@@ -244,3 +244,21 @@ async def test_token_request_rejected_by_the_cluster_exits_2(
         result = await mill.run_async("token", "create", *arguments)
         assert (result.code, result.out) == (2, "")
         assert "hint: " in result.err
+
+
+async def test_name_that_is_another_tokens_id_revokes_neither(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    cluster.add_token("read")
+    created = json.loads(
+        (await mill.run_async("token", "create", "--name", "t-read", "--json")).out
+    )
+    result = await mill.run_async("token", "revoke", "t-read")
+    assert (result.code, created["id"] in result.err) == (6, True)
+    assert {"t-read", created["id"]} <= cluster.nodes[0].state.tokens.keys()
+    assert (await mill.run_async("token", "revoke", "--id", "t-read")).code == 0
+    assert (await mill.run_async("token", "revoke", "--id", "t-read")).code == 5
+    assert created["id"] in cluster.nodes[0].state.tokens
+    assert "accurate to an hour" in " ".join(
+        (await mill.run_async("token", "list", "-h")).out.split()
+    )

@@ -184,7 +184,7 @@ def create_token(
 def list_tokens(settings: CliSettings) -> None:
     """List tokens, oldest first.
 
-    Shows IDs, names and roles, never the tokens themselves.
+    Shows IDs, names and roles, never the tokens themselves. USED is accurate to an hour.
 
     Examples:
       mill token list
@@ -205,8 +205,11 @@ def list_tokens(settings: CliSettings) -> None:
 # Extra arguments are rejected here because click's error would repeat a pasted login line.
 @token_command_group.command("revoke", context_settings={"allow_extra_args": True})
 @click.argument("token_id", metavar="ID|NAME")
+@click.option(
+    "--id", "is_id", is_flag=True, help="Match only IDs, if another token has this as its name"
+)
 @pass_settings
-def revoke_token(settings: CliSettings, token_id: str) -> None:
+def revoke_token(settings: CliSettings, token_id: str, is_id: bool) -> None:
     """Revoke a token immediately.
 
     Arguments:
@@ -219,7 +222,7 @@ def revoke_token(settings: CliSettings, token_id: str) -> None:
     context = click.get_current_context()
     if context.args:
         raise click.UsageError("expected one token ID or name", context)
-    token_id = _find_token_id(send_call(settings, ListTokens()).value, token_id)
+    token_id = _find_token_id(send_call(settings, ListTokens()).value, token_id, only_ids=is_id)
     send_call_and_print_result(
         settings,
         RevokeToken(token_id),
@@ -227,14 +230,20 @@ def revoke_token(settings: CliSettings, token_id: str) -> None:
     )
 
 
-def _find_token_id(listing: TokenList, id_or_name: str) -> str:
+def _find_token_id(listing: TokenList, id_or_name: str, *, only_ids: bool) -> str:
     """Return the ID of the API token that has the given ID or name.
 
     Text that matches no token may be a pasted secret, so it is neither sent nor printed.
     """
-    matches = [row for row in listing.tokens if row.id == id_or_name] or [
-        row for row in listing.tokens if row.name == id_or_name
-    ]
+    with_id = [row for row in listing.tokens if row.id == id_or_name]
+    named = [row for row in listing.tokens if row.name == id_or_name != row.id and not only_ids]
+    if with_id and named:
+        raise Conflict(
+            f"{id_or_name} is ambiguous: it is the ID of a token of role {with_id[0].role}, and "
+            "the name of " + ", ".join(f"{row.id} ({row.role})" for row in named),
+            hint=f"run: mill token revoke {named[0].id}; or: mill token revoke --id {id_or_name}",
+        )
+    matches = with_id or named
     if len(matches) > 1:
         raise Conflict(
             f"{len(matches)} tokens are named {id_or_name}: "
