@@ -42,6 +42,7 @@ class ClusterChange(msgspec.Struct, frozen=True, kw_only=True):
     - `subject`: the deploy id, volume, secret or node.
     - `services`: the affected services and tasks.
     - `commits`: the commit that each of them runs after a deploy, if it is known.
+    - `source`: the git source of a deploy, or of all the services that it changed by hand.
     - `preview`: the preview that the change belongs to.
     - `detail`: the reason for a failure.
     - `approved_by`, `gates_bypassed_by`: the users who let a commit through its release gates.
@@ -57,6 +58,7 @@ class ClusterChange(msgspec.Struct, frozen=True, kw_only=True):
     by: str = ""
     services: tuple[str, ...] = ()
     commits: dict[str, DeployedCommit] = {}
+    source: str = ""
     preview: str = ""
     detail: str = ""
     approved_by: str = ""
@@ -205,6 +207,7 @@ def _change_from_deploy(
         summary=summary,
         subject=deploy.id,
         services=names,
+        source=origin.source or _find_common_source(state, names),
         commits=commits,
         status="running"
         if not deploy.is_finished
@@ -218,6 +221,13 @@ def _change_from_deploy(
         approved_by=origin.approved_by,
         gates_bypassed_by=origin.gates_bypassed_by,
     )
+
+
+def _find_common_source(state: State, names: Iterable[str]) -> str:
+    """Return the git source that owns all of these services and tasks, or ""."""
+    records = (state.services.get(name) or state.tasks.get(name) for name in names)
+    owners = {record.owner if record else "" for record in records}
+    return owners.pop() if len(owners) == 1 and owners <= state.sources.keys() else ""
 
 
 def _describe_deploy(

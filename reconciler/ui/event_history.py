@@ -98,7 +98,9 @@ def build_event_history(state: ClusterSnapshot, *, previews: bool = False) -> li
             index=ends.get(change.row.deploy, change.row.index),
             at=change.row.at,
             icon=change.icon,
-            summary=change.row.summary,
+            summary=f"{change.row.summary} ({change.row.source})"
+            if change.row.source
+            else change.row.summary,
             detail=": ".join(filter(None, (change.author, change.row.detail or change.effect))),
         )
         for change in list_change_views(state, previews=previews)

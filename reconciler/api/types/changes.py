@@ -17,6 +17,7 @@ class ChangeRow(msgspec.Struct, frozen=True, kw_only=True):
     the affected services and tasks. `commits`: the commit that each service runs afterwards, if it
     is known. `preview`: the preview's name, or "". `detail`: the reason for a failure.
     `approved_by` and `gates_bypassed_by` are present if a user let a commit through release gates.
+    `source` is present for a deploy from a git source, or to the services of one.
     """
 
     index: int
@@ -33,6 +34,7 @@ class ChangeRow(msgspec.Struct, frozen=True, kw_only=True):
     detail: str
     approved_by: str | UnsetType = UNSET
     gates_bypassed_by: str | UnsetType = UNSET
+    source: str | UnsetType = UNSET
 
 
 class ChangeList(ApiResponse, frozen=True, kw_only=True):

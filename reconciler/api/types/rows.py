@@ -542,12 +542,18 @@ class SetSecretRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class SecretListEntry(msgspec.Struct, frozen=True):
     """An entry in the list of secrets: the name, and the image registries that may receive it as
     credentials. If a git source declares it, `source` and `file` say where.
+
+    `version` is the current one, and was stored at `version_created_at`. `used_by` names the
+    services, tasks, sources and alarms that need it.
     """
 
     name: str
     registries: tuple[str, ...] | UnsetType = UNSET
     source: str | UnsetType = UNSET
     file: str | UnsetType = UNSET
+    version: int | UnsetType = UNSET
+    version_created_at: str | UnsetType = UNSET
+    used_by: tuple[str, ...] | UnsetType = UNSET
 
 
 class SecretList(ApiResponse, frozen=True, kw_only=True):

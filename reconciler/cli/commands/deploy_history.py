@@ -318,16 +318,19 @@ def list_cluster_changes(settings: CliSettings, name: str, previews: bool, limit
     print_table(
         settings,
         raw,
-        ("SUBJECT", "AGE", "STATUS", "BY", "CHANGE"),
+        ("SUBJECT", "AGE", "STATUS", "BY", "SOURCE", "SERVICES", "CHANGE"),
         [
             (
                 change.subject,
                 format_age(change.at),
                 change.status,
                 change.by or "-",
+                change.source or "-",
+                ",".join(change.services) or "-",
                 change.summary + format_gate_decisions(change),
             )
             for change in response.changes
         ],
+        optional_columns=("SERVICES",),
         empty="no changes",
     )

@@ -19,7 +19,7 @@ from reconciler.api.types.declared_secrets import AssignSecretToSourceRequest
 from reconciler.api.types.rows import SetSecretRequest
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.options import CliSettings, MillGroup, pass_settings, project_filter_option
-from reconciler.cli.output import print_json, print_result, sanitize_line, warn
+from reconciler.cli.output import format_age, print_json, print_result, print_table, warn
 from reconciler.errors import Malformed
 from reconciler.util import files
 
@@ -117,27 +117,39 @@ def print_secret_value(settings: CliSettings, name: str) -> None:
 
 @secret_command_group.command("list")
 @project_filter_option
+@click.option(
+    "-l", "--long", is_flag=True, help="Print the table even if the output is not a terminal"
+)
 @pass_settings
-def list_secrets(settings: CliSettings, project: str | None) -> None:
-    """List the names of all secrets.
+def list_secrets(settings: CliSettings, long: bool, project: str | None) -> None:
+    """List secrets with their versions, sources and users.
 
-    On a terminal, a secret that a git source declares is followed by that source and its file.
+    Values are never shown. If the output is not a terminal, only the names are printed.
 
     Examples:
       mill secret list
     """
     response, raw = send_call(settings, ListSecrets(project=project or ""))
-    # Scripts read one name per line.
-    shows_sources = sys.stdout.isatty() and not settings.quiet
-    print_result(
+    if not long and not sys.stdout.isatty():  # scripts read one name per line
+        print_result(settings, raw, lambda: [row.name for row in response.secrets])
+        return
+    print_table(
         settings,
         raw,
-        lambda: [
-            f"{row.name}  (source {row.source}, {sanitize_line(str(row.file))})"
-            if shows_sources and row.source
-            else row.name
+        ("NAME", "VERSION", "AGE", "SOURCE", "FILE", "USED BY"),
+        [
+            (
+                row.name,
+                str(row.version or "-"),
+                format_age(row.version_created_at or None),
+                row.source or "-",
+                row.file or "-",
+                ", ".join(row.used_by or ()) or "-",
+            )
             for row in response.secrets
         ],
+        optional_columns=("FILE",),
+        empty="no secrets",
     )
 
 

@@ -184,7 +184,7 @@ def format_node_table_row(row: NodeRow, unresponsive: frozenset[str]) -> tuple[s
         f"{format_cores(row.cpu.used)}/{format_cores(row.cpu.total)}",
         f"{format_bytes(row.memory.used)}/{format_bytes(row.memory.total)}",
         str(row.allocations),
-        format_age(row.last_seen),
+        format_age(row.last_seen) if row.last_seen or row.status != "down" else "unknown",
         row.address,
         row.version or "-",
     )

@@ -26,7 +26,10 @@ from reconciler.api.types.rows import (
     SetSecretResponse,
 )
 from reconciler.errors import Conflict, Malformed, Unprocessable
-from reconciler.fsm.apply_secrets import non_container_secret_users
+from reconciler.fsm.apply_secrets import (
+    non_container_secret_users,
+    workloads_and_sources_using_secret,
+)
 from reconciler.fsm.commands import (
     AssignSecretToSource,
     BindSecretToRegistries,
@@ -74,9 +77,20 @@ async def list_secrets(ctx: RequestContext, call: calls.ListSecrets) -> SecretLi
 
 
 def _secret_row(state: State, secret: Secret) -> SecretListEntry:
-    if is_declared_by_source(state, secret):
-        return SecretListEntry(secret.name, secret.registries or UNSET, secret.source, secret.file)
-    return SecretListEntry(secret.name, secret.registries or UNSET)
+    is_declared, current = is_declared_by_source(state, secret), secret.versions[-1]
+    users = {
+        *workloads_and_sources_using_secret(state, secret.name),
+        *non_container_secret_users(state, secret.name),
+    }
+    return SecretListEntry(
+        name=secret.name,
+        registries=secret.registries or UNSET,
+        source=secret.source if is_declared else UNSET,
+        file=secret.file if is_declared else UNSET,
+        version=current.version,
+        version_created_at=responses.format_rfc3339(current.at_ms),
+        used_by=tuple(sorted(users)),
+    )
 
 
 async def set_secret(ctx: RequestContext, call: calls.SetSecret) -> SetSecretResponse:

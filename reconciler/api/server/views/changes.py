@@ -22,6 +22,7 @@ def build_change_row(change: ClusterChange) -> ChangeRow:
         by=change.by,
         services=change.services,
         commits=change.commits,
+        source=change.source or UNSET,
         preview=change.preview,
         detail=change.detail,
         approved_by=change.approved_by or UNSET,
