@@ -1,16 +1,23 @@
-"""Lists of secrets, changes, nodes and tokens have the same details in the CLI and the web UI."""
+"""Details of secrets, changes, nodes, tokens, sources and restores in the CLI and the web UI."""
 
 from __future__ import annotations
+
+import os
+from typing import cast
 
 import pytest
 from msgspec.structs import replace
 
+from reconciler.executor.leader.volumes.backup_operations import BackupOperations
+from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import DeployTrigger, Source
-from tests.api.cluster import ApiTestCluster
+from reconciler.fsm.state_records import DeployTrigger, Source, Task
+from reconciler.language.spec import Route, TaskSpec
+from tests.api.cluster import CLUSTER_KEY, ApiTestCluster
 from tests.cli.conftest import CliRunner
 from tests.cli.test_deploy_history import FIRST_MANIFEST, deploy_manifest
 from tests.ui.conftest import sign_in
+from tests.ui.sample_cluster import SampleCluster
 
 
 async def deploy_from_shop(cluster: ApiTestCluster) -> None:
@@ -58,3 +65,41 @@ async def test_tokens_page_says_how_accurate_the_last_use_is(cluster: ApiTestClu
     await cluster.nodes[0].ledger.propose_command(c.RecordTokenUse(("t-admin",)))
     page = (await (await sign_in(cluster)).get("/settings/tokens")).text
     assert "or up to an hour later" in page
+
+
+async def test_source_shows_that_a_guarded_route_is_open(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    await deploy_from_shop(cluster)
+    node = cluster.nodes[0]
+    state, (deploy,) = node.state, node.state.deploys.values()
+    route = Route(host="a.test", forward_auth="http://sso.mill/check")
+    warning = "`forward_auth` of route a.test of web approves a request without credentials: …"
+    state.services["web"] = replace(state.services["web"], owner="shop")
+    state.specs[state.live_revision("web").spec_hash] = replace(
+        state.live_spec("web"), routes=(route,)
+    )
+    state.deploys[deploy.id] = replace(deploy, warnings=(warning,))
+    assert warning in (await mill.run_async("git", "show", "shop")).out
+
+
+@pytest.mark.parametrize("error", ["", "the disk is full"])
+async def test_only_a_successful_restore_ends_with_the_migration_command(
+    cluster: ApiTestCluster, error: str
+) -> None:
+    await SampleCluster(cluster).populate()
+    ledger = cluster.nodes[0].ledger
+    node = ledger.state.volumes["db"].node
+    await ledger.propose_command(c.BeginBackupJob(job="r", kind="restore", volume="db", node=node))
+    await ledger.propose_command(c.EndBackupJob(job="r", volume="db", error=error))
+    state = ledger.state
+    state.task_specs["h"] = TaskSpec(name="schema", image="a", run="before", depends_on=("db",))
+    state.tasks["schema"] = Task(
+        name="schema", revision=1, spec_hash="h", digest="", at_ms=state.time_ms + 1
+    )
+    operations = BackupOperations(
+        ledger, cast(BackupJobClient, None), "node-1", CLUSTER_KEY, os.urandom, lambda _: ""
+    )
+    steps = [step async for step in operations.follow_job("db", state.backups["db"].last)]
+    assert steps[-2].message.endswith("mill run schema") == (not error)
+    assert "mill run schema" in str((await cluster.client().get("/v1/volumes/db")).json())
