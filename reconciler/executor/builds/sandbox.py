@@ -453,7 +453,8 @@ class BuildCgroup:
 
 def _write_limits(directory: Path, values: dict[str, int]) -> None:
     for file, value in values.items():
-        with contextlib.suppress(FileNotFoundError):  # the kernel does not support this limit
+        # The kernel may lack a limit, and reports an attempt to create its file as EACCES.
+        if (directory / file).exists():
             (directory / file).write_text(str(value))
 
 
