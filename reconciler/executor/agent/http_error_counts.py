@@ -213,9 +213,16 @@ class RecentResponseCounter:
             if _was_quick(key.pattern, old)
             or (has_stopped_responding and key.pattern not in long_polls)
         )
+        # Some clients abandon a quick path in any version, so the baseline counts those too.
+        old_hangs = (
+            _count_as_errors(key, group)
+            for responses in old
+            for key, group in responses.list_stalls(old_window)
+            if _was_quick(key.pattern, old)
+        )
         return ResponseCountsReport(
             new=merge_response_counts((new_counts, *hangs)),
-            old=old_counts,
+            old=merge_response_counts((old_counts, *old_hangs)),
             by_alloc={
                 alloc: responses.count(window)
                 for alloc, responses in self._by_alloc.items()

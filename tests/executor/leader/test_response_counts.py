@@ -154,6 +154,18 @@ def test_abandoned_requests_cause_a_rollback_only_if_the_version_hangs(
     assert counts.new.has_other_errors is reverted
 
 
+@pytest.mark.parametrize(("new_stalls", "reverted"), [(1, False), (3, True)])
+def test_abandoned_requests_are_compared_with_those_of_the_old_version(
+    new_stalls: int, reverted: bool
+) -> None:
+    responses = RecentResponseCounter()
+    for alloc, stalls in (("old", 1), ("new", new_stalls)):
+        for outcome in (*[GAVE_UP] * stalls, *[QUICK] * 11):
+            record_many(responses, alloc, "/search", *outcome)
+    counts = report(responses)
+    assert exceeds_error_limit(counts.new, counts.old, 5) is reverted
+
+
 def test_reason_has_both_rates_and_printable_paths_without_queries() -> None:
     responses = RecentResponseCounter()
     serve(responses, "old", SWITCH_S - 10, requests=200, errors=1)
