@@ -20,6 +20,7 @@ from reconciler.git.check_matching import (
     FollowedRef,
     ReportedCheck,
     UnlistedJobs,
+    decide_outcome,
     keep_best_ranked,
     list_calling_jobs,
     list_job_names,
@@ -30,6 +31,8 @@ from reconciler.git.workflow_files import JobDefinition, find_unlisted_jobs, par
 
 MAX_WORKFLOWS_WITH_JOBS = 50
 """Reading the jobs costs one request per workflow."""
+MAX_UNCOUNTED_WORKFLOWS = 5
+"""Their jobs only improve a message, so they get few requests."""
 _EVENTS_READ_IN_FULL = ("push", "merge_group", "workflow_dispatch")
 
 
@@ -109,18 +112,18 @@ async def read_github_checks(
             f'{error}; for workflow runs, the token needs the permission "Actions: read"'
         ) from None
     counted = _select_runs(runs, ref)
+    ranked = (*counted, *((None, run) for run in runs))
     report.checks.extend(
-        ReportedCheck((run.name or "", run.file_name), run.outcome, rank)
-        for rank, run in (*counted, *((None, run) for run in runs))
+        ReportedCheck((run.name or "", run.file_name), run.outcome, rank) for rank, run in ranked
     )
     titles: dict[int, str] = {}
-    if is_incomplete() and any(run.workflow_id for _, run in counted):
+    if is_incomplete() and any(run.workflow_id for run in runs):
         # With `run-name`, a run does not carry the name of its workflow.
         workflows = await api.read_optional_list("actions/workflows", _Workflow, "workflows")
         titles = {workflow.id: workflow.name for workflow in workflows or ()}
         report.checks.extend(
             ReportedCheck((titles[run.workflow_id],), run.outcome, rank)
-            for rank, run in counted
+            for rank, run in ranked
             if run.workflow_id in titles
         )
     # A run that has not passed may have a job with the name of a passed workflow or status.
@@ -135,7 +138,20 @@ async def read_github_checks(
         await _read_jobs(
             api, commit, run, rank, titles.get(run.workflow_id, run.name or ""), report
         )
+    # The other runs cannot open the gate, but they tell why a job has no result.
+    others = {run.workflow: run for run in runs if ref.rank_run(run.event, run.head_branch) is None}
+    for run in list(others.values())[:MAX_UNCOUNTED_WORKFLOWS]:
+        if all(decide_outcome(name, report)[0] != "missing" for name in required):
+            break
+        jobs = await api.read_optional_list(f"actions/runs/{run.id}/jobs", _Result, "jobs")
+        scopes = (run.file_name, titles.get(run.workflow_id, run.name or ""))
+        report.checks.extend(_build_job_check(job, None, scopes) for job in jobs or ())
     return report
+
+
+def _build_job_check(job: _Result, rank: int | None, scopes: tuple[str, ...]) -> ReportedCheck:
+    names, groups = list_job_names(job.name or ""), list_calling_jobs(job.name or "")
+    return ReportedCheck(names, job.outcome, rank, True, groups, scopes)
 
 
 async def _read_external_checks(api: ForgeApi, commit: str) -> list[ReportedCheck]:
@@ -181,9 +197,7 @@ async def _read_jobs(
     """Add the jobs of a run to `report`. A job with `needs` is listed only once it can start."""
     jobs = await api.read_list(f"actions/runs/{run.id}/jobs", _Result, "jobs", filter="latest")
     scopes, label = (run.file_name, title), run.file_name or title
-    for job in jobs:
-        names, groups = list_job_names(job.name or ""), list_calling_jobs(job.name or "")
-        report.checks.append(ReportedCheck(names, job.outcome, rank, True, groups, scopes))
+    report.checks.extend(_build_job_check(job, rank, scopes) for job in jobs)
     was_restarted = any(job.run_attempt > run.run_attempt > 0 for job in jobs)
     if run.status != "completed" or was_restarted:
         reason = f"is pending until {label} ends, which may add a job of that name"

@@ -194,6 +194,32 @@ async def test_only_runs_for_the_followed_ref_count(
     assert await read(forge, "CI", tags="v*", seen_tags=(GitTag("v1", SHA),)) == {"CI": on_tag}
 
 
+async def test_job_that_ran_only_for_a_pull_request_is_not_called_missing(forge: FakeForge) -> None:
+    workflow = Workflow("ci.yml", "CI", (JobSpec("test"),), has_run_name=True)
+    ci = forge.ci = SimulatedCi("github", [workflow])
+    ci.finish(ci.start("pull_request", "main")[0].jobs[0], "success")
+    names = ("test", "ci.yml/test", "CI")
+    assert await read(forge, *names, "typo") == dict.fromkeys(names, "elsewhere") | {
+        "typo": "missing"
+    }
+    ci.start("push", "main")
+    assert await read(forge, *names) == dict.fromkeys(names, "pending")
+
+
+@pytest.mark.parametrize("status", [403, 404])
+@pytest.mark.parametrize(
+    ("kind", "path"),
+    [("github", "/check-runs"), ("gitlab", "/pipelines"), ("gitea", "/actions/")],
+)
+async def test_statuses_decide_if_the_forge_lacks_a_newer_endpoint(
+    forge: FakeForge, kind: str, path: str, status: int
+) -> None:
+    forge.kind, forge.read_error, forge.read_error_path = kind, (status, {}), path
+    forge.report_check(SHA, "test", "success")
+    forge.report_check(SHA, "lint", "failed" if kind == "gitlab" else "failure")
+    assert await read(forge, "test", "lint") == {"test": "passed", "lint": "failed"}
+
+
 async def test_push_is_found_behind_many_scheduled_runs(forge: FakeForge) -> None:
     forge.page_size = 2
     nightly = [actions_record(99 - n, "CI", "success") | {"event": "schedule"} for n in range(60)]
