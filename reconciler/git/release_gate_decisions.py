@@ -107,6 +107,24 @@ def take_undeployed_commits(source: Source, commits: Iterable[str], *, retry: bo
     )[: MAX_EARLIER_COMMITS + 1]
 
 
+def take_commits_after_rollback(state: State, source: Source, commits: list[str]) -> list[str]:
+    """Return `commits`, which are newest first, up to one that `mill git rollback` has undone.
+
+    Such a commit has passed its checks, so it would go out again while CI has yet to start on the
+    fix.
+    """
+    if not (source.hold or source.resumed):
+        return commits
+    deployed = {
+        deploy.origin.commit
+        for deploy in state.deploys.values()
+        if deploy.origin.kind == "git"
+        and deploy.origin.source == source.name
+        and deploy.outcome == "deployed"
+    }
+    return list(takewhile(lambda commit: commit not in deployed, commits))
+
+
 def evaluate_gates(
     state: State,
     source: Source,

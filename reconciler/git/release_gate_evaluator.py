@@ -35,6 +35,7 @@ from reconciler.git.release_gate_decisions import (
     is_verdict_recorded,
     list_promotion_candidates,
     list_tried_commits,
+    take_commits_after_rollback,
     take_undeployed_commits,
 )
 from reconciler.git.repository_url import GitCredentials, GitLocation
@@ -203,6 +204,7 @@ class ReleaseGateEvaluator:
             self._history = (head, *earlier)
             self._unreadable &= set(earlier)
         commits = take_undeployed_commits(source, self._history, retry=retry)
+        commits = take_commits_after_rollback(self._ledger.state, source, commits)
         commit = await self._find_passed_commit(source, commits)
         if not commit or commit in self._unreadable:
             return CommitPromotionCandidate(head)

@@ -10,14 +10,17 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import ReleaseGates
+from reconciler.fsm.state_records import DeployTrigger, ReleaseGates, SourceDeployHold
 from reconciler.git.commit_status_reporter import CommitStatusReporter
 from reconciler.git.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
 from reconciler.git.sync_decisions import SyncOptions
+from reconciler.ledger.replicated_state import Ledger, StateMachine
+from reconciler.util.clock import FakeClock
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.git.leader_harness import SECRETS, LeaderHarness, create_leader, running_controller
-from tests.git.small_cluster import ScriptedExecutor, create_single_node_ledger
+from tests.git.small_cluster import InstantReplica, ScriptedExecutor, create_single_node_ledger
+from tests.git.test_deploy_windows import at
 from tests.git.test_release_gates import APPROVAL, set_gates, wait_until_gated
 from tests.support.fake_forge import FakeForge
 
@@ -125,6 +128,58 @@ async def test_earlier_commit_does_not_overtake_the_fix_of_a_resumed_source(
     forge.report_check(fix, "test", "pending")
     await leader.add_source(repository.url, gates=CHECKS, resumed=("web",), **forge_settings(forge))
     await wait_until_gated(leader, fix, "check test is pending")
+    forge.report_check(fix, "test", "success")
+    await leader.wait_for_status("synced", fix)
+    assert leader.executor.requested_commits == [fix]
+
+
+@pytest.mark.parametrize("head_passes", [False, True])
+async def test_window_opens_for_the_newest_commit_that_has_passed_by_then(
+    poller: RepositoryPoller, repository: GitWorkTree, forge: FakeForge, head_passes: bool
+) -> None:
+    clock, replica = FakeClock(at("2027-03-26T11:00")), InstantReplica(StateMachine())
+    ledger = replica.ledger = Ledger(replica, replica.machine, clock)
+    leader = create_leader(ledger, replica, ScriptedExecutor(ledger), poller)
+    async with running_controller(leader):
+        running = await start_gated(leader, repository, forge, replace(CHECKS, window="* 12 * * *"))
+        good, head = (repository.commit({"web.mill": text}) for text in "ab")
+        forge.report_check(good, "test", "success")
+        await wait_until_gated(leader, good, "is waiting: the deploy window is closed")
+        if head_passes:
+            forge.report_check(head, "test", "success")
+            await wait_until_gated(leader, head, "is waiting: the deploy window is closed")
+        clock.advance(3600)
+        expected = head if head_passes else good
+        await leader.wait_until(lambda _: leader.app_source.applied == expected)
+    assert leader.executor.requested_commits == [running, expected]
+
+
+@pytest.mark.parametrize("has_started", [True, False])
+async def test_rolled_back_commit_does_not_overtake_its_fix_during_or_after_a_hold(
+    leader: LeaderHarness,
+    repository: GitWorkTree,
+    forge: FakeForge,
+    monkeypatch: pytest.MonkeyPatch,
+    has_started: bool,
+) -> None:
+    monkeypatch.setattr("reconciler.git.release_gate_evaluator.CI_START_DELAY_S", 0.0)
+    running = await start_gated(leader, repository, forge)
+    forge.report_check(bad := repository.commit({"web.mill": "bad"}), "test", "success")
+    await leader.wait_for_status("synced", bad)
+    hold = SourceDeployHold(source="app", services=("web",), commit=running)
+    index = await leader.ledger.propose_command(
+        c.StartDeploy(changes=(), origin=DeployTrigger(kind="rollback"), budget_ms=1000, hold=hold)
+    )
+    for command in (c.CommitDeploy, c.FinishDeploy):
+        await leader.ledger.propose_command(command(f"d-{index}"))
+    fix = repository.commit({"web.mill": "fix"})
+    if has_started:
+        forge.report_check(fix, "test", "pending")
+        await leader.wait_for_status("held", fix)
+    leader.executor.requested_commits.clear()
+    await leader.sources.resume("app")
+    await leader.wait_until(lambda _: leader.app_source.status in ("gated", "synced"))
+    assert (leader.app_source.status, leader.app_source.head) == ("gated", fix)
     forge.report_check(fix, "test", "success")
     await leader.wait_for_status("synced", fix)
     assert leader.executor.requested_commits == [fix]
