@@ -46,8 +46,10 @@ def summarize_gates(source: SourceRow) -> list[str]:
     phrases = (
         gates.checks and f"passing checks ({', '.join(gates.checks)})",
         gates.after and f"a successful run on {gates.after}",
+        gates.after_requests and f"{gates.after_requests} successful requests there",
         gates.window and f"the window {gates.window} ({gates.timezone or 'UTC'})",
-        gates.approval and "an approval",
+        gates.approval
+        and "an approval" + (f" by {' or '.join(gates.approvers)}" if gates.approvers else ""),
     )
     return [phrase for phrase in phrases if isinstance(phrase, str) and phrase]
 

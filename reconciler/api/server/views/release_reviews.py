@@ -89,9 +89,9 @@ def _list_plan_notices(plan: PlanView) -> Iterator[str]:
             yield f"task {task.name} runs {task.run} the services start; no rollback undoes it"
     for service in filter(_stops, plan.services):
         if service.action == "remove":
-            yield f"{service.name} stops and is removed"
+            yield f"service {service.name} stops and is removed"
         else:
-            yield f"{service.name} stops before its new version starts (recreate: {service.reason})"
+            yield f"service {service.name} stops, and is down until its new version is healthy"
 
 
 def _list_gate_notices(source: Source, commit: str) -> Iterator[str]:
@@ -101,7 +101,7 @@ def _list_gate_notices(source: Source, commit: str) -> Iterator[str]:
             yield f"no requests were counted on {stage} for this commit"
         else:
             caveat = "" if traffic.requests else ", so it has proved only the health checks"
-            yield describe_stage_traffic(stage, traffic) + caveat
+            yield f"source {describe_stage_traffic(stage, traffic)}{caveat}"
     verdict = find_gate_verdict_of_waiting_commit(source)
     if verdict is not None and verdict.commit != commit:
         yield (
