@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import shlex
 import shutil
 from collections.abc import Iterator
@@ -21,7 +22,7 @@ from tests.git.git_fixtures import GitWorkTree, git
 from tests.git.test_example_repository import EXAMPLE_REPO_DIR
 from tests.images.build import push_image, server_image
 from tests.images.compile import compile_server
-from tests.support.gitea import Gitea, running_gitea
+from tests.support.gitea import USER, Gitea, running_gitea
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
 
@@ -175,9 +176,27 @@ async def test_commit_goes_through_staging_checks_and_approval_to_production_and
     # The tag moves while production waits, and production still gets what staging ran.
     moved = team.publish_image("web", "v2", "untested")
     staged = await team.read_digests("-staging")
-    assert staged["web"][7:19] in await team.mill(f"plan --source prod --commit {second}")
-    await team.mill(f"git approve prod --commit {second[:7]}")
-    await team.mill(f"git wait prod --commit {second}")
+    plan = await team.mill(f"plan --source prod --commit {second}")
+    assert staged["web"][7:19] in plan
+    assert f"1 commit since {first[:7]}" in plan
+    assert "may be incomplete" not in plan
+    gitea.call("PATCH", f"repos/{USER}/app", private=False)  # a token cannot open its pages
+    links = re.findall(r"http://\S+/(?:commit|compare)/\S+", plan)
+    async with httpx.AsyncClient(trust_env=False) as browser:
+        for link in links:
+            assert "Release web 2" in (await browser.get(link)).text
+    assert len(links) == 2
+
+    # Only an approver lets it through, and only once staging has served requests.
+    await team.mill("git gate prod --after-requests 5 --approvers ada --protected")
+    token = json.loads(await team.mill("--json token create --name ada"))["token"]
+    code, _, stderr = await run_mill(cluster, "--token", token, "scale", "web=0")
+    assert (code != 0, "source prod is protected" in stderr) == (True, True)
+    await team.mill(f"--token {token} git approve prod --commit {second[:7]}")
+    await team.wait_for_status(second, "prod", "pending", having="5 successful requests")
+    for _ in range(5):
+        await team.expect_version("staging.example.com", "v2")
+    await team.mill(f"git wait prod --commit {second} --watch")
     await team.wait_for_status(second, "prod", "success")
     assert await team.read_digests() == staged
     assert moved not in staged.values()
@@ -186,7 +205,7 @@ async def test_commit_goes_through_staging_checks_and_approval_to_production_and
     # A rollback passes no gate, and leaves staging alone.
     async with team.cluster.client() as client:
         preview = await client.call(PlanSourceRollback("prod"))
-        await team.mill("git rollback prod --reason 'checkout fails'")
+        await team.mill(f"--token {token} git rollback prod --reason 'checkout fails'")
         releases = {row.id: row for row in (await client.call(ListReleases("prod"))).releases}
     assert (preview.target.commit, releases[preview.target.id].state) == (first, "live")
     assert releases[preview.release].reason == "checkout fails"
@@ -200,9 +219,11 @@ async def test_commit_goes_through_staging_checks_and_approval_to_production_and
     revert = await team.push()
     await team.wait_for_status(revert, "staging", "success")
     gitea.set_status("app", revert, CHECK, "success")
+    await team.mill("git gate prod --after-requests 0 --no-approvers")
     await team.mill(f"git approve prod --commit {revert[:7]}")
     await team.wait_for_status(revert, "prod", "success")
     assert await team.read_digests() == await team.read_digests("-staging")
 
     for source in ("prod", "staging"):
         await team.mill(f"git remove {source} --prune")
+    await team.mill("token revoke ada")

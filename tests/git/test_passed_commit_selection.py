@@ -191,6 +191,8 @@ async def test_earlier_commits_are_listed_over_http(
     _, second, third, head = (repository.commit({"web.mill": text}) for text in "abcd")
     location = parse_location(server.url(repository))
     assert await poller.list_earlier_commits(location, "main", head, 2) == (third, second)
+    history = await poller.list_commits_between(location, "main", second, head, None)
+    assert (history.commits, history.is_complete) == ((head, third), True)
 
 
 @pytest.mark.parametrize(("kind", "final"), [("github", "error"), ("gitlab", "canceled")])
