@@ -219,8 +219,8 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True):
     """The release that a rollback of the source goes to by default."""
     next_step: NextStepRow | UnsetType = UNSET
     """What to do about the source's hold."""
-    watch_until: str | UnsetType | None = UNSET
-    """The end of the watch that may still roll back a commit, or null if there is none."""
+    watch_until: str | UnsetType = UNSET
+    """The end of the watch that may still roll back a commit, if there is one."""
 
 
 class GitSourceResponse(SourceRow, frozen=True, kw_only=True):

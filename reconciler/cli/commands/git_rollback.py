@@ -8,7 +8,6 @@ import re
 from typing import TYPE_CHECKING
 
 import click
-from msgspec import UNSET
 
 from reconciler.api.calls.releases import ListReleases
 from reconciler.api.calls.sources import ShowSource
@@ -16,7 +15,7 @@ from reconciler.cli.api_requests import Reply, run_with_client, send_call_with
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
 from reconciler.cli.output import SHORT_COMMIT_CHARS, print_notice, print_result, sanitize_line
 from reconciler.cli.source_formatting import describe_out_of_sync_services
-from reconciler.errors import Conflict, Unavailable
+from reconciler.errors import Conflict, NotFound, Unavailable
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
@@ -126,10 +125,10 @@ def wait_until_commit_deployed(
                 reply = await send_call_with(client, ShowSource(name))
                 source = reply.value
                 if not watched and is_commit_running(source, commit):
-                    watched = _find_watched_commit(source) if watch else ""
-                    if not watched:
+                    if not watch:
                         return reply
-                elif watched and not source.watch_until:
+                    watched = source.applied
+                if watched and not source.watch_until:
                     await _check_commit_survived_watch(client, source, watched)
                     return reply
             except Unavailable:  # a leader election does not decide the outcome
@@ -169,19 +168,15 @@ def wait_until_commit_deployed(
     )
 
 
-def _find_watched_commit(source: SourceRow) -> str:
-    """Return the source's running commit if its watch has not ended, or ""."""
-    if source.watch_until is UNSET:
-        raise Conflict(
-            "cannot wait for the watch: the cluster's leader does not report it",
-            hint="upgrade the cluster, or omit --watch",
-        )
-    return source.applied if source.watch_until else ""
-
-
 async def _check_commit_survived_watch(client: Client, source: SourceRow, commit: str) -> None:
     """Raise Conflict if a commit was rolled back or replaced before its watch ended."""
-    releases = (await send_call_with(client, ListReleases(source.name))).value.releases
+    try:
+        releases = (await send_call_with(client, ListReleases(source.name))).value.releases
+    except NotFound as error:  # an older server, which reports no watch either
+        raise Conflict(
+            f"cannot tell whether the watch has ended: {error}",
+            hint="upgrade the cluster, or omit --watch",
+        ) from error
     release = next((item for item in releases if item.commit == commit), None)
     if release is not None and release.state == "rolled_back":
         reason = "it was rolled back" + (f": {release.reason}" if release.reason else "")

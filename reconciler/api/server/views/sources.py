@@ -105,7 +105,7 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         running=tuple(list_workloads_running_release(state, source)) or UNSET,
         rollback_to=build_release_row(previous) if previous else UNSET,
         next_step=NextStepRow(advice=step.advice, command=step.command) if step else UNSET,
-        watch_until=responses.format_optional_timestamp(_find_watch_end_ms(state, source)),
+        watch_until=responses.format_optional_timestamp(_find_watch_end_ms(state, source)) or UNSET,
     )
 
 
