@@ -92,6 +92,7 @@ def evaluate_git_source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             what=f"{summary}: {reason}",
             told=(f"{summary} since {format_rfc3339(since_ms)}: {reason}",),
             who="none: the previous version is still running",
+            headline=f"new commits of {name} are not being deployed",
             line=step.command if step and source.hold is None else f"mill git show {name}",
             hint=step.advice
             if step and source.hold is None

@@ -79,9 +79,6 @@ def _build_alarm_card(
     )
     if deploy and root.deploy:
         link = f"/deploys/{deploy.id}", "View deploy"
-        if root.kind == AlarmKind.SOURCE:
-            intro, description = "If the failure was transient:", "Retry the same commit"
-            command = f"mill git sync {root.subject} --retry"
     elif root.last_change and root.since:
         last_change = build_change_view(root.last_change)
         before = format_time_span(seconds_between(root.last_change.at, root.since))

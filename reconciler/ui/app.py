@@ -351,7 +351,7 @@ class WebUiApp:
         query = {name: browser.request.query_params.get(name, "") for name in VIEW_OPTIONS}
         last_page, ledger = "", self._backend.ledger
         # The browser already has this version, unless it lacks a plan that was not ready.
-        if str(ledger.state.index) == index and path != "/sources":
+        if str(ledger.state.index) == index and not path.startswith("/sources"):
             await self._wait_for_state_change(ledger.state)
             api = self._session_client(browser)
         while api is not None:
@@ -363,7 +363,7 @@ class WebUiApp:
                     break
                 await asyncio.sleep(MIN_REFRESH_INTERVAL_S)  # The browser keeps the current page.
                 continue
-            awaits_plan = path == "/sources" and self._waiting_plans.has_pending_requests
+            awaits_plan = path.startswith("/sources") and self._waiting_plans.has_pending_requests
             if _strip_timestamps(page) != _strip_timestamps(last_page):
                 last_page = page
                 yield b"".join(b"data: %s\n" % line for line in page.encode().split(b"\n")) + b"\n"

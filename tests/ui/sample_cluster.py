@@ -11,8 +11,10 @@ from collections.abc import Sequence
 
 from reconciler.api.types.rows import LogRow
 from reconciler.executor.agent.metrics import (
+    RECENT_STEP_DURATION_S,
     STEP_DURATION_S,
     STEPS_PER_DAY,
+    MetricsRequest,
     NodeMetrics,
     TimeSeries,
 )
@@ -395,17 +397,20 @@ class SampleCluster:
 
     def report_metrics(self) -> None:
         """Make each node report a day of metrics for site, with one error 20 minutes ago."""
-        requests = tuple(300 + index * 37 % 90 for index in range(STEPS_PER_DAY - 1))
-        errors = tuple(int(index == STEPS_PER_DAY - 5) for index in range(STEPS_PER_DAY))
-        latency_ms = tuple(
-            40 + index * 7 % 20 + 90 * errors[index] for index in range(STEPS_PER_DAY)
-        )
-        cpu_milli = tuple(60 + index * 11 % 30 for index in range(STEPS_PER_DAY))
 
-        async def respond(*_: object) -> NodeMetrics:
-            step, elapsed_s = divmod(self.cluster.clock.wall_ms() // 1000, STEP_DURATION_S)
+        async def respond(
+            _node: str, _rpc: object, request: MetricsRequest, *_: object
+        ) -> NodeMetrics:
+            step_s = RECENT_STEP_DURATION_S if request.recent else STEP_DURATION_S
+            step, elapsed_s = divmod(self.cluster.clock.wall_ms() // 1000, step_s)
+            steps = range(STEPS_PER_DAY)
+            requests = tuple(step_s * (300 + index * 7 % 90) // 300 for index in steps[1:])
+            errors = tuple(int(index == steps[-1] - 1200 // step_s) for index in steps)
+            latency_ms = tuple(40 + index // 3 * 7 % 10 + 90 * errors[index] for index in steps)
+            cpu_milli = tuple(60 + index // 3 * 11 % 15 for index in steps)
             return NodeMetrics(
-                from_s=(step - STEPS_PER_DAY + 1) * STEP_DURATION_S,
+                step_s=step_s,
+                from_s=(step - STEPS_PER_DAY + 1) * step_s,
                 hosts=(
                     TimeSeries("www.example.com", ((*requests, elapsed_s), errors, latency_ms)),
                 ),

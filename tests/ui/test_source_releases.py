@@ -1,0 +1,47 @@
+"""The page of one source: its releases, and the form that rolls the whole source back."""
+
+from __future__ import annotations
+
+from reconciler.api.calls.deploys import RollbackSource
+from reconciler.api.types.sources import RollbackSourceRequest
+from reconciler.ui.form_actions import build_form_call
+from tests.api.admission_cluster import (  # noqa: F401
+    MODULE_EVENT_LOOP,
+    AdmissionCluster,
+    admission_cluster,
+    parser_pool,
+)
+from tests.api.cluster import upgrade_node_format
+from tests.ui.conftest import XSS_PAYLOAD, sign_in
+from tests.ui.sample_cluster import SampleCluster
+from tests.ui.test_release_gates import sign_in_as
+
+
+@MODULE_EVENT_LOOP
+async def test_page_lists_releases_and_offers_rollback_to_those_who_may_deploy(
+    admission_cluster: AdmissionCluster,  # noqa: F811
+) -> None:
+    cluster = admission_cluster.cluster
+    await upgrade_node_format(cluster.nodes[0].ledger)
+    sample = SampleCluster(cluster, XSS_PAYLOAD)
+    await sample.populate()
+    good = await sample.deploy(("site",), "website", "Good", site="3")
+    live = await sample.deploy(("site",), "website", "Bad", site="4")
+    form = f'action="/sources/website/rollback/{good}/{live}"'
+    admin, reader = await sign_in(cluster), await sign_in_as(cluster, "read")
+    for path in ("/sources", "/sources/website"):
+        page = (await admin.get(path)).text
+        assert form in page, path
+        assert f"mill git rollback website --to {good}" in page
+        assert XSS_PAYLOAD not in page
+    page = (await reader.get("/sources/website")).text
+    assert f"Release {good}." in page
+    assert form not in page
+    assert (await admin.get("/sources/missing")).status_code == 404
+
+
+def test_rollback_form_names_the_target_and_the_release_that_was_shown() -> None:
+    request = RollbackSourceRequest(to="d-4", expected_release="d-9")
+    call = build_form_call("/sources/shop/rollback/d-4/d-9", {})
+    assert call == RollbackSource("shop", request, detach=True)
+    assert build_form_call("/sources/shop/rollback/d-4/", {}) is None
