@@ -44,7 +44,7 @@ _NAME_RE = re.compile(r"[^\W_][\w-]*+(?:\.\w[\w-]*+)*+")
 _NAME_CHARS_RE = re.compile(r"[\w.-]*+")
 _USER_INFO_RE = re.compile(r"//[^\s/?#\"<>]*@\Z")
 _MORE_USER_INFO_RE = re.compile(r"(?::[^\s/?#\"<>,]*)?@")
-_MAIL_USER_RE = re.compile(r"(?:mailto:|from:|to:)[^\s:@]*@\Z", re.IGNORECASE)
+_MAIL_USER_RE = re.compile(r"\b(?:mailto:|from:|to:)[^\s:@]*@\Z", re.IGNORECASE)
 _PASSWORD_RE = re.compile(r"\w:(?!//)[^\s\"',<>]*@\Z")
 _SSH_RE = re.compile(r"\b(?:ssh|scp|sftp|rsync)\b[^\n]*\Z")
 _FILE_PATH_RE = re.compile(r"(?:\A|[\s\"'=:<>])[.~]{0,2}/(?:[\w.-]+/)*\.?\Z")
@@ -205,9 +205,11 @@ def _classify_context(before: str, after: str) -> HostContext:
 
 
 def _classify_after_at_sign(before: str, after: str) -> HostContext:
-    if _MORE_USER_INFO_RE.match(after) or _MAIL_USER_RE.search(before):
+    if _MORE_USER_INFO_RE.match(after):
         return "mail"  # also as the user of a URL: smtp://ada@example.com:PASSWORD@HOST
     if _USER_INFO_RE.search(before):
         return "host"
+    if _MAIL_USER_RE.search(before):
+        return "mail"
     is_login = re.match(r"\.?(?:/|:\S)", after) or _PASSWORD_RE.search(before)
     return "login" if is_login or _SSH_RE.search(before) else "mail"

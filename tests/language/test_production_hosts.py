@@ -56,6 +56,8 @@ def replacer() -> HostReplacer:
     [
         ("https://robot:w@rd@api.example.com/v1", "https://robot:w@rd@api.staging.example.com/v1"),
         ("smtp://a@example.com:pw@example.com", "smtp://a@example.com:pw@staging.example.com"),
+        ("mqtt://mosquitto:pw@example.com", "mqtt://mosquitto:pw@staging.example.com"),
+        ("https://from:pw@example.com", "https://from:pw@staging.example.com"),
         ("a=b; Domain=.example.com", "a=b; Domain=.staging.example.com"),
         ("https://*.example.com", "https://*.staging.example.com"),
         ("https://WWW.Example.COM.:8443/", "https://staging.example.com.:8443/"),
@@ -105,6 +107,7 @@ def test_mail_address_or_other_host_is_neither_replaced_nor_reported(
         ("https://cdn.example.com", "cdn.example.com"),
         ("https://docs.example.com/start", "docs.example.com"),
         ("git@example.com:team/app.git", "example.com"),
+        ("presto:word@example.com", "example.com"),
         ("ssh -p 22 deploy@example.com", "example.com"),
         ("https://robot:wo/rd@api.example.com", "api.example.com"),
         (r"example\.(?:net|com)", "example.com"),
