@@ -34,6 +34,8 @@ _FIXED_ENDPOINT_RE = re.compile(
 """Endpoints from guides for Traefik and nginx, which append nothing. The empty path is one of them:
 otherwise a client could choose any endpoint of the service, such as a `/ping` that is always 200.
 """
+_AUTHENTIK_ENVOY_PATH = "/outpost.goauthentik.io/auth/envoy"
+"""This endpoint ignores `X-Forwarded-Uri`, and returns to the check's own URL after a sign-in."""
 _EMPTY_LAST_PARAMETER_RE = re.compile(r"[?&][^=&]+=$")
 
 _URL_RE = re.compile(r"http://(?P<service>[^/.?]+)(?:\.mill)?(?P<prefix>[/?].*)?", re.S)
@@ -96,8 +98,8 @@ def check_style(target: ForwardAuthTarget) -> CheckStyle:
     _, separator, query = target.prefix.partition("?")
     if separator:
         return "parameter" if _EMPTY_LAST_PARAMETER_RE.search(f"?{query}") else "fixed"
-    # Authelia reads its own settings from the query, such as `authelia_url`, and nothing else.
-    return "path" if "/api/authz/" in target.prefix else "path_and_query"
+    # A service may read settings from the query, as Authelia does with `authelia_url`.
+    return "path_and_query" if target.prefix.endswith(_AUTHENTIK_ENVOY_PATH) else "path"
 
 
 def check_url_path(target: ForwardAuthTarget) -> str:

@@ -27,6 +27,7 @@ from tests.language.manifests import read_texts
 
 HOST = "app.example.com"
 GUARD = 'forward_auth = "http://${service.sso.address}/check"; auth_headers = ["Remote-User"]'
+AUTHENTIK_PATH = "/outpost.goauthentik.io/auth/envoy"
 COOKIES = ["a=1; Expires=Wed, 21 Oct 2099 07:28:00 GMT", f"b={'x' * 4000}", "c=\xe9"]
 SET_COOKIES = "".join(f"\r\nset-cookie: {cookie}" for cookie in COOKIES)
 TOKEN = "t" * 40_000
@@ -135,7 +136,7 @@ async def test_check_describes_real_request_and_body_goes_only_to_service(
     assert (response.echoed["path"], response.echoed["body"]) == ("/a?b=%25", "hi")
     assert response.headers["set-cookie"] == "session=fresh"
     ((line, headers),) = sso.checks
-    assert (line, headers["content-length"]) == ("POST /check/a?b=%25", "0")
+    assert (line, headers["content-length"]) == ("POST /check/a", "0")
     assert headers["host"] == headers["x-forwarded-host"] == HOST
     assert (headers["x-forwarded-method"], headers["x-forwarded-uri"]) == ("POST", "/a?b=%25")
     assert headers["x-original-url"] == f"http://{HOST}/a?b=%25"
@@ -263,8 +264,10 @@ async def test_repeated_long_and_empty_headers_arrive_whole(
 @pytest.mark.parametrize(
     ("url", "expected"),
     [
-        ("/check", "POST /check/page?a=1&groups=sales"),
-        ("/*", "POST /page?a=1&groups=sales"),
+        ("/check", "POST /check/page"),
+        ("/*", "POST /page"),
+        ("/oauth2/auth/*", "POST /oauth2/auth/page"),
+        (AUTHENTIK_PATH, f"POST {AUTHENTIK_PATH}/page?a=1&groups=sales"),
         ("/api/authz/ext-authz/", "POST /api/authz/ext-authz/page"),
         ("/api/auth/envoy?path=", "POST /api/auth/envoy?path=/page%3Fa%3D1%26groups%3Dsales"),
         ("/check?groups=ops", "GET /check?groups=ops"),
