@@ -191,7 +191,8 @@ def rollback(world: StoryWorld, source: str, role: str, *options: str) -> None:
         preview = label_of(form)
         boxes = [box for box in form.find_all("input") if box.attributes.get("name") == "hold"]
         is_ticked = any("checked" in box.attributes for box in boxes)
-        if is_ticked and "mill rollback" in form.text and "--hold" not in form.text:
+        commands = [code.text for code in form.find_all("code") if "mill rollback" in code.text]
+        if is_ticked and not all("--hold" in command for command in commands):
             world.report("2-dialog-command", f"the dialog holds {source}; its command does not")
         value = boxes[0].attributes.get("value", "on") if boxes and has_hold else ""
         has_hold = bool(value) or (is_ticked and boxes[0].attributes["type"] == "hidden")

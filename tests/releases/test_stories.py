@@ -9,6 +9,7 @@ from tests.releases.story import draw_story, run_story, shrink_story
 REGRESSIONS = {
     "rolled_back_secret_stays_out": "push wrong-staging-key; push web",
     "rotation_is_announced_and_its_revert_is_no_success": "push wrong-prod-key; approve ui",
+    "rollback_dialog_offers_no_reverted_release": "push web-500",
     "rollback_dialog_skips_a_reverted_release": (
         "push web; approve; push web-500; bypass; rollback prod web ui"
     ),

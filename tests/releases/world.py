@@ -178,7 +178,11 @@ class StoryWorld:
         """Submit a form of the web UI, and return True if it was accepted."""
         self.transcript.append(f'{user.name} clicks "{label_of(form)}" on {page}')
         self.schedule_leader_kill()
-        return user.submit(form, **fields).status_code == 303
+        response = user.submit(form, **fields)
+        if response.status_code != 303:
+            words = re.sub(r"(?s)^.*<main[^>]*>|<[^>]*>", " ", response.text).split()
+            self.transcript.append(f"    error: {' '.join(words[:30])}")
+        return response.status_code == 303
 
     def schedule_leader_kill(self) -> None:
         """Start the delay of a preceding `kill-leader` step, once the user's action begins."""
