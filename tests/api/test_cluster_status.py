@@ -221,6 +221,8 @@ async def test_status_shows_the_running_deploy_and_active_alarms(two_nodes: ApiT
         ("edge:node-2", "failed"),
     ]
     assert alarms[1] == {
+        "headline": "node-2 is down.",
+        "priority": "failure",
         "id": "node:node-2",
         "kind": "node",
         "subject": "node-2",

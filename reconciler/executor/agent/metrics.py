@@ -16,7 +16,6 @@ from datetime import datetime
 from pathlib import Path
 
 import msgspec
-from msgspec.structs import replace
 
 from reconciler.errors import MillError
 from reconciler.executor.agent.http_error_counts import (
@@ -206,22 +205,23 @@ class _SeriesRecorder:
         self._advance_step()
         self._update_current_point()
 
-    def save(self) -> _SavedSeries:
+    def save(self) -> tuple[int, dict[str, bytes], dict[str, bytes]]:
+        """Return the arguments for `restore`."""
         self._update_current_point()
-        return _SavedSeries(
+        return (
             self.step,
             {name: row.tobytes() for name, row in self.hosts.rows.items()},
             {name: row.tobytes() for name, row in self.services.rows.items()},
         )
 
-    def restore(self, saved: _SavedSeries) -> None:
-        for rings, rows in ((self.hosts, saved.hosts), (self.services, saved.services)):
+    def restore(self, step: int, hosts: dict[str, bytes], services: dict[str, bytes]) -> None:
+        for rings, rows in ((self.hosts, hosts), (self.services, services)):
             rings.rows = {
                 name: array("I", row)
                 for name, row in rows.items()
                 if len(row) == 4 * STEPS_PER_DAY * rings.width
             }
-        self.step = saved.step
+        self.step = step
 
     def _update_current_point(self) -> None:
         """Write the current step's counts to the host series."""
@@ -423,7 +423,7 @@ class MetricsCollector:
         """
         while True:
             await asyncio.sleep(STEP_DURATION_S)
-            saved = replace(self._day.save(), recent=self._recent.save())
+            saved = _SavedSeries(*self._day.save(), *self._recent.save())
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(
                     write_private_file, self._file, msgspec.msgpack.encode(saved)
@@ -434,16 +434,17 @@ class MetricsCollector:
             saved = msgspec.msgpack.decode(self._file.read_bytes(), type=_SavedSeries)
         except (OSError, *DECODE_ERRORS):
             return  # the first start, or a file corrupted by a power cut: start empty
-        self._day.restore(saved)
-        if saved.recent is not None:
-            self._recent.restore(saved.recent)
+        self._day.restore(saved.step, saved.hosts, saved.services)
+        self._recent.restore(saved.recent_step, saved.recent_hosts, saved.recent_services)
 
 
 class _SavedSeries(msgspec.Struct, frozen=True):
     step: int
     hosts: dict[str, bytes]
     services: dict[str, bytes]
-    recent: _SavedSeries | None = None
+    recent_step: int = 0
+    recent_hosts: dict[str, bytes] = {}
+    recent_services: dict[str, bytes] = {}
 
 
 def _read_file_version(path: Path) -> tuple[int, int, int] | None:
