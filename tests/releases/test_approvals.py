@@ -113,7 +113,12 @@ def test_protected_source_changes_only_by_commit_or_admin(world: StoryWorld) -> 
     assert running_tag(world) == "v1"
     for command in ("mill restart web", "mill git sync prod", "mill scale web-staging=2"):
         world.bob.read(command)
+    manifest = Path("work/web.mill")
+    manifest.write_text(manifest.read_text().replace("${var.mode}", "${secret(mode)}"))
+    world.admin.read("mill secret set mode first")
     assert "bypasses the release gates of source prod" in world.admin.read("mill deploy work")
+    world.admin.read("mill secret set mode second")
+    assert_refused(world.bob, "mill restart web", "with newer secrets")
     assert_refused(world.bob, "mill hotfix discard web")
     assert running_tag(world) == "hotfix"
 
