@@ -25,6 +25,9 @@ _PUBLIC_HOST_VARIABLE_RE = re.compile(
 )
 _INTERNAL_VARIABLE_RE = re.compile(r"(?i)internal|health|listen|bind|no_proxy|^ASPNETCORE_URLS$")
 """Variables whose address is used inside the container, and so stays local."""
+_ADD_PORT_VARIABLE_RE = re.compile(r"(?i)(^|_)(add|append|include|use|with|show)_?port(_|$)")
+_PUBLIC_PORT_VARIABLE_RE = re.compile(r"(?i)(public|external|site|url|proxy)_*(https?_)?port$")
+_HOST_AND_PORT_RE = re.compile(r"(?:^|https?://|wss?://)(?P<host>[\w.-]+):(?P<port>\d+)(?![\w@])")
 
 
 def add_renamed_host_todos(services: list[ImportedService]) -> None:
@@ -132,6 +135,33 @@ def convert_local_urls(services: list[ImportedService]) -> None:
                 "write the route's host, without a port."
             )
         _add_local_address_todos(service, set(routed))
+        if keys := [key for key in service.env if _names_public_port(service, key, routed)]:
+            service.block.add_todo(
+                f"{', '.join(keys)} may put a port into public URLs, but a route is served on "
+                "ports 80 and 443. Change the value so that these URLs have no other port."
+            )
+
+
+def _names_public_port(
+    service: ImportedService, key: str, routed: dict[int, ImportedService]
+) -> bool:
+    """Return True if a variable seems to give browsers a port that a route has replaced."""
+    value = str(service.env[key])
+    stale = {str(port) for port in routed} - {"80", "443"}
+    if not routed or _INTERNAL_VARIABLE_RE.search(key):
+        return False
+    if _ADD_PORT_VARIABLE_RE.search(key):
+        return value.lower() in ("true", "yes", "on", "1")
+    if key.lower().endswith("port"):
+        inner = {str(port) for server in routed.values() for port in server.ports} - {"80", "443"}
+        if _PUBLIC_PORT_VARIABLE_RE.search(key):
+            return value in stale | inner
+        return bool(service.routed_host_ports) and value in stale - inner
+    labels = {"localhost", "127.0.0.1", "0.0.0.0", *service.hostname_map.by_name.values()}
+    return bool(_PUBLIC_HOST_VARIABLE_RE.match(key)) and any(
+        match["port"] in stale and match["host"] not in labels
+        for match in _HOST_AND_PORT_RE.finditer(value)
+    )
 
 
 def _add_local_address_todos(service: ImportedService, routed_ports: set[int]) -> None:

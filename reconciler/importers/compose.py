@@ -47,6 +47,7 @@ from reconciler.importers.yaml_loader import (
     as_string_list,
     coerce_scalar_like_compose,
     load_yaml_documents,
+    scalar_text,
 )
 
 MAX_INCLUDE_DEPTH = 10
@@ -99,6 +100,7 @@ def import_compose(
         _resolve_volumes_from(service, selected)
         service.public_urls = tuple(public_urls.get(service.name, ()))
     _register_hostnames(selected)
+    _register_derived_hostnames(project, selected, as_mapping(config.entries.get("networks")))
     choose_project(project, selected, project.given["COMPOSE_PROJECT_NAME"])
     convert_services(selected)
     notes = [
@@ -307,6 +309,23 @@ def _register_hostnames(services: list[ImportedService]) -> None:
             name, _, alias = link.partition(":")
             if alias and name in hosts.by_name:
                 service.links[alias] = hosts.by_name[name]
+
+
+def _register_derived_hostnames(
+    project: ProjectImportContext, services: list[ImportedService], networks: YamlMapping
+) -> None:
+    """Register `HOST.NETWORK` and the default container names, which Docker also resolves."""
+    stack = project.given["COMPOSE_PROJECT_NAME"]
+    derived = {
+        separator.join((stack, service.name, "1")): service.block.label
+        for service in services
+        for separator in "-_"
+    }
+    for key in ("default", *networks.entries):
+        name = scalar_text(as_mapping(networks.entries.get(key)).entries.get("name"))
+        for host, label in project.hosts.by_name.items():
+            derived[f"{host}.{name or f'{stack}_{key}'}"] = label
+    project.hosts.derived = derived
 
 
 # Merging several files. Keys with alternative syntaxes are normalized first.

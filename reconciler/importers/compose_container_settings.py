@@ -25,6 +25,7 @@ from reconciler.importers.manifest_writer import (
     ManifestOutputBlock,
     ProjectImportContext,
     SecretOrigin,
+    contains_password,
     is_connection_string_variable,
     looks_like_secret_variable,
     may_be_secret_variable,
@@ -662,6 +663,7 @@ def add_build_args(block: ManifestOutputBlock, values: Mapping[str, str | None])
             value is None
             or PLACEHOLDER_RE.search(value)
             or looks_like_secret_variable(name, value)
+            or contains_password(value)
             or not _BUILD_ARG_NAME_RE.fullmatch(name)
         ):
             block.add_todo(

@@ -239,6 +239,8 @@ class HostnameMap:
 
     def __init__(self, by_name: Mapping[str, str] | None = None) -> None:
         self.by_name = dict(by_name or {})
+        self.derived: Mapping[str, str] = {}
+        """Names that no image has built in, so they are rewritten but never become aliases."""
 
     def add(self, hostname: str, name: str) -> None:
         """Map `hostname` to the service `name`, unless it is already mapped."""
@@ -246,8 +248,10 @@ class HostnameMap:
             self.by_name.setdefault(hostname, name)
 
     def with_compose_link_aliases(self, links: Mapping[str, str]) -> HostnameMap:
-        """Return a map that also includes one service's Compose `links` aliases."""
-        return HostnameMap({**self.by_name, **links}) if links else self
+        """Return a map that also includes the derived names and one service's `links` aliases."""
+        if not links and not self.derived:
+            return self
+        return HostnameMap({**self.derived, **self.by_name, **links})
 
     def rewrite_hostnames(self, text: str, variable: str = "") -> str:
         """Replace the original tool's host names in `text` with the corresponding mill service
@@ -460,6 +464,11 @@ def looks_like_secret_variable(name: str, value: str | None = None) -> bool:
     ):
         return False
     return bool(_SECRET_WORDS & {*name_parts}) or name_parts[-1] in _SECRET_SUFFIXES
+
+
+def contains_password(text: str) -> bool:
+    """Return True if a text has a password in a URL or in a connection string."""
+    return bool(_URL_PASSWORD_RE.search(text) or _CONNECTION_PASSWORD_RE.search(text))
 
 
 def may_be_secret_variable(name: str) -> bool:

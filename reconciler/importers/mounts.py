@@ -50,7 +50,14 @@ _CONFIG_FILENAME_RE = re.compile(
 
 _PLACEHOLDER_FILES = frozenset({".gitkeep", ".keep", ".gitignore", ".DS_Store", "README.md"})
 """Files that exist only to keep a directory in git."""
-_DATA_DIR_RE = re.compile(r"(^|/)\.?(data|db|volumes?|uploads?|media|storage|backups?)([/_-]|$)")
+_DATA_DIR_RE = re.compile(
+    r"(?i)(^|/)\.?(data|db|volumes?|uploads?|media|storage|backups?)([/_-]|$)"
+)
+_SCRATCH_DIR_RE = re.compile(
+    r"(?i)/[._]?(node_modules|vendor|venv|deps|build|dist|target|next|nuxt|bundle|pycache__"
+    r"|caches?|te?mp|logs?|run|usr/share)(/|$)"
+)
+"""Directories whose content comes from the image or can be lost."""
 _STATE_FILE_RE = re.compile(r".*\.(db|sqlite3?|rdb|aof|log|pid)|PG_VERSION|ibdata1|acme\.json")
 """Files that a program writes, so their directory must stay writable."""
 _MAX_DIRECTORY_DEPTH = 8
@@ -318,9 +325,13 @@ def _convert_volume_mount(service: ImportedService, mount: ComposeMount, target:
             f"{service.block.label}-{posixpath.basename(target)}",
             (block.label for block in service.block.blocks if block.kind == "volume"),
         )
-        service.block.blocks.append(
-            ManifestOutputBlock("volume", name, {"path": target, "ephemeral": True})
-        )
+        block = ManifestOutputBlock("volume", name, {"path": target, "ephemeral": True})
+        if not service.is_task and not _SCRATCH_DIR_RE.search(target):
+            block.add_todo(
+                f"Compose kept {target} across updates, but here each deploy empties it. If it "
+                f'holds data, replace `ephemeral` with size = "{DEFAULT_VOLUME_SIZE}".'
+            )
+        service.block.blocks.append(block)
         return
     name = project.volumes[_volume_key(mount)]
     if any((block.kind, block.label) == ("volume", name) for block in service.block.blocks):
@@ -518,6 +529,7 @@ def _needs_image(service: ImportedService, mount: ComposeMount) -> bool:
     return mount.source.startswith(".") and bool(
         _is_project_root(service, path)
         or _list_source_files(service, mount)
+        or mount.target.rstrip("/").endswith("initdb.d")
         or (path not in service.project.written_directories and not _looks_like_file(mount))
     )
 
@@ -537,7 +549,7 @@ def _looks_like_file(mount: ComposeMount) -> bool:
 def _add_copy_todo(service: ImportedService, path: str, target: str) -> None:
     if not service.project.beside.list_directory(path) and not _is_project_root(service, path):
         service.block.add_todo(
-            f"could not read {path}, which was mounted read-only at {target}. Create it and import "
+            f"could not read {path}, which was mounted at {target}. Create it and import "
             "again, or add a `file` block for each of its files."
         )
     elif service.get_yaml_node("build") is None:
