@@ -25,6 +25,8 @@ _PUBLIC_HOST_VARIABLE_RE = re.compile(
 )
 _INTERNAL_VARIABLE_RE = re.compile(r"(?i)internal|health|listen|bind|no_proxy|^ASPNETCORE_URLS$")
 """Variables whose address is used inside the container, and so stays local."""
+_BIND_RE = re.compile(r"(?i)bind|listen|advertise|rpc|(network|http|transport)[._]host")
+_OWN_URL_VARIABLE_RE = re.compile(r"(?i)([a-z]+_+)?(base|root|site|app|public|external)_?ur[il]")
 _ADD_PORT_VARIABLE_RE = re.compile(r"(?i)(^|_)(add|append|include|use|with|show)_?port(_|$)")
 _PUBLIC_PORT_VARIABLE_RE = re.compile(r"(?i)(public|external|site|url|proxy)_*(https?_)?port$")
 _HOST_AND_PORT_RE = re.compile(r"(?:^|https?://|wss?://)(?P<host>[\w.-]+):(?P<port>\d+)(?![\w@])")
@@ -72,6 +74,35 @@ def add_renamed_host_todos(services: list[ImportedService]) -> None:
                 f"{' or '.join(lost)} is now {label}, but no other service's settings name that "
                 f"host. If an image defaults to the old name, set its host to {label}."
             )
+
+
+def add_own_name_todo(service: ImportedService) -> None:
+    """Add a TODO if a service listens on its own name or checks its health through it.
+
+    In Docker that name is the container's address. Here it is a virtual address, which cannot be
+    bound and resolves only once the service is healthy, unless it is the container's host name.
+    """
+    label, hosts = service.block.label, service.hostname_map
+    texts = [(key, value or "") for key, value in service.variables.items() if _BIND_RE.search(key)]
+    texts += [
+        ("", " ".join(service.get_setting_strings(*path)))
+        for path in (("entrypoint",), ("command",), ("healthcheck", "test"))
+    ]
+    names = {name for key, text in texts for name, _ in hosts.find_service_references(text, key)}
+    if label not in names or service.is_task:
+        return
+    if service.block.attributes.get("hostname", label) != label or service.replicas > 1:
+        service.block.add_todo(
+            f"this service uses its own name, {label}, which here is a virtual address that "
+            "resolves only once the service is healthy. Listen on 0.0.0.0 and check localhost."
+        )
+
+
+def add_certificate_todos(service: ImportedService) -> None:
+    """Add a TODO for each renamed host that a service connects to with HTTPS."""
+    urls = re.findall(r"https://\S+", " ".join(filter(None, service.variables.values())))
+    for old, new in service.hostname_map.find_renamed_hosts(" ".join(urls)):
+        service.block.add_todo(f"the TLS certificate of {old} must also be valid for {new}.")
 
 
 def _is_mentioned(host: str, services: list[ImportedService]) -> bool:
@@ -134,6 +165,18 @@ def convert_local_urls(services: list[ImportedService]) -> None:
                 f"a sample host is named in {', '.join(samples)}. If it is the public address, "
                 "write the route's host, without a port."
             )
+        public = [
+            key
+            for key, value in service.variables.items()
+            if _OWN_URL_VARIABLE_RE.fullmatch(key)
+            and key not in samples
+            and re.match(r"https?://[\w-]+\.[\w.-]*[a-z]", value or "")
+        ]
+        if public and service.routed_host_ports:
+            service.block.add_todo(
+                f"{', '.join(public)} names a public host. Give the route that host. If a proxy "
+                "sent some of its paths to other services, give each a route with that `path`."
+            )
         _add_local_address_todos(service, set(routed))
         if keys := [key for key in service.env if _names_public_port(service, key, routed)]:
             service.block.add_todo(
@@ -157,7 +200,7 @@ def _names_public_port(
         if _PUBLIC_PORT_VARIABLE_RE.search(key):
             return value in stale | inner
         return bool(service.routed_host_ports) and value in stale - inner
-    labels = {"localhost", "127.0.0.1", "0.0.0.0", *service.hostname_map.by_name.values()}
+    labels = {"localhost", "127.0.0.1", *service.hostname_map.by_name.values()}
     return bool(_PUBLIC_HOST_VARIABLE_RE.match(key)) and any(
         match["port"] in stale and match["host"] not in labels
         for match in _HOST_AND_PORT_RE.finditer(value)

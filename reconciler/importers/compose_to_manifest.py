@@ -76,6 +76,9 @@ def convert_services(services: list[ImportedService]) -> None:
         add_comments_for_unsupported_keys(service)
     jobs.schedule_tasks(services, dependencies)
     addresses.add_renamed_host_todos(services)
+    for service in services:
+        addresses.add_own_name_todo(service)
+        addresses.add_certificate_todos(service)
     addresses.add_skipped_dependency_todos(services)
     addresses.convert_local_urls(services)
     services[0].project.notes += [

@@ -419,6 +419,10 @@ _CONNECTION_PASSWORD_RE = re.compile(
     r"(?i)(?P<before>(?:^|[;\s])(?:password|pwd|accountkey|sharedaccesskey)\s*=\s*)"
     r"(?P<value>[^;\s]+)"
 )
+_QUERY_SECRET_RE = re.compile(
+    r"(?i)(?P<before>[?&][\w-]*(?:password|secret|secret_?key|api_?key|token)=)"
+    r"(?P<value>[^&#\s'\"{]+)"
+)
 _PASSWORD_OPTION_RE = re.compile(
     r"(?i)(?P<before>(?<![\w-])--?(?!no-)[\w.-]*(?:pass|password|passwd|masterauth"
     r"|secret|token|api-?key)(?:=|\s+))(?P<value>[^\s'\"-][^\s'\"]*)"
@@ -435,6 +439,7 @@ _MINIO_ALIAS_RE = re.compile(
     r"(?P<before>\bmc (?:alias set|config host add) \S+ https?://\S+ \S+ )(?P<value>[^\s'\";&]+)"
 )
 _EMBEDDED_SECRET_PATTERNS = (
+    _QUERY_SECRET_RE,
     _YAML_PASSWORD_RE,
     _MINIO_ALIAS_RE,
     _URL_PASSWORD_RE,

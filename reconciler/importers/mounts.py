@@ -106,8 +106,8 @@ def _volume_key(mount: ComposeMount) -> str:
 def mark_shared_volumes(services: list[ImportedService]) -> None:
     """Mark volumes that several containers mount as `shared`.
 
-    Compose never runs two containers of a single-replica service, so one that writes gets the
-    `recreate` strategy.
+    Compose never runs two containers of a single-replica service, so one that writes to such a
+    volume or to a host folder gets the `recreate` strategy.
     """
     persistent = [
         (volume, service.replicas) for service in services for volume in persistent_volumes(service)
@@ -119,7 +119,8 @@ def mark_shared_volumes(services: list[ImportedService]) -> None:
         shared = [volume for volume in persistent_volumes(service) if "shared" in volume.attributes]
         if service.is_task or service.replicas > 1 or is_global_mode_service(service):
             continue
-        if any("read_only" not in volume.attributes for volume in shared):
+        folders = [block for block in service.block.blocks if block.kind == "folder"]
+        if any("read_only" not in mount.attributes for mount in (*shared, *folders)):
             service.block.attributes["strategy"] = "recreate"
             service.block.add_comment(
                 "Updates stop the old container before starting the new one, "

@@ -22,6 +22,7 @@ from reconciler.importers.manifest_writer import (
     PLACEHOLDER_RE,
     ImportedService,
     ManifestOutputBlock,
+    replace_placeholders_with_readable_text,
     scalar_entries,
 )
 from reconciler.importers.mounts import list_mounted_files, read_mounts, runs_database_client
@@ -304,6 +305,11 @@ def _is_http_port(port: PublishedPort) -> bool:
     )
 
 
+def _is_web_port(port: int) -> bool:
+    """Return True for the port numbers that web applications usually choose."""
+    return port in (80, 443) or 8000 <= port < 9000 or (port >= 3000 and port % 1000 < 10)
+
+
 def _read_labels(service: ImportedService) -> dict[str, str]:
     labels: dict[str, str | None] = {}
     for path in service.get_setting_strings("label_file"):
@@ -423,12 +429,20 @@ def _add_routes(
         for published_port in dict.fromkeys(published)
         if published_port.container_port not in (main_port, 443, 8443)
     ]
-    if any(published_port.container_port in (443, 8443) for published_port in published):
-        block.add_todo(
-            "this service served HTTPS itself. Here the edge proxy terminates TLS and "
-            "forwards plain HTTP, so remove the certificates and the HTTPS redirect from "
-            "the service's configuration."
-        )
+    health_test = " ".join(service.get_setting_strings("healthcheck", "test"))
+    for secure in published:
+        if {secure.container_port, secure.host_port} & {443, 8443} or re.search(
+            rf"https://[\w.]+:{secure.container_port}\b", health_test
+        ):
+            public_port = 8443 if secure.host_port in (0, 443) else secure.host_port
+            block.add_todo(
+                "this service served HTTPS itself. Here the edge proxy terminates TLS and "
+                "forwards plain HTTP, so remove the certificates and the HTTPS redirect from "
+                "the service's configuration, and make `port` its HTTP port. If it cannot serve "
+                "plain HTTP, replace the route with:\n"
+                f'  listen "tcp" {{ port = {public_port}; to = {secure.container_port} }}'
+            )
+            break
     is_local = any(
         published_port.is_loopback and published_port.container_port == main_port
         for published_port in _parse_published_ports(service)
@@ -451,6 +465,19 @@ def _add_routes(
         block.add_todo(
             f"{host} is a placeholder. Replace it with the service's public host name; it "
             f"was published on port {host_port}."
+            + (
+                ""
+                if "http" in health_test
+                or main_port == service.known.port
+                or _is_web_port(main_port)
+                else " If its protocol is not HTTP, replace the route with:\n"
+                f'  listen "tcp" {{ port = {host_port} }}'
+            )
+        )
+    if host_paths and not main_port:
+        block.add_todo(
+            f"{', '.join(dict.fromkeys(host for host, _ in host_paths))} got no route, because the "
+            "port is unknown. Set `port`, and add a `route`."
         )
     if host_paths and main_port:
         for (host, path), port in host_paths.items():
@@ -497,6 +524,11 @@ def _proxy_routes(service: ImportedService) -> dict[tuple[str, str], int]:
     for host, prefix, port in host_paths:
         if _ROUTE_HOST_RE.fullmatch(PLACEHOLDER_RE.sub("x", host)):
             ports.setdefault((host if PLACEHOLDER_RE.search(host) else host.lower(), prefix), port)
+        elif host and not host.startswith(":"):
+            service.block.add_todo(
+                f"{replace_placeholders_with_readable_text(host)} got no route, because it is not "
+                "a valid host name. Add a `route` with the public host, and set `port`."
+            )
     return ports
 
 

@@ -68,3 +68,55 @@ def test_missing_directory_of_init_scripts_gets_todo_and_no_volume() -> None:
     text = stack("db: {image: 'postgres:17', volumes: ['./init:/docker-entrypoint-initdb.d']}")
     assert all("initdb" not in volume.path for volume in import_service(text, "db").volumes)
     assert "could not read init" in import_todos(text)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "command: serve --rpc-addr web:7000",
+        "environment: {BIND_ADDR: web}",
+        "healthcheck: {test: 'curl http://web:3000/up'}",
+    ],
+)
+def test_service_that_uses_its_own_name_but_has_another_hostname_gets_todo(keys: str) -> None:
+    assert "own name" not in import_todos(stack(f"web: {{image: shop, {keys}}}"))
+    todos = import_todos(stack(f"web: {{image: shop, hostname: other, {keys}}}"))
+    assert "uses its own name" in todos
+
+
+@pytest.mark.parametrize(
+    ("keys", "todo"),
+    [
+        ("environment: {VIRTUAL_HOST: shop.org}", "shop.org got no route, because the port"),
+        ("expose: [80], environment: {VIRTUAL_HOST: YOUR_HOST}", "YOUR_HOST got no route"),
+        ("ports: ['443:5601']", "served HTTPS itself"),
+        ("ports: ['5601:5601'], healthcheck: {test: 'curl https://localhost:5601'}", "HTTPS"),
+        ("ports: ['8443:8443']", 'listen "tcp" { port = 8443; to = 8443 }'),
+        ("ports: ['80:80'], environment: {BASE_URL: 'https://shop.org'}", "BASE_URL names a"),
+        ("ports: ['1514:1514']", 'listen "tcp" { port = 1514 }'),
+    ],
+)
+def test_doubtful_or_lost_route_gets_todo(keys: str, todo: str) -> None:
+    assert todo in import_todos(stack(f"web: {{image: shop, {keys}}}"))
+
+
+def test_renamed_host_in_https_url_gets_todo_about_its_certificate() -> None:
+    todos = import_todos(
+        stack(
+            "shop.index: {image: index}",
+            "web: {image: shop, environment: {INDEX_URL: 'https://shop.index:9200'}}",
+        )
+    )
+    assert "certificate of shop.index must also be valid for shop-index" in todos
+
+
+def test_secret_in_query_string_is_not_written() -> None:
+    text = stack("web: {image: shop, environment: {STORE: 's3?user=a&secretKey=hunter22&b=c'}}")
+    assert env_as_text(import_service(text))["STORE"] == "s3?user=a&secretKey=<web.password>&b=c"
+
+
+@pytest.mark.parametrize(("mode", "strategy"), [("rw", "recreate"), ("ro", "auto")])
+def test_writer_of_host_folder_never_runs_twice(mode: str, strategy: str) -> None:
+    web = import_service(stack(f"web: {{image: shop, volumes: ['/mnt/nas/shop:/data:{mode}']}}"))
+    assert web.folders
+    assert web.strategy == strategy
