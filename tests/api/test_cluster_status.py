@@ -137,7 +137,7 @@ async def test_node_row_has_the_documented_fields(
                 "voter": True,
                 "leader": True,
                 "address": f"127.0.0.1:{node.port}",
-                "cpu": {"total": 4.0, "used": 0.25},
+                "cpu": {"total": 4.0, "used": 0.25, "guaranteed": 0.0},
                 "memory": {"total": 8_000_000_000, "used": 256_000_000},
                 "allocations": 1,
                 "last_seen": "2023-11-14T22:13:20.500Z",

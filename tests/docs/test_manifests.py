@@ -122,6 +122,8 @@ def _manifest_with(kind: str, attribute: str, value: str) -> bytes:
     if attribute == "auth_headers":
         value += '; forward_auth = "http://${service.auth.address}/verify"'
         template += '\nservice "auth" {{ image = "a"; port = 1 }}'
+    if attribute == "aliases":
+        template += '\nproject = "shop"'
     if attribute == "watch_errors":
         value += '; watch = "1m"; route "a" {}'
     if attribute == "depends_on" and value != "[]":

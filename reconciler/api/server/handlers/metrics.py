@@ -4,7 +4,6 @@ usage.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 
@@ -14,6 +13,7 @@ from reconciler.api.calls import metrics as calls
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.node_metrics import collect_node_metrics
 from reconciler.api.server.views.alarms import compute_active_alarms
 from reconciler.api.server.views.nodes import build_node_rows
 from reconciler.api.server.views.services import build_service_rows
@@ -26,15 +26,12 @@ from reconciler.api.types.alarms import (
     ServiceUsageTimeSeries,
     TimeSeriesResponse,
 )
-from reconciler.errors import MillError
 from reconciler.executor.agent.metrics import (
     LATENCY_BUCKETS_MS,
     MAX_SERIES,
-    METRICS_RPC,
     STEP_DURATION_S,
     STEPS_PER_DAY,
     UNKNOWN_HOST,
-    MetricsRequest,
     NodeMetrics,
     TrafficCounts,
     estimate_p90_latency_ms,
@@ -48,47 +45,12 @@ from reconciler.plan.volumes import requested_volume_size
 
 PROMETHEUS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 """Prometheus 3 rejects a scrape without a content type that it knows."""
-NODE_METRICS_TIMEOUT_S = 3.0
-"""A node that has not responded by then is omitted, since a scrape times out after 10 s."""
 
 STATUS_CLASSES = ("0xx", "1xx", "2xx", "3xx", "4xx", "5xx")
 """The values of the label `code`. 0xx: the client left before the response."""
 
 Labels = Mapping[str, str]
 Samples = Iterator[tuple[Labels, float]]
-
-
-async def collect_node_metrics(
-    ctx: RequestContext,
-    *,
-    with_time_series: bool = False,
-    recent: bool = False,
-    timeout_s: float = NODE_METRICS_TIMEOUT_S,
-) -> dict[str, NodeMetrics]:
-    """Fetch the metrics of every node that responds, by node name."""
-    peers = ctx.server_dependencies.peers
-    if peers is None:
-        return {}
-    up = [
-        name
-        for name, node in sorted(ctx.local_cluster_state.nodes.items())
-        if node.status != "down"
-    ]
-    results = await asyncio.gather(
-        *(
-            peers.call(name, METRICS_RPC, MetricsRequest(with_time_series, recent), timeout_s)
-            for name in up
-        ),
-        return_exceptions=True,
-    )
-    for error in results:
-        if isinstance(error, BaseException) and not isinstance(error, MillError):
-            raise error
-    return {
-        name: result
-        for name, result in zip(up, results, strict=True)
-        if isinstance(result, NodeMetrics)
-    }
 
 
 # -- Prometheus ------------------------------------------------------------------------------------

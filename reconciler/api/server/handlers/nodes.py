@@ -14,8 +14,8 @@ from reconciler.api.client.join import FORMAT, VERSION
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext, parse_bounded_duration_ms
-from reconciler.api.server.handlers.metrics import collect_node_metrics
 from reconciler.api.server.lookups import require_node_join_support
+from reconciler.api.server.node_metrics import collect_node_metrics
 from reconciler.api.server.views.alarms import compute_active_alarms, format_alarm_lines
 from reconciler.api.server.views.nodes import (
     build_node_encryption_status,
