@@ -354,6 +354,7 @@ def convert_ingress(service: ImportedService) -> None:
         and _is_http_port(published_port)
         and not published_port.is_loopback
     ]
+    _add_https_todo(service, published, http_ports)
     _add_routes(service, http_ports, host_paths)
     for published_port in dict.fromkeys(published):
         if published_port not in http_ports:
@@ -430,19 +431,6 @@ def _add_routes(
         if published_port.container_port not in (main_port, 443, 8443)
     ]
     health_test = " ".join(service.get_setting_strings("healthcheck", "test"))
-    for secure in published:
-        if {secure.container_port, secure.host_port} & {443, 8443} or re.search(
-            rf"https://[\w.]+:{secure.container_port}\b", health_test
-        ):
-            public_port = 8443 if secure.host_port in (0, 443) else secure.host_port
-            block.add_todo(
-                "this service served HTTPS itself. Here the edge proxy terminates TLS and "
-                "forwards plain HTTP, so remove the certificates and the HTTPS redirect from "
-                "the service's configuration, and make `port` its HTTP port. If it cannot serve "
-                "plain HTTP, replace the route with:\n"
-                f'  listen "tcp" {{ port = {public_port}; to = {secure.container_port} }}'
-            )
-            break
     is_local = any(
         published_port.is_loopback and published_port.container_port == main_port
         for published_port in _parse_published_ports(service)
@@ -489,6 +477,30 @@ def _add_routes(
         block.attributes["watch"] = "1m"
     for published_port in others:
         _add_listen_block(service, published_port)
+
+
+def _add_https_todo(
+    service: ImportedService, published: list[PublishedPort], http_ports: list[PublishedPort]
+) -> None:
+    """Add a TODO if a port's number, a health check or a local URL shows that it serves HTTPS."""
+    health_test = " ".join(service.get_setting_strings("healthcheck", "test"))
+    values = " ".join(filter(None, service.variables.values()))
+    for port in published:
+        has_https_url = re.search(rf"https://localhost:{port.host_port}\b", values) or (
+            port in http_ports
+            and re.search(rf"https://[\w.]+:{port.container_port}\b", health_test)
+        )
+        is_https_port = port in http_ports and {port.container_port, port.host_port} & {443, 8443}
+        if has_https_url or is_https_port:
+            public_port = 8443 if port.host_port in (0, 443) else port.host_port
+            service.block.add_todo(
+                "this service served HTTPS itself. Here the edge proxy terminates TLS and "
+                "forwards plain HTTP, so remove the certificates and the HTTPS redirect from "
+                "the service's configuration, and make `port` its HTTP port. If it cannot serve "
+                "plain HTTP, replace the route with:\n"
+                f'  listen "tcp" {{ port = {public_port}; to = {port.container_port} }}'
+            )
+            return
 
 
 def _proxy_routes(service: ImportedService) -> dict[tuple[str, str], int]:

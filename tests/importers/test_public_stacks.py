@@ -93,6 +93,7 @@ def test_service_that_uses_its_own_name_but_has_another_hostname_gets_todo(keys:
         ("ports: ['5601:5601'], healthcheck: {test: 'curl https://localhost:5601'}", "HTTPS"),
         ("ports: ['8443:8443']", 'listen "tcp" { port = 8443; to = 8443 }'),
         ("ports: ['80:80'], environment: {BASE_URL: 'https://shop.org'}", "BASE_URL names a"),
+        ("ports: ['9200:9200'], environment: {URL: 'https://localhost:9200'}", "HTTPS itself"),
         ("ports: ['1514:1514']", 'listen "tcp" { port = 1514 }'),
     ],
 )
