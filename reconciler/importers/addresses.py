@@ -140,6 +140,32 @@ def add_skipped_dependency_todos(services: list[ImportedService]) -> None:
                 )
 
 
+def add_start_order_todos(
+    services: list[ImportedService], dependencies: dict[str, set[str]]
+) -> None:
+    """Add a TODO if a private service waits for a public one only because it names its host.
+
+    The public image may be a proxy with the private name built in, and then neither would start.
+    """
+    public = [
+        service for service in services if any(b.kind == "route" for b in service.block.blocks)
+    ]
+    for service in services:
+        label = service.block.label
+        for server in public:
+            if (
+                server.block.label in dependencies[label]
+                and server.name not in declared_dependencies(service)
+                and server.base != service.base
+                and not service.is_task
+                and not any(service is other for other in public)
+            ):
+                service.block.add_todo(
+                    f"in Compose this did not wait for {server.block.label}. If that service must "
+                    f"resolve {label} to start, as nginx does, reverse this `depends_on`."
+                )
+
+
 def convert_local_urls(services: list[ImportedService]) -> None:
     """Replace `localhost` and a published port with the host of the route that took its place.
 

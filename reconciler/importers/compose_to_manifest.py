@@ -80,6 +80,7 @@ def convert_services(services: list[ImportedService]) -> None:
         addresses.add_own_name_todo(service)
         addresses.add_certificate_todos(service)
     addresses.add_skipped_dependency_todos(services)
+    addresses.add_start_order_todos(services, dependencies)
     addresses.convert_local_urls(services)
     services[0].project.notes += [
         *merge_secrets(services),

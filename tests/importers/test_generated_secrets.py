@@ -31,7 +31,9 @@ def test_random_values_are_generated_unless_known_or_of_another_format(tmp_path:
     (tmp_path / "compose.yml").write_text(TEMPLATE)
     (tmp_path / ".env").write_text("SERVICE_PASSWORD_ADMIN=already-in-use\n")
     result = CliRunner().invoke(
-        import_compose_or_kamal_file, [str(tmp_path / "compose.yml")], obj=CliSettings()
+        import_compose_or_kamal_file,
+        [str(tmp_path / "compose.yml"), "--no-project"],
+        obj=CliSettings(),
     )
     assert result.exit_code == 0, result.output
     reading = read_manifest({"app.mill": result.stdout.encode()})

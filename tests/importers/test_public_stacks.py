@@ -121,3 +121,17 @@ def test_writer_of_host_folder_never_runs_twice(mode: str, strategy: str) -> Non
     web = import_service(stack(f"web: {{image: shop, volumes: ['/mnt/nas/shop:/data:{mode}']}}"))
     assert web.folders
     assert web.strategy == strategy
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_reported"),
+    [("image: events", True), ("image: shop", False), ("image: events, depends_on: [web]", False)],
+)
+def test_inferred_dependency_on_public_service_gets_todo(keys: str, is_reported: bool) -> None:
+    todos = import_todos(
+        stack(
+            "web: {image: shop, ports: ['80:80']}",
+            f"events: {{{keys}, restart: always, environment: {{AUTH_URL: 'http://web'}}}}",
+        )
+    )
+    assert ("did not wait for web" in todos) == is_reported
