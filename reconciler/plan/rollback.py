@@ -22,6 +22,7 @@ from reconciler.plan.releases.retention import find_revision_of_release, find_re
 from reconciler.plan.releases.rollback_targets import (
     MAX_LISTED_COMMITS,
     find_source_rollback_target,
+    list_rolled_back_services,
 )
 
 
@@ -44,10 +45,11 @@ def plan_commit_rollback(state: State, source: Source, to: str) -> CommitRollbac
     Raises NotFound for a commit that was not deployed, and Conflict if its revisions are gone.
     """
     target = find_source_rollback_target(state, source.name, to)
-    history = [
-        release.deploy
-        for release in find_release_history(state, source.name).releases.values()
-        if not release.deploy.reverted_by
+    releases = find_release_history(state, source.name)
+    history = [r.deploy for r in releases.releases.values() if not r.deploy.reverted_by]
+    warnings = [
+        f"this version of {name} was rolled back before"
+        for name in list_rolled_back_services(releases, target)
     ]
     position = history.index(target.deploy)
     until, since = history[: position + 1], history[position + 1 :]
@@ -80,7 +82,7 @@ def plan_commit_rollback(state: State, source: Source, to: str) -> CommitRollbac
         (*desired_services, *restored),
         revisions,
         tuple(remove),
-        tuple(_not_undone_warnings(present, until, since)),
+        (*warnings, *_not_undone_warnings(present, until, since)),
     )
 
 

@@ -19,6 +19,10 @@ REGRESSIONS = {
     "advice_during_a_hold_is_accepted_and_safe": (
         "push web; approve; rollback-source prod; follow-advice 1; follow-advice"
     ),
+    "source_rollback_skips_a_release_with_a_rolled_back_service": (
+        "push web+worker; approve; push web; approve; rollback prod worker hold; "
+        "rollback-source prod"
+    ),
     "project_is_rolled_back_with_its_secret": (
         "project; push new-prod-key; approve ui; rollback-source prod"
     ),

@@ -21,22 +21,60 @@ from reconciler.plan.releases.history import (
 
 MAX_LISTED_COMMITS = 5
 
+ServiceVersion = tuple[str, tuple[str, str]]
+"""The name of a service, with its spec hash and its image digest."""
+
 
 def list_earlier_good_releases(history: ReleaseHistory) -> Iterator[Release]:
     """Yield the releases that repeated rollbacks of a source would go to, in that order.
 
-    Releases that were rolled back are skipped, and so are those that differ in nothing.
+    Releases that were rolled back are skipped, also if only one of their services was, and so are
+    those that differ in nothing.
     """
     current = history.live
+    rolled_back = _find_versions_rolled_back_singly(history)
     for release in reversed(history.releases.values()) if current else ():
         if (
             current is not None
             and release.state == "replaced"
             and deploy_number(release.id) < deploy_number(current.id)
             and current.differs_from_earlier(release)
+            and not _list_services_with_versions(release, rolled_back)
         ):
             yield release
             current = release
+
+
+def list_rolled_back_services(history: ReleaseHistory, release: Release) -> list[str]:
+    """Return the services whose version in `release` a user has rolled back by name."""
+    return _list_services_with_versions(release, _find_versions_rolled_back_singly(history))
+
+
+def _list_services_with_versions(release: Release, versions: set[ServiceVersion]) -> list[str]:
+    return sorted(
+        name
+        for name, identity in versions
+        if name in release.services and release.services[name].identity == identity
+    )
+
+
+def _find_versions_rolled_back_singly(history: ReleaseHistory) -> set[ServiceVersion]:
+    """Return the versions that rollbacks of single services replaced, unless they ran again."""
+    rollbacks = {item.deploy.id: item for item in history.rollbacks}
+    if all(item.target is not None for item in history.rollbacks):
+        return set()
+    deploys = [item.deploy for item in history.rollbacks]
+    deploys += [release.deploy for release in history.releases.values() if not release.is_reverted]
+    versions: set[ServiceVersion] = set()
+    for deploy in sorted(deploys, key=lambda deploy: deploy_number(deploy.id)):
+        rollback = rollbacks.get(deploy.id)
+        replaced = rollback.release.services if rollback and rollback.target is None else {}
+        for change in deploy.changes:
+            if change.service in replaced:
+                versions.add((change.service, replaced[change.service].identity))
+            if not change.diverged:
+                versions.discard((change.service, (change.spec_hash, change.digest)))
+    return versions
 
 
 def find_source_rollback_target(state: State, source: str, to: str = "") -> Release:
