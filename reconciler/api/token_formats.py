@@ -169,7 +169,6 @@ def parse_login_code(text: str) -> LoginCode:
 # -- the root token of a node ----------------------------------------------------------------------
 
 
-ROOT_TOKEN_ID = "node-root"  # noqa: S105  a name, not a password
 _ROOT_TOKEN_PURPOSE = b"mill: the API token of root on a node, 1"
 
 

@@ -638,6 +638,9 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
 TokenPermission = Literal["exec", "secrets"]
 """The permission to run commands in containers (`exec`) or to read secret values (`secrets`)."""
 
+ROOT_TOKEN_ID = "node-root"  # noqa: S105  a name, not a password
+"""The ID of the admin token that root derives on a node. It is not stored in the state."""
+
 
 class Token(ImmutableRecord, frozen=True, kw_only=True):
     """An API token, or a join token for nodes (role `join`). Only its SHA-256 hash is stored.

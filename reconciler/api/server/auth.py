@@ -18,10 +18,10 @@ from reconciler.api.server.error_responses import ForbiddenError, UnauthorizedEr
 from reconciler.api.server.permission_messages import describe_endpoint_action
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.sse import TOKEN_EXPIRED_MESSAGE, TOKEN_REVOKED_MESSAGE
-from reconciler.api.token_formats import ROOT_TOKEN_ID, derive_root_token
+from reconciler.api.token_formats import derive_root_token
 from reconciler.errors import Unavailable
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Token, TokenPermission
+from reconciler.fsm.state_records import ROOT_TOKEN_ID, Token, TokenPermission
 
 AccessLevel = Literal["nothing", "read", "bound", "deploy", "admin"]
 """A caller's access level: no token, a token's role, or `bound` for a deploy token limited to some

@@ -74,7 +74,7 @@ def preview_request(ledger: Ledger, slug: str) -> DeployRequest:
 
 
 def manifest_files(name: str) -> dict[str, bytes]:
-    return {"a.mill": f'service "{name}" {{ image = "{PINNED}" }}'.encode()}
+    return {"a.mill": f'service "{name}" {{ image = "{PINNED}"; cpu = 0.25 }}'.encode()}
 
 
 async def test_preview_deploy_is_preempted_only_if_production_needs_capacity(

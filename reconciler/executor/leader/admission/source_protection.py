@@ -11,13 +11,19 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from reconciler.api.token_formats import ROOT_TOKEN_ID
 from reconciler.errors import MillError
 from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
 from reconciler.fsm.commands import StartDeploy, StoreSpec
 from reconciler.fsm.service_handover_between_sources import find_workload_owner
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployTrigger, Revision, Service, ServiceChange, Source
+from reconciler.fsm.state_records import (
+    ROOT_TOKEN_ID,
+    DeployTrigger,
+    Revision,
+    Service,
+    ServiceChange,
+    Source,
+)
 from reconciler.language.spec import (
     ServiceSpec,
     Workload,
