@@ -32,11 +32,12 @@ async def test_secret_is_encrypted_in_the_log_and_returned_in_plain_text(
     assert decrypt_secret_value(CLUSTER_KEY, "db.url", sealed) == SECRET_VALUE
 
 
-async def test_secret_list_contains_only_names(api: httpx.AsyncClient) -> None:
+async def test_secret_list_contains_no_values(api: httpx.AsyncClient) -> None:
     for name in ("b", "a"):
         await api.put(f"/v1/secrets/{name}", json={"value": SECRET_VALUE})
     response = await api.get("/v1/secrets")
-    assert response.json()["secrets"] == [{"name": "a"}, {"name": "b"}]
+    details = {"version": 1, "version_created_at": "2023-11-14T22:13:20.000Z", "used_by": []}
+    assert response.json()["secrets"] == [{"name": "a", **details}, {"name": "b", **details}]
     assert "hunter2" not in response.text
 
 

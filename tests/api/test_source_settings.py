@@ -49,7 +49,7 @@ async def test_change_keeps_keys_gates_and_previews_which_follow_the_new_setting
     preview = node.state.sources["app-x"]
     assert (preview.url, preview.branch, preview.secret_ref) == (URL, "x", "")
     assert dict(preview.variables) == changed["variables"]
-    assert (await admin.get("/v1/secrets")).json()["secrets"] == [{"name": "token"}]
+    assert [row["name"] for row in (await admin.get("/v1/secrets")).json()["secrets"]] == ["token"]
 
     assert (await change(admin, url=ssh_url))["deploy_key"] == key
     assert (node.state.secrets, node.state.sources["app-x"].secret_ref) == (secrets, "git.app.key")
@@ -117,7 +117,7 @@ def test_every_setting_of_a_new_source_can_be_given_to_git_set() -> None:
     special = {"pairs": ("a=1",), "no_rewrites": True, "privileged": True, "object_format": "sha1"}
     given = {p.name: special.get(p.name, "") for p in add_params[1:] if p.expose_value}
     body = msgspec.to_builtins(_build_change_body({**given, "unset_var": ("b",)}))
-    assert body.keys() == {*UpdateSourceRequest.__struct_fields__} - {"services", "hosts"}
+    assert body.keys() == {*UpdateSourceRequest.__struct_fields__}
     assert body["variables"] == {"a": "1", "b": None}
 
 
