@@ -113,9 +113,10 @@ def index_deploys_by_revision(state: ClusterSnapshot) -> dict[tuple[str, int], D
 def _describe_last_action(deploy: DeployView) -> str:
     """Describe the rollback or manual deploy that gave a service the version of a release."""
     if deploy.record.origin.kind == "watch":
-        return "rolled back automatically"
-    verb = "rolled back" if deploy.record.origin.kind == "rollback" else "deployed"
-    return f"{verb} by {deploy.author}"
+        return "restored by an automatic rollback"
+    if deploy.record.origin.kind == "rollback":
+        return f"restored by {deploy.author}'s rollback"
+    return f"deployed by {deploy.author}"
 
 
 def _attribute_to_running_commit(

@@ -113,7 +113,10 @@ def _approval_actions(
     source, commit = row.name, waiting.commit
     others = [f"--{gate}" for gate in closed if gate != "approval"]
     if row.hold:
-        outcome = f"{source} is held after a rollback: until it is resumed, only a revert deploys."
+        outcome = (
+            f"{source} is held after a rollback: until it is resumed, only a revert or a committed "
+            "hotfix deploys."
+        )
     elif plan and any(part.needs_retry for part in plan.rolled_back or ()):
         outcome = "The commit contains a version that was rolled back, so it also needs a retry."
     elif others:

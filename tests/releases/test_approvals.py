@@ -237,3 +237,27 @@ def test_wait_with_watch_fails_if_the_commit_is_rolled_back(world: StoryWorld) -
     world.ada.read(f"{wait} {good.sha}")
     bad = push(world, "Break web", web="v3-500")
     assert_refused(world.ada, f"{wait} {bad.sha}", "rolled back")
+
+
+def test_approval_during_a_hold_says_that_a_committed_hotfix_deploys(world: StoryWorld) -> None:
+    release(world, web="v2")
+    world.bob.read("mill git rollback prod")
+    write_work_tree(world, web="hotfix")
+    world.bob.read("mill deploy work")
+    commit = push(world, "Commit the hotfix", web="hotfix")
+    world.settle()
+    form = find_form(world.ada.open_page("/sources"), "/sources/prod/approve")
+    assert form is not None
+    for text in (form.text, world.ada.read("mill git approve prod")):
+        assert "held after a rollback" in text
+        assert "a revert or a committed hotfix" in text
+    world.settle()
+    source = json.loads(world.ada.read("mill --json git show prod"))
+    assert (source["status"], source["applied"]) == ("synced", commit.sha)
+
+
+def test_service_page_does_not_call_the_restored_release_rolled_back(world: StoryWorld) -> None:
+    release(world, web="v2")
+    world.bob.read("mill git rollback prod")
+    world.settle()
+    assert "; restored by bob's rollback" in world.ada.open_page("/services/web").text

@@ -259,7 +259,7 @@ def _describe_approval(source: SourceRow, commit: str) -> str:
     if source.hold:
         return (
             f"{name}: approved {commit[:7]}, but the source is held after a rollback, so only a "
-            f"revert is deployed; {describe_next_step(source)}"
+            f"revert or a committed hotfix is deployed; {describe_next_step(source)}"
         )
     return f"{name}: approved {commit[:7]}; " + (
         f"it is still gated: {sanitize_line(closed)}"
