@@ -190,6 +190,7 @@ def remove_cgroup(cgroup: str, root: Path = CGROUP_ROOT) -> None:
 FREEZE_TIMEOUT_S = 10.0
 """A process that is blocked on disk I/O in the kernel freezes only after the I/O completes."""
 _FREEZE_POLL_INTERVAL_S = 0.01
+_POLLS_PER_FREEZE_ATTEMPT = 10
 _THAW_SCRIPT = 'read -r _; while [ $# -gt 0 ]; do echo "$2" > "$1"; shift 2; done 2> /dev/null'
 
 
@@ -230,7 +231,11 @@ async def _freeze_and_wait(freezers: list[tuple[Path, str, str]]) -> None:
     try:
         async with asyncio.timeout(FREEZE_TIMEOUT_S):
             # Poll, because the kernel sends no notification.
-            while not all(_is_frozen(file) for file, _, _ in freezers):  # noqa: ASYNC110
+            polls = 0
+            while pending := [freezer for freezer in freezers if not _is_frozen(freezer[0])]:
+                polls += 1
+                if polls % _POLLS_PER_FREEZE_ATTEMPT == 0:
+                    _restart_freezing(pending)
                 await asyncio.sleep(_FREEZE_POLL_INTERVAL_S)
     except TimeoutError as error:
         raise ContainerRuntimeError(
@@ -238,6 +243,15 @@ async def _freeze_and_wait(freezers: list[tuple[Path, str, str]]) -> None:
             at=str(freezers[0][0].parent),
             hint="check the node's disks: a process that is blocked on I/O cannot be paused",
         ) from error
+
+
+def _restart_freezing(freezers: list[tuple[Path, str, str]]) -> None:
+    """Thaw and freeze again. A v1 cgroup can stay in FREEZING if a process was forking."""
+    for file, freeze_value, thaw_value in freezers:
+        if file.name == "freezer.state":
+            with contextlib.suppress(FileNotFoundError):
+                file.write_text(thaw_value)
+                file.write_text(freeze_value)
 
 
 def _find_freezer(cgroup: str) -> tuple[Path, str, str] | None:

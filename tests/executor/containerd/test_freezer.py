@@ -84,3 +84,22 @@ def test_cgroup_is_thawed_when_the_agent_is_killed(writer: WriterProcess) -> Non
     agent.kill()
     agent.wait(TIMEOUT_S)
     writer.wait_for_next_write()
+
+
+async def test_cgroup_freezes_while_its_processes_fork(writer: WriterProcess) -> None:
+    """On cgroup v1, about one in a hundred single attempts never leaves FREEZING."""
+    controller = "freezer" if host_cgroup_version() == 1 else ""
+    members = CGROUP_ROOT / controller / writer.cgroup.lstrip("/") / "cgroup.procs"
+    forker = await asyncio.create_subprocess_exec(
+        "sh", "-c", "while :; do /bin/true; done", start_new_session=True
+    )
+    try:
+        members.write_text(f"{forker.pid}")
+        for _ in range(150):
+            async with freeze_cgroups([writer.cgroup]):
+                if controller:
+                    assert members.with_name("freezer.state").read_text() == "FROZEN\n"
+    finally:
+        os.killpg(forker.pid, signal.SIGKILL)
+        await forker.wait()
+    writer.wait_for_next_write()
