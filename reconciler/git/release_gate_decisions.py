@@ -96,8 +96,9 @@ def describe_stage_traffic(stage: str, traffic: StageTraffic) -> str:
 
 
 def take_undeployed_commits(source: Source, commits: Iterable[str], *, retry: bool) -> list[str]:
-    """Return `commits`, which are newest first, up to the one that the source has deployed or,
-    unless `retry` is set, rolled back.
+    """Return the commits that are newer than the source's deployed commit.
+
+    `commits` are newest first. A rolled-back commit also ends the list, unless `retry` is set.
     """
     return list(
         takewhile(
