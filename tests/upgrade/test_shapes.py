@@ -13,7 +13,16 @@ from reconciler.versioned_structs import FORMAT, VersionedStruct, _literal_value
 from tests.upgrade import shapes
 
 pytestmark = pytest.mark.stored_data
-RELEASES = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6, "0.7.0": 7}
+RELEASES = {
+    "0.1.0": 1,
+    "0.2.0": 2,
+    "0.3.0": 3,
+    "0.4.0": 4,
+    "0.5.0": 5,
+    "0.6.0": 6,
+    "0.7.0": 7,
+    "0.8.0": 8,
+}
 """The format version of each release."""
 CURRENT_SHAPES = shapes.describe_shapes()
 STRUCTS_BY_NAME = {shapes.recorded_name(kind): kind for kind in shapes.reachable_structs()}
