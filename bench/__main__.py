@@ -1,4 +1,4 @@
-"""Run all benchmarks, and write their figures into docs/benchmarks.md and the README.
+"""Run all benchmarks, and write their figures into docs/internals/benchmarks.md and the README.
 
 Each runs in its own process. The pages are written only when every benchmark has published its
 figures for the same code, also if some missed their targets.
@@ -105,7 +105,7 @@ def main() -> int:
         return 1
     conditions = f"Commit `{code}`, on {time.strftime('%Y-%m-%d')}.\nMachine: {describe_machine()}."
     write_tables(ROOT, conditions, figures)
-    print("\nwrote docs/benchmarks.md and README.md")
+    print("\nwrote docs/internals/benchmarks.md and README.md")
     unsuccessful = [
         name
         for name, published in figures.items()

@@ -78,7 +78,7 @@ async def main(rounds: int) -> int:
     publish(
         Figure(
             "a version that fails 30 % of 50 requests a second, from its switch to the finished "
-            "[rollback](deploys.md#detection-time-and-false-positives)",
+            "[rollback](../reference/deploys.md#detection-time-and-false-positives)",
             f"{format_duration(durations)}; the slowest of {rounds}: "
             f"{format_duration([max(durations)])}",
             target=f"{LIMIT_S:g} s",

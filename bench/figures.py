@@ -1,4 +1,4 @@
-"""The figures that a benchmark publishes. Each becomes one row in `docs/benchmarks.md`.
+"""The figures that a benchmark publishes. Each becomes one row in `docs/internals/benchmarks.md`.
 
 `python -m bench` collects them from a file that it names in the environment. A benchmark that runs
 by itself only prints its results.

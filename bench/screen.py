@@ -70,8 +70,8 @@ async def main() -> int:
     )
     for what, measured, target in (
         (
-            f"a [page](screen.md) of {SERVICES} services, to its first text: processor time of "
-            "node and browser",
+            f"a [page](../reference/web-ui.md) of {SERVICES} services, to its first text: "
+            "processor time of node and browser",
             f"{view:.0f} ms",
             f"{TARGET_LOAD_MS:g} ms",
         ),

@@ -1,4 +1,4 @@
-"""Write the figures of a complete run into `docs/benchmarks.md` and the README."""
+"""Write the figures of a complete run into `docs/internals/benchmarks.md` and the README."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def write_tables(root: Path, conditions: str, figures: FiguresByBenchmark) -> No
         ((f.what, f.measured, f.baseline) for f, _ in rows if f.in_readme),
     )
     _replace_generated_part(
-        root / "docs" / "benchmarks.md",
+        root / "docs/internals/benchmarks.md",
         f"{conditions}\n\n{comparisons}\n\nFigures without a baseline:\n\n{others}",
     )
     _replace_generated_part(root / "README.md", headlines)

@@ -278,9 +278,8 @@ def _install_support_files(staging_dir: Path) -> None:
             _capture_output(str(mill), _MILL_COMPLETE=f"{shell}_source")
         )
     doc_dir = staging_dir / "usr/share/doc/mill"
-    doc_dir.mkdir(parents=True)
-    for page in [*ROOT.glob("docs/*.md"), ROOT / "README.md"]:
-        shutil.copyfile(page, doc_dir / page.name)
+    shutil.copytree(ROOT / "docs", doc_dir, copy_function=shutil.copyfile)
+    shutil.copyfile(ROOT / "README.md", doc_dir / "README.md")
     write_manual(staging_dir / "usr/share/man/man1/mill.1.gz")
 
 

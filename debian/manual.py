@@ -24,7 +24,7 @@ _TAIL = """\
 .SH FILES
 /var/lib/mill: a node's data. ~/.config/mill/contexts.toml: clusters and tokens.
 .SH SEE ALSO
-/usr/share/doc/mill/install.md and the other pages there
+/usr/share/doc/mill/index.md and the pages that it links to
 """
 
 

@@ -1,4 +1,4 @@
-"""mill: a GitOps container orchestrator. `docs/architecture.md` describes the packages."""
+"""mill: a GitOps container orchestrator. See `docs/internals/architecture.md`."""
 
 import os
 

@@ -306,7 +306,7 @@ class AlarmNotifier(msgspec.Struct):
         if target is None:
             raise NotFound(
                 f"alarm {name} not found",
-                hint="add an alarm block to a manifest; see docs/language.md",
+                hint="add an alarm block to a manifest; see docs/reference/language.md",
             )
         channels = [
             channel

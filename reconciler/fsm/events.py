@@ -251,8 +251,8 @@ NOTES: dict[str, str] = {
     "certificate_failed": "a certificate order failed and will be retried; `message`: the reason",
     "cluster_restored": "a backup was restored into an empty cluster",
 }
-"""Every kind of `Note` and its meaning; a public contract, listed in docs/api.md. The log stores a
-kind as a string, so that an older node can read the kinds of a newer one.
+"""Every kind of `Note` and its meaning; a public contract, listed in docs/reference/api.md.
+The log stores a kind as a string, so that an older node can read the kinds of a newer one.
 """
 
 

@@ -661,7 +661,7 @@ def _apply_middleware(
             if kind not in (*_IGNORED_MIDDLEWARES, "stripprefix", "basicauth", "buffering"):
                 service.block.add_todo(
                     f"Traefik middleware {name} ({kind}) is not supported. See "
-                    "docs/ingress.md for the route options."
+                    "docs/reference/ingress.md for the route options."
                 )
             continue
         if kind not in _CONVERTED_MIDDLEWARE_OPTIONS or rest in _CONVERTED_MIDDLEWARE_OPTIONS[kind]:

@@ -67,7 +67,7 @@ def _read_alarm_filter(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[
                 item.start,
                 f"contains an unknown alarm kind: {quote_for_message(name)}",
                 cursor.symbols.suggest_similar_name(name, valid_filters)
-                or "see docs/api.md for the list of alarm kinds",
+                or "see docs/reference/api.md for the list of alarm kinds",
             )
     return tuple(sorted({name for name, _ in read_string_list(cursor, value)}))
 

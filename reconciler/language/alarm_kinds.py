@@ -1,7 +1,7 @@
 """The kinds of alarms: one row for each, with everything that depends on the kind.
 
-The names are a public contract: manifests filter by them, and docs/api.md lists them. The table is
-in this package because the manifest reader is the lowest layer that needs it.
+The names are a public contract: manifests filter by them, and docs/reference/api.md lists them.
+The table is in this package because the manifest reader is the lowest layer that needs it.
 """
 
 from __future__ import annotations

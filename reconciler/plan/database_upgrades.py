@@ -11,7 +11,7 @@ from reconciler.fsm.state_records import persistent_volumes
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.diff import ServiceDiff
 
-UPGRADE_GUIDE = "docs/database-upgrades.md"
+UPGRADE_GUIDE = "docs/guides/database-upgrades.md"
 
 _NAME_PATTERN_BY_ENGINE = {
     "PostgreSQL": r"(percona-distribution-)?postgres(ql)?(-repmgr|-ssl)?|postgis|pgrouting|pgvector"

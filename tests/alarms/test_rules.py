@@ -306,7 +306,7 @@ def test_port_conflict_is_the_cause_of_the_edge_alarm() -> None:
 
 
 def test_every_alarm_kind_is_documented() -> None:
-    page = (ROOT / "docs" / "api.md").read_text()
+    page = (ROOT / "docs/reference/api.md").read_text()
     table = page.partition("## Alarms")[2].partition("\n## ")[0]
     rows = dict(re.findall(r"^\| `(\w+)` \| (.+) \|$", table, re.MULTILINE))
     assert rows == {kind.value: kind.traits.description for kind in AlarmKind}

@@ -1,4 +1,4 @@
-"""Generate the table of endpoints in docs/api.md: `python -m tests.docs.endpoint_table`."""
+"""Generate the endpoint table in docs/reference/api.md: `python -m tests.docs.endpoint_table`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 from reconciler.api.server.app import CALLS
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/api.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/reference/api.md"
 HEADING = "| call | role | query | description |\n|---|---|---|---|\n"
 
 

@@ -32,7 +32,7 @@ def test_readme_repeats_figures_of_the_benchmark_page():
     published = {
         (row["what"], row[second], row.get("compared with", ""))
         for second in ("mill", "measured")
-        for row in read_table("docs/benchmarks.md", "what", second)
+        for row in read_table("docs/internals/benchmarks.md", "what", second)
     }
     headlines = {tuple(row.values()) for row in read_table("README.md", "what", "mill")}
     assert headlines
@@ -40,8 +40,8 @@ def test_readme_repeats_figures_of_the_benchmark_page():
 
 
 def test_published_figures_replace_only_the_generated_tables(tmp_path, monkeypatch):
-    (tmp_path / "docs").mkdir()
-    for page in ("README.md", "docs/benchmarks.md"):
+    (tmp_path / "docs/internals").mkdir(parents=True)
+    for page in ("README.md", "docs/internals/benchmarks.md"):
         shutil.copy(ROOT / page, tmp_path / page)
     monkeypatch.setenv(figures.FIGURES_FILE_ENV, str(tmp_path / "figures"))
     slower = figures.compare_durations("a deploy", [0.3, 0.5, 0.4], "`ctr`", [0.2] * 3, "1.3")
@@ -52,7 +52,7 @@ def test_published_figures_replace_only_the_generated_tables(tmp_path, monkeypat
         tmp_path, "Commit `abc`.", {"deploy": figures.load_figures(tmp_path / "figures")}
     )
 
-    manual = (tmp_path / "docs/benchmarks.md").read_text()
+    manual = (tmp_path / "docs/internals/benchmarks.md").read_text()
     assert (
         "| a deploy | 400 ms | `ctr`: 200 ms | 2.00 (1.50\u20132.50) | 1.3 | `deploy` |" in manual
     )

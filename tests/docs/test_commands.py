@@ -118,7 +118,7 @@ def test_documented_error_matches_validate_output(tmp_path: Path) -> None:
     (tmp_path / "bad.mill").write_text(manifest.text)
     (documented,) = re.findall(
         r"^\$ mill validate -f bad\.mill\n(.*?)^```",
-        read_page("docs/language.md"),
+        read_page("docs/reference/language.md"),
         re.MULTILINE | re.DOTALL,
     )
     result = subprocess.run(

@@ -24,11 +24,11 @@ _EVENT_KIND_RE = re.compile(r'ClusterEventData\(\s*kind=(f?)"([^"]+)"')
 
 
 def test_manual_lists_every_event_kind_with_its_description() -> None:
-    page = (ROOT / "docs" / "api.md").read_text()
+    page = (ROOT / "docs/reference/api.md").read_text()
     table = page.partition("## Cluster events")[2].partition("\n## ")[0]
     rows = dict(re.findall(r"^\| `(\w+)` \| (.+) \|$", table, re.MULTILINE))
     del rows["kind"]
-    assert rows == NOTES, "the table in docs/api.md and NOTES in fsm/events.py differ"
+    assert rows == NOTES, "the table in docs/reference/api.md and NOTES in fsm/events.py differ"
 
 
 def test_every_emitted_event_kind_is_listed() -> None:
@@ -68,14 +68,16 @@ def test_every_event_class_is_in_the_union_and_is_used() -> None:
 
 
 def test_every_deploy_phase_is_in_manual_stream_and_transcript() -> None:
-    page = (ROOT / "docs" / "api.md").read_text()
+    page = (ROOT / "docs/reference/api.md").read_text()
     table = page.partition("## Deploy event stream")[2].partition("\n## ")[0]
     documented = {
         name
         for row in re.findall(r"^\| (`.+?) \|", table, re.MULTILINE)
         for name in re.findall(r"`(\w+)`", row)
     } - {"phase"}
-    assert documented == set(PHASES), "the phases in docs/api.md and Data in fsm/events.py differ"
+    assert documented == set(PHASES), (
+        "the phases in docs/reference/api.md and Data in fsm/events.py differ"
+    )
     for phase, kind in PHASES.items():
         assert set(kind.__struct_fields__) <= set(ProgressEventData.__struct_fields__), (
             f"Step in api/sse.py lacks a field of {phase}"
@@ -97,8 +99,8 @@ def test_manual_lists_every_leader_loop() -> None:
     loops = {
         name for text in code for match in _LOOP_NAME_RE.findall(text) for name in match if name
     }
-    page = (ROOT / "docs" / "architecture.md").read_text()
+    page = (ROOT / "docs/internals/architecture.md").read_text()
     table = page.partition("## The leader's loops")[2].partition("\n### ")[0]
     assert set(re.findall(r"^\| ([\w ]+) \|", table, re.MULTILINE)) - {"loop"} == loops, (
-        "the loops in docs/architecture.md and those that the leader starts differ"
+        "the loops in docs/internals/architecture.md and those that the leader starts differ"
     )

@@ -52,15 +52,15 @@ from tests.docs import endpoint_table
 from tests.docs.pages import ROOT, find_inline_code, read_page, read_table
 
 OPERATIONS, LANGUAGE, ARCHITECTURE = (
-    "docs/operations.md",
-    "docs/language.md",
-    "docs/architecture.md",
+    "docs/reference/operations.md",
+    "docs/reference/language.md",
+    "docs/internals/architecture.md",
 )
-MACHINES, API, DEV = "docs/machines.md", "docs/api.md", "docs/dev.md"
+MACHINES, API, DEV = "docs/reference/machines.md", "docs/reference/api.md", "docs/reference/dev.md"
 TROUBLESHOOTING, SECURITY, HISTORY = (
-    "docs/troubleshooting.md",
-    "docs/security.md",
-    "docs/history.md",
+    "docs/troubleshooting/index.md",
+    "docs/reference/security.md",
+    "docs/reference/history.md",
 )
 _MIB = 1 << 20
 
@@ -138,7 +138,7 @@ FIGURES = [
         f"{manifest_parser_pool.MAX_MEMORY_BYTES >> 30} GiB of memory and "
         f"{manifest_parser_pool.MAX_CPU_S:g} s of",
     ),
-    ("docs/install.md", f"apt install ./mill_{VERSION}_amd64.deb && mill init"),
+    ("docs/reference/install.md", f"apt install ./mill_{VERSION}_amd64.deb && mill init"),
     (ARCHITECTURE, f"from {RaftTimings().election_min_s:g} to {RaftTimings().election_max_s:g} s"),
     (ARCHITECTURE, f"heartbeats go out every {RaftTimings().heartbeat_s:g} s"),
     (ARCHITECTURE, f"steps down after {RaftTimings().step_down_s:g} s"),
@@ -328,10 +328,12 @@ def test_dependency_is_imported_only_where_documented() -> None:
 def test_systemd_unit_passes_systemd_analyze() -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is not installed here")
-    command = re.findall(r"^ExecStart=(.+)$", read_page("docs/mill.service"), re.MULTILINE)
+    command = re.findall(
+        r"^ExecStart=(.+)$", read_page("docs/reference/mill.service"), re.MULTILINE
+    )
     assert command == ["/usr/bin/env /opt/mill/.venv/bin/mill agent"]
     result = subprocess.run(
-        ["systemd-analyze", "verify", str(ROOT / "docs/mill.service")],
+        ["systemd-analyze", "verify", str(ROOT / "docs/reference/mill.service")],
         capture_output=True,
         text=True,
         check=False,
@@ -353,5 +355,6 @@ def test_systemd_unit_passes_systemd_analyze() -> None:
 )
 def test_systemd_unit_keeps_containers_running_and_restarts(line: str) -> None:
     assert any(
-        unit_line.startswith(line) for unit_line in read_page("docs/mill.service").split("\n")
+        unit_line.startswith(line)
+        for unit_line in read_page("docs/reference/mill.service").split("\n")
     )

@@ -34,12 +34,12 @@ def test_mentioned_repository_paths_exist(page: Path) -> None:
 
 
 def test_architecture_page_lists_every_package_and_only_existing_files() -> None:
-    text = read_prose(ROOT / "docs" / "architecture.md")
+    text = read_prose(ROOT / "docs/internals/architecture.md")
     packages = {p.parent for p in (ROOT / "reconciler").rglob("*.py")}
     for package in packages:
         if package.name not in ("reconciler", "generated"):
             assert f"`reconciler/{package.relative_to(ROOT / 'reconciler')}/`" in text
-    rows = read_table("docs/architecture.md", "package", "purpose")
+    rows = read_table("docs/internals/architecture.md", "package", "purpose")
     entry_points = [
         (file, find_inline_code(row["package"]))
         for row in rows
@@ -53,7 +53,7 @@ def test_architecture_page_lists_every_package_and_only_existing_files() -> None
 
 
 def test_files_in_architecture_behaviour_table_exist() -> None:
-    rows = read_table("docs/architecture.md", "behaviour", "where, below `reconciler/`")
+    rows = read_table("docs/internals/architecture.md", "behaviour", "where, below `reconciler/`")
     files = [
         code
         for row in rows
@@ -65,7 +65,9 @@ def test_files_in_architecture_behaviour_table_exist() -> None:
 
 
 def test_names_in_architecture_behaviour_table_are_defined_in_their_files() -> None:
-    references = re.findall(r"`(\w+)` in `([\w/]+\.py)`", read_prose(ROOT / "docs/architecture.md"))
+    references = re.findall(
+        r"`(\w+)` in `([\w/]+\.py)`", read_prose(ROOT / "docs/internals/architecture.md")
+    )
     assert references
     for name, file in references:
         source = (ROOT / "reconciler" / file).read_text()
@@ -76,7 +78,7 @@ def test_files_in_deploy_walkthrough_exist() -> None:
     """A name without a directory is relative to the previous file's directory, or
     to `reconciler/`.
     """
-    rows = read_table("docs/architecture.md", "step", "modules")
+    rows = read_table("docs/internals/architecture.md", "step", "modules")
     assert rows
     for row in rows:
         directory = top = ROOT / "reconciler"

@@ -18,7 +18,7 @@ from reconciler.language.service_and_task_blocks import SERVICE_SCHEMA, TASK_SCH
 from reconciler.language.spec import spec_hash
 from tests.docs.pages import ROOT, FencedBlock, find_fenced_blocks, read_table, relative_name
 
-PAGE = "docs/language.md"
+PAGE = "docs/reference/language.md"
 EXAMPLE_DIRS = sorted({path.parent for path in (ROOT / "examples").rglob("*.mill")})
 
 

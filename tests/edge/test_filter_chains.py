@@ -66,7 +66,7 @@ def test_certificate_for_catch_all_host_is_the_default() -> None:
 
 def test_listener_and_routes_stay_small_with_1000_hosts() -> None:
     """Envoy reprocesses the whole listener and all routes on each change;
-    see docs/benchmarks.md.
+    see docs/internals/benchmarks.md.
     """
     authority = create_ca()
     builder = XdsResourceBuilder(

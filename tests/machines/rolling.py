@@ -54,7 +54,7 @@ EXPECTED_WARNINGS = (
     "what containers of different nodes send each other is not encrypted",  # before 0.6.0
     "container traffic between nodes is not encrypted",
 )
-"""Prefixes of the warnings that docs/machines.md says to expect during and after an upgrade."""
+"""Prefixes of the warnings that docs/reference/machines.md says to expect around an upgrade."""
 
 
 @dataclass
@@ -85,7 +85,7 @@ class SteadyLoad:
 
 
 def upgrade_node(machines: LabCluster, number: int, tree: Path) -> None:
-    """Upgrade a node as docs/machines.md describes: stop the agent, replace mill, start
+    """Upgrade a node as docs/reference/machines.md describes: stop the agent, replace mill, start
     and check.
     """
     before = machines.containers(number)

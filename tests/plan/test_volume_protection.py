@@ -82,7 +82,7 @@ def database(image: str, name: str = "db", volume: str = "data") -> ServiceSpec:
 
 def upgrade_warnings(cluster: PlanningCluster, spec: ServiceSpec) -> list[str]:
     warnings = cluster.plan(spec, prune=True).warnings
-    return [text for text in warnings if "docs/database-upgrades.md" in text]
+    return [text for text in warnings if "docs/guides/database-upgrades.md" in text]
 
 
 @pytest.mark.parametrize(

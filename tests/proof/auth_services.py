@@ -1,5 +1,5 @@
-"""Sign in through a real Envoy and real authentication services, as docs/forward-auth.md sets them
-up: `make soak PARTS=auth-services`.
+"""Sign in through a real Envoy and real authentication services, as
+docs/reference/forward-auth.md sets them up: `make soak PARTS=auth-services`.
 
 oauth2-proxy comes from conda-forge. tinyauth is skipped unless it is on the PATH.
 """

@@ -1,4 +1,4 @@
-"""Follow docs/database-upgrades.md on a real cluster: `make soak PARTS=postgres-upgrade`.
+"""Follow docs/guides/database-upgrades.md on a real cluster: `make soak PARTS=postgres-upgrade`.
 
 The images hold Debian's PostgreSQL 15 and conda-forge's 18, with the data paths of the official
 images.
@@ -86,7 +86,7 @@ def publish_postgres_images(url: str) -> None:
 
 def guide_blocks(language: str) -> list[str]:
     blocks = re.findall(
-        rf"```{language}\n(.*?) *```", read_page("docs/database-upgrades.md"), re.DOTALL
+        rf"```{language}\n(.*?) *```", read_page("docs/guides/database-upgrades.md"), re.DOTALL
     )
     return [textwrap.dedent(block) for block in blocks]
 

@@ -10,7 +10,7 @@ from tests.api.cluster import ApiTestCluster
 from tests.ui.browser import launch_browser
 from tests.ui.sample_cluster import SampleCluster
 
-DOCS_DIR = Path(__file__).parents[2] / "docs"
+DOCS_DIR = Path(__file__).parents[2] / "docs/img"
 
 
 async def main() -> None:

@@ -71,8 +71,7 @@ PERMISSIONS: dict[str, Permission] = {
         "secrets, sources, nodes, tokens, volumes, certificates, backups", frozenset({"admin"})
     ),
 }
-"""The permission table. docs/security.md lists it, and the tests in `tests/api` check each entry.
-"""
+"""The permission table. docs/reference/security.md lists it, and `tests/api` checks each entry."""
 
 
 def required_permission(endpoint: Endpoint) -> str:

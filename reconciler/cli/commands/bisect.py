@@ -79,7 +79,7 @@ def bisect_commits(
       mill bisect web --good v1.4 -- sh -c 'curl -fsS "$MILL_URL"'
 
     See also:
-      docs/previews.md#bisect-find-the-first-bad-commit
+      docs/reference/previews.md#bisect-find-the-first-bad-commit
     """
     if shutil.which(check[0]) is None:
         raise NotFound(

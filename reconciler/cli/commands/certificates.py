@@ -142,7 +142,7 @@ def configure_certificate_authority(
       mill certificates set https://ca.example.com/acme --eab-kid kid-1 --eab-key-file eab.key
 
     See also:
-      docs/https.md
+      docs/reference/https.md
     """
     if "none" in addresses and set(addresses) != {"none"}:
         raise click.UsageError("--public-ip none cannot be combined with other addresses")

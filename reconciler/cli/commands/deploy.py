@@ -132,8 +132,8 @@ def deploy_manifests(
       mill deploy --environment staging
 
     See also:
-      docs/deploys.md#concurrent-deploys
-      docs/images.md#when-an-image-is-rebuilt
+      docs/reference/deploys.md#concurrent-deploys
+      docs/reference/images.md#when-an-image-is-rebuilt
     """
     if not prune:
         warn_of_unused_options("allow_empty", condition="without --prune")
@@ -248,7 +248,7 @@ def rehearse_deploy(
       mill rehearse app.mill --strategy rolling
 
     See also:
-      docs/deploys.md#dry-run-rehearse-a-deploy
+      docs/reference/deploys.md#dry-run-rehearse-a-deploy
     """
     texts, options = _build_deploy_request(
         settings, (*given, *paths), prune, strategy, timeout, pairs, environment

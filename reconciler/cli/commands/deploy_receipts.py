@@ -57,7 +57,7 @@ def receipt_command_group(context: click.Context) -> None:
       mill receipt 2026-01-31
 
     See also:
-      docs/history.md#deploy-receipts
+      docs/reference/history.md#deploy-receipts
     """
     if context.invoked_subcommand is None:
         context.invoke(_show, what="now")

@@ -81,7 +81,7 @@ def diagnose_node_problems(settings: CliSettings) -> int:
       mill doctor
 
     See also:
-      docs/troubleshooting.md#firewall-kernel-and-port-problems
+      docs/troubleshooting/index.md#firewall-kernel-and-port-problems
     """
     if can_run_node():
         findings, notes = _diagnose_machine_and_cluster(settings)

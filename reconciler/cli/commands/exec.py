@@ -134,7 +134,7 @@ def exec_in_container(
       mill exec db -u postgres -- psql -c 'select 1'
 
     See also:
-      docs/operations.md#run-commands-and-copy-files
+      docs/reference/operations.md#run-commands-and-copy-files
     """
     for pair in env:
         if not pair.partition("=")[0] or "=" not in pair:

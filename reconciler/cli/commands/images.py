@@ -104,7 +104,7 @@ def prune_images(settings: CliSettings, all_tags: bool, build_cache: bool) -> in
       mill images prune --all --build-cache
 
     See also:
-      docs/images.md#cleanup
+      docs/reference/images.md#cleanup
     """
     print_notice(settings, "  removing unused images...", err=True)
     response, raw = send_call(settings, PruneImages(all=all_tags, build_cache=build_cache))
@@ -166,7 +166,7 @@ def push_image(settings: CliSettings, image: str, name: str | None) -> None:
       mill push web.tar web:v2
 
     See also:
-      docs/images.md
+      docs/reference/images.md
     """
     with contextlib.ExitStack() as stack:
         path = Path(image)

@@ -191,7 +191,7 @@ def show_logs(
       mill logs --access web --status 5xx
 
     See also:
-      docs/monitoring.md#access-log
+      docs/reference/monitoring.md#access-log
     """
     if everything:
         reject_options("since", beside="--all")

@@ -254,7 +254,7 @@ def run_mcp_server(settings: CliSettings) -> None:
       mill mcp --context staging
 
     See also:
-      docs/commands.md#mcp
+      docs/reference/commands.md#mcp
     """
     try:
         from mcp.server.stdio import stdio_server

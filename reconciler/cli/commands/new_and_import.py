@@ -153,7 +153,7 @@ def import_compose_or_kamal_file(
       mill import config/deploy.yml --secrets set-secrets.sh
 
     See also:
-      docs/import.md
+      docs/reference/import.md
     """
     from reconciler.importers.kamal import import_compose_or_kamal
     from reconciler.importers.manifest_writer import ImportOptions
@@ -306,7 +306,7 @@ def generate_project_manifest(
       mill new ./shop --domain example.org
 
     See also:
-      docs/new.md
+      docs/reference/new.md
     """
     from reconciler.importers.new_beside_compose import complete_import
     from reconciler.importers.new_project_files import MANIFEST_FILENAME, generate_scaffold

@@ -37,7 +37,7 @@ def label_node(settings: CliSettings, node: str, name: str, off: bool) -> None:
       mill label node-3 gpu --off
 
     See also:
-      docs/placement.md
+      docs/reference/placement.md
     """
     send_call_and_print_result(
         settings,
@@ -62,7 +62,7 @@ def host_folder_command_group() -> None:
       mill folder list
 
     See also:
-      docs/placement.md#host-directories
+      docs/reference/placement.md#host-directories
     """
 
 
@@ -114,7 +114,7 @@ def register_host_folder(
       mill folder set media /mnt/nas/media --nodes node-2,node-3 --mount /mnt/nas --for transcoder
 
     See also:
-      docs/placement.md#host-directories
+      docs/reference/placement.md#host-directories
     """
 
     body = RegisterHostFolderRequest(

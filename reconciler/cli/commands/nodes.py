@@ -147,7 +147,7 @@ def configure_node_encryption(settings: CliSettings, off: bool) -> int:
       mill encrypt
 
     See also:
-      docs/security.md#what-is-encrypted
+      docs/reference/security.md#what-is-encrypted
     """
 
     async def work(client: Client) -> NodeTrafficEncryptionStatus:

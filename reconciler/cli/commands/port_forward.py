@@ -91,7 +91,7 @@ def forward_local_port(
       mill forward db 15432:5432
 
     See also:
-      docs/operations.md#forwarding-a-port
+      docs/reference/operations.md#forwarding-a-port
     """
     requested = None if ports is None else parse_port_mapping(ports)
     name = service.strip(" /").lower()

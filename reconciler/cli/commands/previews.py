@@ -110,7 +110,7 @@ def configure_previews(
       mill git previews shop
 
     See also:
-      docs/previews.md
+      docs/reference/previews.md
     """
     updates = {
         key: _parse_preview_option(key, value) for key, value in given.items() if value is not None

@@ -106,7 +106,7 @@ def configure_gates(
       mill git gate prod --no-window
 
     See also:
-      docs/gates.md
+      docs/reference/gates.md
     """
     body = SetReleaseGatesRequest(
         checks=_choose_gate(
@@ -241,7 +241,7 @@ def approve_commit(settings: CliSettings, name: str, commit: str | None) -> None
       mill git approve prod --commit 9f3c1d2
 
     See also:
-      docs/gates.md#approval
+      docs/reference/gates.md#approval
     """
     if commit == "":
         raise click.UsageError("--commit is empty; name a commit, or omit the option")

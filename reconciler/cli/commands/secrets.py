@@ -69,7 +69,7 @@ def set_secret(
       mill secret set ghcr --registry ghcr.io < credentials.txt
 
     See also:
-      docs/security.md#secrets
+      docs/reference/security.md#secrets
     """
     _check_secret_name(name)
     new_value: str | None
@@ -171,7 +171,7 @@ def assign_secret_to_git_source(settings: CliSettings, name: str, source: str) -
       mill secret assign stripe.key prod
 
     See also:
-      docs/secrets.md
+      docs/reference/secrets.md
     """
 
     send_call_and_print_result(

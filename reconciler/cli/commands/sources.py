@@ -262,8 +262,8 @@ def add_git_source(
       mill git add staging mill://shop --environment staging --environment-host staging.example.com
 
     See also:
-      docs/environments.md
-      docs/gitops.md#host-a-repository-in-the-cluster
+      docs/reference/environments.md
+      docs/reference/gitops.md#host-a-repository-in-the-cluster
     """
 
     from reconciler.cli.commands import manifests
@@ -366,7 +366,7 @@ def print_source_age_key(settings: CliSettings, name: str) -> None:
       mill git key prod
 
     See also:
-      docs/secrets.md
+      docs/reference/secrets.md
     """
     response, raw = send_call(settings, ShowSourceAgeKey(name))
     print_result(settings, raw, lambda: [response.key])
@@ -451,7 +451,7 @@ def sync_git_source(
       mill git sync prod --now
 
     See also:
-      docs/images.md#when-an-image-is-rebuilt
+      docs/reference/images.md#when-an-image-is-rebuilt
     """
     _update_source(
         settings,

@@ -139,7 +139,7 @@ def create_token(
       mill token create --join --uses 2
 
     See also:
-      docs/security.md#tokens-and-roles
+      docs/reference/security.md#tokens-and-roles
     """
 
     if (name or project) and role is None and not join:

@@ -62,7 +62,7 @@ def open_web_ui(settings: CliSettings, printed: bool) -> None:
       mill open --print
 
     See also:
-      docs/screen.md
+      docs/reference/web-ui.md
     """
     cluster = resolve_cluster_context(settings)
     entry = send_call(settings, CreateLoginLink()).value
@@ -231,8 +231,8 @@ def configure_web_ui(
       mill ui set --issuer https://id.example.com --client-id mill --secret oidc --admin ops
 
     See also:
-      docs/screen.md#custom-domain
-      docs/screen.md#single-sign-on
+      docs/reference/web-ui.md#custom-domain
+      docs/reference/web-ui.md#single-sign-on
     """
     if issuer == "":
         reject_options(

@@ -85,7 +85,7 @@ def list_volumes(settings: CliSettings, project: str | None) -> None:
       mill volume list
 
     See also:
-      docs/volumes.md
+      docs/reference/volumes.md
     """
     response, raw = send_call(settings, ListVolumes(project=project or ""))
     print_table(

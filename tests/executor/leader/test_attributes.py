@@ -203,7 +203,11 @@ def test_attribute_change_restarts_containers_only_if_it_affects_them(kind: str,
 
 
 def test_manual_lists_all_attributes_that_change_without_restart() -> None:
-    rule = read_page("docs/language.md").partition("\n6. A change of")[2].partition("\n7. ")[0]
+    rule = (
+        read_page("docs/reference/language.md")
+        .partition("\n6. A change of")[2]
+        .partition("\n7. ")[0]
+    )
     documented = set(find_inline_code(rule)) - {"route", "listen", "size", "backup"}
     assert documented == {
         name

@@ -2,7 +2,8 @@
 
 It simulates 10 nodes with 500 allocations and then ten times that, prints the cost of each phase,
 and fails if a cost has grown by more than its limit. Processor time is noisy, so it first compares
-the executed lines at two smaller sizes, with a tight limit. docs/scaling.md explains the figures.
+the executed lines at two smaller sizes, with a tight limit.
+docs/internals/scaling.md explains the figures.
 """
 
 from __future__ import annotations

@@ -223,7 +223,8 @@ def _describe_status(guarded: _GuardedRoute, request: h11.Request, status: int) 
     if status < 300:
         return (
             f"`forward_auth` of {guarded.description} approves a request without credentials: "
-            f"{result}; unless that page is public, correct the URL (see docs/forward-auth.md)"
+            f"{result}; unless that page is public, correct the URL "
+            "(see docs/reference/forward-auth.md)"
         )
     if status == 404 and check_style(guarded.target) in ("path", "path_and_query"):
         return (
