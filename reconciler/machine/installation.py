@@ -508,14 +508,25 @@ def enable_systemd_unit() -> None:
     _systemctl("enable", "--now", "mill")
 
 
-def _systemctl(*args: str) -> None:
-    result = subprocess.run(
+def is_systemd_unit_in_service() -> bool:
+    """Return True if the agent's unit is running, and enabled at boot."""
+    return not any(
+        _run_systemctl(query, "mill").returncode for query in ("is-enabled", "is-active")
+    )
+
+
+def _run_systemctl(*args: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
         ["systemctl", *args],
         capture_output=True,
         text=True,
         check=False,
         timeout=SYSTEMCTL_TIMEOUT_S,
     )
+
+
+def _systemctl(*args: str) -> None:
+    result = _run_systemctl(*args)
     if result.returncode:
         raise MillError(
             f"systemctl {' '.join(args)} failed: {result.stderr.strip()}",

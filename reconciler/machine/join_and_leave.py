@@ -13,8 +13,11 @@ import asyncio
 import contextlib
 import os
 import signal
-from collections.abc import Callable
+import time
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -29,6 +32,7 @@ from reconciler.executor.containerd.daemon import purge_daemon
 from reconciler.executor.leader.nodes.ca import fetch_cluster_key
 from reconciler.executor.requests import JoinRequest, JoinResponse
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
+from reconciler.language.value_formatting import format_approximate_duration
 from reconciler.machine.installation import (
     API_PORT,
     NodeInstallation,
@@ -56,7 +60,9 @@ from reconciler.util.files import write_private_file
 PrintMessage = Callable[[str], None]
 ShowDrainStep = Callable[[ProgressEventData], None]
 ConfirmAction = Callable[[str], None]
+T = TypeVar("T")
 
+JOIN_RETRY_INTERVAL_S = 2.0
 QUORUM_CHECK_TIMEOUT_S = 15.0
 AGENT_SELF_EXIT_TIMEOUT_S = 30.0
 """How long an agent may take to notice that it was removed and is no longer a Raft voter."""
@@ -87,10 +93,12 @@ async def join_cluster(
     host: str,
     print_message: PrintMessage,
     save_context: Callable[[JoinedCluster], None],
+    wait_s: float = 0.0,
 ) -> JoinedCluster:
     """Make this machine a node of the cluster at `address` (host or host:port).
 
     `save_context` stores the node's CLI context; it is called before the machine becomes a node.
+    While the cluster is unreachable or has no leader, the join is retried for `wait_s`.
     """
     parsed = parse_join_token(token)
     await check_no_network_overlap(
@@ -101,13 +109,19 @@ async def join_cluster(
     endpoint = address if ":" in address else f"{address}:{API_PORT}"
     endpoint = endpoint.removeprefix("https://").rstrip("/")
     print_message(f"contacting {endpoint} ...")
-    ca_pem = await fetch_cluster_ca(endpoint, parsed.fingerprint, print_message)
-    key_pem = _load_or_create_key(installation, name, host)
-    response = await request_join(
-        endpoint, ca_pem, _build_join_request(parsed, name, host, key_pem)
+
+    async def register() -> tuple[JoinResponse, TlsIdentity, bytes]:
+        ca_pem = await fetch_cluster_ca(endpoint, parsed.fingerprint, print_message)
+        key_pem = _load_or_create_key(installation, name, host)
+        response = await request_join(
+            endpoint, ca_pem, _build_join_request(parsed, name, host, key_pem)
+        )
+        identity = TlsIdentity(response.certificate.encode(), key_pem, response.ca.encode())
+        return response, identity, await _fetch_cluster_key_from_any(response, identity, name)
+
+    response, identity, cluster_key = await _retry_while_unavailable(
+        register, wait_s, print_message
     )
-    identity = TlsIdentity(response.certificate.encode(), key_pem, response.ca.encode())
-    cluster_key = await _fetch_cluster_key_from_any(response, identity, name)
     print_message(
         f"{response.cluster} registered this machine as {name}, node number {response.number}"
     )
@@ -137,6 +151,38 @@ async def join_cluster(
     )
     (installation.data_dir / "joining.key").unlink(missing_ok=True)
     return joined
+
+
+async def _retry_while_unavailable(
+    attempt: Callable[[], Awaitable[T]], wait_s: float, print_message: PrintMessage
+) -> T:
+    """Call `attempt` until it succeeds, or `wait_s` has passed. An error that waiting cannot fix,
+    such as a rejected token or another cluster's CA, is raised at once.
+    """
+    deadline = time.monotonic() + wait_s
+    last_reason = ""
+    while True:
+        try:
+            return await attempt()
+        except MillError as error:
+            if not wait_s or error.status not in (
+                HTTPStatus.SERVICE_UNAVAILABLE,
+                HTTPStatus.TOO_MANY_REQUESTS,
+            ):
+                raise
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
+                raise Unavailable(
+                    f"cannot join within {format_approximate_duration(wait_s)}: {error.what}",
+                    at=error.at,
+                    hint=error.hint,
+                ) from error
+            if error.what != last_reason:
+                last_reason = error.what
+                print_message(
+                    f"{error.what}; retrying for up to {format_approximate_duration(remaining_s)}"
+                )
+        await asyncio.sleep(min(JOIN_RETRY_INTERVAL_S, remaining_s))
 
 
 def _load_or_create_key(installation: NodeInstallation, name: str, host: str) -> bytes:

@@ -58,6 +58,9 @@ _advertise_option = click.option(
 _name_option = click.option(
     "--name", default="", metavar="NAME", help="Node name (default: the host name)"
 )
+_start_option = click.option(
+    "--start", is_flag=True, help="Start the agent with systemd, now and at every boot"
+)
 
 
 @click.command("init", cls=MillCommand)
@@ -83,9 +86,20 @@ _name_option = click.option(
     help="Do not encrypt container traffic between nodes; for networks that are "
     "private or already encrypted",
 )
+@_start_option
+@click.option(
+    "--if-needed", is_flag=True, help="Succeed if this machine has already created a cluster"
+)
 @pass_settings
 def initialize_cluster(
-    settings: CliSettings, data: Path, advertise: str, name: str, prefix: str, clear: bool
+    settings: CliSettings,
+    data: Path,
+    advertise: str,
+    name: str,
+    prefix: str,
+    clear: bool,
+    start: bool,
+    if_needed: bool,
 ) -> None:
     """Create a cluster with this machine as its first node.
 
@@ -94,8 +108,10 @@ def initialize_cluster(
     Examples:
       sudo mill init
       sudo mill init --advertise 10.0.0.1 --cidr 10.88.0.0/16
+      sudo mill init --start --if-needed
     """
     require_linux("init")
+    from reconciler.machine.existing_node import find_first_node
     from reconciler.machine.installation import (
         DISABLE_ENCRYPTION_HINT,
         NodeInstallation,
@@ -109,8 +125,17 @@ def initialize_cluster(
 
     check_prerequisites()
     installation = NodeInstallation(data)
-    installation.check_not_initialized()
     addresses = parse_cluster_prefix(prefix) if prefix else ClusterAddressPlan()
+    if start:
+        _check_agent_can_start(installation)
+    if if_needed and (
+        existing := find_first_node(
+            installation, name, advertise, addresses.prefix, "clear" if clear else ""
+        )
+    ):
+        _finish_existing_node(settings, installation, existing, start, token=None)
+        return
+    installation.check_not_initialized()
     asyncio.run(
         check_no_network_overlap(addresses, installation.resource_name_tag, bootstrapping=True)
     )
@@ -130,6 +155,15 @@ def initialize_cluster(
         addresses.prefix,
         "clear" if clear else "encrypted",
     )
+    print_notice(
+        settings,
+        f"  created cluster {bootstrap.cluster} with this machine as {bootstrap.node}",
+        f"  context {bootstrap.cluster} written to {contexts.contexts_file_path()}",
+    )
+    _start_agent_or_offer(settings, installation, start)
+    print_notice(
+        settings, "        mill token create --join     to add a machine, once the agent is running"
+    )
     if settings.json:
         print_json(
             {
@@ -137,19 +171,9 @@ def initialize_cluster(
                 "node": bootstrap.node,
                 "address": bootstrap.address,
                 "token": bootstrap.token,
+                "changed": True,
             }
         )
-        return
-    print_notice(
-        settings,
-        f"  created cluster {bootstrap.cluster} with this machine as {bootstrap.node}",
-        f"  context {bootstrap.cluster} written to {contexts.contexts_file_path()}",
-    )
-    print_notice(
-        settings,
-        *_offer_agent_start(settings, data),
-        "        mill token create --join     to add a machine, once the agent is running",
-    )
 
 
 @click.command("join", cls=MillCommand)
@@ -157,30 +181,56 @@ def initialize_cluster(
 @_data_option
 @_advertise_option
 @_name_option
+@_start_option
+@click.option(
+    "--if-needed",
+    is_flag=True,
+    help="Succeed if this machine is already a node of the token's cluster",
+)
+@click.option(
+    "--wait",
+    metavar="DURATION",
+    help="Time to keep retrying while the cluster does not respond (default: no retries)",
+)
 @pass_settings
 def join_existing_cluster(
-    settings: CliSettings, at: str, data: Path, advertise: str, name: str
+    settings: CliSettings,
+    at: str,
+    data: Path,
+    advertise: str,
+    name: str,
+    start: bool,
+    if_needed: bool,
+    wait: str | None,
 ) -> None:
     """Add this machine to a cluster.
 
-    Needs --token with a join token. `mill token create --join` prints the complete command.
+    Needs a join token, in --token or MILL_TOKEN. `mill token create --join` prints the complete
+    command.
 
     Arguments:
       ADDR: Address of a node of the cluster
 
     Examples:
       sudo mill join 10.0.0.1:4400 --token "$JOIN_TOKEN"
+      sudo mill join 10.0.0.1:4400 --token "$JOIN_TOKEN" --start --if-needed --wait 10m
     """
     require_linux("join")
+    from reconciler.language.shared_limits_and_parsers import parse_duration_ms
     from reconciler.machine import join_and_leave
+    from reconciler.machine.existing_node import find_joined_node
     from reconciler.machine.installation import (
         NodeInstallation,
         check_prerequisites,
         resolve_advertise_address,
     )
 
+    wait_ms = 0 if wait is None else parse_duration_ms(wait)
+    if wait_ms is None:
+        raise click.UsageError("--wait must be a duration such as 90s or 10m")
     check_prerequisites()
-    if not settings.token:
+    token = settings.token or os.environ.get("MILL_TOKEN", "")
+    if not token:
         raise Malformed(
             "cannot join: a join token is required",
             hint="create one on an existing node with: mill token create --join; "
@@ -189,13 +239,20 @@ def join_existing_cluster(
     at = contexts.validate_node_address(at)
     at = at.partition("://")[2] or at
     installation = NodeInstallation(data)
+    if start:
+        _check_agent_can_start(installation)
+    if if_needed and (existing := find_joined_node(installation, token, name, advertise)):
+        _finish_existing_node(
+            settings, installation, existing, start, number=existing.local_peer.number
+        )
+        return
     installation.check_not_initialized()
     _warn_of_host_problems(settings, installation)
     joined = asyncio.run(
         join_and_leave.join_cluster(
             installation,
             at,
-            settings.token,
+            token,
             _validate_node_name(name),
             resolve_advertise_address(advertise),
             lambda text: print_notice(settings, f"  {text}"),
@@ -208,8 +265,15 @@ def join_existing_cluster(
                     str(installation.data_dir),
                 ),
             ),
+            wait_ms / 1000,
         )
     )
+    print_notice(
+        settings,
+        f"  joined {joined.cluster} as {joined.node}",
+        f"  context {joined.cluster} written to {contexts.contexts_file_path()}",
+    )
+    _start_agent_or_offer(settings, installation, start)
     if settings.json:
         print_json(
             {
@@ -217,15 +281,9 @@ def join_existing_cluster(
                 "node": joined.node,
                 "number": joined.number,
                 "address": joined.addresses[0],
+                "changed": True,
             }
         )
-        return
-    print_notice(
-        settings,
-        f"  joined {joined.cluster} as {joined.node}",
-        f"  context {joined.cluster} written to {contexts.contexts_file_path()}",
-    )
-    print_notice(settings, *_offer_agent_start(settings, data))
 
 
 @click.command("agent", cls=MillCommand)
@@ -505,6 +563,77 @@ def _validate_node_name(name: str) -> str:
 
 def _agent_command_line(data: Path) -> str:
     return "mill agent" if data == MACHINE_DATA_DIR else f"mill agent --data {data}"
+
+
+def _finish_existing_node(
+    settings: CliSettings,
+    installation: NodeInstallation,
+    config: NodeConfig,
+    start: bool,
+    **json_fields: object,
+) -> None:
+    """Report that this machine is already the requested node, and start its agent if requested,
+    which an interrupted earlier run may not have done.
+    """
+    print_notice(settings, f"  this machine is already node {config.name} of {config.cluster}")
+    changed = start and _start_agent(settings, installation)
+    if settings.json:
+        print_json(
+            {
+                "cluster": config.cluster,
+                "node": config.name,
+                "address": f"https://{config.local_peer.api_address}",
+                **json_fields,
+                "changed": changed,
+            }
+        )
+
+
+def _check_agent_can_start(installation: NodeInstallation) -> None:
+    """Raise Malformed if `--start` cannot work, before the command changes the machine."""
+    from reconciler.machine.installation import DEFAULT_DATA_DIR, has_systemd
+
+    data_dir = installation.data_dir
+    if not has_systemd():
+        raise Malformed(
+            "cannot start the agent: this machine does not run systemd",
+            hint=f"omit --start, then run: {_agent_command_line(data_dir)}",
+        )
+    if data_dir != DEFAULT_DATA_DIR.resolve():
+        raise Malformed(
+            f"cannot start the agent: its systemd unit uses {DEFAULT_DATA_DIR}, not {data_dir}",
+            hint=f"omit --start, then install the unit from: mill agent --unit --data {data_dir}",
+        )
+
+
+def _start_agent_or_offer(
+    settings: CliSettings, installation: NodeInstallation, start: bool
+) -> None:
+    if start:
+        _start_agent(settings, installation)
+    else:
+        print_notice(settings, *_offer_agent_start(settings, installation.data))
+
+
+def _start_agent(settings: CliSettings, installation: NodeInstallation) -> bool:
+    """Start the agent now and at every boot, and wait until it responds. Return False if it was
+    already enabled and running. Raises MillError if it does not respond.
+    """
+    from reconciler.machine.installation import enable_systemd_unit, is_systemd_unit_in_service
+
+    changed = not is_systemd_unit_in_service()
+    if changed:
+        print_notice(settings, "  starting the agent ...")
+        enable_systemd_unit()
+    if not asyncio.run(_wait_for_agent()):
+        raise _last_agent_failure(installation, is_restarting=False) or MillError(
+            f"the agent does not respond {AGENT_START_TIMEOUT_S:.0f} seconds after its start",
+            at=str(installation.data_dir),
+            hint="check its log with: journalctl -u mill; then repeat this command with "
+            "--if-needed",
+        )
+    print_notice(settings, f"  {'started' if changed else 'running'}: systemctl status mill")
+    return changed
 
 
 def _offer_agent_start(settings: CliSettings, data: Path) -> tuple[str, ...]:
