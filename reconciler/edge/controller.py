@@ -19,6 +19,7 @@ import msgspec
 import structlog
 
 from reconciler.edge.dns import control_messages
+from reconciler.edge.envoy.ipv6_listeners import Ipv6Listeners
 from reconciler.edge.envoy.process import EnvoyError, EnvoyProcess
 from reconciler.edge.envoy.supervisor import EnvoySupervisor
 from reconciler.edge.envoy.tcp_udp_ports import (
@@ -49,6 +50,7 @@ from reconciler.fsm.state import State
 from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
 from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.net.ipv6_addresses import list_ipv6_addresses
 from reconciler.pki.certificates import TlsIdentity
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
 
@@ -112,6 +114,7 @@ class EdgeController:
             lambda: self._supervisor.upstreams_with_open_connections(PORT_NAME_PREFIX),
             self._on_ports_changed,
         )
+        self._ipv6 = Ipv6Listeners(builder.ingress, self._supervisor.pids, self._on_ports_changed)
         self._table = EdgeRoutingTable()
         self._avoided_networks: frozenset[str] = frozenset()
         self._recovered_at: dict[str, float] = {}
@@ -160,7 +163,12 @@ class EdgeController:
     def warnings(self) -> tuple[str, ...]:
         """Non-fatal problems: ports or features that the edge is running without."""
         nat_warnings = (self._nat.warning,) if self._nat and self._nat.warning else ()
-        return (*self._ports.warnings, *self._supervisor.warnings, *nat_warnings)
+        port_warnings = *self._ports.warnings, *self._ipv6.warnings
+        return (*port_warnings, *self._supervisor.warnings, *nat_warnings)
+
+    def list_ingress_ipv6_addresses(self) -> tuple[str, ...]:
+        """Return the IPv6 addresses at which this node answers HTTP requests."""
+        return list_ipv6_addresses() if self._ipv6.is_http_open else ()
 
     def envoy_pids(self) -> list[int]:
         """Return the IDs of the Envoy processes that hold this node's ports."""
@@ -206,6 +214,7 @@ class EdgeController:
                 group.create_task(self._supervisor.run())
                 group.create_task(self._watch_drains())
                 group.create_task(self._ports.poll_unavailable_ports())
+                group.create_task(self._ipv6.poll_closed_ports())
                 if self._nat:
                     group.create_task(self._nat.run())
                 group.create_task(self._watch_state(ledger, state))
@@ -341,11 +350,13 @@ class EdgeController:
         self._envoy_error = publication.error
         if publication.nacks:
             self._ports.clear_open_ports_cache()
+            self._ipv6.record_rejections(publication.nacks)
 
     def _build_resources(self, state: State) -> XdsResources:
         new_services = (service for service in state.services.values() if not service.live)
         specs = (service_spec_used_for_routing(state, service) for service in new_services)
-        return self._builder.build(self._table, filter(None, specs))
+        resources = self._builder.build(self._table, filter(None, specs))
+        return self._ipv6.add_to(resources, self._table.ports)
 
     async def _publish_dns(self, state: State) -> None:
         try:

@@ -19,7 +19,7 @@ _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLMSG_DONE, _NLMSG_ERROR = 4, 20, 3, 
 _DUMP_FLAGS = 0x301  # NLM_F_REQUEST | NLM_F_DUMP
 _NETLINK_HEADER = struct.Struct("=IHHII")  # nlmsghdr
 _DIAG_REQUEST = struct.Struct("=BBBxI48x")  # inet_diag_req_v2: family, protocol, extensions, states
-_DIAG_RESPONSE = struct.Struct("=4x2s62xI")  # inet_diag_msg: the port, and last the inode
+_DIAG_RESPONSE = struct.Struct("=B3x2s62xI")  # inet_diag_msg: family, port, and last the inode
 _LISTEN_STATE, _UNCONNECTED_STATE = 1 << 10, 1 << 7
 """State masks (TCP_LISTEN, TCP_CLOSE) for listening TCP and unconnected UDP sockets."""
 
@@ -33,6 +33,7 @@ class ListeningSocket(NamedTuple):
     protocol: ListenProtocol
     port: int
     inode: int
+    family: int = socket.AF_INET
 
 
 def listening_sockets() -> Iterator[ListeningSocket]:
@@ -43,14 +44,24 @@ def listening_sockets() -> Iterator[ListeningSocket]:
     return parse_socket_dump(dump_listening_sockets())
 
 
+def port_inodes(key: PortKey, family: int | None = None) -> set[int]:
+    """Return the inodes of the sockets on a port, of one address family or of both."""
+    return {
+        sock.inode
+        for sock in listening_sockets()
+        if (sock.protocol, sock.port) == key and family in (None, sock.family)
+    }
+
+
 def parse_socket_dump(dump: SocketDump) -> Iterator[ListeningSocket]:
     """Yield the sockets in a result of `dump_listening_sockets`."""
     for protocol, messages in dump:
         offset = 0
         while offset < len(messages):
             size = _NETLINK_HEADER.unpack_from(messages, offset)[0]
-            port, inode = _DIAG_RESPONSE.unpack_from(messages, offset + _NETLINK_HEADER.size)
-            yield ListeningSocket(protocol, int.from_bytes(port), inode)
+            start = offset + _NETLINK_HEADER.size
+            family, port, inode = _DIAG_RESPONSE.unpack_from(messages, start)
+            yield ListeningSocket(protocol, int.from_bytes(port), inode, family)
             offset += (size + 3) & ~3
 
 
@@ -120,12 +131,24 @@ def is_port_free(address: str, protocol: ListenProtocol, port: int) -> bool:
 
     Other bind errors are left for the caller to encounter.
     """
+    error = probe_port(address, protocol, port)
+    return error is None or error.errno != errno.EADDRINUSE
+
+
+def probe_port(address: str, protocol: ListenProtocol, port: int) -> OSError | None:
+    """Bind a port briefly, and return the error if that fails.
+
+    Raises OSError if the kernel lacks the address's family.
+    """
     kind = socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM
-    with socket.socket(socket.AF_INET, kind) as probe:
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with socket.socket(family, kind) as probe:
+        if family == socket.AF_INET6:
+            probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         if protocol == "tcp":  # an earlier listener's connections may be in TIME_WAIT
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((address, port))
         except OSError as error:
-            return error.errno != errno.EADDRINUSE
-    return True
+            return error
+    return None

@@ -43,7 +43,7 @@ def create_ipv4_socket_in_netns(netns: str | None, kind: int) -> socket.socket:
 
 
 def duplicate_bound_sockets(pid: int) -> Iterator[socket.socket]:
-    """Yield a duplicate of each bound IPv4 socket of another process.
+    """Yield a duplicate of each bound IP socket of another process.
 
     The other process keeps its sockets, and the caller must close the duplicates. Raises OSError if
     the process is gone, or access is denied (by a container's seccomp profile or ptrace_scope 3).
@@ -60,7 +60,7 @@ def duplicate_bound_sockets(pid: int) -> Iterator[socket.socket]:
                         continue  # closed since it was listed
                     raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
                 sock = socket.socket(fileno=local_fd)
-                if sock.family == socket.AF_INET and sock.getsockname()[1]:
+                if sock.family in (socket.AF_INET, socket.AF_INET6) and sock.getsockname()[1]:
                     yield sock
                 else:
                     sock.close()

@@ -296,7 +296,10 @@ class PortUsageMonitor:
         This takes a millisecond, unless a program has bound or released a port.
         """
         inodes_by_port: dict[PortKey, set[int]] = {}
+        ipv4_inodes = set()
         for bound_socket in parse_socket_dump(dump or dump_listening_sockets()):
+            if bound_socket.family == socket.AF_INET:
+                ipv4_inodes.add(bound_socket.inode)
             if bound_socket.port < FIRST_EPHEMERAL_PORT:
                 inodes_by_port.setdefault((bound_socket.protocol, bound_socket.port), set()).add(
                     bound_socket.inode
@@ -307,9 +310,9 @@ class PortUsageMonitor:
         self._last_sockets = current
         edge_sockets = set().union(*map(socket_inodes, self._pids()))
         others = {
-            key: inodes
+            key: inodes - edge_sockets  # The edge may have the port only on IPv6.
             for key, inodes in current.items()
-            if not inodes & edge_sockets and not is_port_free(self._address, *key)
+            if not inodes & ipv4_inodes & edge_sockets and not is_port_free(self._address, *key)
         }
         # Finding an owner reads the descriptors of all processes, so do it only for new sockets.
         other_inodes = set().union(*others.values())

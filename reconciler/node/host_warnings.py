@@ -11,6 +11,7 @@ from reconciler.executor.builds.sandbox import (
 )
 from reconciler.executor.containerd.apparmor import HOST_APPARMOR, AppArmor
 from reconciler.executor.rpc.messages import MachineFault
+from reconciler.net.ipv6_addresses import is_ipv6_enabled
 from reconciler.util.clock import Clock
 
 MAX_RESULT_AGE_S = 10.0
@@ -61,4 +62,12 @@ def find_missing_optional_features(apparmor: AppArmor = HOST_APPARMOR) -> tuple[
         )
     elif apparmor.error:
         advisories.append(MachineFault("apparmor", f"{unconfined}: {apparmor.error}"))
+    if not is_ipv6_enabled():
+        advisories.append(
+            MachineFault(
+                "ipv6",
+                "IPv6 is disabled in the kernel, so the ingress serves only IPv4: create no AAAA "
+                "record for this machine",
+            )
+        )
     return tuple(advisories)

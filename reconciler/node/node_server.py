@@ -613,6 +613,7 @@ class NodeServer:
             faults=(*self.host_monitor.faults, *self.tunnels.faults),
             advisories=self.optional_features.list_missing(),
             cdi_devices=list_device_names(),
+            ipv6_addresses=edge.list_ingress_ipv6_addresses() if edge else (),
         )
 
     def _outdated_companion_warnings(self) -> Iterator[str]:

@@ -217,6 +217,7 @@ def test_renewal_times_are_spread_across_window_by_host() -> None:
         (["10.0.0.1", "2a01::5"], "its AAAA record points to 2a01::5"),
         (["10.0.0.1"], "resolves only to 10.0.0.1, which is not publicly reachable"),
         (["10.0.0.1", "9.9.9.9"], ""),
+        (["9.9.9.9", "2a01::1"], "check that port 80 of 2a01::1 is open"),
     ],
 )
 async def test_validation_failure_reports_suspicious_dns_records(
@@ -229,7 +230,9 @@ async def test_validation_failure_reports_suspicious_dns_records(
         make_account(), directory="https://acme-v02.api.letsencrypt.org/directory"
     )
     assert not machine.submit(c.SetAcmeAccount(letsencrypt_account))
-    diagnosis = await HostDnsChecker(resolve_host).diagnose(HOST, machine.state)
+    diagnosis = await HostDnsChecker(resolve_host, lambda: ["2a01::1"]).diagnose(
+        HOST, machine.state
+    )
     assert expected in diagnosis
     assert bool(expected) is bool(diagnosis)
 
@@ -241,9 +244,11 @@ async def test_validation_failure_reports_suspicious_dns_records(
         (["127.0.1.1", "::1"], ""),
         (["127.0.1.1", "9.9.9.9"], "resolves to 9.9.9.9, which is not a node"),
         ([], "has no address"),
+        (["2a01::1"], ""),
+        (["2a01::5"], "resolves to 2a01::5, which is not a node"),
     ],
 )
-async def test_loopback_answer_from_etc_hosts_does_not_prevent_an_order(
+async def test_order_needs_a_node_address_or_a_loopback_answer_from_etc_hosts(
     machine: FsmDriver, addresses: list[str], error: str
 ) -> None:
     async def resolve_host(_: str) -> list[str]:
@@ -252,7 +257,7 @@ async def test_loopback_answer_from_etc_hosts_does_not_prevent_an_order(
     nodes = {
         name: replace(node, api="192.0.2.1:4400") for name, node in machine.state.nodes.items()
     }
-    check = HostDnsChecker(resolve_host).check_resolves_to_cluster
+    check = HostDnsChecker(resolve_host, lambda: ["2a01::1"]).check_resolves_to_cluster
     if error:
         with pytest.raises(HostDoesNotResolveToClusterError, match=error):
             await check(HOST, replace(machine.state, nodes=nodes))

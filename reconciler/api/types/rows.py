@@ -456,10 +456,10 @@ class DiskUse(msgspec.Struct, frozen=True):
 
 
 class MissingNodeFeatureNotice(msgspec.Struct, frozen=True):
-    """A notice that a node's machine lacks an optional feature: image building or AppArmor.
+    """A notice that a node's machine lacks an optional feature: image building, AppArmor or IPv6.
 
-    `kind` is `build` or `apparmor`. `command` provides the feature when it is run on that machine,
-    or is empty.
+    `kind` is `build`, `apparmor` or `ipv6`. `command` provides the feature when it is run on that
+    machine, or is empty.
     """
 
     kind: str

@@ -94,6 +94,9 @@ class IngressConfig(msgspec.Struct, frozen=True):
 HTTP3_LISTENER = "http3"
 """The name of the HTTP/3 listener."""
 
+IPV6_SUFFIX = "/ipv6"
+"""The name suffix of a listener's copy on IPv6 (`ipv6_listeners.py`)."""
+
 
 def build_http_listener(ingress: IngressConfig) -> Any:
     """Build the ingress listener for plain HTTP."""

@@ -818,6 +818,7 @@ def _retry_after_s(rate: RequestRate | None) -> int:
 def to_cidr_range(network: str) -> dict[str, Any]:
     """Convert a network or a single address to Envoy's CidrRange."""
     address, _, length = network.partition("/")
+    address = address.partition("%")[0]  # With an IPv6 zone, Envoy would reject all routes.
     return {"address_prefix": address, "prefix_len": int(length or (128 if ":" in address else 32))}
 
 

@@ -18,7 +18,7 @@ import msgspec
 import structlog
 from envoy.config.listener.v3 import listener_pb2
 
-from reconciler.edge.envoy.listeners import HTTP3_LISTENER
+from reconciler.edge.envoy.listeners import HTTP3_LISTENER, IPV6_SUFFIX
 from reconciler.edge.envoy.process import (
     PREDECESSOR_SUFFIX,
     SUCCESSOR_SUFFIX,
@@ -121,7 +121,7 @@ class EnvoySupervisor:
         async with self._publishing:
             self._save_index(index)
             self._newest = index, resources
-            if self._http3.is_stale(resources):
+            if self._http3.needs_update(resources):
                 self._http3_pending.set()
             immediate = self._http3.keep_existing_listener_in_update(resources)
             try:
@@ -217,12 +217,12 @@ class EnvoySupervisor:
             self._http3_pending.clear()
             async with self._publishing:
                 index, resources = self._newest
-                if self._draining is not None or not self._http3.is_stale(resources):
+                if self._draining is not None or not self._http3.needs_update(resources):
                     continue  # woken again when the draining Envoy exits
                 publication = await self._ads.publish_xds_resources(index, resources)
                 self._http3.record_envoy_response(resources, publication.nacks)
-                if self._http3.rejection:
-                    log.warning("no_http3", reason=self._http3.rejection)
+                if self._http3.rejections:
+                    log.warning("no_http3", reason="; ".join(self._http3.rejections.values()))
                     await self._ads.publish_xds_resources(
                         index, self._http3.keep_existing_listener_in_update(resources)
                     )
@@ -241,14 +241,15 @@ class EnvoySupervisor:
     @property
     def is_http3_listener_outdated(self) -> bool:
         """True if HTTP/3 is being served with an outdated listener."""
-        return self._http3.current is not None and self._http3.is_stale(self._newest[1])
+        return any(self._http3.is_stale(self._newest[1], name) for name in self._http3.current)
 
     @property
     def warnings(self) -> tuple[str, ...]:
         """A message for each feature that Envoy is running without."""
         warnings = []
-        if reason := self._http3.rejection:
-            warnings.append(f"HTTP/3 is unavailable, so clients use HTTP/2: {reason}")
+        if rejection := min(self._http3.rejections.items(), default=None):
+            scope = "" if rejection[0] == HTTP3_LISTENER else " on IPv6"
+            warnings.append(f"HTTP/3 is unavailable{scope}, so clients use HTTP/2: {rejection[1]}")
         if reason := self._ads.envoy_module_load_error:
             warnings.append(
                 "Envoy cannot load the module that corrects malformed HTTP responses, so they get "
@@ -262,6 +263,10 @@ class EnvoySupervisor:
             await handover.start(*self._newest)
             async with self._publishing:
                 index, resources = self._newest
+                # The old Envoy must not bind a port after its sockets have been listed.
+                await self._ads.publish_xds_resources(
+                    index, self._http3.keep_existing_listener_in_update(resources)
+                )
                 successor_http3 = Http3ListenerState()
                 await handover.take_over_ports(
                     index, successor_http3.keep_existing_listener_in_update(resources)
@@ -505,36 +510,47 @@ def _with_shared_ports(resources: XdsResources) -> XdsResources:
 # by sender instead of by connection. Browsers that cannot connect fall back to HTTP/2.
 
 
-class Http3ListenerState:
-    """Tracks which version of the HTTP/3 listener one Envoy process is running.
+_HTTP3_LISTENERS = (HTTP3_LISTENER, HTTP3_LISTENER + IPV6_SUFFIX)
 
-    `rejection` is Envoy's error message if it rejected the listener.
+
+class Http3ListenerState:
+    """Tracks which versions of the HTTP/3 listeners one Envoy process is running.
+
+    `rejections` has Envoy's error message for each listener that it rejected, by name.
     """
 
     def __init__(self) -> None:
-        self.current: SerializedXdsResource | None = None
-        self.rejection = ""
+        self.current: dict[str, SerializedXdsResource] = {}
+        self.rejections: dict[str, str] = {}
 
     def keep_existing_listener_in_update(self, resources: XdsResources) -> XdsResources:
-        """Return a copy of the xDS resources in which the HTTP/3 listener is replaced by the
+        """Return a copy of the xDS resources in which each HTTP/3 listener is replaced by the
         version that Envoy already runs, or omitted if it runs none.
         """
         others = {
             name: listener
             for name, listener in resources.get(LDS, {}).items()
-            if name != HTTP3_LISTENER
+            if name not in _HTTP3_LISTENERS
         }
-        return {
-            **resources,
-            LDS: {**others, **({HTTP3_LISTENER: self.current} if self.current else {})},
-        }
+        return {**resources, LDS: others | self.current}
 
-    def is_stale(self, resources: XdsResources) -> bool:
-        """Return True if the HTTP/3 listener in `resources` differs from the one that Envoy has."""
-        desired = resources.get(LDS, {}).get(HTTP3_LISTENER)
-        return (desired and desired.version) != (self.current and self.current.version)
+    def is_stale(self, resources: XdsResources, name: str) -> bool:
+        """Return True if a listener in `resources` differs from the one that Envoy has."""
+        desired, current = resources.get(LDS, {}).get(name), self.current.get(name)
+        return (desired and desired.version) != (current and current.version)
+
+    def needs_update(self, resources: XdsResources) -> bool:
+        """Return True if any HTTP/3 listener is stale."""
+        return any(self.is_stale(resources, name) for name in _HTTP3_LISTENERS)
 
     def record_envoy_response(self, resources: XdsResources, nacks: tuple[str, ...]) -> None:
-        """Record whether Envoy accepted the HTTP/3 listener in `resources`."""
-        self.rejection = next((nack for nack in nacks if f"{HTTP3_LISTENER}:" in nack), "")
-        self.current = None if self.rejection else resources.get(LDS, {}).get(HTTP3_LISTENER)
+        """Record whether Envoy accepted the HTTP/3 listeners in `resources`."""
+        desired = resources.get(LDS, {})
+        self.rejections = {
+            name: nack for name in _HTTP3_LISTENERS for nack in nacks if f"{name}:" in nack
+        }
+        self.current = {
+            name: desired[name]
+            for name in _HTTP3_LISTENERS
+            if name in desired and name not in self.rejections
+        }

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import socket
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
@@ -27,7 +28,7 @@ from reconciler.edge.envoy.upstreams import build_cluster_load_assignment, build
 from reconciler.edge.listening_sockets import (
     PortKey,
     is_port_free,
-    listening_sockets,
+    port_inodes,
     socket_inodes,
     socket_owner_names,
 )
@@ -288,7 +289,7 @@ class TcpUdpPortTracker:
         for key in self._conflicts.keys() - (set() if refresh else before.keys()):
             names: dict[int, str] = {}
             with contextlib.suppress(OSError):
-                names = await asyncio.to_thread(socket_owner_names, _port_inodes(key))
+                names = await asyncio.to_thread(socket_owner_names, self._other_inodes(key))
             owner = next(iter(names.values()), "")
             if before.get(key) != owner:
                 self._owners[key] = owner
@@ -301,11 +302,11 @@ class TcpUdpPortTracker:
         restart.
         """
         try:
-            inodes = _port_inodes(key)
+            inodes = port_inodes(key, socket.AF_INET)
         except OSError:
             return True  # unknown; if this is wrong, Envoy reports it
         return bool(inodes) and any(inodes & socket_inodes(pid) for pid in self._pids())
 
-
-def _port_inodes(key: PortKey) -> set[int]:
-    return {sock.inode for sock in listening_sockets() if (sock.protocol, sock.port) == key}
+    def _other_inodes(self, key: PortKey) -> set[int]:
+        """Return the sockets on a port, except Envoy's, which may have it on IPv6."""
+        return port_inodes(key).difference(*map(socket_inodes, self._pids()))

@@ -124,6 +124,11 @@ class XdsResourceBuilder:
         self._current_cache: dict[Hashable, Any] = {}
 
     @property
+    def ingress(self) -> IngressConfig:
+        """The addresses and ports of the listeners."""
+        return self._ingress
+
+    @property
     def raw_ports_listen_address(self) -> str:
         """The IP address on which Envoy listens for published TCP and UDP ports."""
         return self._ingress.raw_ports_address or self._ingress.address

@@ -361,6 +361,7 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     `faults`: problems on the machine, with their fixes.
     `advisories`: optional parts that the machine lacks, which raise no alarm.
     `cdi_devices`: the CDI names of its devices, such as GPUs.
+    `ipv6_addresses`: the IPv6 addresses of its ingress.
     """
 
     at_ms: int
@@ -379,6 +380,7 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     faults: tuple[MachineFault, ...] = added_in_format(1, ())
     advisories: tuple[MachineFault, ...] = added_in_format(1, ())
     cdi_devices: tuple[str, ...] = added_in_format(1, ())
+    ipv6_addresses: tuple[str, ...] = added_in_format(1, ())
 
 
 class NodeInventory(VersionedStruct, frozen=True, tag="inventory", kw_only=True):

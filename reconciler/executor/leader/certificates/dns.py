@@ -40,11 +40,17 @@ class HostDnsChecker:
     """Checks that hosts resolve to the cluster.
 
     `resolve` returns a host's addresses from the name servers that containers use, and raises
-    MillError if they do not respond.
+    MillError if they do not respond. `list_ipv6_addresses` returns those that the nodes report for
+    their ingress.
     """
 
-    def __init__(self, resolve: Callable[[str], Awaitable[list[str]]]) -> None:
+    def __init__(
+        self,
+        resolve: Callable[[str], Awaitable[list[str]]],
+        list_ipv6_addresses: Callable[[], Iterable[str]] = tuple,
+    ) -> None:
         self._resolve = resolve
+        self._list_ipv6_addresses = list_ipv6_addresses
 
     async def check_resolves_to_cluster(self, host: str, state: State) -> None:
         """Raise HostDoesNotResolveToClusterError unless the host resolves to a node or a configured
@@ -60,9 +66,7 @@ class HostDnsChecker:
             resolved = await self._resolve(host)
         except MillError as error:
             raise HostDoesNotResolveToClusterError(error.what, hint=error.hint) from error
-        if any(
-            _is_cluster_address(address, node_addresses, extra_networks) for address in resolved
-        ):
+        if any(self._is_cluster_address(address, state) for address in resolved):
             return
         if resolved and not any(map(_is_loopback, node_addresses)):
             # systemd-resolved answers from /etc/hosts first, where cloud-init maps the machine's
@@ -73,6 +77,8 @@ class HostDnsChecker:
         target = _format_addresses(node_addresses)
         if _uses_public_ca(state) and not any(map(_is_global, node_addresses)):
             target = f"the public address of your nodes (their private addresses are {target})"
+        if public_ipv6 := sorted(filter(_is_global, self._list_ipv6_addresses())):
+            target += f" (for IPv6: {_format_addresses(public_ipv6)})"
         if not resolved:
             raise HostDoesNotResolveToClusterError(
                 f"{host} has no address in DNS", hint=f"point it to {target}"
@@ -101,7 +107,7 @@ class HostDnsChecker:
             for address in resolved
             if ":" in address
             and not _is_loopback(address)
-            and not _is_cluster_address(address, _node_addresses(state), extra_networks)
+            and not self._is_cluster_address(address, state)
         ]
         if foreign_ipv6 and ANY_ADDRESS not in extra_networks:
             return (
@@ -113,7 +119,21 @@ class HostDnsChecker:
                 f"from this cluster it resolves only to {_format_addresses(resolved)}, which is "
                 "not publicly reachable: check its public DNS records"
             )
+        if own_ipv6 := sorted(set(resolved).intersection(self._list_ipv6_addresses())):
+            return (
+                f"certificate authorities try its AAAA record first: check that port 80 of "
+                f"{own_ipv6[0]} is open in the firewalls of the machine and the provider"
+            )
         return ""
+
+    def _is_cluster_address(self, address: str, state: State) -> bool:
+        extra_networks = state.acme.addresses if state.acme else ()
+        ip = ipaddress.ip_address(address)
+        return (
+            address in _node_addresses(state)
+            or str(ip) in self._list_ipv6_addresses()
+            or any(ip in ipaddress.ip_network(network) for network in extra_networks)
+        )
 
 
 PUBLIC_CA_DOMAINS = ("letsencrypt.org", "zerossl.com", "pki.goog", "ssl.com", "buypass.com")
@@ -136,15 +156,6 @@ def _is_loopback(address: str) -> bool:
 def _node_addresses(state: State) -> list[str]:
     """Return the IP addresses of all nodes."""
     return sorted({node.api.rpartition(":")[0].strip("[]") for node in state.nodes.values()})
-
-
-def _is_cluster_address(
-    address: str, node_addresses: Iterable[str], extra_networks: Iterable[str]
-) -> bool:
-    ip = ipaddress.ip_address(address)
-    return address in node_addresses or any(
-        ip in ipaddress.ip_network(network) for network in extra_networks
-    )
 
 
 def _format_addresses(addresses: list[str]) -> str:
