@@ -1,0 +1,21 @@
+#!/usr/bin/env bash
+# Builds the manual into build/site, or into the directory given as the argument.
+# MkDocs has its own environment, so that it is not in .venv or on servers. `--install` only creates that.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+venv=build/docs-venv
+if ! cmp -s requirements-docs.lock $venv/installed.lock; then
+  echo "installing MkDocs into $venv"
+  rm -rf $venv
+  "${PYTHON:-python3}" -m venv $venv \
+    || { echo "error: cannot create $venv: check that python3-venv is installed" >&2; exit 1; }
+  $venv/bin/python -m pip install -qq --disable-pip-version-check --no-compile --no-deps --require-hashes \
+    -r requirements-docs.lock || { echo "error: pip could not install requirements-docs.lock" >&2; exit 1; }
+  cp requirements-docs.lock $venv/installed.lock
+fi
+[ "${1:-}" != --install ] || exit 0
+
+site=${1:-build/site}
+NO_MKDOCS_2_WARNING=1 $venv/bin/python -m mkdocs build --site-dir "$(realpath -m "$site")"
+echo "wrote $site; to read it with search, run: python3 -m http.server -b 127.0.0.1 -d $site"

@@ -1,0 +1,57 @@
+"""MkDocs hooks that adapt pages written for a forge to the site."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files, InclusionLevel
+from mkdocs.structure.pages import Page
+
+ROOT = Path(__file__).parents[1]
+SEARCH_BOOSTS = {"start": 3, "concepts": 3, "guides": 3, "troubleshooting": 3, "internals": 0.3}
+"""Search ranks the pages to read above the reference, and the pages for developers below it."""
+_LIST_ITEM_RE = re.compile(r"(?:-|\d+\.) ")
+
+
+def on_files(files: Files, config: MkDocsConfig) -> Files:
+    """Add the examples that the manual links to, which are outside `docs/`."""
+    for name in ("repo", "stack"):
+        for path in sorted((ROOT / "examples" / name).rglob("*")):
+            if path.is_file() and "__pycache__" not in path.parts:
+                files.append(
+                    File.generated(
+                        config,
+                        path.relative_to(ROOT).as_posix(),
+                        abs_src_path=str(path),
+                        inclusion=InclusionLevel.INCLUDED,
+                    )
+                )
+    return files
+
+
+def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
+    """Rewrite the links between the manual and the examples, and indent the list items."""
+    if boost := SEARCH_BOOSTS.get(page.file.src_uri.partition("/")[0]):
+        page.meta["search"] = {"boost": boost}
+    markdown = markdown.replace("](../../examples/", "](../examples/")
+    return _indent_list_items(markdown.replace("](../../docs/", "](../../"))
+
+
+def on_page_content(html: str, **_: object) -> str:
+    """Remove the backslash that a forge needs before `|` in the code of a table cell."""
+    return re.sub(r"<td[ >].*?</td>", lambda cell: cell[0].replace("\\|", "|"), html)
+
+
+def _indent_list_items(markdown: str) -> str:
+    """Indent the contents of list items by four spaces, as Python-Markdown requires."""
+    lines, padding, in_fence = [], "", False
+    for line in markdown.split("\n"):
+        if line.startswith("```"):
+            in_fence = not in_fence
+        if line and not line.startswith(" "):
+            marker = None if in_fence else _LIST_ITEM_RE.match(line)
+            padding = " " * (4 - len(marker[0])) if marker else ""
+        lines.append(padding + line if line.startswith(" ") else line)
+    return "\n".join(lines)

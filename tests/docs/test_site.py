@@ -1,0 +1,60 @@
+"""The site builds without a broken link, has a search, and loads nothing from other hosts."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import threading
+from collections.abc import Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from tests.docs.pages import ROOT
+from tests.ui.browser import launch_browser
+
+pytestmark = [
+    pytest.mark.timeout(300),
+    pytest.mark.skipif(not (ROOT / "build/docs-venv").exists(), reason="run `make docs` once"),
+]
+
+_OTHER_HOST = r"""["']?(?:https?:)?//"""
+_LOADED_FROM_OTHER_HOST_RE = re.compile(
+    rf"<(?!a\b)\w+ [^>]*\b(?:src|href)={_OTHER_HOST}[^>]*|(?:url\(|@import ){_OTHER_HOST}"
+    '|class="mermaid"|data-md-component="source"'  # the theme's script fetches for these
+)
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("site")
+    subprocess.run(["bash", ROOT / "scripts/docs.sh", directory], check=True)
+    return directory
+
+
+@pytest.fixture
+def site_url(site: Path) -> Iterator[str]:
+    handler = partial(SimpleHTTPRequestHandler, directory=site)
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}/"
+        server.shutdown()
+
+
+def test_no_file_of_the_site_loads_from_another_host(site: Path) -> None:
+    files = [path for path in site.rglob("*") if path.suffix in (".html", ".css", ".svg")]
+    assert len(files) > 40
+    found = {path: _LOADED_FROM_OTHER_HOST_RE.findall(path.read_text()) for path in files}
+    assert {path: matches for path, matches in found.items() if matches} == {}
+
+
+def test_search_finds_a_page_with_requests_only_to_the_site(site_url: str) -> None:
+    with launch_browser("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1") as page:
+        page.set_viewport(1280, 800)
+        page.navigate(f"{site_url}index.html?q=quorum")
+        page.wait_until("document.querySelector('.md-search-result__link[href*=machines]')")
+        requested = page.evaluate("performance.getEntriesByType('resource').map(e => e.name)")
+    assert requested
+    assert [url for url in requested if not url.startswith(site_url)] == []
