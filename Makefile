@@ -2,6 +2,8 @@
 # make demo      run an end-to-end demo with real containers, in under two minutes
 # make package   build a Debian package in dist/; for another architecture: make package ARCH=arm64
 # make package FOR_PYTHON=3.12  build it for another Python version, such as that of Ubuntu 24.04
+# make release URL=https://… KEY=FINGERPRINT  write packages, a signed apt repository, the wheel and the manual to dist/release/
+# make release TARGETS=debian12-amd64  write a local trial with a temporary key, and only some packages
 # make format    format the code
 # make check     check the formatting, and run the linter and the type checker
 # make unit      run the fast tests that need no containers
@@ -20,14 +22,14 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTHON ?= $(firstword $(wildcard /usr/bin/python3) python3)
 BIN := .venv/bin
 STAMP := .venv/.installed
-PACKAGES := python3-venv git containerd runc nftables iproute2 slirp4netns dnsutils curl docker-registry skopeo tcc busybox-static procps ca-certificates systemd openssh-client openssh-server gpg gpg-agent gpgv restic tini e2fsprogs pebble wireguard-tools wireguard-go
+PACKAGES := python3-venv git containerd runc nftables iproute2 slirp4netns dnsutils curl docker-registry skopeo tcc busybox-static procps ca-certificates systemd openssh-client openssh-server gpg gpg-agent gpgv restic tini e2fsprogs pebble wireguard-tools wireguard-go apt-utils
 TEST_PACKAGES := chromium fonts-dejavu-core
 BENCH_PACKAGES := buildah etcd-server nginx haproxy caddy nghttp2-client wrk $(TEST_PACKAGES)
 QEMU_PACKAGE = qemu-system-$(if $(filter aarch64,$(shell uname -m)),arm,x86)
 SOAK_PACKAGES = haproxy gcc libc6-dev mmdebstrap $(QEMU_PACKAGE) $(if $(shell command -v go),,golang-go) $(TEST_PACKAGES)
 
 .DEFAULT_GOAL := help
-.PHONY: help envoy-module package screenshots demo test format check unit bench soak soak-mutants install clean
+.PHONY: help envoy-module package release screenshots demo test format check unit bench soak soak-mutants install clean
 
 help:
 	@sed -n 's/^# \(make .*\)/\1/p' Makefile
@@ -40,6 +42,9 @@ $(STAMP): requirements.lock pyproject.toml Makefile reconciler/buildkitd/go.sum
 
 package: $(STAMP)
 	@$(BIN)/python -m debian.build $(ARCH) $(if $(FOR_PYTHON),--python $(FOR_PYTHON))
+
+release: $(STAMP)
+	@$(BIN)/python -m debian.release --url "$$URL" --key "$$KEY" --targets "$$TARGETS" --out "$$OUT"
 
 demo: $(STAMP)
 	@$(BIN)/python -m examples.demo

@@ -22,6 +22,7 @@ import sys
 import tempfile
 import tomllib
 from collections.abc import Iterator
+from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, requires
 from pathlib import Path
 
@@ -29,6 +30,7 @@ from packaging.requirements import Requirement
 
 from debian.manual import write_manual
 from reconciler.machine.installation import render_systemd_unit
+from reconciler.version import VERSION
 
 ROOT = Path(__file__).resolve().parents[1]
 PYTHON = "/usr/bin/python3"
@@ -60,16 +62,28 @@ CONTROL_TEMPLATE = """\
 Package: mill
 Version: {version}
 Architecture: {architecture}
-Maintainer: Local build <root@localhost>
+Maintainer: {maintainer}
 Installed-Size: {size}
 Depends: {depends}
-Recommends: slirp4netns
+Recommends: apparmor, slirp4netns
 Section: admin
 Priority: optional
 Description: GitOps container orchestrator for small clusters
  Deploys services from .mill files in git. Uses a replicated log, containerd and Envoy,
  on one to twenty machines.
 """
+_PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check", "-q")
+
+
+@dataclass(frozen=True)
+class PackageOptions:
+    """The system that a package is built for, and the fields that differ between packages."""
+
+    architecture: str
+    python_version: str
+    glibc_minor: int
+    version_suffix: str = ""
+    maintainer: str = "Local build <root@localhost>"
 
 
 def main(arguments: list[str]) -> int:
@@ -89,17 +103,50 @@ def main(arguments: list[str]) -> int:
             file=sys.stderr,
         )
         return 2
-    with tempfile.TemporaryDirectory(prefix="mill-package-") as work_dir:
-        staging_dir = Path(work_dir) / "stage"
-        _build_virtualenv(staging_dir, Path(work_dir), architecture, options.python)
-        _install_support_files(staging_dir)
-        deb_path = _build_deb(staging_dir, architecture, options.python)
+    package = PackageOptions(
+        architecture,
+        options.python or _local_python_version(),
+        int(platform.libc_ver()[1].split(".")[1]),
+    )
+    variant = f"_python{options.python}" if options.python else ""
+    deb_path = ROOT / "dist" / f"mill_{VERSION}{variant}_{architecture}.deb"
+    with tempfile.TemporaryDirectory(prefix="mill-wheel-") as wheel_dir:
+        build_package(package, build_wheel(Path(wheel_dir)), deb_path)
     print(
         f"{deb_path.relative_to(ROOT)}  ({deb_path.stat().st_size >> 20} MB); install it on a "
         "server "
         f"with: apt install ./{deb_path.name}"
     )
     return 0
+
+
+def build_wheel(directory: Path) -> Path:
+    """Build mill's wheel in `directory` and return its path."""
+    # Build from a copy: setuptools leaves a build directory that would bring deleted files back.
+    with tempfile.TemporaryDirectory(prefix="mill-source-") as source:
+        shutil.copytree(
+            ROOT / "reconciler",
+            Path(source) / "reconciler",
+            ignore=shutil.ignore_patterns("__pycache__"),
+        )
+        shutil.copy(ROOT / "pyproject.toml", source)
+        _run(*_PIP, "wheel", "--no-deps", "--no-build-isolation", "-w", str(directory), source)
+    (wheel,) = directory.glob("mill-*.whl")
+    return wheel
+
+
+def build_package(options: PackageOptions, wheel: Path, deb_path: Path) -> None:
+    """Write the Debian package of mill's `wheel` to `deb_path`."""
+    with tempfile.TemporaryDirectory(prefix="mill-package-") as work_dir:
+        staging_dir = Path(work_dir) / "stage"
+        _build_virtualenv(staging_dir, Path(work_dir), options, wheel)
+        install_support_files(staging_dir)
+        build_deb(staging_dir, options, deb_path)
+
+
+def _local_python_version() -> str:
+    code = "import sysconfig; print(sysconfig.get_python_version())"
+    return _capture_output(PYTHON, "-c", code).strip()
 
 
 def _parse_python_version(text: str) -> str:
@@ -130,29 +177,17 @@ def create_empty_virtualenv(venv_dir: Path, python_version: str) -> Path:
 
 
 def _build_virtualenv(
-    staging_dir: Path, work_dir: Path, architecture: str, python_version: str | None
+    staging_dir: Path, work_dir: Path, options: PackageOptions, wheel: Path
 ) -> None:
     """Create the virtual environment as it will be installed on the server, including buildkitd."""
+    architecture, python_version = options.architecture, options.python_version
     machine = WHEEL_ARCHITECTURES[architecture]
     venv_dir = staging_dir / INSTALL_DIR
-    local_version = _capture_output(
-        PYTHON, "-c", "import sysconfig; print(sysconfig.get_python_version())"
-    ).strip()
-    python_version = python_version or local_version
     site = create_empty_virtualenv(venv_dir, python_version)
-    pip = (sys.executable, "-m", "pip", "--disable-pip-version-check", "-q")
-    # Build from a copy: setuptools leaves a build directory that would bring deleted files back.
-    source = work_dir / "source"
-    shutil.copytree(
-        ROOT / "reconciler", source / "reconciler", ignore=shutil.ignore_patterns("__pycache__")
-    )
-    shutil.copy(ROOT / "pyproject.toml", source)
-    _run(*pip, "wheel", "--no-deps", "--no-build-isolation", "-w", str(work_dir), str(source))
-    (wheel,) = work_dir.glob("mill-*.whl")
     locked = work_dir / "requirements.txt"
-    locked.write_text(_locked_requirements())
+    locked.write_text(_locked_requirements(python_version, machine))
     pip_install = (
-        *pip,
+        *_PIP,
         "install",
         "--no-deps",
         "--no-compile",
@@ -162,7 +197,7 @@ def _build_virtualenv(
         str(site),
         "--python-version",
         python_version,
-        *_pip_platform_args(machine),
+        *_pip_platform_args(machine, options.glibc_minor),
     )
     for packages in (("--require-hashes", "-r", str(locked)), (str(wheel),)):
         _run(*pip_install, *packages)
@@ -185,7 +220,7 @@ def _build_virtualenv(
     (venv_dir / "bin/mill").chmod(0o755)
     for cache in list(site.rglob("__pycache__")):
         shutil.rmtree(cache)
-    if python_version != local_version:
+    if python_version != _local_python_version():
         (venv_dir / "compile-on-install").touch()  # read by postinst and prerm
         return
     _run(
@@ -205,37 +240,42 @@ def _build_virtualenv(
         _run(str(venv_dir / "bin/python3"), str(venv_dir / "bin/mill"), "--version")
 
 
-def _pip_platform_args(machine: str) -> Iterator[str]:
-    """Yield pip `--platform` arguments for wheels compatible with this release's glibc
-    (PEP 600).
-    """
-    newest = int(platform.libc_ver()[1].split(".")[1])
-    for minor in range(newest, 16, -1):
+def _pip_platform_args(machine: str, glibc_minor: int) -> Iterator[str]:
+    """Yield pip `--platform` arguments for wheels compatible with this glibc (PEP 600)."""
+    for minor in range(glibc_minor, 16, -1):
         yield from ("--platform", f"manylinux_2_{minor}_{machine}")
     yield from ("--platform", f"manylinux2014_{machine}")
 
 
-def _locked_requirements() -> str:
-    """Return the lock file entries, with hashes, of mill's runtime dependencies."""
-    needed = set(_transitive_dependencies("mill"))
+def _locked_requirements(python_version: str, machine: str) -> str:
+    """Return the lock file entries, with hashes, of mill's runtime dependencies on a server."""
+    environment = {
+        "extra": "",
+        "python_version": python_version,
+        "python_full_version": f"{python_version}.0",
+        "platform_machine": machine,
+    }
+    needed = set(_transitive_dependencies("mill", environment, set()))
     blocks = re.split(r"(?m)^(?=[a-z0-9])", (ROOT / "requirements.lock").read_text())
-    return "".join(
-        block for block in blocks if _normalize_package_name(block.partition("==")[0]) in needed
-    )
+    locked = {_normalize_package_name(block.partition("==")[0]): block for block in blocks}
+    missing = sorted(needed - locked.keys())
+    assert not missing, f"requirements.lock lacks {missing}, needed by Python {python_version}"
+    return "".join(locked[name] for name in sorted(needed))
 
 
-def _transitive_dependencies(package: str, seen: set[str] | None = None) -> Iterator[str]:
+def _transitive_dependencies(
+    package: str, environment: dict[str, str], seen: set[str]
+) -> Iterator[str]:
     """Yield the direct and indirect dependencies of a package, without extras."""
-    seen = set() if seen is None else seen
     for line in _direct_requirements(package):
         requirement = Requirement(line)
         name = _normalize_package_name(requirement.name)
         if name not in seen and (
-            requirement.marker is None or requirement.marker.evaluate({"extra": ""})
+            requirement.marker is None or requirement.marker.evaluate(environment)
         ):
             seen.add(name)
             yield name
-            yield from _transitive_dependencies(name, seen)
+            yield from _transitive_dependencies(name, environment, seen)
 
 
 def _direct_requirements(package: str) -> list[str]:
@@ -257,7 +297,7 @@ def _normalize_package_name(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
-def _install_support_files(staging_dir: Path) -> None:
+def install_support_files(staging_dir: Path) -> None:
     """Install the `mill` symlink, systemd unit, shell completions, man page and docs.
 
     Generated files are produced by the mill in this checkout.
@@ -283,15 +323,14 @@ def _install_support_files(staging_dir: Path) -> None:
     write_manual(staging_dir / "usr/share/man/man1/mill.1.gz")
 
 
-def _build_deb(staging_dir: Path, architecture: str, python_version: str | None) -> Path:
-    """Add the control file and maintainer scripts, build the .deb and return its path."""
-    (site,) = (staging_dir / INSTALL_DIR).glob("lib/python3*/site-packages")
-    (release,) = site.glob("mill-*.dist-info")
-    major, minor = map(int, site.parent.name.removeprefix("python").split("."))
+def build_deb(staging_dir: Path, options: PackageOptions, deb_path: Path) -> None:
+    """Add the control file and maintainer scripts, and build the .deb."""
+    major, minor = map(int, options.python_version.split("."))
     python = f"python3 (>= {major}.{minor}~), python3 (<< {major}.{minor + 1}~)"
     fields = {
-        "version": release.name.removeprefix("mill-").removesuffix(".dist-info"),
-        "architecture": architecture,
+        "version": VERSION + options.version_suffix,
+        "architecture": options.architecture,
+        "maintainer": options.maintainer,
         "size": str(sum(f.lstat().st_size for f in staging_dir.rglob("*")) >> 10),
         "depends": ", ".join((python, *DEPENDS)),
     }
@@ -301,11 +340,8 @@ def _build_deb(staging_dir: Path, architecture: str, python_version: str | None)
     for script in ("postinst", "prerm", "postrm"):
         shutil.copyfile(ROOT / "debian" / script, control / script)
         (control / script).chmod(0o755)
-    variant = f"_python{python_version}" if python_version else ""
-    deb_path = ROOT / "dist" / f"mill_{fields['version']}{variant}_{architecture}.deb"
-    deb_path.parent.mkdir(exist_ok=True)
+    deb_path.parent.mkdir(parents=True, exist_ok=True)
     _run("dpkg-deb", "--root-owner-group", "-Zzstd", "--build", str(staging_dir), str(deb_path))
-    return deb_path
 
 
 def _run(*argv: str) -> None:

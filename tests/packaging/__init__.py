@@ -1,0 +1,1 @@
+"""Tests of the apt repository and the other files of `make release`."""
