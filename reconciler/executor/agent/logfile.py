@@ -22,6 +22,7 @@ import msgspec
 MAX_FILE_BYTES = 10 * 1024 * 1024
 LOG_FILE_NAMES = ("current", "current.1", "current.2")  # newest first
 RUNS_FILE = "runs"  # the last timestamp before each of the two newest runs
+REMOVED_FILE = "removed"  # the position of the last line that rotation has removed
 MAX_LINE_BYTES = 16 * 1024  # longer lines are split, to limit a reader's memory
 BLOCK_BYTES = 64 * 1024
 """Small, because each of many readers holds a few blocks, but well above the longest line."""
@@ -43,6 +44,13 @@ class LogLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ts: str
     stream: str
     line: str
+
+
+class LogPosition(msgspec.Struct, frozen=True, array_like=True):
+    """A place in a log: the timestamp of the line before it, and the number of lines before it."""
+
+    timestamp: str = ""
+    lines: int = 0
 
 
 class LineSplitter:
@@ -145,11 +153,16 @@ class LogFile:
         return False
 
     def _rotate(self) -> None:
+        # Record the removal first, so that no reader finds a gap without its record.
+        removed = _measure_oldest_file(self._directory)
+        is_recorded = removed is None or _write_removed_position(self._directory, removed)
         for older, newer in ((2, 1), (1, 0)):
             with suppress(FileNotFoundError):
                 os.replace(
                     self._directory / LOG_FILE_NAMES[newer], self._directory / LOG_FILE_NAMES[older]
                 )
+        if removed is not None and not is_recorded:  # a full disk has space now
+            _write_removed_position(self._directory, removed)
         full = self._file
         self._open()
         os.close(full)
@@ -347,6 +360,41 @@ def read_container_restart_times(directory: Path) -> list[str]:
         if all(_TIMESTAMP_RE.fullmatch(timestamp.encode()) for timestamp in timestamps)
         else []
     )
+
+
+def read_removed_position(directory: Path) -> LogPosition:
+    """Return the position up to which rotation has removed a log's lines."""
+    try:
+        return msgspec.json.decode((directory / REMOVED_FILE).read_bytes(), type=LogPosition)
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        return LogPosition()
+
+
+def _measure_oldest_file(directory: Path) -> LogPosition | None:
+    """Return the position at the end of the file that the next rotation removes, if any."""
+    earlier = read_removed_position(directory)
+    try:
+        with (directory / LOG_FILE_NAMES[-1]).open("rb") as file:
+            count = sum(block.count(b"\n") for block in iter(lambda: file.read(BLOCK_BYTES), b""))
+            timestamp = find_last_timestamp(next(_blocks_backwards(file), b""))
+    except OSError:
+        return None
+    return LogPosition(timestamp, earlier.lines + count) if timestamp > earlier.timestamp else None
+
+
+def _write_removed_position(directory: Path, position: LogPosition) -> bool:
+    temp_path = directory / f".{REMOVED_FILE}"
+    try:
+        temp_path.write_bytes(msgspec.json.encode(position))
+        temp_path.replace(directory / REMOVED_FILE)
+    except OSError:
+        return False
+    return True
+
+
+def find_last_timestamp(block: bytes) -> str:
+    """Return the timestamp of a block's last line, or "" if it has none."""
+    return _last_timestamp(block).decode()
 
 
 def format_notice_log_line(stamp: str, text: str) -> bytes:
