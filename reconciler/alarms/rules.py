@@ -19,6 +19,7 @@ from reconciler.alarms.alarm import (
     make_alarm,
 )
 from reconciler.alarms.http_error_rules import evaluate_http_error_alarms
+from reconciler.alarms.log_export_rules import evaluate_log_export_alarms
 from reconciler.alarms.source_rules import evaluate_git_source_alarms
 from reconciler.alarms.stalled_operation_rules import evaluate_stalled_operation_alarms
 from reconciler.alarms.task_rules import evaluate_task_alarms
@@ -26,7 +27,7 @@ from reconciler.executor.leader.certificates.renewal_loop import (
     list_certificate_problems,
     renewal_time_ms,
 )
-from reconciler.executor.rpc.messages import MachineFault, MachineUsage
+from reconciler.executor.rpc.messages import LogExportReport, MachineFault, MachineUsage
 from reconciler.fsm.apply_nodes import all_nodes_support_encryption
 from reconciler.fsm.certificate_hosts import hosts_needing_acme_certificate
 from reconciler.fsm.events import ClusterEventData
@@ -43,7 +44,7 @@ from reconciler.fsm.state_records import (
     Service,
 )
 from reconciler.language.alarm_kinds import AlarmKind
-from reconciler.language.spec import ServiceSpec
+from reconciler.language.spec import LOG_EXPORT_PREFIX, ServiceSpec
 from reconciler.language.value_formatting import (
     format_approximate_duration,
     format_approximate_size,
@@ -101,6 +102,7 @@ class ReportedNodeHealth(msgspec.Struct, frozen=True, kw_only=True):
     """The directories that each allocation's image declares as `VOLUME`."""
     probe_failures: Mapping[str, str] = {}
     """The last probe result of each allocation that is running but not healthy."""
+    log_exports: tuple[LogExportReport, ...] = ()
 
 
 class AlarmEvaluationInputs(msgspec.Struct, frozen=True, kw_only=True):
@@ -142,6 +144,12 @@ def evaluate_alarms(
             _volume_alarms(state, observed, now_ms),
             _ephemeral_data_alarms(state, observed),
             _certificate_alarms(state, observed, now_ms),
+            *(
+                evaluate_log_export_alarms(
+                    export.spec, collect_log_export_reports(observed.nodes, name)
+                )
+                for name, export in sorted(state.log_exports.items())
+            ),
         )
     )
     ids = {alarm.id for alarm in all_alarms}
@@ -154,6 +162,18 @@ def evaluate_alarms(
             worst = min(root.severity, alarm.severity, key=SEVERITY_RANK.__getitem__)
             linked[root.id] = replace(linked[root.id], severity=worst, who=root.who or alarm.who)
     return tuple(linked.values())
+
+
+def collect_log_export_reports(
+    nodes: Mapping[str, ReportedNodeHealth], name: str
+) -> dict[str, LogExportReport]:
+    """Return the reports about one log export, by node."""
+    return {
+        node: report
+        for node, health in nodes.items()
+        for report in health.log_exports
+        if report.name == name
+    }
 
 
 # -- machines --------------------------------------------------------------------------------
@@ -392,6 +412,7 @@ def _rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
         }
         changed_names |= {change.task for change in deploy.tasks if change.action != "unchanged"}
         changed_names |= {change.alarm for change in deploy.alarms}
+        changed_names |= {LOG_EXPORT_PREFIX + change.name for change in deploy.log_exports}
         if (
             deploy.reverts
             and (index == 0 or (changed_names and not changed_names & superseded))

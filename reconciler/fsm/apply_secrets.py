@@ -127,8 +127,8 @@ def workloads_and_sources_using_secret(state: State, name: str) -> list[str]:
 
 
 def non_container_secret_users(state: State, name: str) -> list[str]:
-    """Return the users of a secret outside containers: builds, forge reporting, alarms, and the
-    certificates and passwords of previews.
+    """Return the users of a secret outside containers: builds, forge reporting, alarms, log
+    exports, and the certificates and passwords of previews.
 
     `apply` has never checked these, so the caller must check them before it proposes a deletion.
     """
@@ -149,6 +149,11 @@ def non_container_secret_users(state: State, name: str) -> list[str]:
         for alarm_name, receiver in state.alarms.items()
         if name in receiver.spec.secret_names_by_attribute.values()
     )
+    exports = [
+        *(export.spec for export in state.log_exports.values()),
+        *(change.spec for deploy in running for change in deploy.log_exports),
+    ]
+    users.update(f"log export {spec.name}" for spec in exports if spec and spec.auth == name)
     users.update(
         f"the previews of {source_name}"
         for source_name, settings in state.previews.items()

@@ -215,7 +215,7 @@ def has_resources_of_removed_sources(state: State) -> bool:
     """
     owners = {
         record.owner
-        for records in (state.services, state.tasks, state.alarms)
+        for records in (state.services, state.tasks, state.alarms, state.log_exports)
         for record in records.values()
     }
     return bool(owners - {"manual", *state.sources}) or bool(_abandoned_repositories(state))
@@ -241,6 +241,10 @@ def release_orphaned_workloads(state: State, command: c.ReleaseOrphanedWorkloads
         alarms={
             name: alarm if alarm.owner in owners else replace(alarm, owner="manual")
             for name, alarm in state.alarms.items()
+        },
+        log_exports={
+            name: export if export.owner in owners else replace(export, owner="manual")
+            for name, export in state.log_exports.items()
         },
         repositories=state.repositories
         | {

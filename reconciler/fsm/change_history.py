@@ -198,7 +198,10 @@ def _change_from_deploy(
     removal = bool(names) and all(actions[name] == "remove" for name in names)
     origin = deploy.origin
     secrets = tuple(f"secret {change.name}" for change in deploy.secrets if change.changes_value)
-    kind, summary = _describe_deploy(origin, _format_names(names or secrets), removal, preview)
+    exports = tuple(f"log export {change.name}" for change in deploy.log_exports)
+    kind, summary = _describe_deploy(
+        origin, _format_names(names or secrets + exports), removal, preview
+    )
     number = deploy.id.removeprefix("d-")
     return ClusterChange(
         index=int(number) if number.isdecimal() else state.index,

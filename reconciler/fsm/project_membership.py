@@ -89,6 +89,11 @@ class ProjectSecretOwnership:
             if alarm.spec.project != project
             for name in alarm.spec.secret_names_by_attribute.values()
         }
+        self._used_outside |= {
+            export.spec.auth
+            for export in state.log_exports.values()
+            if export.spec.project != project
+        }
         for source in state.sources.values():
             self._used_outside |= {source.secret_ref, source.forge_secret}
 

@@ -17,7 +17,7 @@ from reconciler.fsm.statuses import NodeStatus as NodeStatus  # noqa: PLC0414
 from reconciler.fsm.statuses import OriginKind as OriginKind  # noqa: PLC0414
 from reconciler.fsm.statuses import RunCause as RunCause  # noqa: PLC0414
 from reconciler.fsm.statuses import SourceStatus as SourceStatus  # noqa: PLC0414
-from reconciler.language.spec import AlarmSpec, Volume, Workload
+from reconciler.language.spec import AlarmSpec, LogExportSpec, Volume, Workload
 from reconciler.versioned_structs import (
     VersionedStruct,
     added_in_format,
@@ -519,6 +519,22 @@ class AlarmChange(ImmutableRecord, frozen=True, kw_only=True, since=5):
     owner: str = "manual"
 
 
+class LogExport(ImmutableRecord, frozen=True, since=9):
+    """A deployed `log_export` block. `owner` is the source that defines it, or `manual`."""
+
+    spec: LogExportSpec
+    owner: str = "manual"
+
+
+class LogExportChange(ImmutableRecord, frozen=True, kw_only=True, since=9):
+    """A deploy's change to one log export. If `spec` is None, the export is removed."""
+
+    name: str
+    action: ChangeAction
+    spec: LogExportSpec | None = None
+    owner: str = "manual"
+
+
 class SentNotification(ImmutableRecord, frozen=True, kw_only=True, since=5):
     """A notification that was sent for an alarm.
 
@@ -618,6 +634,7 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     inputs: ReleaseInputs | None = added_in_format(8, None)
     stack: StackRecord | None = added_in_format(8, None)
     """The record to store once the deploy has succeeded."""
+    log_exports: tuple[LogExportChange, ...] = added_in_format(9, ())
 
     @property
     def is_finished(self) -> bool:

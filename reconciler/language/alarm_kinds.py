@@ -143,6 +143,9 @@ class AlarmKind(StrEnum):
     MESSAGE = "message", AlarmTraits(
         "a notification of an `alarm` block cannot be delivered", "/settings/notifications"
     )
+    EXPORT = "export", AlarmTraits(
+        "a `log_export` block cannot deliver logs, or has lost lines", "/nodes"
+    )
     APPROVAL = "approval", AlarmTraits(
         "a commit is waiting for approval",
         "/sources#{}",

@@ -1,8 +1,8 @@
 """Rewrite a manifest so that its names belong to its project: `db` becomes `db-photos`. Pure.
 
 Like an environment, a project gets its own names, volumes, secrets and private network. It keeps
-its hosts, raw ports, host directories and alarms. An environment or a preview rewrites the result
-again, and so adds a second suffix.
+its hosts, raw ports, host directories, alarms and log exports. An environment or a preview rewrites
+the result again, and so adds a second suffix.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from reconciler.language.project_settings import CERTIFICATE_SUFFIXES
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.source_text_and_errors import Problem
-from reconciler.language.spec import AlarmSpec, ProjectAlias, Route, ServiceSpec
+from reconciler.language.spec import AlarmSpec, LogExportSpec, ProjectAlias, Route, ServiceSpec
 from reconciler.language.spec_rewriter import SpecRewriter, WorkloadT
 
 
@@ -25,14 +25,20 @@ def rewrite_for_project(reading: ManifestReadResult) -> ManifestReadResult:
     rewriter = _ProjectSpecRewriter(reading)
     rewritten = rewriter.rewrite_manifest(reading)
     alarms = reading.manifest.alarms
+    exports = {spec: rewriter.rewrite_log_export(spec) for spec in reading.manifest.log_exports}
     return replace(
         rewritten,
         manifest=replace(
             rewritten.manifest,
             alarms=tuple(sorted(map(rewriter.rewrite_alarm, alarms), key=lambda spec: spec.name)),
+            log_exports=tuple(sorted(exports.values(), key=lambda spec: spec.name)),
         ),
         positions=rewritten.positions
-        | {rewriter.rename(alarm.name): reading.positions[alarm.name] for alarm in alarms},
+        | {rewriter.rename(alarm.name): reading.positions[alarm.name] for alarm in alarms}
+        | {
+            new.qualified_name: reading.positions[old.qualified_name]
+            for old, new in exports.items()
+        },
         secrets=tuple(
             replace(block, name=rewriter.rename_secret(block.name)) for block in reading.secrets
         ),
@@ -68,6 +74,9 @@ class _ProjectSpecRewriter(SpecRewriter):
     def __init__(self, reading: ManifestReadResult) -> None:
         super().__init__(reading.manifest, reading.project.name, {}, {})
         self._project = reading.project
+        self._services_by_alias = {
+            alias: spec.name for spec in reading.manifest.services for alias in spec.aliases
+        }
         self._certificates = {
             route.tls_secret for spec in reading.manifest.services for route in spec.routes
         }
@@ -95,6 +104,25 @@ class _ProjectSpecRewriter(SpecRewriter):
             for attribute, name in alarm.secret_names_by_attribute.items()
         }
         return replace(alarm, name=self.rename(alarm.name), project=self._project.name, **secrets)
+
+    def rewrite_log_export(self, spec: LogExportSpec) -> LogExportSpec:
+        """Rename an export, its secret, and the manifest's own services that it names."""
+
+        def rename_if_own(name: str) -> str:
+            return self.rename(name) if name in self._workload_names else name
+
+        url = spec.url
+        if host := spec.receiver_service:
+            receiver = rename_if_own(self._services_by_alias.get(host, host))
+            url = url.replace(f"//{host}.", f"//{receiver}.", 1)
+        return replace(
+            spec,
+            name=self.rename(spec.name),
+            url=url,
+            auth=spec.auth and self.rename_secret(spec.auth),
+            services=tuple(sorted(set(map(rename_if_own, spec.services)))),
+            project=self._project.name,
+        )
 
     def isolate_workload(self, spec: WorkloadT, original_name: str) -> WorkloadT:
         return replace(

@@ -13,6 +13,7 @@ import msgspec
 from reconciler.language.alarm_block import read_alarm_block
 from reconciler.language.env_file import MissingFileReason
 from reconciler.language.env_health_volume_blocks import validate_block_name
+from reconciler.language.log_export_block import read_log_export_blocks
 from reconciler.language.project_settings import ProjectSettings, read_project_settings
 from reconciler.language.schema import read_block_label
 from reconciler.language.secret_blocks import SecretDeclaration, read_secret_blocks
@@ -269,6 +270,7 @@ def _read_blocks(symbols: SymbolTable, blocks: list[TopLevelBlock]) -> Manifest:
         tuple(sorted(services, key=lambda spec: spec.name)),
         tuple(sorted(tasks, key=lambda spec: spec.name)),
         tuple(sorted(alarms, key=lambda spec: spec.name)),
+        read_log_export_blocks(blocks),
     )
 
 

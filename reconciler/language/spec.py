@@ -564,12 +564,42 @@ class AlarmSpec(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_onl
         return {name: secret for name, secret in by_attribute.items() if secret}
 
 
+LOG_EXPORT_PREFIX = "log_export."
+
+
+class LogExportSpec(
+    VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True, since=9
+):
+    """The spec of a `log_export` block. `auth` names a secret, or is "". `services` holds patterns
+    for the names of services and tasks. `access` adds the ingress access log.
+    """
+
+    name: str
+    url: str
+    auth: str = ""
+    services: tuple[str, ...] = ("*",)
+    access: bool = False
+    project: str = ""
+
+    @property
+    def qualified_name(self) -> str:
+        """The name that tells the export apart from a service, which may have the same `name`."""
+        return LOG_EXPORT_PREFIX + self.name
+
+    @property
+    def receiver_service(self) -> str:
+        """The service in a URL such as `http://loki.mill:3100/`, or "" for any other URL."""
+        match = re.match(r"http://([^./:]+)\.mill[:/]", self.url)
+        return match[1] if match else ""
+
+
 class Manifest(VersionedStruct, frozen=True, forbid_unknown_fields=True):
-    """All services, tasks and alarms of one manifest, each sorted by name."""
+    """All services, tasks, alarms and log exports of one manifest, each sorted by name."""
 
     services: tuple[ServiceSpec, ...] = ()
     tasks: tuple[TaskSpec, ...] = ()
     alarms: tuple[AlarmSpec, ...] = added_in_format(5, ())
+    log_exports: tuple[LogExportSpec, ...] = added_in_format(9, ())
 
 
 # The field order of the first release. A spec's hash is computed from its encoding, so this order

@@ -81,7 +81,7 @@ class SpecRewriter(ABC):
     def rewrite_manifest(self, reading: ManifestReadResult) -> ManifestReadResult:
         """Rewrite all specs, and the names under which errors look up their positions.
 
-        Alarms are omitted, because an alarm covers the whole cluster and would notify twice.
+        Alarms and log exports are omitted: they cover the whole cluster, and would act twice.
         """
         manifest = reading.manifest
         services = sorted(map(self.rewrite_service, manifest.services), key=lambda spec: spec.name)
@@ -95,7 +95,9 @@ class SpecRewriter(ABC):
         }
         return replace(
             reading,
-            manifest=replace(manifest, services=tuple(services), tasks=tuple(tasks), alarms=()),
+            manifest=replace(
+                manifest, services=tuple(services), tasks=tuple(tasks), alarms=(), log_exports=()
+            ),
             positions=reading.positions | renamed_positions,
             references=tuple(
                 replace(

@@ -143,7 +143,14 @@ def collect_top_level_blocks(
     return blocks
 
 
-_LABEL_COUNT_BY_KIND = {"service": 1, "task": 1, "alarm": 1, "secret": 1, "variables": 0}
+_LABEL_COUNT_BY_KIND = {
+    "service": 1,
+    "task": 1,
+    "alarm": 1,
+    "log_export": 1,
+    "secret": 1,
+    "variables": 0,
+}
 _SERVICE_KEYWORDS = frozenset([*SERVICE_SCHEMA.attributes, *SERVICE_SCHEMA.blocks])
 
 
@@ -170,7 +177,7 @@ def _check_top_level_statement(
                 return DiagnosticError(
                     start,
                     f"unknown block {quote_for_message(kind)}",
-                    hint or "use a service, task, alarm, secret or variables block",
+                    hint or "use a service, task, alarm, log_export, secret or variables block",
                 )
             if len(labels) != _LABEL_COUNT_BY_KIND[kind]:
                 form = (

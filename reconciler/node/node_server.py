@@ -116,6 +116,7 @@ from reconciler.node.disk_cleanup import DiskCleanup
 from reconciler.node.host_warnings import OptionalFeatureCache
 from reconciler.node.hosted_git_access import GitPushManifestValidator, HostedRepositoryAccess
 from reconciler.node.leadership import LeaderLoopSupervisor
+from reconciler.node.log_export_launcher import LogExportLauncher
 from reconciler.node.membership_tracking import (
     RaftMembershipView,
     persist_node_addresses,
@@ -215,6 +216,9 @@ class NodeServer:
         )
         self.layout = config.network_layout
         self.logs = LogStore(self.data / "logs", self.layout.node_netns)
+        self.log_exports = LogExportLauncher(
+            config, self.ledger, self.logs, self._decrypt_secret, self.clock
+        )
         self._containerd_outdated = ""
         self.containerd_supervisor = ContainerdSupervisor(
             config.containerd_dir, self._send_heartbeat_now
@@ -354,6 +358,7 @@ class NodeServer:
                         persist_node_addresses(self.ledger, self.config),
                         self.port_monitor.run(),
                         self.logs.keep_log_writer_running(),
+                        self.log_exports.run(),
                         *self._network_loops(),
                     ),
                 )
@@ -613,6 +618,7 @@ class NodeServer:
             faults=(*self.host_monitor.faults, *self.tunnels.faults),
             advisories=self.optional_features.list_missing(),
             cdi_devices=list_device_names(),
+            log_exports=self.log_exports.list_reports(),
             ipv6_addresses=edge.list_ingress_ipv6_addresses() if edge else (),
         )
 
@@ -831,7 +837,13 @@ class NodeServer:
                 continue  # a state that has not caught up cannot show what is still needed
             try:
                 await runtime.prune_logs_and_images(
-                    {*state.allocations, *state.runs, INGRESS_LOG}, digests_in_use(state)
+                    {
+                        *state.allocations,
+                        *state.runs,
+                        INGRESS_LOG,
+                        *self.log_exports.list_logs_to_keep(),
+                    },
+                    digests_in_use(state),
                 )
                 if (
                     self.images is not None

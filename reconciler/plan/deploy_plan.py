@@ -19,6 +19,7 @@ from reconciler.fsm.state_records import (
     ENDED_STATUSES,
     AlarmChange,
     Allocation,
+    LogExportChange,
     PinnedSecretVersion,
     ReplicaSlot,
     SecretChange,
@@ -27,7 +28,9 @@ from reconciler.fsm.state_records import (
     TaskChange,
 )
 from reconciler.language.spec import (
+    LOG_EXPORT_PREFIX,
     AlarmSpec,
+    LogExportSpec,
     ServiceSpec,
     Strategy,
     TaskSpec,
@@ -45,6 +48,7 @@ from reconciler.plan.diff import (
     diff_alarms,
     diff_services,
 )
+from reconciler.plan.log_exports import build_log_export_plan, diff_log_exports
 from reconciler.plan.placement import (
     MAX_SHORTAGES,
     CapacityShortage,
@@ -132,6 +136,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
     secrets: tuple[SecretChange, ...] = ()
     secret_versions: tuple[PinnedSecretVersion, ...] = ()
     stack: StackRecord | None = None
+    log_exports: tuple[LogExportChange, ...] = ()
 
     def time_limit_ms(self, pull_budget_ms: int) -> int:
         """Return the deploy's time limit, measured from its start."""
@@ -171,12 +176,13 @@ def make_deploy_plan(
     strategy: Strategy | None = None,
     tasks: Iterable[DesiredTask] = (),
     alarms: Iterable[AlarmSpec] = (),
+    log_exports: Iterable[LogExportSpec] = (),
 ) -> DeployPlan:
     """Return the deterministic plan that brings `state` to the desired services and tasks.
 
-    `remove` may name services, tasks and alarms. The caller must have checked references.
-    `warnings` precede the plan's own, and `strategy` overrides each service's setting. A manual
-    deploy prunes only `project`.
+    `remove` may name services, tasks, alarms and log exports. The caller must have checked
+    references. `warnings` precede the plan's own, and `strategy` overrides each service's setting.
+    A manual deploy prunes only `project`.
 
     Raises OwnershipConflictError, NameConflictError, RouteConflictError or
     InsufficientCapacityError (all HTTP 409).
@@ -199,6 +205,10 @@ def make_deploy_plan(
         project=project,
         remove=[name for name in remove if name in state.alarms],
     )
+    export_changes = diff_log_exports(
+        log_exports, state, owner=owner, prune=prune, project=project, remove=remove
+    )
+    remove = [name for name in remove if not name.startswith(LOG_EXPORT_PREFIX)]
     remove = [name for name in remove if name not in state.tasks and name not in state.alarms]
     diffs = diff_services(
         desired_services,
@@ -295,6 +305,7 @@ def make_deploy_plan(
                 for change_diff in task_diffs
             ),
             alarm_changes,
+            tuple(build_log_export_plan(change, state) for change in export_changes),
         ),
         task_diffs,
         tuple(
@@ -303,6 +314,7 @@ def make_deploy_plan(
             if change_diff.is_recorded
         ),
         alarm_changes,
+        log_exports=export_changes,
     )
 
 

@@ -59,6 +59,14 @@ class TaskPlan(msgspec.Struct, frozen=True):
     schedule: str = ""
 
 
+class LogExportPlan(msgspec.Struct, frozen=True):
+    """The planned change to a `log_export` block. Unchanged blocks are omitted."""
+
+    name: str
+    action: ChangeAction
+    changes: tuple[FieldChange, ...] = ()
+
+
 class AlarmPlan(msgspec.Struct, frozen=True):
     """The planned change to an alarm block. Unchanged blocks are omitted."""
 
@@ -108,6 +116,7 @@ class PlanView(msgspec.Struct, frozen=True):
     release: str | UnsetType = UNSET
     """For a source's commit, the id of the live release that the plan starts from."""
     takeovers: tuple[str, ...] | UnsetType = UNSET
+    log_exports: tuple[LogExportPlan, ...] | UnsetType = UNSET
 
 
 def build_plan_view(
@@ -118,6 +127,7 @@ def build_plan_view(
     warnings: tuple[str, ...],
     tasks: tuple[TaskPlan, ...] = (),
     alarms: tuple[AlarmChange, ...] = (),
+    log_exports: tuple[LogExportPlan, ...] = (),
 ) -> PlanView:
     """Build the view of a plan from its diffs, slots and strategy choices. `live` holds the current
     allocations.
@@ -132,6 +142,7 @@ def build_plan_view(
         warnings,
         tasks,
         tuple(AlarmPlan(alarm.alarm, alarm.action) for alarm in alarms) or UNSET,
+        log_exports=log_exports or UNSET,
     )
 
 

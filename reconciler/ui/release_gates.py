@@ -74,6 +74,11 @@ def _list_plan_rows(plan: DeployPlanResponse) -> list[PlanRow]:
         *(row for task in plan.tasks for row in _list_workload_rows(task)),
         *(PlanRow(f"alarm {alarm.name}", alarm.action) for alarm in plan.alarms or ()),
         *(
+            PlanRow(f"log export {export.name}", export.action, *change)
+            for export in plan.log_exports or ()
+            for change in [(c.field, c.old, c.new) for c in export.changes] or [("", "", "")]
+        ),
+        *(
             PlanRow(
                 f"secret {secret.name}",
                 "may have changed" if secret.unconfirmed else secret.action,

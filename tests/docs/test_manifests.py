@@ -12,6 +12,7 @@ from reconciler.language import env_health_volume_blocks, routes
 from reconciler.language.alarm_block import ALARM_SCHEMA
 from reconciler.language.build_block import BUILD_SCHEMA
 from reconciler.language.env_health_volume_blocks import BACKUP_SCHEMA
+from reconciler.language.log_export_block import LOG_EXPORT_SCHEMA
 from reconciler.language.read import ManifestReadResult, read_manifest
 from reconciler.language.schema import BlockSchema
 from reconciler.language.service_and_task_blocks import SERVICE_SCHEMA, TASK_SCHEMA
@@ -74,6 +75,11 @@ _TABLES: dict[str, tuple[str, BlockSchema, str]] = {
         ALARM_SCHEMA,
         'alarm "a" {{ slack = "a"; webhook = "a"; key = "b"; smtp = "a"; '
         'mail = ["ops@example.com"]; {} }}',
+    ),
+    "log_export": (
+        "## log_export",
+        LOG_EXPORT_SCHEMA,
+        'log_export "a" {{ url = "https://a/"; {} }}',
     ),
 }
 _TASK_ATTRIBUTES = (

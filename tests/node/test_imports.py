@@ -24,8 +24,9 @@ UNNEEDED_MODULES = {
     "lark",
     "dulwich",
     "pyrage",
+    "reconciler.log_export",
 }
-"""Modules that only terminals, child processes, SOPS files and ACME orders need."""
+"""Modules that only terminals, child processes, SOPS files, ACME orders and log exports need."""
 NODE_IMPORTS_SCRIPT = """
 import json, runpy, sys
 sys.argv = ["node", "/nowhere/node.json", "node-1"]

@@ -22,7 +22,7 @@ LAYERS = [
     {"executor.storage"},
     {"executor.agent", "executor.builds"},
     {"executor.leader"},
-    {"alarms", "api.types"},
+    {"alarms", "api.types", "log_export"},
     {"api"},
     {"api.client"},
     {"api.server", "api.connection"},

@@ -7,7 +7,14 @@ from msgspec import UNSET, UnsetType
 from reconciler.api.types.answers import ApiResponse
 from reconciler.api.types.release_reviews import ReleaseReview
 from reconciler.api.types.releases import ReleaseRow
-from reconciler.plan.plan_json import AlarmPlan, RolledBackPlan, SecretPlan, ServicePlan, TaskPlan
+from reconciler.plan.plan_json import (
+    AlarmPlan,
+    LogExportPlan,
+    RolledBackPlan,
+    SecretPlan,
+    ServicePlan,
+    TaskPlan,
+)
 
 
 class DeployPlanResponse(ApiResponse, frozen=True, kw_only=True):
@@ -17,6 +24,7 @@ class DeployPlanResponse(ApiResponse, frozen=True, kw_only=True):
     warnings: tuple[str, ...]
     tasks: tuple[TaskPlan, ...] = ()
     alarms: tuple[AlarmPlan, ...] | UnsetType = UNSET
+    log_exports: tuple[LogExportPlan, ...] | UnsetType = UNSET
     secrets: tuple[SecretPlan, ...] | UnsetType = UNSET
     takeovers: tuple[str, ...] | UnsetType = UNSET
     """The warnings about services and volumes that the deploy takes from other stacks."""

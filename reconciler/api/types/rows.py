@@ -670,6 +670,24 @@ class UnprotectedVolumeRow(msgspec.Struct, frozen=True):
     has_alarm: bool = False
 
 
+LogExportStatus = Literal["ok", "waiting", "retrying", "failing", "unknown"]
+
+
+class LogExportRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A log export and its progress on the nodes that report to the leader.
+
+    `status` is `waiting` until the first line is sent, `retrying` during a short outage, `failing`
+    once that raises an alarm, and `unknown` if no node has reported.
+    """
+
+    name: str
+    url: str
+    owner: str
+    status: LogExportStatus
+    sent_lines: int
+    last_sent: str | None
+
+
 class ClusterStatusResponse(ApiResponse, frozen=True, kw_only=True):
     """The API response with an overview of the cluster's nodes, services, sources, running deploys
     and warnings.
@@ -701,6 +719,7 @@ class ClusterStatusResponse(ApiResponse, frozen=True, kw_only=True):
     watches: tuple[PostDeployWatchRow, ...] = ()
     alarms: tuple[AlarmRow, ...] | UnsetType = UNSET
     unprotected_volumes: tuple[UnprotectedVolumeRow, ...] | UnsetType = UNSET
+    log_exports: tuple[LogExportRow, ...] | UnsetType = UNSET
 
 
 class LivenessResponse(msgspec.Struct, frozen=True):

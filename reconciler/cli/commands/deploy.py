@@ -399,7 +399,7 @@ def delete_services(settings: CliSettings, services: tuple[str, ...]) -> int:
     together with it. To delete a service of a git source, remove it from the repository.
 
     Arguments:
-      NAME: Services, tasks or alarms to delete in one deploy
+      NAME: Services, tasks or alarms to delete in one deploy; log_export.NAME for a log export
 
     Examples:
       mill delete web

@@ -112,6 +112,8 @@ def validate_manifests(
         counts = [format_count(len(manifest.services), "service")]
         counts += [format_count(len(manifest.tasks), "task")] if manifest.tasks else []
         counts += [format_count(len(manifest.alarms), "alarm")] if manifest.alarms else []
+        if manifest.log_exports:
+            counts.append(format_count(len(manifest.log_exports), "log export"))
         counts += [format_count(len(reading.secrets), "secret")] if reading.secrets else []
         click.echo(f"  valid: {', '.join(counts)} in {format_count(len(collected), 'file')}")
     return 0

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
         UnprotectedVolumeRow,
     )
 
+LOG_EXPORT_HEADERS = ("LOG EXPORT", "URL", "STATUS", "LINES", "LAST SENT")
 SERVICE_HEADERS = ("SERVICE", "IMAGE", "REVISION", "HEALTHY", "OWNER")
 COMMIT_CHARS = 48
 NODE_HEADERS = (
@@ -137,6 +138,12 @@ def _format_status(
                 SOURCE_HEADERS, list(map(format_source_table_row, response.sources)), width=width
             ),
         ]
+    if response.log_exports:
+        rows = [
+            (row.name, row.url, row.status, f"{row.sent_lines:,}", format_age(row.last_sent))
+            for row in response.log_exports
+        ]
+        output += ["", *format_table(LOG_EXPORT_HEADERS, rows, width=width)]
     return output
 
 

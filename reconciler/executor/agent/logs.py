@@ -77,6 +77,11 @@ class LogStore:
         self.upgrade_error = ""
         """Why an older log process could not be replaced, or ""."""
 
+    @property
+    def directory(self) -> Path:
+        """The directory with a subdirectory for each log."""
+        return self._directory
+
     async def ensure_log_writer_running(self) -> None:
         """Start the log writer process unless it is already running and responding. It reopens all
         attached FIFOs by itself.
@@ -213,6 +218,13 @@ class LogStore:
             for p in self._directory.iterdir()
             if _ALLOC_ID_RE.fullmatch(p.name) and (p / "current").exists()
         )
+
+    def list_log_directories(self) -> set[str]:
+        """Return the names of all logs. Unlike `list_allocs`, this includes a log that is in the
+        middle of a rotation.
+        """
+        with os.scandir(self._directory) as entries:
+            return {e.name for e in entries if _ALLOC_ID_RE.fullmatch(e.name) and e.is_dir()}
 
     async def tail(
         self, alloc: str, lines: int, after: str = "", until: str = "~"

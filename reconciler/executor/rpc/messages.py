@@ -345,6 +345,27 @@ class TunnelStatusReport(VersionedStruct, frozen=True):
     met: str = ""
 
 
+class LogExportLoss(VersionedStruct, frozen=True, kw_only=True):
+    """The lines that a log export has recently lost. `reason` and `at_ms` are of the last loss."""
+
+    lines: int = 0
+    has_uncounted_lines: bool = False
+    reason: str = ""
+    since_ms: int = 0
+    at_ms: int = 0
+
+
+class LogExportReport(VersionedStruct, frozen=True, kw_only=True):
+    """The status of a log export on one node. `error` is set once a failure deserves an alarm."""
+
+    name: str
+    sent_lines: int = 0
+    sent_ms: int = 0
+    failing_since_ms: int = 0
+    error: str = ""
+    loss: LogExportLoss | None = None
+
+
 class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     """An agent's periodic report that its node is alive.
 
@@ -380,6 +401,7 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     faults: tuple[MachineFault, ...] = added_in_format(1, ())
     advisories: tuple[MachineFault, ...] = added_in_format(1, ())
     cdi_devices: tuple[str, ...] = added_in_format(1, ())
+    log_exports: tuple[LogExportReport, ...] = added_in_format(1, ())
     ipv6_addresses: tuple[str, ...] = added_in_format(1, ())
 
 

@@ -21,6 +21,7 @@ from reconciler.api.server.views.alarms import (
     format_alarm_lines,
 )
 from reconciler.api.server.views.deploys import build_deploy_record
+from reconciler.api.server.views.log_exports import build_log_export_rows
 from reconciler.api.server.views.nodes import build_node_encryption_status, build_node_rows
 from reconciler.api.server.views.services import build_service_rows
 from reconciler.api.server.views.sources import build_source_row
@@ -60,6 +61,7 @@ async def show_status(ctx: RequestContext, call: calls.ShowStatus) -> ClusterSta
         stale=responses.stale_read_response_field(ctx),
         watch=next(iter(watches), None),
         watches=watches,
+        log_exports=build_log_export_rows(state, backend) or UNSET,
         alarms=build_alarm_rows(active_alarms, ctx) if call.alarms else UNSET,
     )
 

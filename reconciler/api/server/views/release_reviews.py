@@ -76,6 +76,12 @@ def _stops(service: ServicePlan) -> bool:
 
 
 def _list_plan_notices(plan: PlanView) -> Iterator[str]:
+    for export in plan.log_exports or ():
+        if export.action == "remove":
+            yield f"log export {export.name} is removed"
+        for setting in export.changes:
+            if setting.field == "url":
+                yield f"log export {export.name} will send logs to {setting.new}"
     for secret in plan.secrets or ():
         if secret.action == "unchanged":
             continue

@@ -266,7 +266,7 @@ def _project_scope_problems(
             case "image":
                 return spec.build is not None or _can_use_image(resource.name, state, image_scope)
             case "host":
-                return not _service_for_route(state, resource.name, resource.at)
+                return not find_service_for_route(state, resource.name, resource.at)
             case "secret":
                 return secrets.is_own(resource.name)
             case "volume":
@@ -316,7 +316,7 @@ def _can_use_resource(
         case "image":
             return spec.build is not None or _can_use_image(resource.name, state, scope)
         case "host":
-            return _service_for_route(state, resource.name, resource.at) in scope
+            return find_service_for_route(state, resource.name, resource.at) in scope
         case "service":
             return resource.name in scope
         case "secret":
@@ -385,7 +385,7 @@ def _live_specs_with_digests(
             yield state.task_specs[task.spec_hash], task.digest
 
 
-def _service_for_route(state: State, host: str, path: str) -> str:
+def find_service_for_route(state: State, host: str, path: str) -> str:
     """Return the service that currently serves this host and path, or "".
 
     The most specific host wins, then the longest path.

@@ -466,8 +466,10 @@ class _DeclaredSecretsPlanner:
             return False
         if is_declared_by_source(state, secret):
             return bool(owner_users)
-        return bool(users) or any(
-            secret.name in a.secret_names_by_attribute.values() for a in manifest.alarms
+        return (
+            bool(users)
+            or any(secret.name in a.secret_names_by_attribute.values() for a in manifest.alarms)
+            or any(secret.name == export.auth for export in manifest.log_exports)
         )
 
     def _report_foreign_secret(self, secret: Secret, declaration: SecretDeclaration) -> None:

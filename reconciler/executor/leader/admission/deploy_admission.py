@@ -53,6 +53,13 @@ from reconciler.executor.leader.admission.image_resolver import (
     moved_tag_warnings,
     resolve_images,
 )
+from reconciler.executor.leader.admission.log_exports import (
+    check_log_export_changes,
+    check_log_export_removable,
+    find_invalid_log_exports,
+    list_log_export_warnings,
+    qualify_log_export_name,
+)
 from reconciler.executor.leader.admission.manifest_checks import (
     HostPortChecker,
     check_build_contexts_uploaded,
@@ -113,6 +120,7 @@ from reconciler.language.project_rewriting import project_build_secret_problems,
 from reconciler.language.read import ManifestReadResult, required_data_format
 from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
 from reconciler.language.spec import (
+    LOG_EXPORT_PREFIX,
     Manifest,
     ServiceSpec,
     TaskSpec,
@@ -183,8 +191,8 @@ BATCHES_FORMAT = 3
 SPEC_PART_BYTES = 240 * 1024
 """The chunk size of a spec in the log. It stays under 256 KiB including the command's overhead."""
 
-TASKS_FORMAT, ALARMS_FORMAT = 3, 5
-"""The first format versions with tasks and with alarms."""
+TASKS_FORMAT, ALARMS_FORMAT, LOG_EXPORTS_FORMAT = 3, 5, 9
+"""The first format versions with tasks, with alarms and with log exports."""
 BUILD_BUDGET_MS, MAX_BUDGETED_BUILDS = 16 * 60_000, 4
 """A build times out after 15 minutes. A deploy's time budget covers only a few builds."""
 MAX_DEPENDENCIES_IN_ERROR = 5
@@ -468,14 +476,17 @@ class DeployAdmission(msgspec.Struct, frozen=True):
     async def admit_removal(
         self, state: State, names: Sequence[str], origin: DeployTrigger
     ) -> AdmittedDeploy:
-        """Validate and plan one deploy that removes the named services, tasks and alarms.
+        """Validate and plan one deploy that removes the named services, tasks, alarms and exports.
 
         Raises NotFound (404) for an unknown name, and Conflict (409) if another workload depends on
         it or a source would recreate it.
         """
+        names = [qualify_log_export_name(name, state) for name in names]
         for name in names:
             alarm = state.alarms.get(name)
-            if alarm is None:
+            if name.startswith(LOG_EXPORT_PREFIX):
+                check_log_export_removable(name, state, origin)
+            elif alarm is None:
                 _check_removable(state.tasks.get(name) or _require_live_service(state, name)[0])
             elif alarm.owner != MANUAL_OWNER:
                 raise Conflict(
@@ -589,6 +600,7 @@ class DeployAdmission(msgspec.Struct, frozen=True):
                 *find_uses_of_internal_secrets(reading, state),
                 *manifest_reference_problems(reading, state, removed),
                 *find_unauthorized_alarm_blocks(reading, state, request),
+                *find_invalid_log_exports(reading, state, request),
             ]
         )
         raise_if_problems(adoption_problems)
@@ -672,9 +684,6 @@ class DeployAdmission(msgspec.Struct, frozen=True):
             with_cpu_origin(with_default_seccomp_profile(task, digests[task.name], state), state)
             for task in tasks
         )
-        seccomp_warnings = tuple(
-            filter(None, (new_seccomp_profile_warning(spec, state) for spec in (*specs, *tasks)))
-        )
         plan = make_deploy_plan(
             with_declared_secret_versions(
                 [DesiredService(spec, digests[spec.name]) for spec in specs], secrets, state
@@ -695,14 +704,19 @@ class DeployAdmission(msgspec.Struct, frozen=True):
                 *port_warnings,
                 *route_warnings,
                 *volume_warnings,
-                *seccomp_warnings,
+                *filter(
+                    None, (new_seccomp_profile_warning(spec, state) for spec in (*specs, *tasks))
+                ),
+                *list_log_export_warnings(reading.manifest, state),
             ),
             discard_hotfix=request.discard_hotfix,
             discard_hotfixes_of=request.discards,
             strategy=request.strategy,
             tasks=[DesiredTask(task, digests[task.name]) for task in tasks],
             alarms=reading.manifest.alarms,
+            log_exports=reading.manifest.log_exports,
         )
+        check_log_export_changes(plan.log_exports, reading, state, request)
         plan = add_secrets_to_plan(plan, secrets, state)
         if not request.privileged:
             check_privileged_host_access_allowed(reading, plan, request.owner)
@@ -729,6 +743,10 @@ def _check_nodes_support(manifest: Manifest, state: State) -> None:
     for alarm in manifest.alarms:
         check_all_nodes_support_format(
             DataFormatRequirement(ALARMS_FORMAT, f"the alarm {alarm.name}"), state
+        )
+    for export in manifest.log_exports:
+        check_all_nodes_support_format(
+            DataFormatRequirement(LOG_EXPORTS_FORMAT, f"the log export {export.name}"), state
         )
 
 
@@ -909,6 +927,7 @@ def _build_admitted_deploy(
         warnings=plan.warnings,
         tasks=plan.tasks,
         alarms=plan.alarms,
+        log_exports=plan.log_exports,
         secrets=plan.secrets,
         secret_versions=plan.secret_versions,
         stack=plan.stack,

@@ -180,6 +180,8 @@ def _users_of_foreign_secrets(state: State, environment: str) -> dict[str, str]:
     own: set[str] = set()
     for name, alarm in state.alarms.items():
         users |= dict.fromkeys(alarm.spec.secret_names_by_attribute.values(), f"alarm {name}")
+    for name, export in state.log_exports.items():
+        users[export.spec.auth] = f"log export {name}"
     for name, source in state.sources.items():
         users |= dict.fromkeys((source.secret_ref, source.forge_secret), f"source {name}")
     for spec, owner in iter_running_workloads(state):
@@ -200,7 +202,7 @@ def _users_of_foreign_secrets(state: State, environment: str) -> dict[str, str]:
 def omitted_from_environment_warnings(
     manifest: Manifest, state: State, environment: EnvironmentSettings
 ) -> Iterator[str]:
-    """Yield a warning for each raw port and alarm of the original manifest that has no effect."""
+    """Yield a warning for each raw port, alarm and log export that the environment omits."""
     for spec in manifest.services:
         for listen in spec.listens:
             yield (
@@ -212,6 +214,12 @@ def omitted_from_environment_warnings(
             yield (
                 f"alarm {alarm.name} is not deployed by environment {environment.name}, because an "
                 "alarm covers the whole cluster; deploy it with production"
+            )
+    for export in manifest.log_exports:
+        if export.name not in state.log_exports:
+            yield (
+                f"log export {export.name} is not deployed by environment {environment.name}, "
+                "because it covers the whole cluster; deploy it with production"
             )
 
 

@@ -147,6 +147,7 @@ class PreDeployBuild:
             changes=start.changes,
             tasks=start.tasks,
             alarms=start.alarms,
+            log_exports=start.log_exports,
             origin=start.origin,
             started_ms=self.record.started_ms or self._now_ms(),
         )

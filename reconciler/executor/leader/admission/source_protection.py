@@ -112,12 +112,15 @@ def _is_plain_restart(state: State, change: ServiceChange, origin: DeployTrigger
 
 
 def _list_other_changed_objects(state: State, start: StartDeploy) -> Iterator[tuple[str, str]]:
-    """Yield each task, alarm and secret that a deploy changes, with its present owner."""
+    """Yield each task, alarm, log export and secret that a deploy changes, with its owner."""
     for task in start.tasks:
         yield f"task {task.task}", find_workload_owner(state, task.task)
     for alarm_change in start.alarms:
         if alarm := state.alarms.get(alarm_change.alarm):
             yield f"alarm {alarm_change.alarm}", alarm.owner
+    for export_change in start.log_exports:
+        if export := state.log_exports.get(export_change.name):
+            yield f"log export {export_change.name}", export.owner
     for secret_change in start.secrets:
         if secret := state.secrets.get(secret_change.name):
             yield f"secret {secret.name}", secret.source

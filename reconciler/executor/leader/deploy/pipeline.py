@@ -196,7 +196,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         """
         deploy = self.ctx.current_deploy_record
         has_changes = deploy.changes or deploy.tasks or deploy.alarms or deploy.secrets
-        if not has_changes or deploy.committed:
+        if not (has_changes or deploy.log_exports) or deploy.committed:
             return
         try:
             await self.ctx.ledger.propose_command(c.CommitDeploy(self.ctx.deploy_id))

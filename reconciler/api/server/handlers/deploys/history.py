@@ -30,6 +30,7 @@ from reconciler.api.types.rows import DeployList, DeployRecord, DeployResponse
 from reconciler.errors import Conflict, NotFound
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
+from reconciler.language.spec import LOG_EXPORT_PREFIX
 from reconciler.plan.releases.history import find_release_history, find_release_of_deploy
 
 DEFAULT_DEPLOY_LIMIT = 100
@@ -104,6 +105,7 @@ def _changed_names(deploy: Deploy) -> tuple[str, ...]:
         *(change.service for change in deploy.changes),
         *(change.task for change in deploy.tasks),
         *(change.alarm for change in deploy.alarms),
+        *(LOG_EXPORT_PREFIX + change.name for change in deploy.log_exports),
     )
 
 

@@ -40,7 +40,14 @@ from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.git.commit_status_reporter import CommitStatus, send_status_once
 from reconciler.git.repository_url import validate_branch_name
 from reconciler.plan.git_commit_annotations import add_git_commits_to_plan
-from reconciler.plan.plan_json import AlarmPlan, PlanView, SecretPlan, ServicePlan, TaskPlan
+from reconciler.plan.plan_json import (
+    AlarmPlan,
+    LogExportPlan,
+    PlanView,
+    SecretPlan,
+    ServicePlan,
+    TaskPlan,
+)
 from reconciler.plan.releases.changes import (
     is_commit_on_source_branch,
     list_rollbacks_replaced_by_next_commit,
@@ -237,10 +244,11 @@ async def _summarize_rehearsal(ctx: RequestContext, request: DeployRequest) -> s
 
 def _summarize_plan(plan: PlanView) -> str:
     """Summarize a plan, as in "update web, create api". Unchanged items are omitted."""
-    planned: tuple[ServicePlan | TaskPlan | AlarmPlan | SecretPlan, ...] = (
+    planned: tuple[ServicePlan | TaskPlan | AlarmPlan | LogExportPlan | SecretPlan, ...] = (
         *plan.services,
         *plan.tasks,
         *(plan.alarms or ()),
+        *(replace(item, name=f"log export {item.name}") for item in plan.log_exports or ()),
         *(plan.secrets or ()),
     )
     actions = [f"{part.name} was rolled back before" for part in plan.rolled_back or ()] + [

@@ -1,0 +1,188 @@
+"""Admission: who may send the cluster's logs where, and how a log export is stored."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.errors import Conflict
+from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
+from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.log_exports import LogExportForbiddenError
+from reconciler.executor.leader.admission.source_protection import (
+    SourceProtectedError,
+    check_source_protection,
+)
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm import commands as c
+from reconciler.fsm.apply_secrets import non_container_secret_users
+from reconciler.fsm.node_versions import OutdatedNodeError
+from reconciler.fsm.project_membership import ProjectSecretOwnership
+from reconciler.fsm.state_records import DeployTrigger, ReleaseGates, Source, Token
+from reconciler.language.preview_rewriting import PreviewNamespace
+from reconciler.language.source_text_and_errors import InvalidManifestError
+from reconciler.log_export.selection import LogSelector, describe_log
+from reconciler.plan.diff import OwnershipConflictError
+from tests.executor.admission_harness import AdmissionHarness, service_manifest
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+EXPORT = 'log_export "loki" { url = "http://loki.mill:3100/otlp/v1/logs" }\n'
+WITH_SECRET = 'log_export "out" { url = "https://logs.test/v1/logs"; auth = "login" }\n'
+LOKI = service_manifest("loki")
+
+
+async def deploy_commit(harness: AdmissionHarness, source: Source, text: str) -> AdmittedDeploy:
+    harness.cluster.submit(c.PutSource(source))
+    origin = DeployTrigger(kind="git", source=source.name, commit="1" * 40)
+    return await harness.deploy(text, owner=source.name, origin=origin, prune=True)
+
+
+async def delete(harness: AdmissionHarness, name: str, token: str = "") -> None:
+    origin = DeployTrigger(token=token)
+    harness.execute(await harness.admission.admit_removal(harness.cluster.state, [name], origin))
+
+
+async def test_export_may_share_its_name_with_its_receiver(harness: AdmissionHarness) -> None:
+    await harness.deploy(LOKI + EXPORT)
+    assert not (await harness.admit(LOKI + EXPORT)).start.log_exports
+    await delete(harness, "log_export.loki")
+    assert "loki" in harness.cluster.state.services
+    assert not harness.cluster.state.log_exports
+    await harness.deploy(EXPORT)
+    await delete(harness, "loki")
+    assert "loki" in harness.cluster.state.log_exports
+    await delete(harness, "loki")
+    assert not harness.cluster.state.log_exports
+
+
+async def test_plan_shows_the_receiver_and_warns_of_unknown_names(
+    harness: AdmissionHarness,
+) -> None:
+    text = EXPORT.replace(" }", '; services = ["wbe"] }')
+    plan = await harness.admission.plan(DeployRequest(files={"a.mill": text.encode()}))
+    (export,) = plan.log_exports
+    assert (export.action, export.changes[0].new) == (
+        "create",
+        "http://loki.mill:3100/otlp/v1/logs",
+    )
+    assert plan.warnings == (
+        "log export loki sends to service loki, which does not exist",
+        "log export loki selects wbe, which matches no service or task",
+    )
+
+
+async def test_limited_tokens_and_sources_cannot_define_or_remove_an_export(
+    harness: AdmissionHarness,
+) -> None:
+    project = 'project = "shop"\n'
+    for text, limits in (
+        (EXPORT, {"allowed_services": ("loki",)}),
+        (project + EXPORT, {"allowed_project": "shop"}),
+    ):
+        with pytest.raises(InvalidManifestError, match="outside the scope"):
+            await harness.admit(text, **limits)
+    with pytest.raises(InvalidManifestError, match="outside the scope"):
+        await deploy_commit(harness, Source(name="s", url="/s", services=("*",)), EXPORT)
+    await harness.deploy(project + EXPORT)
+    with pytest.raises(LogExportForbiddenError):
+        await harness.admit(project, allowed_project="shop", prune=True)
+    harness.cluster.submit(
+        c.CreateToken(Token(id="ci", sha256="0" * 64, role="deploy", services=("loki-shop",)))
+    )
+    with pytest.raises(LogExportForbiddenError):
+        await delete(harness, "loki-shop", token="ci")
+    assert not (await harness.admit("", prune=True)).start.log_exports
+    await harness.deploy(project, prune=True)
+    assert not harness.cluster.state.log_exports
+
+
+async def test_only_an_admin_or_a_source_sends_a_secret_to_a_new_url(
+    harness: AdmissionHarness,
+) -> None:
+    with pytest.raises(InvalidManifestError, match="secret login not found"):
+        await harness.admit(WITH_SECRET, privileged=True)
+    harness.set_secret("login", "a:b")
+    with pytest.raises(ManifestForbiddenError, match="admin role"):
+        await harness.admit(WITH_SECRET)
+    await harness.deploy(WITH_SECRET, privileged=True)
+    assert non_container_secret_users(harness.cluster.state, "login") == ["log export out"]
+    await harness.deploy(WITH_SECRET.replace(" }", "; access = true }"))
+    moved = WITH_SECRET.replace("logs.test", "other.test")
+    with pytest.raises(ManifestForbiddenError, match="admin role"):
+        await harness.admit(moved)
+    await deploy_commit(harness, Source(name="ops", url="/ops"), moved)
+    assert harness.cluster.state.log_exports["out"].spec.url == "https://other.test/v1/logs"
+
+
+async def test_export_of_a_source_changes_only_through_it_until_it_is_removed(
+    harness: AdmissionHarness,
+) -> None:
+    source = Source(name="ops", url="/ops")
+    await deploy_commit(harness, source, EXPORT)
+    with pytest.raises(OwnershipConflictError):
+        await harness.admit(EXPORT.replace("3100", "3101"), privileged=True)
+    with pytest.raises(Conflict, match="managed by source ops"):
+        await delete(harness, "loki")
+    await deploy_commit(harness, Source(name="other", url="/other"), EXPORT)
+    await harness.deploy("", prune=True)
+    assert harness.cluster.state.log_exports["loki"].owner == "ops"
+    removal = await harness.admit("", owner="ops", prune=True)
+    protected = {"ops": replace(source, gates=ReleaseGates(protected=True))}
+    with pytest.raises(SourceProtectedError, match="log export loki"):
+        check_source_protection(replace(harness.cluster.state, sources=protected), removal)
+    harness.cluster.submit(c.RemoveSource("ops", release=True))
+    assert harness.cluster.state.log_exports["loki"].owner == "manual"
+
+
+async def test_environment_and_preview_deploy_no_export(harness: AdmissionHarness) -> None:
+    staging = Source(name="stage", url="/s", environment="staging", environment_host="s.test")
+    admitted = await deploy_commit(harness, staging, LOKI + WITH_SECRET)
+    assert any("log export out is not deployed" in text for text in admitted.start.warnings)
+    state = harness.cluster.state
+    assert not state.log_exports
+    attributes = describe_log(state, "node-1", min(state.allocations))
+    assert attributes["service.name"] == "loki-staging"
+    assert attributes["deployment.environment.name"] == "staging"
+    preview = PreviewNamespace(
+        name="s-fix", parent_source="s", slug="fix", ref="fix", domain="p.test", capacity_percent=50
+    )
+    assert not (await harness.admit(LOKI + WITH_SECRET, preview=preview)).start.log_exports
+
+
+async def test_project_renames_the_export_its_secret_and_its_own_services(
+    harness: AdmissionHarness,
+) -> None:
+    harness.set_secret("login-shop", "a:b")
+    export = EXPORT.replace(" }", '; auth = "login"; services = ["web", "db", "*-x"] }')
+    text = 'project = "shop"\n' + LOKI + service_manifest("web") + export
+    await harness.deploy(text, privileged=True)
+    spec = harness.cluster.state.log_exports["loki-shop"].spec
+    assert (spec.url, spec.auth, spec.services) == (
+        "http://loki-shop.mill:3100/otlp/v1/logs",
+        "login-shop",
+        ("*-x", "db", "web-shop"),
+    )
+    await harness.deploy(WITH_SECRET.replace("login", "login-shop"), privileged=True)
+    assert not ProjectSecretOwnership(harness.cluster.state, "shop").is_own("login-shop")
+
+
+async def test_receiver_behind_the_ingress_is_left_out_with_its_requests(
+    harness: AdmissionHarness,
+) -> None:
+    await harness.deploy(
+        service_manifest("loki", extra='route "logs.test" { }')
+        + 'log_export "out" { url = "https://logs.test"; access = true }'
+    )
+    state = harness.cluster.state
+    selector = LogSelector(state.log_exports["out"].spec, state)
+    assert (selector.is_selected("loki"), selector.is_selected("web")) == (False, True)
+    query = b'T stdout {"path":"/query","service":"loki/1"}\n'
+    assert selector.remove_own_requests(query.replace(b"/query", b"/v1/logs") + query) == query
+
+
+async def test_export_is_rejected_while_a_node_is_older(harness: AdmissionHarness) -> None:
+    state = harness.cluster.state
+    state = replace(state, nodes=state.nodes | {"node-2": replace(state.nodes["node-2"], format=8)})
+    with pytest.raises(OutdatedNodeError, match=r"log export loki .* node-2 runs mill"):
+        await harness.admission.admit(state, DeployRequest(files={"a.mill": EXPORT.encode()}))

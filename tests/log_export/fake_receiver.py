@@ -1,0 +1,99 @@
+"""An OTLP/HTTP receiver for tests, which accepts gzipped JSON and sends scripted responses."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gzip
+import json
+from collections.abc import AsyncIterator
+from typing import NamedTuple
+
+import h11
+
+
+class Response(NamedTuple):
+    status: int = 200
+    body: bytes = b"{}"
+    headers: tuple[tuple[str, str], ...] = (("Content-Type", "application/json"),)
+
+
+class Record(NamedTuple):
+    resource: dict[str, str]
+    attributes: dict[str, str]
+    time_ns: int
+    body: str
+
+
+def _to_dict(attributes: list[dict]) -> dict[str, str]:
+    return {item["key"]: item["value"]["stringValue"] for item in attributes}
+
+
+def decode_request(content: bytes) -> list[Record]:
+    return [
+        Record(
+            _to_dict(resource["resource"]["attributes"]),
+            _to_dict(record["attributes"]),
+            int(record["timeUnixNano"]),
+            record["body"]["stringValue"],
+        )
+        for resource in json.loads(content)["resourceLogs"]
+        for scope in resource["scopeLogs"]
+        for record in scope["logRecords"]
+    ]
+
+
+class FakeReceiver:
+    """Keeps the records of each request that it accepts. It stalls while `is_open` is clear."""
+
+    def __init__(self) -> None:
+        self.response = Response()
+        self.max_body_bytes = 64 << 20
+        self.records: list[Record] = []
+        self.requests: list[dict[str, str]] = []
+        self.is_open = asyncio.Event()
+        self.is_open.set()
+        self.port = 0
+
+    @property
+    def url(self) -> str:
+        return f"http://127.0.0.1:{self.port}/v1/logs"
+
+    def list_lines(self, service: str) -> list[str]:
+        return [r.body for r in self.records if r.resource["service.name"] == service]
+
+    @contextlib.asynccontextmanager
+    async def listen(self) -> AsyncIterator[FakeReceiver]:
+        async with await asyncio.start_server(self._serve, "127.0.0.1", self.port) as server:
+            self.port = server.sockets[0].getsockname()[1]
+            try:
+                yield self
+            finally:
+                self.is_open.set()
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        connection, body = h11.Connection(h11.SERVER), b""
+        with contextlib.closing(writer), contextlib.suppress(OSError, h11.ProtocolError):
+            while not isinstance(event := connection.next_event(), h11.EndOfMessage):
+                if event is h11.NEED_DATA:
+                    connection.receive_data(await reader.read(1 << 16))
+                elif isinstance(event, h11.Request):
+                    headers = {key.decode(): value.decode() for key, value in event.headers}
+                    self.requests.append({"target": event.target.decode(), **headers})
+                elif isinstance(event, h11.Data):
+                    body += event.data
+                else:
+                    return
+            await self.is_open.wait()
+            content = gzip.decompress(body)
+            response = Response(413) if len(content) > self.max_body_bytes else self.response
+            if response.status < 300:
+                self.records += decode_request(content)
+            lines = [
+                f"HTTP/1.1 {response.status} Status",
+                f"Content-Length: {len(response.body)}",
+                "Connection: close",
+                *(f"{key}: {value}" for key, value in response.headers),
+            ]
+            writer.write("\r\n".join(lines).encode() + b"\r\n\r\n" + response.body)
+            await writer.drain()
