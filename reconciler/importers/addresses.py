@@ -19,7 +19,10 @@ _LOCAL_URL_RE = re.compile(
     r"(?::(?P<port>\d{1,5}))?(?![\w.:-])"
 )
 _LOCAL_HOST_RE = re.compile(r"\blocalhost\b|://127\.0\.0\.1\b|\bhost\.docker\.internal\b")
-_SAMPLE_HOST_RE = re.compile(r"(?i)\bexample\.(com|org|net)\b|\.(local|test)\b|\byour[.-]?domain")
+_SAMPLE_HOST_RE = re.compile(
+    r"(?i)\bexample\.(com|org|net)\b|\.(local|test|example|tld)\b|\b(your|my)[\w.-]*(domain|host)"
+    r"|placeholder|change.?me"
+)
 _PUBLIC_HOST_VARIABLE_RE = re.compile(
     r"(?i)(?!.*(mail|smtp|ldap)).*(url|domain|host|origin)(name|s)?$"
 )

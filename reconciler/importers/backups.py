@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from reconciler.importers.known_images import image_base_name
+from reconciler.importers.known_images import image_base_name, image_data_dir
 from reconciler.importers.manifest_writer import (
     SECRET_PLACEHOLDER_RE,
     ImportedService,
@@ -81,7 +81,12 @@ def _dump_settings(service: ImportedService, volume: ManifestOutputBlock) -> dic
         return {}
     if service.known.program == "postgres":
         user = str(env.get("POSTGRES_USER") or "postgres")
-        is_unknown = SECRET_PLACEHOLDER_RE.search(user) or "POSTGRES_USER_FILE" in env
+        # Other images than the official ones may not let root connect without a password.
+        is_unknown = (
+            SECRET_PLACEHOLDER_RE.search(user)
+            or "POSTGRES_USER_FILE" in env
+            or not (image_data_dir(service.base) or any(key.startswith("POSTGRES_") for key in env))
+        )
         port = ["-p", str(service.ports[0])] if service.ports[:1] not in ([], [5432]) else []
         return {} if is_unknown else {"command": ["pg_dumpall", "-U", user, *port]}
     password_variable = next(

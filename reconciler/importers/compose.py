@@ -16,6 +16,7 @@ from reconciler.importers.compose_container_settings import (
     parse_dotenv,
 )
 from reconciler.importers.compose_to_manifest import assemble_manifest, convert_services
+from reconciler.importers.docker_assumptions import allow_slow_start
 from reconciler.importers.dockerfiles import dockerfile_base_images
 from reconciler.importers.known_images import (
     DATASTORE_PORTS,
@@ -103,6 +104,8 @@ def import_compose(
     _register_derived_hostnames(project, selected, as_mapping(config.entries.get("networks")))
     choose_project(project, selected, project.given["COMPOSE_PROJECT_NAME"])
     convert_services(selected)
+    for service in selected:
+        allow_slow_start(service)
     notes = [
         *loader.missing_file_comments(),
         *unconverted_keys.unconverted_file_key_comments(config, project, selected),

@@ -298,10 +298,7 @@ def move_secrets_to_env(service: ImportedService, argv: list[str], name: str) ->
     if not any(SECRET_PLACEHOLDER_RE.search(arg) for arg in argv):
         return argv
     if len(argv) == 3 and argv[0] in _SHELLS and "c" in argv[1]:
-        script = SECRET_PLACEHOLDER_RE.sub(
-            lambda match: f"${_env_var_for_secret(service, match[0], match[1])}", argv[2]
-        )
-        return [*argv[:2], script]
+        return [*argv[:2], _refer_to_secrets_in_script(service, argv[2])]
     if argv[0].startswith("-") or (name == "command" and argv[0] in _COMMON_SUBCOMMANDS):
         service.block.add_todo(
             "a secret was replaced by CHANGE-ME, because commands cannot contain "
@@ -313,6 +310,23 @@ def move_secrets_to_env(service: ImportedService, argv: list[str], name: str) ->
     use_entrypoint = name == "command" and argv[0] == service.known.program
     prefix = "exec $(command -v docker-entrypoint.sh)" if use_entrypoint else "exec"
     return ["/bin/sh", "-c", f"{prefix} {' '.join(_quote_shell_arg(service, arg) for arg in argv)}"]
+
+
+def _refer_to_secrets_in_script(service: ImportedService, script: str) -> str:
+    """Replace each secret in a shell script with a variable that expands at its position."""
+
+    def replace_secret(match: re.Match[str]) -> str:
+        name = _env_var_for_secret(service, match[0], match[1])
+        variable = f"${{{name}}}" if re.match(r"\w", script[match.end() :]) else f"${name}"
+        before = _CLOSED_QUOTES_RE.sub("", script[: match.start()])
+        is_single_quoted = re.match(r"""[^"]*'""", before)
+        return f"'\"{variable}\"'" if is_single_quoted else variable
+
+    return SECRET_PLACEHOLDER_RE.sub(replace_secret, script)
+
+
+_CLOSED_QUOTES_RE = re.compile(r"""\\.|'[^']*'|"(?:[^"\\]|\\.)*"|(?:^|\s)#.*""")
+"""Escapes, complete quoted strings and comments of a shell script."""
 
 
 def _extract_arg_passwords(service: ImportedService, argv: list[str], name: str) -> list[str]:
@@ -481,7 +495,14 @@ def _convert_memory(service: ImportedService) -> None:
         return
     if reserved := reserved or service.known.memory:
         block.attributes["memory"] = reserved
-    add_default_memory_max(block, _size_bytes(reserved or "0"))
+    add_default_memory_max(block, max(_size_bytes(reserved or "0"), _java_heap_bytes(service)))
+
+
+def _java_heap_bytes(service: ImportedService) -> int:
+    """Return the largest heap that an `-Xmx` option in the service's settings allows, or 0."""
+    texts = [*filter(None, service.variables.values()), *service.get_setting_strings("command")]
+    heaps = re.findall(r"-Xmx(\d{1,6})([mMgG])\b", " ".join(texts))
+    return max((_size_bytes(f"{number}{unit.upper()}i") for number, unit in heaps), default=0)
 
 
 def _size_bytes(size: str) -> int:

@@ -12,6 +12,7 @@ from reconciler.importers import (
     addresses,
     backups,
     compose_container_settings,
+    docker_assumptions,
     jobs,
     mounts,
     placement_constraints,
@@ -82,6 +83,7 @@ def convert_services(services: list[ImportedService]) -> None:
     addresses.add_skipped_dependency_todos(services)
     addresses.add_start_order_todos(services, dependencies)
     addresses.convert_local_urls(services)
+    docker_assumptions.add_docker_assumption_todos(services)
     services[0].project.notes += [
         *merge_secrets(services),
         *unreached_variables.unset_variable_comments(services),

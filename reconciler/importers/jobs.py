@@ -171,7 +171,8 @@ def schedule_tasks(services: list[ImportedService], graph: dict[str, set[str]]) 
     """
     by_label = {service.block.label: service for service in services}
     tasks = {service.name: service for service in services if service.is_task}
-    awaited = {name for service in services for name in declared_dependencies(service)}
+    conditions = {pair for service in services for pair in declared_dependencies(service).items()}
+    awaited = {name for name, _ in conditions}
     for task in tasks.values():
         block = task.block
         if task.name in task.project.on_demand:
@@ -195,6 +196,11 @@ def schedule_tasks(services: list[ImportedService], graph: dict[str, set[str]]) 
             block.attributes["run"] = "after"
             continue
         block.attributes["run"] = "before"
+        if (task.name, _COMPLETED) not in conditions:
+            block.add_comment(
+                "A failure stops the deploy, so the command must be safe to repeat.",
+                "run",
+            )
         if earlier:
             block.add_todo(
                 f"this ran after {', '.join(earlier)}, but a task cannot wait for another. If the "

@@ -88,6 +88,9 @@ _DEFAULTS_BY_IMAGE = {
     "jenkins": ImageDefaults(8080, memory="2G"),
     "registry": ImageDefaults(5000),
     "mosquitto": ImageDefaults(1883),
+    **dict.fromkeys(("gitlab", "gitlab-ce", "gitlab-ee"), ImageDefaults(80, memory="4G")),
+    "sonarqube": ImageDefaults(9000, memory="2G"),
+    "ollama": ImageDefaults(11434, memory="4G"),
 }
 
 _DATA_DIR_BY_IMAGE = {
@@ -234,6 +237,7 @@ DATASTORE_PORTS = frozenset(
         9093,
         9200,
         9300,
+        9600,
         11211,
         26379,
         27017,

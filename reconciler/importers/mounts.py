@@ -60,6 +60,8 @@ _SCRATCH_DIR_RE = re.compile(
 """Directories whose content comes from the image or can be lost."""
 _STATE_FILE_RE = re.compile(r".*\.(db|sqlite3?|rdb|aof|log|pid)|PG_VERSION|ibdata1|acme\.json")
 """Files that a program writes, so their directory must stay writable."""
+_DIRECTORY_SUFFIXES = (".ms", ".git", ".data", ".io", ".com", ".org", ".net")
+"""Endings that look like a file's extension, but usually name a directory."""
 _MAX_DIRECTORY_DEPTH = 8
 _TRUE_VALUES = ("true", "yes", "on")
 
@@ -422,12 +424,19 @@ def _convert_bind_mount(
         _convert_directory_mount(service, mount, names, mounted_paths, explicit)
     elif _needs_image(service, mount):
         _add_copy_todo(service, path, target)
+        if not mount.read_only and _is_project_root(service, path):
+            block.add_todo(
+                f"files that the program writes below {target} are lost at each deploy, and other "
+                "services do not see them. Add a `volume` for each directory with data, such as "
+                "uploads, with shared = true if several services use it."
+            )
     elif _looks_like_file(mount):
         block.add_todo(
             f"could not read {replace_placeholders_with_readable_text(source)}, which was mounted "
             f"at {target}. Put it next to "
             f'this file and add:\n  file "{target}" {{ from = '
             f'"{posixpath.basename(replace_placeholders_with_readable_text(source))}" }}'
+            + ("" if mount.read_only else "\nIf the program writes there, use a `volume` instead.")
         )
     elif _should_stay_on_host(service, mount, target):
         add_host_folder_block(service, source, target, read_only=mount.read_only)
@@ -542,7 +551,11 @@ def _looks_like_file(mount: ComposeMount) -> bool:
     return (
         mount.kind == "file"
         or bool(_CONFIG_FILENAME_RE.fullmatch(target) and ("." in source or source == target))
-        or (bool(re.fullmatch(r"\.[a-z]{2,}\d?", extension)) and source.endswith(extension))
+        or (
+            bool(re.fullmatch(r"\.[a-z]{2,}\d?", extension))
+            and source.endswith(extension)
+            and not target.endswith(_DIRECTORY_SUFFIXES)
+        )
         or target.startswith(".env")
     )
 

@@ -84,8 +84,7 @@ def infer_container_ports(service: ImportedService, others: list[ImportedService
             repr(service.get_yaml_node("healthcheck", "test")),
         )
     ]
-    if not service.get_yaml_node("command") or is_referenced_by_others(service, others):
-        # A worker often shares the web service's image, but does not listen on its port.
+    if not _may_be_worker(service, others) or is_referenced_by_others(service, others):
         env_port = service.variables.get("PORT") or ""
         candidates += [int(env_port)] if env_port.isdecimal() else []
         candidates += _exposed_ports(service)
@@ -97,6 +96,25 @@ def infer_container_ports(service: ImportedService, others: list[ImportedService
     service.ports = [port for port in dict.fromkeys(candidates) if 0 < port < 65536]
     if service.ports and not service.is_task:
         service.block.attributes["port"] = service.ports[0]
+
+
+def _may_be_worker(service: ImportedService, others: list[ImportedService]) -> bool:
+    """Return True if a service may not listen on its image's port: it has its own command, or it
+    publishes nothing and shares its image with another service.
+    """
+
+    def image_of(item: ImportedService) -> tuple[str, str]:
+        return item.base, read_dockerfile(item)
+
+    return bool(service.get_yaml_node("command")) or (
+        not service.get_setting_list("ports")
+        and any(
+            image_of(other) == image_of(service)
+            and (other.get_setting_list("ports") or is_referenced_by_others(other, others))
+            for other in others
+            if other is not service
+        )
+    )
 
 
 def add_udp_health_check(service: ImportedService) -> None:
@@ -597,6 +615,9 @@ def apply_traefik_middlewares(
             route.attributes["sticky"] = True
             service.used_labels.update([] if key.endswith(".name") else [key])
         elif re.search(r"\.routers\.[^.]+\.middlewares$", key):
+            service.used_labels.add(key)
+        elif re.fullmatch(r"traefik\.http\.routers\.[^.]+\.tls\.certresolver", key):
+            route.attributes["tls"] = True
             service.used_labels.add(key)
     for name in _referenced_middlewares(labels, middlewares):
         if name in middlewares:

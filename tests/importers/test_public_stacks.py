@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import subprocess
+
 import pytest
 
 from tests.importers.helpers import (
@@ -135,3 +138,79 @@ def test_inferred_dependency_on_public_service_gets_todo(keys: str, is_reported:
         )
     )
     assert ("did not wait for web" in todos) == is_reported
+
+
+@pytest.mark.parametrize(
+    ("settings", "files", "cause"),
+    [
+        ("environment: [PROXIES=172.16.0.0/12]", {}, "Docker's networks"),
+        ("environment: ['PROXIES=10.0.0.0/8,172.16.0.0/12']", {}, ""),
+        ("volumes: ['./a.conf:/a.conf']", {"a.conf": "resolver 127.0.0.11;"}, "DNS server"),
+        ("volumes: ['./a.conf:/a.conf']", {"a.conf": "# allow 172.17.0.1 127.0.0.11"}, ""),
+        ("volumes: ['./state.json:/state.json']", {"state.json": "[1]"}, "read-only"),
+        ("volumes: ['./users.yml:/users.yml']", {"users.yml": ""}, "read-only"),
+        ("volumes: ['./users.yml:/users.yml:ro']", {"users.yml": ""}, ""),
+        ("volumes: ['./data:/data', './data/logos:/srv/logos']", {}, "separate volumes"),
+        ("volumes: ['.:/srv/app']", {}, "lost at each deploy"),
+        ("ports: ['25:25', '993:993']", {}, "SPF"),
+        ("tty: true, command: bash", {}, "terminal"),
+        ("tty: true, command: bin/serve", {}, ""),
+    ],
+)
+def test_assumption_about_docker_is_named_in_a_todo(settings, files, cause):
+    text = stack(
+        "web: {image: 'example/web:1', ports: ['80:80']}",
+        f"app: {{image: 'example/app:1', {settings}}}",
+    )
+    todos = [line for line in import_todos(text, files).split("\n") if "placeholder" not in line]
+    assert any(cause in line for line in todos) if cause else todos == []
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "echo '${PASSWORD}'",
+        'echo "${PASSWORD}"',
+        "echo ${PASSWORD}",
+        "echo \"it's\" '${PASSWORD}_x' ${PASSWORD}x",
+        "echo \"'${PASSWORD}'\"",
+        "# it's a comment\necho '\"${PASSWORD}\"'",
+    ],
+)
+def test_script_prints_the_same_after_its_secret_moves_to_the_environment(script):
+    text = stack(
+        f"web: {{image: 'example/app:1', restart: always, command: [sh, -c, {json.dumps(script)}]}}"
+    )
+    service = import_service(text, files={".env": "PASSWORD=hunter2hunter2"})
+    env = dict.fromkeys(env_as_text(service), "hunter2hunter2")
+    expected = subprocess.check_output(
+        ["sh", "-c", script.replace("${PASSWORD}", "hunter2hunter2")]
+    )
+    assert "hunter2" not in " ".join(service.command)
+    assert subprocess.check_output(["/bin/sh", *service.command[1:]], env=env) == expected
+
+
+def test_worker_with_the_web_image_is_not_probed_on_its_port():
+    text = stack("web: {build: ., ports: ['3000:3000']}", "jobs: {build: ., environment: [JOBS=1]}")
+    specs = import_specs(text, files={"Dockerfile": "FROM example/base:1\nEXPOSE 3000\n"})
+    assert (specs["web"].port, bool(specs["jobs"].port)) == (3000, False)
+
+
+def test_data_directory_with_a_dot_becomes_a_volume():
+    service = import_service(
+        stack("web: {image: 'example/app:1', volumes: ['./data.ms:/data.ms']}")
+    )
+    assert [volume.path for volume in service.volumes] == ["/data.ms"]
+
+
+def test_application_gets_time_to_start_and_room_for_its_heap():
+    service = import_service(
+        stack("web: {image: 'example/app:1', ports: ['80:80'], environment: [OPTS=-Xmx4g]}")
+    )
+    assert service.health.deadline_ms == 300_000
+    assert service.memory_max_bytes > 4 * 2**30
+
+
+def test_postgres_image_with_unknown_login_is_backed_up_as_files():
+    text = stack("db: {image: 'example/my-postgresql:17', volumes: ['db:/var/lib/postgresql']}")
+    assert "pg_dumpall" not in run_import(text).text
