@@ -21,7 +21,7 @@ _LOCAL_URL_RE = re.compile(
 _LOCAL_HOST_RE = re.compile(r"\blocalhost\b|://127\.0\.0\.1\b|\bhost\.docker\.internal\b")
 _SAMPLE_HOST_RE = re.compile(
     r"(?i)\bexample\.(com|org|net)\b|\.(local|test|example|tld)\b|\b(your|my)[\w.-]*(domain|host)"
-    r"|placeholder|change.?me"
+    r"|placeholder|change.?me|://0\.0\.0\.0\b"
 )
 _PUBLIC_HOST_VARIABLE_RE = re.compile(
     r"(?i)(?!.*(mail|smtp|ldap)).*(url|domain|host|origin)(name|s)?$"
@@ -187,12 +187,24 @@ def convert_local_urls(services: list[ImportedService]) -> None:
         samples = [
             key
             for key, value in service.variables.items()
-            if _PUBLIC_HOST_VARIABLE_RE.match(key) and _SAMPLE_HOST_RE.search(value or "")
+            if _PUBLIC_HOST_VARIABLE_RE.match(key)
+            and _SAMPLE_HOST_RE.search(value or "")
+            and not _INTERNAL_VARIABLE_RE.search(key)
         ]
         if samples and routed:
             service.block.add_todo(
                 f"a sample host is named in {', '.join(samples)}. If it is the public address, "
                 "write the route's host, without a port."
+            )
+        empty = [
+            key
+            for key, value in service.variables.items()
+            if value == "" and key.upper().endswith("_URL") and _PUBLIC_HOST_VARIABLE_RE.match(key)
+        ]
+        if empty and service.routed_host_ports:
+            service.block.add_todo(
+                f"these URLs are empty: {', '.join(empty)}. Set those that the program requires, "
+                "such as its public address."
             )
         public = [
             key

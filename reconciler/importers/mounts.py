@@ -58,6 +58,8 @@ _SCRATCH_DIR_RE = re.compile(
     r"|caches?|te?mp|logs?|run|usr/share)(/|$)"
 )
 """Directories whose content comes from the image or can be lost."""
+_STARTUP_DIR_RE = re.compile(r"(?i)^/etc/|[/_-](keys?|certs?|ssl|tls|secrets?)$")
+"""Directories whose files a program usually reads at startup, and does not create."""
 _STATE_FILE_RE = re.compile(r".*\.(db|sqlite3?|rdb|aof|log|pid)|PG_VERSION|ibdata1|acme\.json")
 """Files that a program writes, so their directory must stay writable."""
 _DIRECTORY_SUFFIXES = (".ms", ".git", ".data", ".io", ".com", ".org", ".net")
@@ -694,6 +696,11 @@ def _convert_data_directory(service: ImportedService, mount: ComposeMount, targe
     if not mount.read_only or posixpath.normpath(mount.source) not in project.written_directories:
         advice = _advise_on_copying(service, mount.source, target, read_only=mount.read_only)
         block.add_todo(f"this was the host directory {mount.source}. If it contains data, {advice}")
+    if _STARTUP_DIR_RE.search(target) and not service.project.beside.list_directory(mount.source):
+        block.add_todo(
+            "the volume starts empty. If the program needs files here to start, create them in "
+            f"{mount.source} and import again, or add a `file` block for each."
+        )
 
 
 def _advise_on_copying(

@@ -495,6 +495,18 @@ def _add_routes(
         block.attributes["watch"] = "1m"
     for published_port in others:
         _add_listen_block(service, published_port)
+    for inner in block.blocks:
+        if host_paths and inner.kind == "listen" and _is_second_web_port(inner):
+            inner.add_todo(
+                "this port stays raw, without HTTPS. If browsers call it, as with an API or an "
+                "admin page, give it a second `route` with "
+                f"port = {inner.attributes['to']}, and set both public URLs in `env`."
+            )
+
+
+def _is_second_web_port(listen: ManifestOutputBlock) -> bool:
+    port = listen.attributes.get("to")
+    return isinstance(port, int) and (_is_web_port(port) or 3000 <= port < 4000)
 
 
 def _add_https_todo(
