@@ -46,6 +46,7 @@ from reconciler.machine.installation import (
 from reconciler.machine.teardown import iter_node_files, stop_companion_processes, wipe_data_dir
 from reconciler.net import network_namespace_setup
 from reconciler.net.addresses import ClusterAddressPlan
+from reconciler.net.firewall_ports import close_opened_ports
 from reconciler.node.config import NodeConfig, RaftMemberConfig
 from reconciler.node.membership_tracking import (
     REMOVED_MARKER_FILE,
@@ -289,6 +290,7 @@ async def purge_node(installation: NodeInstallation, config: NodeConfig) -> list
     remove_cgroup(f"/mill-{config.tag}")
     await network_namespace_setup.remove_node_network(config.network_layout)
     await network_namespace_setup.remove_all_namespaces(config.tag)
+    await close_opened_ports(installation.data_dir)
     remove_runtime_dirs(config.tag)
     # The marker must not outlive the configuration: it would stop the machine's next node.
     return wipe_data_dir(installation.data_dir, REMOVED_MARKER_FILE, installation.config_path.name)

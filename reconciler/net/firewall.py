@@ -11,25 +11,20 @@ could let the packet pass, no problem is reported.
 
 from __future__ import annotations
 
-import asyncio
 import ipaddress
 import json
 import shlex
-import shutil
 from collections.abc import Callable, Iterable, Iterator
 from fnmatch import fnmatchcase
-from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from reconciler.net.netns import run_network_command
+from reconciler.net.firewall_dump import IPTABLES_TABLES, FirewallDump, dump_firewall
 
 FirewallVerdict = Literal["accept", "drop", "return", "jump", "goto", "pass"]
 
-LEGACY_TABLES_PATH = Path("/proc/net/ip_tables_names")
-"""Lists the tables of legacy iptables. If it is empty, legacy iptables is not run, because that
-would load its kernel modules.
-"""
+FIREWALLD_TABLE = "inet firewalld"
 _MILL_TABLE_PREFIX = "mill-"
+_HEADERS = ("ip", "ip6", "tcp", "udp", "icmp", "icmpv6")
 _VERDICTS: dict[str, FirewallVerdict] = {
     "ACCEPT": "accept",
     "DROP": "drop",
@@ -43,7 +38,7 @@ _VERDICTS: dict[str, FirewallVerdict] = {
 
 
 class SimulatedPacket(NamedTuple):
-    """An IPv4 packet to trace through the firewall's rules, without sending it.
+    """A packet to trace through the firewall's rules, without sending it.
 
     `state` is its connection tracking state, and `hook` says whether it is forwarded or addressed
     to this machine. An empty address is unknown.
@@ -57,6 +52,7 @@ class SimulatedPacket(NamedTuple):
     protocol: str = "tcp"
     port: int = 443
     hook: Literal["forward", "input"] = "forward"
+    family: Literal["ip", "ip6"] = "ip"
 
 
 class MatchedRule(NamedTuple):
@@ -112,20 +108,35 @@ async def find_firewall_blocking_inbound_ports(
 
 async def dump_rules() -> tuple[str, str]:
     """Return the output of `nft -j list ruleset` and of `iptables-save` on this machine."""
-    rules = await run_network_command("nft", "-j", "list", "ruleset")
-    iptables_dump = (
-        await run_network_command("iptables-save") if shutil.which("iptables-save") else ""
-    )
-    if await asyncio.to_thread(_has_legacy_tables):
-        iptables_dump += await run_network_command("iptables-legacy-save")
-    return rules, iptables_dump
+    return (await dump_firewall()).for_family("ip")
 
 
-def _has_legacy_tables() -> bool:
-    return (
-        bool(shutil.which("iptables-legacy-save"))
-        and LEGACY_TABLES_PATH.exists()
-        and bool(LEGACY_TABLES_PATH.read_text())
+class ClosedPort(NamedTuple):
+    """A table that drops a packet by default or by a rule. With `has_exceptions`, it accepts such
+    packets from some senders, or under a condition that this module does not understand.
+    """
+
+    table: FirewallTable
+    chain: str
+    has_exceptions: bool
+
+
+def find_tables_closing_port(dump: FirewallDump, packet: SimulatedPacket) -> list[ClosedPort]:
+    """Return every table that drops an inbound packet, or all but some such packets."""
+    closed = []
+    for table in _parse_tables(*dump.for_family(packet.family), packet):
+        for chain, policy in table.base_chains.items():
+            uncertain_rules: list[MatchedRule] = []
+            if (_walk_chain(table, chain, uncertain_rules, frozenset()) or policy) == "drop":
+                closed.append(ClosedPort(table, chain, bool(uncertain_rules)))
+    return closed
+
+
+def is_denied_by_ufw_rule(table: FirewallTable) -> bool:
+    """Return True if a rule such as `ufw deny 80/tcp` drops the table's packet."""
+    return any(
+        _walk_chain(table, chain, [], frozenset()) == "drop"
+        for chain in ("ufw-user-input", "ufw6-user-input")
     )
 
 
@@ -173,42 +184,43 @@ def evaluate_rules_for_inbound_ports(
                 dropping_chains.append(dropping_chain)
                 groups.append((protocol, port_range))
                 break
-    return _describe_port_block(*dropping_chains[0], groups) if dropping_chains else None
+    return describe_port_block(*dropping_chains[0], groups) if dropping_chains else None
+
+
+def _parse_tables(ruleset: str, iptables_dump: str, packet: SimulatedPacket) -> list[FirewallTable]:
+    return [
+        *_parse_iptables(iptables_dump, packet),
+        *_parse_nft(ruleset, packet, bool(iptables_dump)),
+    ]
 
 
 def _find_dropping_chain(
     ruleset: str, iptables_dump: str, packet: SimulatedPacket
 ) -> tuple[FirewallTable, str] | None:
     """Return the table and chain that definitely drop the packet, or None."""
-    for table in (
-        *_parse_iptables(iptables_dump, packet),
-        *_parse_nft(ruleset, packet, bool(iptables_dump)),
-    ):
+    for table in _parse_tables(ruleset, iptables_dump, packet):
         for chain, policy in table.base_chains.items():
             if _certainly_drops(table, chain, policy):
                 return table, chain
     return None
 
 
-def _describe_port_block(
+def describe_port_block(
     table: FirewallTable, chain: str, groups: list[tuple[str, range]]
 ) -> BlockingFirewall:
     """Name the firewall that closes these ports, and build the command that opens them."""
 
-    def format_ports(ports: range, separator: str) -> str:
-        return f"{ports[0]}{separator}{ports[-1]}" if len(ports) > 1 else f"{ports[0]}"
-
     def join_commands(format_command: Callable[[str, range], str]) -> str:
         return " && ".join(format_command(*group) for group in groups)
 
-    if _is_ufw(table):
+    if is_ufw_active(table.chains):
         return BlockingFirewall(
             "ufw",
             join_commands(
                 lambda protocol, ports: f"ufw allow {format_ports(ports, ':')}/{protocol}"
             ),
         )
-    if table.name == "inet firewalld":
+    if table.name == FIREWALLD_TABLE:
         add = " ".join(
             f"--add-port={format_ports(ports, '-')}/{protocol}" for protocol, ports in groups
         )
@@ -236,12 +248,18 @@ def _describe_port_block(
     )
 
 
-def _is_ufw(table: FirewallTable) -> bool:
-    return any(name.startswith("ufw-") for name in table.chains)
+def format_ports(ports: range, separator: str) -> str:
+    """Format a port, or a range with `separator` between its first and last port."""
+    return f"{ports[0]}{separator}{ports[-1]}" if len(ports) > 1 else f"{ports[0]}"
+
+
+def is_ufw_active(chain_names: Iterable[str]) -> bool:
+    """Return True if ufw manages a table. Its other chains remain after `ufw disable`."""
+    return any(name.startswith(("ufw-user-", "ufw6-user-")) for name in chain_names)
 
 
 def _describe_forward_block(table: FirewallTable, chain: str, uplink: str) -> BlockingFirewall:
-    if _is_ufw(table):
+    if is_ufw_active(table.chains):
         return BlockingFirewall("ufw", f"ufw route allow in on {uplink}")
     if "DOCKER-USER" in table.chains:
         return BlockingFirewall(
@@ -251,7 +269,7 @@ def _describe_forward_block(table: FirewallTable, chain: str, uplink: str) -> Bl
                 for direction in ("-i", "-o")
             ),
         )
-    if table.name == "inet firewalld":
+    if table.name == FIREWALLD_TABLE:
         add = f"--zone=trusted --add-interface={uplink}"
         return BlockingFirewall(
             "firewalld", f"firewall-cmd {add} && firewall-cmd --permanent {add}"
@@ -387,6 +405,8 @@ def _match_iptables_option(option: str, value: str, packet: SimulatedPacket) -> 
         case "-s":
             return _is_in_network(packet.source, value)
         case "-d":
+            if packet.hook == "input" and _is_never_public(value):
+                return False
             return _is_in_network(packet.destination, value)
         case "-p":
             return value in (packet.protocol, "all")
@@ -403,6 +423,11 @@ def _match_iptables_option(option: str, value: str, packet: SimulatedPacket) -> 
             return None
 
 
+def _is_never_public(network: str) -> bool:
+    parsed = ipaddress.ip_network(network, strict=False)
+    return parsed.is_loopback or parsed.is_multicast or parsed.is_link_local
+
+
 def _is_in_network(address: str, network: str) -> bool | None:
     if not address:
         return None
@@ -415,7 +440,7 @@ def _is_in_network(address: str, network: str) -> bool | None:
 def _parse_nft(
     ruleset: str, packet: SimulatedPacket, has_iptables_dump: bool
 ) -> Iterable[FirewallTable]:
-    """Return the nftables tables of the families that handle IPv4. With `has_iptables_dump`, skip
+    """Return the nftables tables that handle the packet's family. With `has_iptables_dump`, skip
     those that iptables manages.
     """
     tables: dict[str, FirewallTable] = {}
@@ -424,7 +449,7 @@ def _parse_nft(
         entry = chain or rule
         if (
             not entry
-            or entry["family"] not in ("ip", "inet")
+            or entry["family"] not in (packet.family, "inet")
             or entry["table"].startswith(_MILL_TABLE_PREFIX)
         ):
             continue
@@ -441,13 +466,10 @@ def _parse_nft(
         for table in tables.values()
         if not (
             has_iptables_dump
-            and table.name in _IPTABLES_TABLES
+            and table.name.removeprefix(f"{packet.family} ") in IPTABLES_TABLES
             and packet.hook.upper() in table.base_chains
         )
     ]
-
-
-_IPTABLES_TABLES = {"ip filter", "ip mangle", "ip security"}
 
 
 def _match_nft_rule(
@@ -487,6 +509,9 @@ def _match_nft_expression(expression: dict[str, Any], packet: SimulatedPacket) -
         if isinstance(operand, list)
         else [operand]
     )
+    protocol = selector.get("protocol") if kind == "payload" else None
+    if protocol in _HEADERS and protocol not in (packet.family, packet.protocol):
+        return False  # also with "!="
     matches = _match_nft_values(kind, selector, values, packet)
     return matches if matches is None or expression["op"] != "!=" else not matches
 
@@ -500,17 +525,17 @@ def _match_nft_values(
         case "meta", {"key": "oifname" | "oif"}:
             return any(fnmatchcase(packet.out_interface, str(value)) for value in values)
         case "meta", {"key": "nfproto"}:
-            return "ipv4" in values
+            return ("ipv4" if packet.family == "ip" else "ipv6") in values
         case "meta", {"key": "l4proto"}:
             return packet.protocol in values
         case "ct", {"key": "state"}:
             return packet.state in values
         case "ct", {"key": "status"} if values == ["dnat"]:
             return False
-        case "payload", {"protocol": "ip6" | "icmp" | "icmpv6"}:
-            return False
-        case "payload", {"protocol": "tcp" | "udp" as protocol} if protocol != packet.protocol:
-            return False
+        case "payload", {"protocol": "ip", "field": "protocol"}:
+            return packet.protocol in values
+        case "payload", {"protocol": "ip6", "field": "nexthdr"}:
+            return packet.protocol in values
         case "payload", {"protocol": "tcp" | "udp" | "th", "field": "dport"} if (
             packet.state == "new"
         ):

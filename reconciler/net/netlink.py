@@ -55,16 +55,21 @@ def read_response(kernel: socket.socket) -> Iterator[bytes]:
     Raises OSError if the kernel reports an error.
     """
     while True:
-        data, offset = kernel.recv(1 << 16), 0
-        while offset < len(data):
-            size, kind, *_ = _MESSAGE_HEADER.unpack_from(data, offset)
-            payload = data[offset + _MESSAGE_HEADER.size : offset + size]
+        for kind, payload in split_messages(kernel.recv(1 << 16)):
             if kind in (_NLMSG_DONE, _NLMSG_ERROR):
                 if code := -struct.unpack_from("=i", payload)[0]:
                     raise OSError(code, os.strerror(code))
                 return
             yield payload
-            offset += _align(size)
+
+
+def split_messages(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and payload of each message in a datagram."""
+    offset = 0
+    while offset < len(data):
+        size, kind, *_ = _MESSAGE_HEADER.unpack_from(data, offset)
+        yield kind, data[offset + _MESSAGE_HEADER.size : offset + size]
+        offset += _align(size)
 
 
 def pack_attribute(kind: int, value: bytes | str | int) -> bytes:

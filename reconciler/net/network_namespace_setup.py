@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import assert_never
 
 from reconciler.net import container_veth, host_uplink_and_routes, netns, wireguard
+from reconciler.net.firewall_rules import remove_firewall_rules
 from reconciler.net.netns import (
     DevClusterHubOverlay,
     DeviceMissingError,
@@ -166,6 +167,7 @@ async def remove_node_network(layout: NodeNetworkLayout) -> None:
                 await delete_link(layout.hub_netns, layout.hub_veth_name)
         case TunnelOverlay():
             await host_uplink_and_routes.remove_machine_network(layout)
+            await remove_firewall_rules(layout)
         case _:
             assert_never(layout.overlay)
     await asyncio.to_thread(netns.remove_namespace, Path(layout.node_netns_path))

@@ -2,7 +2,8 @@
 
 A failed check reports the problem and how to fix it. `mill doctor`, `mill init` and `mill join`
 print the results; a running agent sends them to the leader in its heartbeats. Checks are read-only,
-except that a running agent re-enables `net.ipv4.ip_forward`.
+except that a running agent re-enables `net.ipv4.ip_forward`. For the firewall of a running
+node, see `firewall_monitor`.
 """
 
 from __future__ import annotations
@@ -30,22 +31,22 @@ from reconciler.errors import MillError
 from reconciler.executor.containerd.cgroups import diagnose_memory_controller
 from reconciler.executor.rpc.messages import DriftCorrectionReport, MachineFault, OccupiedPort
 from reconciler.net.firewall import (
-    dump_rules,
     evaluate_rules_for_forwarded_traffic,
     evaluate_rules_for_inbound_ports,
 )
+from reconciler.net.firewall_dump import FirewallDump, dump_firewall
+from reconciler.net.firewall_ports import PortPlan, plan_opening_ports
+from reconciler.net.firewall_rules import AllowedTraffic, plan_rule_changes
 from reconciler.net.host_uplink_and_routes import list_non_cluster_routes
-from reconciler.net.netns import NodeNetworkLayout
-from reconciler.net.wireguard import TUNNEL_PORTS
+from reconciler.net.netns import NetworkSetupError, NodeNetworkLayout, list_link_mtus
+from reconciler.net.wireguard import TUNNEL_PORTS, VXLAN_INTERFACE, VXLAN_PORT
 from reconciler.util.aligned_timers import sleep_until_next_tick
 from reconciler.util.clock import Clock
 
 log = structlog.get_logger()
 
 HOST_CHECK_INTERVAL_S = 30.0
-"""Checks repeat because a firewall reload, a sysctl change, Docker or a VPN can alter the host at
-any time.
-"""
+"""Checks repeat because a sysctl change, Docker or a VPN can alter the host at any time."""
 PORT_SCAN_INTERVAL_S = 6.0
 MAX_REPORTED_PORTS = 200
 FIRST_EPHEMERAL_PORT = 32_768
@@ -55,6 +56,7 @@ MAX_REPORTED_CORRECTIONS = 10
 IP_FORWARD_PATH = Path("/proc/sys/net/ipv4/ip_forward")
 ROUTE_TABLE_PATH = Path("/proc/net/route")
 INGRESS_PORTS = (("tcp", 80), ("tcp", 443), ("udp", 443))
+OUTBOUND_BLOCKED_FAULT = "firewall"
 INGRESS_BLOCKED_FAULT, PEERS_BLOCKED_FAULT = "visitors", "peers"
 """The names of faults that matter only once the cluster has a route, or another machine."""
 INGRESS_PORT_RANGES = (
@@ -76,40 +78,79 @@ def check_memory_controller() -> MachineFault | None:
 
 
 async def check_firewall(uplink: str) -> list[MachineFault]:
-    """Return a fault for each kind of traffic that the host firewall certainly drops: outbound,
-    ingress or between nodes.
-    """
-    device = await asyncio.to_thread(_default_route_device)
+    """Return the faults of `diagnose_firewall`, except those that a starting agent fixes."""
     try:
-        rules = await dump_rules()
-        outbound = evaluate_rules_for_forwarded_traffic(*rules, uplink, device) if device else None
-        device = device or next(iter((await list_non_cluster_routes(uplink)).values()), "")
-        # The last range of each list has a fallback: HTTP/1, and replies to a tunnel's own packets.
-        ingress, peers = (
-            evaluate_rules_for_inbound_ports(*rules, device, ports)
-            if device
-            and all(
-                evaluate_rules_for_inbound_ports(*rules, device, [port_range])
-                for port_range in ports[:-1]
-            )
-            else None
-            for ports in (INGRESS_PORT_RANGES, PEER_PORT_RANGES)
-        )
+        dump = await dump_firewall()
+        faults = await diagnose_firewall(dump, uplink)
     except MillError as error:
         log.info("firewall_not_read", reason=str(error))
         return []
-    return [
-        MachineFault(name, f"{drop.blocked_by} drops {traffic}", drop.fix_command)
-        for name, traffic, drop in (
-            ("firewall", "outbound traffic from containers", outbound),
-            (INGRESS_BLOCKED_FAULT, "incoming traffic to ports 80 and 443", ingress),
-            (PEERS_BLOCKED_FAULT, "incoming traffic from other cluster nodes", peers),
-        )
-        if drop
-    ]
+    tag = uplink.removeprefix("m").removesuffix("up")
+    if plan_rule_changes(dump, AllowedTraffic(f"mill-{tag}", uplink)):
+        return [fault for fault in faults if fault.name != OUTBOUND_BLOCKED_FAULT]
+    return faults
 
 
-def _default_route_device() -> str:
+async def diagnose_firewall(dump: FirewallDump, uplink: str) -> list[MachineFault]:
+    """Return a fault for each kind of traffic that the host firewall certainly drops: outbound,
+    ingress or between nodes. Raises `NetworkSetupError`.
+    """
+    rules = dump.for_family("ip")
+    device = find_default_route_device()
+    outbound = evaluate_rules_for_forwarded_traffic(*rules, uplink, device) if device else None
+    faults = (
+        [
+            MachineFault(
+                OUTBOUND_BLOCKED_FAULT,
+                f"{outbound.blocked_by} drops outbound traffic from containers",
+                outbound.fix_command,
+            )
+        ]
+        if outbound
+        else []
+    )
+    if not (device := await _find_external_device(uplink)):
+        return faults
+    for name, traffic, ports in (
+        (INGRESS_BLOCKED_FAULT, "to ports 80 and 443", INGRESS_PORT_RANGES),
+        (PEERS_BLOCKED_FAULT, "from other cluster nodes", PEER_PORT_RANGES),
+    ):
+        # The last range of each list has a fallback: HTTP/1, and replies to a tunnel's own packets.
+        if all(
+            evaluate_rules_for_inbound_ports(*rules, device, [port_range])
+            for port_range in ports[:-1]
+        ) and (drop := evaluate_rules_for_inbound_ports(*rules, device, ports)):
+            faults.append(
+                MachineFault(
+                    name,
+                    f"{drop.blocked_by} drops incoming traffic {traffic}",
+                    f"{drop.fix_command}  # or: mill doctor --fix",
+                )
+            )
+    return faults
+
+
+async def plan_opening_node_ports(layout: NodeNetworkLayout, is_encrypted: bool) -> PortPlan:
+    """Return the firewall changes that open the ingress and cluster ports. `is_encrypted` is used
+    only until the agent has run. Raises `NetworkSetupError`.
+    """
+    with contextlib.suppress(NetworkSetupError):
+        is_encrypted = VXLAN_INTERFACE not in await list_link_mtus(layout.node_netns)
+    vxlan = [] if is_encrypted else [("udp", range(VXLAN_PORT, VXLAN_PORT + 1))]
+    device = await _find_external_device(layout.uplink_interface_name)
+    return await plan_opening_ports(
+        layout, device, (INGRESS_PORT_RANGES, (*PEER_PORT_RANGES, *vxlan))
+    )
+
+
+async def _find_external_device(uplink: str) -> str:
+    """Return the device of the default route, or else of any route outside the cluster, or ""."""
+    return find_default_route_device() or next(
+        iter((await list_non_cluster_routes(uplink)).values()), ""
+    )
+
+
+def find_default_route_device() -> str:
     """Return the network device of the default route (see proc(5)), or ""."""
     with contextlib.suppress(OSError):
         for line in ROUTE_TABLE_PATH.read_text().splitlines()[1:]:
@@ -123,7 +164,7 @@ async def check_dns() -> MachineFault | None:
     """Return a fault if the host has a default route but no DNS server responds to
     three queries.
     """
-    if not await asyncio.to_thread(_default_route_device):
+    if not await asyncio.to_thread(find_default_route_device):
         return None
     servers = parse_resolv_conf(await asyncio.to_thread(_read_resolv_conf))
     for _ in range(_DNS_ATTEMPTS):
@@ -209,12 +250,10 @@ class HostMonitor:
 
     def __init__(
         self,
-        uplink: str,
         get_ports_in_use: Callable[[], Iterable[OccupiedPort]],
         clock: Clock,
         on_change: Callable[[], None],
     ) -> None:
-        self._uplink = uplink
         self._get_ports_in_use = get_ports_in_use
         self._clock = clock
         self._on_change = on_change
@@ -250,7 +289,6 @@ class HostMonitor:
                 None,
                 (
                     check_memory_controller(),
-                    *await check_firewall(self._uplink),
                     previous_dns_fault and self._last_dns_fault,
                     *find_port_conflicts(self._get_ports_in_use()),
                 ),

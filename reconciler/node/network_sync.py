@@ -224,10 +224,16 @@ class TunnelController:
         self.report = TunnelStatusReport()
         self.warnings: tuple[str, ...] = ()
         self.faults: tuple[MachineFault, ...] = ()
+        self._resync_requested = asyncio.Event()
+
+    def request_resync(self) -> None:
+        """Restore the tunnels and the machine's nftables table now, not at the next interval."""
+        self._resync_requested.set()
 
     async def run(self) -> None:
         desired, since = _tunnel_inputs(self._ledger.state), time.monotonic()
         while True:
+            self._resync_requested.clear()
             state = await self._read_current_state()
             if (current := _tunnel_inputs(state)) != desired:
                 desired, since = current, time.monotonic()
@@ -444,7 +450,10 @@ class TunnelController:
             for generation, _ in self.report.keys
         ]
         await wait_for_first_completed(
-            changed(), *(wait_for_exit(pid) for pid in pids if pid is not None), timeout_s=timeout_s
+            changed(),
+            self._resync_requested.wait(),
+            *(wait_for_exit(pid) for pid in pids if pid is not None),
+            timeout_s=timeout_s,
         )
 
 

@@ -113,6 +113,7 @@ from reconciler.node.certificate_renewal import NodeCertificateRenewer, ReloadCe
 from reconciler.node.config import NodeConfig
 from reconciler.node.diagnostics import HostMonitor, NetworkOverlapMonitor, PortUsageMonitor
 from reconciler.node.disk_cleanup import DiskCleanup
+from reconciler.node.firewall_monitor import FirewallMonitor
 from reconciler.node.host_warnings import OptionalFeatureCache
 from reconciler.node.hosted_git_access import GitPushManifestValidator, HostedRepositoryAccess
 from reconciler.node.leadership import LeaderLoopSupervisor
@@ -223,28 +224,7 @@ class NodeServer:
         self.containerd_supervisor = ContainerdSupervisor(
             config.containerd_dir, self._send_heartbeat_now
         )
-        self.overlap_monitor = NetworkOverlapMonitor(self.layout, self._send_heartbeat_now)
-        self._missed_pings: dict[str, int] = {}
-        self.tunnels = TunnelController(
-            self.ledger,
-            self.layout,
-            self.data / "tunnels",
-            self._missed_pings,
-            self._send_heartbeat_now,
-        )
-        self.port_monitor = PortUsageMonitor(
-            config.ports_host or config.ingress_host,
-            lambda: self.edge.envoy_pids() if self.edge else (),
-            self._send_heartbeat_now,
-        )
-        self.host_monitor = HostMonitor(
-            self.layout.uplink_interface_name,
-            lambda: self.port_monitor.ports_in_use,
-            self.clock,
-            self._send_heartbeat_now,
-        )
-        self.network_policy = NetworkPolicyController(self.layout, self._send_heartbeat_now)
-        self.uplink = SlirpUplink(self.layout, Path(config.run) / "outside.log")
+        self._create_network_controllers(config)
         self.volumes = NodeVolumeManager(
             VolumeMounts(self.data / "volumes"),
             self.credentials,
@@ -267,6 +247,32 @@ class NodeServer:
         self.drift: DriftCorrector | None = None
         self.metrics: MetricsCollector | None = None
         self.audit = AuditLog(self.data / "audit", self.clock)
+
+    def _create_network_controllers(self, config: NodeConfig) -> None:
+        self.overlap_monitor = NetworkOverlapMonitor(self.layout, self._send_heartbeat_now)
+        self._missed_pings: dict[str, int] = {}
+        self.tunnels = TunnelController(
+            self.ledger,
+            self.layout,
+            self.data / "tunnels",
+            self._missed_pings,
+            self._send_heartbeat_now,
+        )
+        self.port_monitor = PortUsageMonitor(
+            config.ports_host or config.ingress_host,
+            lambda: self.edge.envoy_pids() if self.edge else (),
+            self._send_heartbeat_now,
+        )
+        self.firewall_monitor = FirewallMonitor(
+            self.layout, self.data, self._send_heartbeat_now, self.tunnels.request_resync
+        )
+        self.host_monitor = HostMonitor(
+            lambda: self.port_monitor.ports_in_use,
+            self.clock,
+            self._send_heartbeat_now,
+        )
+        self.network_policy = NetworkPolicyController(self.layout, self._send_heartbeat_now)
+        self.uplink = SlirpUplink(self.layout, Path(config.run) / "outside.log")
 
     async def run(self, stop: asyncio.Event) -> None:
         """Start all of the node's components, and serve until `stop` is set."""
@@ -387,7 +393,12 @@ class NodeServer:
 
     def _network_loops(self) -> tuple[Coroutine[None, None, None], ...]:
         if self.config.overlay == "vxlan":
-            return self.overlap_monitor.run(), self.tunnels.run(), self.host_monitor.run()
+            return (
+                self.overlap_monitor.run(),
+                self.tunnels.run(),
+                self.host_monitor.run(),
+                self.firewall_monitor.run(),
+            )
         return sync_peer_routes(self.ledger, self.layout), self.uplink.supervise()
 
     async def _stop_agent(self) -> None:
@@ -615,7 +626,7 @@ class NodeServer:
             space=self.volumes.report_disk_space(),
             tunnels=self.tunnels.report if self.config.overlay == "vxlan" else None,
             use=read_machine_usage(self.data),
-            faults=(*self.host_monitor.faults, *self.tunnels.faults),
+            faults=(*self.host_monitor.faults, *self.firewall_monitor.faults, *self.tunnels.faults),
             advisories=self.optional_features.list_missing(),
             cdi_devices=list_device_names(),
             log_exports=self.log_exports.list_reports(),

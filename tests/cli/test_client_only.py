@@ -18,7 +18,8 @@ from tests.cli.client_only import ROOT, find_client_distributions
 from tests.cli.conftest import CliRunner
 
 GUARDED_MODULES = {
-    f"reconciler.cli.commands.{name}" for name in ("node_setup", "dev", "doctor", "buildkit")
+    f"reconciler.cli.commands.{name}"
+    for name in ("node_setup", "dev", "doctor", "firewall", "buildkit")
 }
 """Modules whose functions import node code, after checking the operating system."""
 NODE_COMMANDS = [

@@ -15,11 +15,12 @@ from reconciler.api.calls.images import ListImages
 from reconciler.api.calls.nodes import ListNodes
 from reconciler.cli import contexts
 from reconciler.cli.api_requests import send_call
+from reconciler.cli.commands.firewall import fix_firewall
 from reconciler.cli.contexts import MACHINE_DATA_DIR
-from reconciler.cli.options import CliSettings, MillCommand, pass_settings
+from reconciler.cli.options import CliSettings, MillCommand, pass_settings, warn_of_unused_options
 from reconciler.cli.output import print_result, sanitize_line, warn
-from reconciler.cli.platform_check import can_run_node
-from reconciler.errors import MillError, Unavailable
+from reconciler.cli.platform_check import can_run_node, require_linux
+from reconciler.errors import Conflict, MillError, Unavailable
 from reconciler.language.alarm_kinds import get_alarm_traits
 
 if TYPE_CHECKING:
@@ -69,20 +70,32 @@ class DiagnosedNodeProblem(NamedTuple):
 
 
 @click.command("doctor", cls=MillCommand)
+@click.option(
+    "--fix", is_flag=True, help="Open mill's ports in this machine's firewall, after confirmation"
+)
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation")
 @pass_settings
-def diagnose_node_problems(settings: CliSettings) -> int:
+def diagnose_node_problems(settings: CliSettings, fix: bool, yes: bool) -> int:
     """Diagnose node problems and suggest fixes.
 
     Changes nothing, and exits with 1 if it finds a problem. A missing optional part, such as
     BuildKit in a cluster that builds nothing, is only a note. Before `mill init`, or while the
     local agent is stopped, it checks only this machine and needs root.
 
+    With --fix, it instead shows the firewall rules that open the ingress and cluster ports on this
+    machine, and adds them permanently. `mill leave` removes them.
+
     Examples:
       mill doctor
+      sudo mill doctor --fix
 
     See also:
       docs/troubleshooting/index.md#firewall-kernel-and-port-problems
     """
+    if fix:
+        return fix_firewall(settings, _find_installation_to_fix(settings), yes=yes)
+    if yes:
+        warn_of_unused_options("yes", condition="without --fix")
     if can_run_node():
         findings, notes = _diagnose_machine_and_cluster(settings)
     else:
@@ -100,6 +113,31 @@ def diagnose_node_problems(settings: CliSettings) -> int:
         ],
     )
     return 1 if findings else 0
+
+
+def _find_installation_to_fix(settings: CliSettings) -> NodeInstallation:
+    """Return this machine's installation. Raises MillError on a machine that is only a client of
+    the selected cluster, whose ports must stay closed.
+    """
+    require_linux("doctor --fix")
+    from reconciler.machine.installation import NodeInstallation, find_unmounted_disk_error
+
+    if os.geteuid() != 0:
+        raise Conflict(
+            "cannot change the firewall without root", hint="run: sudo mill doctor --fix"
+        )
+    has_cluster = _has_cluster(settings)
+    data = contexts.resolve_cluster_context(settings).data if has_cluster else ""
+    installation = NodeInstallation(Path(data or MACHINE_DATA_DIR))
+    if not installation.config_path.exists():
+        if missing := find_unmounted_disk_error(installation):
+            raise missing
+        if has_cluster:
+            raise Conflict(
+                "cannot open ports: this machine is not a node of the selected cluster",
+                hint="run mill doctor --fix on the node whose ports are closed",
+            )
+    return installation
 
 
 def _diagnose_machine_and_cluster(

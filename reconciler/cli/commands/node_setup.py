@@ -17,6 +17,7 @@ from reconciler import IMPORT_ROOT
 from reconciler.api.address import address_to_base_url
 from reconciler.cli import contexts, output
 from reconciler.cli.commands.doctor import _last_agent_failure, _warn_of_host_problems
+from reconciler.cli.commands.firewall import offer_to_open_ports
 from reconciler.cli.commands.nodes import format_drain_step
 from reconciler.cli.contexts import MACHINE_DATA_DIR
 from reconciler.cli.options import (
@@ -160,6 +161,8 @@ def initialize_cluster(
         f"  created cluster {bootstrap.cluster} with this machine as {bootstrap.node}",
         f"  context {bootstrap.cluster} written to {contexts.contexts_file_path()}",
     )
+    if not start:
+        offer_to_open_ports(settings, installation, is_encrypted=not clear)
     _start_agent_or_offer(settings, installation, start)
     print_notice(
         settings, "        mill token create --join     to add a machine, once the agent is running"
@@ -216,6 +219,7 @@ def join_existing_cluster(
       sudo mill join 10.0.0.1:4400 --token "$JOIN_TOKEN" --start --if-needed --wait 10m
     """
     require_linux("join")
+    from reconciler.api.token_formats import parse_join_token
     from reconciler.language.shared_limits_and_parsers import parse_duration_ms
     from reconciler.machine import join_and_leave
     from reconciler.machine.existing_node import find_joined_node
@@ -273,6 +277,8 @@ def join_existing_cluster(
         f"  joined {joined.cluster} as {joined.node}",
         f"  context {joined.cluster} written to {contexts.contexts_file_path()}",
     )
+    if not start:
+        offer_to_open_ports(settings, installation, is_encrypted=not parse_join_token(token).clear)
     _start_agent_or_offer(settings, installation, start)
     if settings.json:
         print_json(
