@@ -38,7 +38,7 @@ from reconciler.edge.routing_table import (
     service_spec_used_for_routing,
     with_basic_auth_users,
 )
-from reconciler.edge.service_nat_controller import ServiceNatController, build_service_nat
+from reconciler.edge.service_nat_controller import ServiceNatController
 from reconciler.edge.update_batching import (
     adds_only_services_that_are_starting,
     batch_delay_s,
@@ -328,12 +328,12 @@ class EdgeController:
             if envoy_update is not None:
                 group.create_task(envoy_update)
             if self._nat:
-                nat = build_service_nat(state, self._table, self._avoided_networks)
-                group.create_task(self._nat.apply(nat))
+                group.create_task(self._nat.apply(state, self._table, self._avoided_networks))
         if self._error:
             self._draining = {}  # Envoy may have sent requests to them until now
         self._mark_drains()
-        problem = "; ".join(filter(None, (self._envoy_error, self._dns_error)))
+        nat_error = self._nat.error if self._nat else ""
+        problem = "; ".join(filter(None, (self._envoy_error, self._dns_error, nat_error)))
         if not problem:
             self._retry_delay_s = RETRY_DELAY_S
         elif problem != self._error:
@@ -439,6 +439,8 @@ class EdgeController:
                 busy = await self._supervisor.endpoint_ips_with_active_requests(
                     polled, services | ports
                 )
+                if self._nat:
+                    busy |= await self._nat.select_busy({ip for ip, _ in polled} - busy)
                 if polled is self._draining:
                     self._set_busy_ips(busy)
 

@@ -1,14 +1,20 @@
-"""Make every port of a service's address reachable, also those on which Envoy does not listen."""
+"""Decide which traffic to a service's address the kernel forwards, and keep its rules up to date.
+
+That is every port on which Envoy does not listen, and Envoy's TCP ports while it could neither try
+another replica nor make a connection wait.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import shutil
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Set
+from ipaddress import IPv4Address, IPv4Network
 
 import structlog
 
+from reconciler.edge.bypass_tracker import BypassConnectionTracker
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
     UpstreamCluster,
@@ -36,8 +42,7 @@ RETRY_DELAY_S = 5.0
 def build_service_nat(
     state: State, table: EdgeRoutingTable, avoided_networks: frozenset[str] = frozenset()
 ) -> ServiceNat:
-    """Compute the NAT rules that forward undeclared ports of each service's virtual IP address to
-    its containers.
+    """Compute the NAT rules that forward each service's virtual IP address to its containers.
 
     The rules match `table`, which Envoy serves for `state`. Services without a `port` are not in
     the table. Their allocations are chosen by the same rules.
@@ -63,14 +68,57 @@ def build_service_nat(
         return ServiceNat()
     proxied: set[tuple[str, str, int]] = {(item.ip, "tcp", item.port) for item in table.addresses}
     proxied.update((port.vip, port.protocol, port.target_port) for port in table.ports)
-    return ServiceNat(backends, frozenset(entry for entry in proxied if entry[0] in backends))
+    bypassed = _find_bypassed_ports(table, avoided_networks)
+    return ServiceNat(
+        backends,
+        frozenset(entry for entry in proxied if entry[0] in backends),
+        frozenset(entry for entry in bypassed if entry[0] in backends),
+    )
+
+
+def _find_bypassed_ports(
+    table: EdgeRoutingTable, avoided_networks: frozenset[str]
+) -> set[tuple[str, int]]:
+    """Return the service addresses and TCP ports for which Envoy would only copy bytes.
+
+    A deploy by itself is no reason to use Envoy: the connection pools that its containers open
+    would stay there for as long as they run.
+    """
+    avoided = [IPv4Network(network) for network in avoided_networks]
+    only_endpoints = {}
+    for cluster in table.clusters:
+        serving = [endpoint for endpoint in cluster.endpoints if not endpoint.draining]
+        if (
+            len(serving) == 1
+            and not cluster.held
+            and not any(IPv4Address(serving[0].ip) in network for network in avoided)
+        ):
+            only_endpoints[cluster.service] = serving[0]
+    # Envoy adds the PROXY header, and maps the port while a deploy changes it.
+    rewritten = {
+        (port.vip, port.target_port)
+        for port in table.ports
+        if port.protocol == "tcp" and port.proxy_protocol
+    }
+    candidates = {
+        (port.vip, port.target_port)
+        for port in table.ports
+        if port.protocol == "tcp" and port.service in only_endpoints
+    }
+    for address in table.addresses:
+        if endpoint := only_endpoints.get(address.service):
+            (candidates if endpoint.port == address.port else rewritten).add(
+                (address.ip, address.port)
+            )
+    return candidates - rewritten
 
 
 class ServiceNatController:
-    """Keeps a node's NAT rules for the undeclared ports of services up to date.
+    """Keeps a node's NAT rules for services up to date.
 
-    A failure is a `warning`, not an error of the edge: declared ports still work, so deploys must
-    continue. `on_change` is called if the warning changes.
+    A failure is a `warning`: Envoy still serves the declared ports, so deploys must continue. It
+    is also an `error` of the edge only if outdated rules bypass Envoy. `on_change` is called if the
+    warning changes.
     """
 
     def __init__(self, layout: NodeNetworkLayout, on_change: Callable[[], None]) -> None:
@@ -78,23 +126,55 @@ class ServiceNatController:
         self._on_change = on_change
         self._desired = ServiceNat()
         self._applied: ServiceNat | None = None  # an earlier process may have left rules
+        self._last_loaded = ServiceNat()  # a failed transaction leaves these rules in place
+        self._connections = BypassConnectionTracker(layout)
+        self._inputs: tuple[State, frozenset[str]] | None = None
         self._lock = asyncio.Lock()
         self._needs_follow_up = asyncio.Event()
         self.warning = ""
 
-    async def apply(self, nat: ServiceNat) -> None:
-        """Load the NAT rules into the kernel if they have changed. `run` retries after
-        a failure.
+    @property
+    def error(self) -> str:
+        """The reason why connections still bypass Envoy although they should not, or ""."""
+        loaded, desired = self._last_loaded, self._desired
+        if self.warning and not (
+            loaded.bypassed <= desired.bypassed
+            and loaded.bypass_backends <= desired.bypass_backends
+        ):
+            return self.warning
+        return ""
+
+    async def select_busy(self, addresses: Set[str]) -> set[str]:
+        """Return the container addresses with open connections that bypass Envoy."""
+        return await self._connections.select_busy(addresses)
+
+    async def apply(
+        self, state: State, table: EdgeRoutingTable, avoided_networks: frozenset[str]
+    ) -> None:
+        """Load the NAT rules that match Envoy's `table` into the kernel, if they have changed.
+        `run` retries after a failure.
         """
-        self._desired = nat
+        self._desired = nat = build_service_nat(state, table, avoided_networks)
+        self._inputs = state, avoided_networks
         # nftables is optional for `mill dev`, which reports once that it is missing.
         if nat != self._applied and not self.warning and shutil.which("nft"):
             before = self._applied
             await self._load_rules()
             if self.warning or before is None or has_removed_backends(before, nat):
                 self._needs_follow_up.set()
+        self._update_tracker()
 
     async def run(self) -> None:
+        """Maintain the rules and the tracked connections, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._connections.run())
+            group.create_task(self._follow_up())
+
+    def _update_tracker(self) -> None:
+        if self._inputs and (self._applied is not None or self._last_loaded.bypassed):
+            self._connections.update(self._last_loaded.bypass_backends, *self._inputs)
+
+    async def _follow_up(self) -> None:
         """Retry failed updates of the NAT rules and delete stale tracked UDP flows, until
         cancelled.
 
@@ -107,6 +187,7 @@ class ServiceNatController:
             while self.warning:
                 await asyncio.sleep(RETRY_DELAY_S)
                 await self._load_rules()
+                self._update_tracker()
             try:
                 async with self._lock:
                     applied = self._applied
@@ -123,11 +204,12 @@ class ServiceNatController:
                     # The rules are unknown if the command fails or is cancelled.
                     loaded, self._applied = self._applied, None
                     await ensure_service_nat(self._layout, desired, loaded)
-                    self._applied = desired
+                    self._applied = self._last_loaded = desired
             except (MillError, OSError) as error:
                 warning = (
                     f"cannot forward the undeclared ports of services: {error}; check that the "
-                    "kernel supports nftables NAT (`modprobe -a nft_nat nft_numgen nft_ct`)"
+                    "kernel supports nftables NAT "
+                    "(`modprobe -a nft_nat nft_numgen nft_ct nft_limit`)"
                 )
         if warning != self.warning:
             if warning:

@@ -411,7 +411,29 @@ def build_network_policy_rules(
                 f"add chain {table} {hook} {{ type filter hook {hook} priority filter; }}",
                 f"add rule {table} {hook} {rule}",
             ]
-    return lines
+    return [*lines, *_build_service_address_rules(layout, len(networks))]
+
+
+def _build_service_address_rules(layout: NodeNetworkLayout, network_count: int) -> list[str]:
+    """Return the rules that check a translated connection against the service address that its
+    client called.
+
+    The check of the container's address is not enough: these rules may not list a new container
+    yet, and its own node cannot tell the client from Envoy.
+    """
+    chain, called = f"ip {NETWORK_POLICY_TABLE} translated", "ct original ip daddr"
+    rules = ["ct state != new accept", f'iifname != "{layout.bridge_name}" accept']
+    rules.append(f"{called} != {layout.addresses.service_network} accept")
+    for number in range(network_count):
+        rules += [
+            f"ip saddr @n{number} {called} @n{number} accept",
+            f"ip saddr @n{number} goto refuse",
+            f"{called} @n{number} goto refuse",
+        ]
+    return [
+        f"add chain {chain} {{ type filter hook forward priority filter; }}",
+        *(f"add rule {chain} {rule}" for rule in rules),
+    ]
 
 
 # mill dev

@@ -1,5 +1,5 @@
 """Forward traffic for a service's virtual IP to its containers with nftables DNAT, on ports that
-Envoy does not proxy.
+Envoy does not proxy, and on those that bypass it while a service has one replica.
 
 The rules are in the node's namespace. Translated packets pass its forward hook with the
 allocation's address as their destination, so the rules of private networks (see `uplink`) apply to
@@ -17,8 +17,9 @@ from collections.abc import Iterable
 
 import msgspec
 
+from reconciler.net.bypass_connections import BYPASS_MARK
 from reconciler.net.conntrack import delete_udp_flows
-from reconciler.net.netns import NodeNetworkLayout, run_network_command
+from reconciler.net.netns import NodeNetworkLayout, run_network_command, write_sysctl
 from reconciler.net.nftables_set_updates import SetElements, update_set_elements
 
 _TABLE_NAME = "services"
@@ -27,16 +28,48 @@ PRELOADED_REPLICA_COUNTS = range(1, 9)
 """The replica counts whose chains always exist, so that most changes affect only elements."""
 _PROTOCOL_NUMBERS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 
+BYPASS_SOURCE_PORTS = "1024-32767"
+"""Connections that bypass Envoy come from the node's address, as Envoy's do, so that a service's
+access rules see no difference. These ports are below the ephemeral range, which Envoy uses.
+"""
+BYPASS_RATE_LIMIT = "1000/second burst 2000 packets"
+"""New connections beyond this go to Envoy, so that closed ones use up neither those ports nor the
+conntrack table of a small machine.
+"""
+REFUSAL_TIMEOUT_S = 3
+"""How long a service's connections go to Envoy after its replica refused one. The refused client
+repeats its SYN after a second.
+"""
+_CONNTRACK_SYSCTLS = {
+    # The packets of Envoy's connections must not create entries that look established.
+    "netfilter/nf_conntrack_tcp_loose": 0,
+    # A packet outside the expected window would stay untranslated, and reset its connection.
+    "netfilter/nf_conntrack_tcp_be_liberal": 1,
+    # Each connection to Envoy leaves an entry for its SYN.
+    "netfilter/nf_conntrack_tcp_timeout_syn_sent": 10,
+    "netfilter/nf_conntrack_tcp_timeout_time_wait": 5,
+    # A client may close its side and then wait for the response; the default is a minute.
+    "netfilter/nf_conntrack_tcp_timeout_close_wait": 3600,
+}
+
 
 class ServiceNat(msgspec.Struct, frozen=True):
     """The DNAT configuration with which a node maps services' virtual IPs to container addresses.
 
     `backends`: the allocation addresses behind each service address; never empty. `proxied`: the
     (service address, protocol, port) triples on which Envoy listens, which are not translated.
+    `bypassed`: the (service address, TCP port) pairs among them that are translated nevertheless,
+    to the service's only backend. Envoy still gets the connections that the backend refuses.
     """
 
     backends: dict[str, tuple[str, ...]] = {}
     proxied: frozenset[tuple[str, str, int]] = frozenset()
+    bypassed: frozenset[tuple[str, int]] = frozenset()
+
+    @property
+    def bypass_backends(self) -> frozenset[str]:
+        """The allocation addresses that get connections which bypass Envoy."""
+        return frozenset(self.backends[vip][0] for vip, _ in self.bypassed)
 
 
 async def ensure_service_nat(
@@ -66,6 +99,16 @@ async def ensure_service_nat(
         "-",
         lines=tuple(build_service_nat_rules(layout, nat)),
     )
+    await asyncio.to_thread(_write_sysctls, layout)
+
+
+def _write_sysctls(layout: NodeNetworkLayout) -> None:
+    """Tune the node's namespace. The conntrack options may not exist before rules are loaded."""
+    for setting, value in _CONNTRACK_SYSCTLS.items():
+        write_sysctl(layout.node_netns, f"net/{setting}", value)
+    # The kernel would consider a redirect for each packet that returns to the same bridge.
+    for device in ("all", layout.bridge_name):
+        write_sysctl(layout.node_netns, f"net/ipv4/conf/{device}/send_redirects", 0)
 
 
 def has_removed_backends(before: ServiceNat, after: ServiceNat) -> bool:
@@ -103,11 +146,18 @@ def build_service_nat_rules(layout: NodeNetworkLayout, nat: ServiceNat) -> list[
     """
     lines = [f"add table {NAT_TABLE}", f"delete table {NAT_TABLE}"]
     node_addresses = f"{layout.gateway}, {layout.overlay_address}"
+    is_syn = "tcp flags & (syn | ack) == syn"
     chains = {
-        # Envoy's connections are not tracked: a busy node would fill the conntrack table.
+        # Envoy's connections are not tracked: a busy node would fill the conntrack table. TCP to a
+        # service's address is looked up, because it may belong to a connection that bypasses Envoy.
         "untracked_in": (
             "type filter hook prerouting priority raw",
+            # Every forwarded packet passes the first rule, which the kernel evaluates inline. It
+            # matches the ports below the ephemeral range.
+            "ip protocol tcp tcp dport & 0x8000 == 0 accept",
+            "icmp type destination-unreachable icmp code frag-needed accept",
             f"ip daddr {{ {node_addresses} }} notrack",
+            "ip protocol tcp accept",
             "ip daddr . meta l4proto . th dport @proxied notrack",
             # A tracked flow would stay untranslated after its service gets a backend. Replies to
             # hairpin flows are addressed to the first service address, and must stay tracked.
@@ -120,14 +170,28 @@ def build_service_nat_rules(layout: NodeNetworkLayout, nat: ServiceNat) -> list[
         ),
         "translate": (
             "type nat hook prerouting priority dstnat",
+            f"{is_syn} ip daddr . tcp dport @bypassed ip daddr != @refused "
+            f"limit rate {BYPASS_RATE_LIMIT} ct mark set {BYPASS_MARK} goto choose_1",
+            "ip daddr . meta l4proto . th dport @proxied accept",
             # Only on SYN, so that connections to a listener that Envoy is draining stay with it.
-            "tcp flags & (syn | ack) == syn ip daddr vmap @replicas",
+            f"{is_syn} ip daddr vmap @replicas",
             "meta l4proto udp ip daddr vmap @replicas",
         ),
-        # A reply within one bridge would bypass the node, and stay untranslated. The source is
-        # therefore the first service address, which no service has; the gateway's is untracked.
+        # A container can crash before any node knows. Hide its refusal from the client, whose next
+        # SYN then reaches Envoy. Conntrack has already deleted the entry, which makes it `dying`.
+        "fall_back": (
+            "type filter hook forward priority filter",
+            f"ip protocol tcp tcp flags & rst == rst ct mark {BYPASS_MARK} ct direction reply "
+            "ct status & (dying | assured) == dying update @refused { ct original ip daddr } drop",
+        ),
         "hairpin": (
             "type nat hook postrouting priority srcnat",
+            f"ct mark {BYPASS_MARK} meta l4proto tcp ip daddr {layout.subnet} "
+            f"snat to {layout.gateway}:{BYPASS_SOURCE_PORTS}",
+            f"ct mark {BYPASS_MARK} meta l4proto tcp "
+            f"snat to {layout.overlay_address}:{BYPASS_SOURCE_PORTS}",
+            # A reply within one bridge would skip the node, and stay untranslated. The source is
+            # therefore the first service address, which no service has.
             f"ct status dnat ip saddr {layout.subnet} ip daddr {layout.subnet} "
             f"snat to {layout.addresses.service_address(0)}",
         ),
@@ -135,23 +199,27 @@ def build_service_nat_rules(layout: NodeNetworkLayout, nat: ServiceNat) -> list[
     lines += [
         f"add table {NAT_TABLE}",
         f"add set {NAT_TABLE} proxied {{ type ipv4_addr . inet_proto . inet_service; }}",
+        f"add set {NAT_TABLE} bypassed {{ type ipv4_addr . inet_service; }}",
+        f"add set {NAT_TABLE} refused {{ type ipv4_addr; flags dynamic, timeout; "
+        f"timeout {REFUSAL_TIMEOUT_S}s; }}",
         f"add set {NAT_TABLE} served {{ type ipv4_addr; }}",
         f"add map {NAT_TABLE} replicas {{ type ipv4_addr : verdict; }}",
         f"add map {NAT_TABLE} backends {{ type ipv4_addr . mark : ipv4_addr; }}",
     ]
-    for name, (hook, *rules) in chains.items():
-        lines.append(f"add chain {NAT_TABLE} {name} {{ {hook}; }}")
-        lines += [f"add rule {NAT_TABLE} {name} {rule}" for rule in rules]
     for count in sorted({*PRELOADED_REPLICA_COUNTS, *map(len, nat.backends.values())}):
         lines += [
             f"add chain {NAT_TABLE} choose_{count}",
             f"add rule {NAT_TABLE} choose_{count} meta mark set numgen random mod {count} "
             "dnat to ip daddr . meta mark map @backends",
         ]
+    for name, (hook, *rules) in chains.items():
+        lines.append(f"add chain {NAT_TABLE} {name} {{ {hook}; }}")
+        lines += [f"add rule {NAT_TABLE} {name} {rule}" for rule in rules]
     backends = nat.backends.items()
     return [
         *lines,
         *_add_elements("proxied", (" . ".join(map(str, entry)) for entry in sorted(nat.proxied))),
+        *_add_elements("bypassed", (f"{vip} . {port}" for vip, port in sorted(nat.bypassed))),
         *_add_elements("served", nat.backends),
         *_add_elements("replicas", (f"{vip} : goto choose_{len(ips)}" for vip, ips in backends)),
         *_add_elements(
@@ -172,6 +240,7 @@ def _encode_elements(nat: ServiceNat) -> dict[str, SetElements]:
             pack_ip(vip) + struct.pack("!B3xH2x", _PROTOCOL_NUMBERS[protocol], port): None
             for vip, protocol, port in nat.proxied
         },
+        "bypassed": {pack_ip(vip) + struct.pack("!H2x", port): None for vip, port in nat.bypassed},
         "served": dict.fromkeys(map(pack_ip, nat.backends)),
         "replicas": {pack_ip(vip): f"choose_{len(ips)}" for vip, ips in nat.backends.items()},
         "backends": {

@@ -58,3 +58,28 @@ def test_undeclared_ports_open_when_the_last_node_is_upgraded() -> None:
         config.update(state)
         assert config.zone.services["app"].vip == vip
         assert nat_for(state).backends == backends
+
+
+def test_port_bypasses_envoy_only_while_one_replica_serves() -> None:
+    state = with_live_service(State(), service_spec("app"), VIP)
+    state = with_alloc(state, "old", "app", "10.77.1.2", 80, "stopping", live=False)
+    assert not nat_for(state).bypassed
+    state = with_alloc(state, "a", "app", "10.77.2.3")
+    assert nat_for(state).bypassed == {(VIP, 80)}
+    assert nat_for(state).bypass_backends == {"10.77.2.3"}
+    assert not nat_for(with_alloc(state, "b", "app", "10.77.1.4")).bypassed
+    table = build_edge_routing_table(state)
+    assert not build_service_nat(state, table, frozenset({"10.77.2.0/24"})).bypassed
+    held = replace(table, clusters=(replace(table.clusters[0], held=True),))
+    assert not build_service_nat(state, held).bypassed
+
+
+def test_port_stays_with_envoy_if_envoy_changes_the_connection() -> None:
+    listens = (
+        ListenPortSpec(protocol="tcp", port=2222, to=22),
+        ListenPortSpec(protocol="tcp", port=2525, to=25, proxy_protocol="v2"),
+        ListenPortSpec(protocol="udp", port=5353, to=53),
+    )
+    state = with_live_service(State(), replace(service_spec("app"), listens=listens), VIP)
+    assert nat_for(with_alloc(state, "a", "app", "10.77.1.2")).bypassed == {(VIP, 80), (VIP, 22)}
+    assert nat_for(with_alloc(state, "a", "app", "10.77.1.2", 8080)).bypassed == {(VIP, 22)}

@@ -1,0 +1,61 @@
+"""Connections to a service's name, on a real cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from reconciler.edge.envoy.process import EnvoyProcess
+from reconciler.node.config import NodeConfig, load_node_config
+from tests.end_to_end.conftest import EndToEndCluster, eventually
+from tests.end_to_end.service_callers import ServiceCaller, send_request
+
+pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
+
+MANIFEST = """
+service "db" {
+  image = "REG/web:v1"; port = 3000; cpu = 0.1; memory = "64M"
+  strategy = "recreate"; stop_timeout = "2m"; bake = "1ms"
+  env { GENERATION = "%d" }
+}
+service "caller" { image = "REG/api:v1"; port = 8080; cpu = 0.1; memory = "64M" }
+"""
+
+
+async def count_proxied_connections(config: NodeConfig) -> int:
+    envoy = EnvoyProcess(Path(config.run) / "envoy")
+    stats = await envoy.admin_request("/stats?filter=^cluster.db.upstream_cx_total$")
+    return int(stats.partition(": ")[2])
+
+
+async def test_single_replica_is_reached_without_envoy_except_while_it_is_replaced(
+    cluster: EndToEndCluster,
+) -> None:
+    assert (await cluster.deploy(MANIFEST % 1))[-1][0] == "done"
+    async with cluster.client() as client:
+        (alloc,) = (await client.service("caller")).allocations
+    config = load_node_config(cluster.dev.data_dir / alloc.node / "node.json")
+    caller = await asyncio.to_thread(
+        ServiceCaller.resolve, config.network_layout, alloc.id, "db.mill", 3000
+    )
+    with closing(caller.connect()) as steady:
+        assert send_request(steady) == 200
+        assert await count_proxied_connections(config) == 0
+        with caller.keep_calling() as results:
+            deploy = asyncio.create_task(cluster.deploy(MANIFEST % 2))
+            await eventually(lambda: count_proxied_connections(config))
+            # The old container drains: it keeps running while new connections wait in Envoy.
+            async with cluster.client() as client:
+                for _ in range(10):
+                    allocs = (await client.service("db")).allocations
+                    assert "stopping" in {alloc.status for alloc in allocs}
+                    assert send_request(steady) == 200
+            steady.close()
+            assert (await deploy)[-1][0] == "done"
+    assert set(results) == {200}
+    proxied = await count_proxied_connections(config)
+    assert caller.call() == 200
+    assert await count_proxied_connections(config) == proxied
