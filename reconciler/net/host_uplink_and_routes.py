@@ -382,7 +382,12 @@ def build_network_policy_rules(
     cluster_networks = (
         f"{{ {layout.addresses.container_network}, {layout.addresses.service_network} }}"
     )
-    crossing = f"ip daddr {cluster_networks} ip daddr != {layout.gateway} jump between"
+    # With a custom prefix, the addresses of nodes and machines are inside the container network.
+    nodes = (
+        f"{{ {layout.gateway}, {layout.addresses.overlay_network}, "
+        f"{layout.addresses.machine_network} }}"
+    )
+    crossing = f"ip daddr {cluster_networks} ip daddr != {nodes} jump between"
     pass_to_ip_layer = (
         f"ether daddr set {mac_from_ipv4(layout.gateway)} meta pkttype set host accept"
     )

@@ -12,12 +12,13 @@ from contextlib import ExitStack, closing
 import pytest
 
 from reconciler.net import network_namespace_setup
+from reconciler.net.addresses import ClusterAddressPlan
 from reconciler.net.host_uplink_and_routes import ensure_network_policy
 from reconciler.net.netns import NodeNetworkLayout, create_socket_in_namespace
 from reconciler.node.network_sync import NetworkPolicyController
 from tests.edge.states import FakeLedger
 from tests.fsm.machine import make_cluster, make_service
-from tests.net.lab_network import bind_socket
+from tests.net.lab_network import bind_socket, observed_source_address
 
 pytestmark = pytest.mark.containers
 
@@ -157,3 +158,17 @@ async def test_container_is_admitted_only_once_node_rules_include_it(
     finally:
         policy_task.cancel()
         await asyncio.wait({policy_task})
+
+
+async def test_other_node_reaches_a_private_container_with_a_custom_prefix() -> None:
+    tag, plan = f"{os.getpid() & 0xFFFFFFFF:08x}", ClusterAddressPlan("10.42.0.0/16")
+    own, other = (NodeNetworkLayout(tag, f"node-{n}", n, (3 - n,), addresses=plan) for n in (1, 2))
+    try:
+        for layout in (own, other):
+            await network_namespace_setup.ensure_node_network(layout)
+        path = await network_namespace_setup.ensure_container_network(own, "db", "10.42.1.2")
+        await ensure_network_policy(own, {"shop": ("10.42.1.2",)})
+        source = observed_source_address(other.node_netns_path, path, "10.42.1.2")
+        assert source == other.overlay_address
+    finally:
+        await network_namespace_setup.remove_all_namespaces(tag)
