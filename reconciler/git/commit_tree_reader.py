@@ -27,9 +27,12 @@ from reconciler.git.reader_messages import GitQuery, GitReadLimits
 from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
 from reconciler.git.transport import GitHttpPool, GitRateLimitedError, IsolatedSshVendor
 from reconciler.oci.build_context import LfsPointer, read_file_chunks
+from reconciler.util.jvm_build_files import is_jvm_build_file
 from reconciler.versioned_structs import DECODE_ERRORS
 
 MANIFEST_SUFFIX = ".mill"
+MAX_SKIPPED_BYTES = 16 << 20
+"""Bounds the time spent on files that are read only to find that they are not manifests."""
 _FORBIDDEN_NAMES = frozenset({b"", b".", b"..", b".git"})
 
 ObjectLookup = Callable[[ObjectID], ShaFile]
@@ -49,14 +52,14 @@ def read_manifests(
     lookup: ObjectLookup, commit: Commit, parts: tuple[str, ...], limits: GitReadLimits
 ) -> dict[str, bytes]:
     """Return every regular `*.mill` file below the directory `parts`, by its path in the
-    repository.
+    repository, except for the build files of the JVM build tool Mill.
 
     `lookup` raises KeyError for an object that was not fetched because it exceeds the size limit.
     """
     root = _find_subtree(lookup, commit.tree, parts)
     base = b"".join(part.encode() + b"/" for part in parts)
     files: dict[str, bytes] = {}
-    visited = total = 0
+    visited = total = skipped_bytes = 0
     stack: list[tuple[ObjectID, bytes, int]] = [(root, base, 1)]
     while stack:
         tree_id, prefix, depth = stack.pop()
@@ -80,7 +83,16 @@ def read_manifests(
                 stack.append((sha, prefix + name + b"/", depth + 1))
             elif name.endswith(MANIFEST_SUFFIX.encode()):
                 data = read_blob(lookup, prefix + name, mode, sha, limits)
-                files[_decode_manifest_path(prefix + name)] = data
+                path = _decode_manifest_path(prefix + name)
+                if is_jvm_build_file(path, data):
+                    skipped_bytes += len(data)
+                    if skipped_bytes > MAX_SKIPPED_BYTES:
+                        raise TreeRejectedError(
+                            f"the commit has over {MAX_SKIPPED_BYTES >> 20} MiB of JVM build "
+                            "files; point the source's path at the directory with the manifests"
+                        )
+                    continue
+                files[path] = data
                 total += len(data)
                 check_manifest_totals(len(files), total, limits)
     return dict(sorted(files.items()))

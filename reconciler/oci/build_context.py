@@ -17,6 +17,7 @@ from functools import partial
 from typing import BinaryIO, NamedTuple
 
 from reconciler.errors import MillError
+from reconciler.util.jvm_build_files import has_jvm_build_file_name
 
 # A build context is stored among the cluster's images, as an OCI artifact with one blob. Pure.
 #
@@ -284,9 +285,11 @@ def compute_context_hash(entries: Iterable[BuildContextEntry]) -> str:
 
 def belongs_in_build_context(path: str, ignored: Callable[[str], bool]) -> bool:
     """Return True if a file belongs in the build context: it is neither ignored nor a mill
-    manifest.
+    manifest. JVM build files are recognized only by name, since a context is listed without reading
+    its files.
     """
-    return not path.endswith(MANIFEST_SUFFIX) and not ignored(path)
+    is_manifest = path.endswith(MANIFEST_SUFFIX) and not has_jvm_build_file_name(path)
+    return not is_manifest and not ignored(path)
 
 
 # Packing a build context into one stream, and reading it back.

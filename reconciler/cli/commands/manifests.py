@@ -32,6 +32,7 @@ from reconciler.language.source_text_and_errors import (
     may_manifest_reference_other_files,
     transcode_to_utf8,
 )
+from reconciler.util.jvm_build_files import has_jvm_build_file_name, is_jvm_build_file
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
@@ -256,7 +257,7 @@ def _list_manifest_files(path: Path) -> list[Path]:
                 hint=f"convert a Compose file with: mill import {path} -o {path.stem}.mill",
             )
         return [path]
-    files = sorted(file for file in path.glob("*.mill") if file.is_file())
+    files = sorted(file for file in path.glob("*.mill") if _is_manifest_file(file))
     if not files:
         location = "in the current directory" if str(path) == "." else f"in {path}"
         compose_file = next((name for name in COMPOSE_FILE_NAMES if (path / name).is_file()), None)
@@ -267,6 +268,13 @@ def _list_manifest_files(path: Path) -> list[Path]:
             else f"convert {compose_file} with: mill import -o app.mill {path / compose_file}",
         )
     return files
+
+
+def _is_manifest_file(path: Path) -> bool:
+    return path.is_file() and not (
+        has_jvm_build_file_name(path.name)
+        and is_jvm_build_file(path.name, _read_manifest_file(path))
+    )
 
 
 def _read_manifest_file(path: Path) -> bytes:
