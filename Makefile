@@ -26,7 +26,7 @@ PACKAGES := python3-venv git containerd runc nftables iproute2 slirp4netns dnsut
 TEST_PACKAGES := chromium fonts-dejavu-core
 BENCH_PACKAGES := buildah etcd-server nginx haproxy caddy nghttp2-client wrk $(TEST_PACKAGES)
 QEMU_PACKAGE = qemu-system-$(if $(filter aarch64,$(shell uname -m)),arm,x86)
-SOAK_PACKAGES = haproxy gcc libc6-dev mmdebstrap $(QEMU_PACKAGE) $(if $(shell command -v go),,golang-go) $(TEST_PACKAGES)
+SOAK_PACKAGES = haproxy gcc libc6-dev ansible-core mmdebstrap $(QEMU_PACKAGE) $(if $(shell command -v go),,golang-go) $(TEST_PACKAGES)
 
 .DEFAULT_GOAL := help
 .PHONY: help envoy-module package release screenshots demo test format check unit bench soak soak-mutants install clean

@@ -58,6 +58,7 @@ nav:
       - guides/ci.md
       - guides/database-upgrades.md
       - guides/rotation.md
+      - guides/unattended-install.md
   - Troubleshooting:
       - troubleshooting/index.md
   - Reference:

@@ -17,7 +17,7 @@ _LIST_ITEM_RE = re.compile(r"(?:-|\d+\.) ")
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add the examples that the manual links to, which are outside `docs/`."""
-    for name in ("repo", "stack"):
+    for name in ("repo", "stack", "unattended"):
         for path in sorted((ROOT / "examples" / name).rglob("*")):
             if path.is_file() and "__pycache__" not in path.parts:
                 files.append(

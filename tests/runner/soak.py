@@ -58,6 +58,10 @@ def build_parts() -> dict[str, Sequence[Command]]:
         "disk": [_module("tests.proof.disk --builds 300")],
         "boxes": [_module("tests.vm.soak")],
         "vm": [_module("debian.build"), _module("tests.vm.machine")],
+        "ansible": [
+            _pytest("", "tests/machines/scripted_setup.py"),
+            _module("tests.packaging.unattended"),
+        ],
         "rolling-upgrade": [_module("tests.machines.rolling")],
         "twenty-nodes": [_module("tests.machines.twenty_nodes")],
         "deploys": [

@@ -1,11 +1,16 @@
-"""`mill init` and `mill join` in scripts: --if-needed, --wait and the checks of --start."""
+"""`mill init` and `mill join` in scripts: --if-needed, --wait and the checks of --start.
+
+`make soak PARTS=ansible` runs this.
+"""
 
 from __future__ import annotations
 
 import json
 
 import pytest
+from msgspec.structs import replace
 
+from reconciler.api.token_formats import format_join_token, parse_join_token
 from reconciler.node.membership_tracking import REMOVED_MARKER_FILE
 from tests.machines.cluster import LabClusterFactory
 from tests.machines.test_manual_setup import assert_mill_fails
@@ -46,9 +51,13 @@ def test_join_waits_for_first_node_and_repeated_setup_accepts_only_the_same_clus
     assert (repeated["cluster"], repeated["number"]) == (created["cluster"], 2)
     assert not repeated["changed"]
     assert "did not create" in assert_mill_fails(machines, 2, 6, *init[2])
-    # With a retry, this command would exceed the test's timeout.
+    # With a retry, these commands would exceed the test's timeout.
     error = assert_mill_fails(machines, 3, 4, *join[3], "--token", token, "--wait", "10m")
     assert "used up" in error
+    foreign = format_join_token(replace(parse_join_token(token), fingerprint="0" * 64))
+    result = machines.run_mill(3, *join[3], "--token", foreign, "--wait", "10m")
+    assert result.returncode
+    assert "does not match the token" in result.stderr
 
     machines.mill(3, *init[3], "--name", "node-3")
     assert "another cluster" in assert_mill_fails(machines, 3, 6, *join[3], "--token", token)
