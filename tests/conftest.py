@@ -43,6 +43,15 @@ structlog.configure(
 )
 
 
+# The default of 700 spends a twentieth of the suite's time in the garbage collector.
+gc.set_threshold(20_000)
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the imported modules and collected tests from garbage collection."""
+    gc.freeze()
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Install BuildKit if container tests were collected and the virtual environment predates that
     dependency.

@@ -65,6 +65,7 @@ service "web" {{
 '''
 
 
+@pytest.mark.soak
 async def test_deploy_outcome_and_duration_match_rehearsal(
     cluster: EndToEndCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

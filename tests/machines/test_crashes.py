@@ -51,6 +51,7 @@ def kill_and_retry_until_done(machines: LabCluster, number: int, growth: float, 
     raise AssertionError
 
 
+@pytest.mark.soak
 def test_join_agent_and_leave_survive_repeated_sigkill(make_machines: LabClusterFactory) -> None:
     machines = make_machines(2)
     _init_with_conflicting_prefix(machines)

@@ -136,6 +136,7 @@ def test_learner_with_lost_log_rejoins_from_voters(cluster: LearnerCluster) -> N
     _check_learner_serves(cluster)
 
 
+@pytest.mark.soak
 def test_learner_behind_compacted_log_catches_up_by_snapshot(cluster: LearnerCluster) -> None:
     machines, learner = cluster.machines, cluster.learner
     initial_index = cluster.learner_index()

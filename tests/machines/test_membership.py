@@ -154,6 +154,7 @@ def test_corrupt_or_missing_log_is_reported_and_restored_from_peers(machines: La
     machines.wait_until(lambda: machines.is_ready({1, 2, 3}, voters=3, via=via))
 
 
+@pytest.mark.soak
 def test_two_nodes_leaving_at_once_leave_a_working_cluster(machines: LabCluster) -> None:
     """Each votes until its removal is committed, one at a time, so the quorum is never lost."""
     machines.mill(3, "secret", "set", "kept", "value")

@@ -244,6 +244,7 @@ def _start_lane(
         "-m",
         "pytest",
         "-q",
+        *("-m", "not soak"),
         f"--durations={SLOWEST_TESTS_SHOWN}",
         "-p",
         "tests.runner.report_plugin",

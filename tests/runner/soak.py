@@ -71,6 +71,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
                 "tests/end_to_end/test_zero_failed_requests.py",
             )
         ],
+        "long-tests": [[*_pytest("", *_find_tests("test_*.py", r"mark\.soak")), "-m", "soak"]],
         "rehearsals": [_pytest("MILL_REHEARSALS=20", "tests/end_to_end/test_rehearsals.py")],
         "fault-points": [_pytest("MILL_EVERY_POINT=1", "tests/sim", *sampled)],
         "floods": [_pytest("MILL_FLOOD=10000", "tests/pki/test_floods.py")],
