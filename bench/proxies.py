@@ -116,7 +116,8 @@ BARE_ENVOY_CONFIG = """static_resources:
       cluster_name: backend
       endpoints:
       - lb_endpoints:
-        - endpoint: {{address: {{socket_address: {{address: {address}, port_value: {backend_port}}}}}}}
+        - endpoint:
+            address: {{socket_address: {{address: {address}, port_value: {backend_port}}}}}
 """
 """The floor: mill's Envoy binary with TLS, one route and the default access log, and no more."""
 
