@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 from envoy.config.core.v3 import base_pb2, extension_pb2
 from envoy.config.listener.v3 import listener_components_pb2, listener_pb2
-from envoy.extensions.filters.http.header_mutation.v3 import header_mutation_pb2
 from envoy.extensions.filters.listener.tls_inspector.v3 import tls_inspector_pb2
 from envoy.extensions.filters.network.http_connection_manager.v3 import http_connection_manager_pb2
 from envoy.extensions.filters.network.tcp_proxy.v3 import tcp_proxy_pb2
@@ -31,6 +30,7 @@ from reconciler.edge.certificate_filter_chains import (
     ChainAssignments,
 )
 from reconciler.edge.envoy.access_log import ACCESS_LOG
+from reconciler.edge.envoy.request_dispatch import build_dispatch_filter
 from reconciler.edge.envoy.routes import (
     HTTP_FILTERS,
     INGRESS_ROUTE_CONFIG,
@@ -50,7 +50,6 @@ from reconciler.ledger.certificate_cache import CertificateWithHosts
 
 PROTO_MODULES = (
     early_pb2,
-    header_mutation_pb2,
     http_connection_manager_pb2,
     quic_transport_pb2,
     tcp_proxy_pb2,
@@ -506,7 +505,8 @@ def build_http_connection_manager_filter(
     if listener == "http3":
         overrides |= {"codec_type": "HTTP3", "http3_protocol_options": {}}
     if name == "https":
-        overrides["http_filters"] = _filters_with_alt_svc(https_port)
+        _, *others = _CONNECTION_MANAGER_DEFAULTS["http_filters"]
+        overrides["http_filters"] = [build_dispatch_filter(https_port), *others]
     if name.endswith(TRUSTED_PROXY_SUFFIX):
         overrides |= _TRUSTED_PROXY_OVERRIDES
     return {"name": name, "typed_config": {**_CONNECTION_MANAGER_DEFAULTS, **overrides}}
@@ -533,27 +533,6 @@ def build_dynamic_connection_manager_config(
         ),
         extension_pb2.TypedExtensionConfig(),
     )
-
-
-def _filters_with_alt_svc(port: int) -> list[dict[str, Any]]:
-    """Return the HTTP filters, plus one that advertises HTTP/3 with Alt-Svc (RFC 7838)."""
-    header = {"key": "alt-svc", "value": f'h3=":{port}"; ma=3600'}
-    *others, router = _CONNECTION_MANAGER_DEFAULTS["http_filters"]
-    return [
-        *others,
-        {
-            "name": "mill.alt_svc",
-            "typed_config": {
-                "@type": _FILTERS_TYPE_PREFIX + "http.header_mutation.v3.HeaderMutation",
-                "mutations": {
-                    "response_mutations": [
-                        {"append": {"header": header, "append_action": "ADD_IF_ABSENT"}}
-                    ]
-                },
-            },
-        },
-        router,
-    ]
 
 
 # filter chain selection A TLS listener selects a filter chain by SNI name and by whether the peer

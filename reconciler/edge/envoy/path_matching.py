@@ -6,8 +6,8 @@ original path is forwarded, because `%2F` occurs in many names and `//` in embed
 segments (`/x/../api`, in any encoding) are resolved permanently, as browsers do, since no two
 parsers agree on them.
 
-Envoy runs this Lua filter on every request; it returns early for plain paths. Behaviour common to
-all hosts is also here, because Envoy rebuilds every host's routes when one is added.
+Envoy runs this Lua filter unless the path is plain (`request_dispatch.py`). Behaviour common to all
+hosts is also here, because Envoy rebuilds every host's routes when one is added.
 """
 
 from __future__ import annotations
@@ -29,6 +29,17 @@ then deliver webhooks to the ingress while the API port stays private.
 """
 ACME_CHALLENGE_PATH = "/.well-known/acme-challenge/"
 """The path prefix of ACME HTTP challenges."""
+
+PLAIN_TARGET_PATTERN = r"(?:/[^/.%;\\?][^/%;\\?]*)*/?(?:\?.*)?"
+"""Matches a request target whose path has only one reading: it has no `%`, `;` or backslash, and no
+segment is empty or starts with a dot. The script would leave such a request unchanged.
+"""
+
+SAFE_METHODS = ("GET", "HEAD", "OPTIONS")  # RFC 9110, 9.2.1
+SAFE_METHOD_RETRY_HEADERS = {"x-envoy-retry-on": "reset", "x-envoy-max-retries": "1"}
+"""Safe methods are retried even if the service had received the request. They are retried only
+once, because a request that crashes one replica would crash them all.
+"""
 
 FIND_ROUTE_LUA = (
     r"""
@@ -208,18 +219,10 @@ end
 
 function envoy_on_request(handle)
   local headers = handle:headers()
-  -- Safe methods (RFC 9110, 9.2.1) are retried even if the service had received the request.
   local method = headers:get(":method")
-  if method == "GET" or method == "HEAD" or method == "OPTIONS" then
-    headers:replace("x-envoy-retry-on", "reset")
-    -- Retry only once: a request that crashes one replica would crash them all.
-    headers:replace("x-envoy-max-retries", "1")
-  end
+  if IS_SAFE_METHOD then SET_RETRY_HEADERS end
   local target = headers:get(":path")
   if not target or target:sub(1, 1) ~= "/" then return end
-  if not (target:find("[%%;\\]") or target:find("//", 1, true) or target:find("/.", 1, true)) then
-    return
-  end
   if target:match("^[^?]*") == "HEALTH_PATH" then
     return handle:respond({[":status"] = "200", ["content-type"] = "text/plain"}, "serving\n")
   end
@@ -237,6 +240,11 @@ end
 """.replace("HEALTH_PATH", HEALTH_PATH)
     .replace("HOOKS_PATH", HOOKS_PATH)
     .replace("HOOKS_HOST", HOOKS_HOST)
+    .replace("IS_SAFE_METHOD", " or ".join(f'method == "{name}"' for name in SAFE_METHODS))
+    .replace(
+        "SET_RETRY_HEADERS",
+        " ".join(f"headers:replace{pair!r}" for pair in SAFE_METHOD_RETRY_HEADERS.items()),
+    )
 )
 
 

@@ -35,14 +35,15 @@ from reconciler.edge.envoy.forward_auth import (
 )
 from reconciler.edge.envoy.path_matching import (
     ACME_CHALLENGE_PATH,
-    FIND_ROUTE_LUA,
     HEALTH_PATH,
     HOOKS_HOST,
     HOOKS_PATH,
+    SAFE_METHODS,
     access_restricted_path_regex,
     prefix_regex_for_any_encoding,
     prefix_regex_with_optional_slash,
 )
+from reconciler.edge.envoy.request_dispatch import FIND_ROUTE_FILTER, build_dispatch_filter
 from reconciler.edge.envoy.upstreams import API_CLUSTER, http_cluster_name
 from reconciler.edge.routing_table import (
     WEB_UI_SERVICE,
@@ -82,7 +83,7 @@ _SERVICE_ROUTE_TEMPLATE = json_format.ParseDict(
     {"route": {"timeout": "0s"}}, route_components_pb2.Route()
 )
 _SAFE_METHOD_MATCHER = json_format.ParseDict(
-    {"name": ":method", "string_match": {"safe_regex": {"regex": "GET|HEAD|OPTIONS"}}},
+    {"name": ":method", "string_match": {"safe_regex": {"regex": "|".join(SAFE_METHODS)}}},
     route_components_pb2.HeaderMatcher(),
 )
 """Matches safe methods (RFC 9110, 9.2.1), which rate limits count separately."""
@@ -455,19 +456,9 @@ def _compression_filter(algorithm: str) -> dict[str, Any]:
     )
 
 
-FIND_ROUTE_FILTER = "envoy.filters.http.lua"
-"""The path-matching filter's name, which is also the key of its virtual host metadata."""
-
 HTTP_FILTERS: list[dict[str, Any]] = [
     # First, because all other filters depend on the route that it selects.
-    {
-        "name": FIND_ROUTE_FILTER,
-        "typed_config": {
-            "@type": f"{HTTP_FILTER_TYPE_PREFIX}lua.v3.Lua",
-            "default_source_code": {"inline_string": FIND_ROUTE_LUA},
-            "clear_route_cache": False,
-        },
-    },
+    build_dispatch_filter(),
     # Blocked clients use no rate limit tokens, and password guessing is rate-limited.
     _disabled_filter(ALLOW_FILTER, "rbac.v3.RBAC"),
     _disabled_filter(RATE_LIMIT_FILTER, "local_ratelimit.v3.LocalRateLimit", stat_prefix="rate"),
@@ -503,6 +494,8 @@ HTTP_FILTERS: list[dict[str, Any]] = [
         "typed_config": {
             "@type": f"{HTTP_FILTER_TYPE_PREFIX}router.v3.Router",
             "suppress_envoy_headers": True,
+            # Counters by status code cost 4 % of a request. mill's metrics use the access log.
+            "dynamic_stats": False,
             "upstream_http_filters": UPSTREAM_HTTP_FILTERS,
         },
     },

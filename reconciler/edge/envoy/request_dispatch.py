@@ -1,0 +1,121 @@
+"""Build the first HTTP filter, which spares requests with a plain path the path-matching script.
+
+It is Envoy's composite filter, which runs one of these for each request:
+
+- a plain path and a safe method: a header mutation that allows a retry and advertises HTTP/3;
+- a plain path and another method: one that only advertises HTTP/3, or none;
+- anything else: the script in `path_matching.py`.
+
+Each filter that a request passes costs about 4 % of its processor time, and the script 11 %. The
+choice depends on no route, so the listeners do not change when an access rule is added.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from envoy.extensions.common.matching.v3 import extension_matcher_pb2
+from envoy.extensions.filters.common.matcher.action.v3 import skip_action_pb2
+from envoy.extensions.filters.http.composite.v3 import composite_pb2
+from envoy.extensions.filters.http.header_mutation.v3 import header_mutation_pb2
+from envoy.extensions.filters.http.lua.v3 import lua_pb2
+from envoy.type.matcher.v3 import http_inputs_pb2
+
+from reconciler.edge.envoy.path_matching import (
+    FIND_ROUTE_LUA,
+    PLAIN_TARGET_PATTERN,
+    SAFE_METHOD_RETRY_HEADERS,
+    SAFE_METHODS,
+)
+
+PROTO_MODULES = (
+    composite_pb2,
+    extension_matcher_pb2,
+    header_mutation_pb2,
+    http_inputs_pb2,
+    lua_pb2,
+    skip_action_pb2,
+)
+"""Protobuf modules that must be imported for the `@type` URLs below to resolve."""
+
+FIND_ROUTE_FILTER = "envoy.filters.http.lua"
+"""The filter's name, which is also the key of the script's virtual host metadata. Connections from
+before an upgrade keep their filters, and look for the metadata under this name.
+"""
+
+_TYPE_PREFIX = "type.googleapis.com/envoy."
+_FILTER_TYPE_PREFIX = _TYPE_PREFIX + "extensions.filters.http."
+_SKIP_TYPE = _TYPE_PREFIX + "extensions.filters.common.matcher.action.v3.SkipFilter"
+_SKIP = {"action": {"name": "skip", "typed_config": {"@type": _SKIP_TYPE}}}
+
+
+def build_dispatch_filter(http3_port: int = 0) -> dict[str, Any]:
+    """Build the filter. If `http3_port` is set, Alt-Svc advertises it (RFC 7838)."""
+    advertise = {}
+    if http3_port:
+        alt_svc = _set_header("alt-svc", f'h3=":{http3_port}"; ma=3600', "ADD_IF_ABSENT")
+        advertise = {"response_mutations": [alt_svc]}
+    retry = [
+        _set_header(name, value, "OVERWRITE_IF_EXISTS_OR_ADD")
+        for name, value in SAFE_METHOD_RETRY_HEADERS.items()
+    ]
+    safe = _mutate_headers({"request_mutations": retry, **advertise})
+    by_method = {
+        "matcher_tree": {
+            "input": _header_input(":method"),
+            "exact_match_map": {"map": dict.fromkeys(SAFE_METHODS, safe)},
+        },
+        "on_no_match": _mutate_headers(advertise) if advertise else _SKIP,
+    }
+    is_plain = {
+        "single_predicate": {
+            "input": _header_input(":path"),
+            "value_match": {"safe_regex": {"google_re2": {}, "regex": PLAIN_TARGET_PATTERN}},
+        }
+    }
+    script = _run_filter(
+        "lua.v3.Lua", default_source_code={"inline_string": FIND_ROUTE_LUA}, clear_route_cache=False
+    )
+    return {
+        "name": FIND_ROUTE_FILTER,
+        "typed_config": {
+            "@type": f"{_TYPE_PREFIX}extensions.common.matching.v3.ExtensionWithMatcher",
+            "extension_config": {
+                "name": "composite",
+                "typed_config": {"@type": f"{_FILTER_TYPE_PREFIX}composite.v3.Composite"},
+            },
+            "xds_matcher": {
+                "matcher_list": {
+                    "matchers": [{"predicate": is_plain, "on_match": {"matcher": by_method}}]
+                },
+                # The default, so that a path that the pattern cannot read is checked too.
+                "on_no_match": script,
+            },
+        },
+    }
+
+
+def _header_input(name: str) -> dict[str, Any]:
+    kind = f"{_TYPE_PREFIX}type.matcher.v3.HttpRequestHeaderMatchInput"
+    return {"name": name, "typed_config": {"@type": kind, "header_name": name}}
+
+
+def _set_header(name: str, value: str, action: str) -> dict[str, Any]:
+    return {"append": {"header": {"key": name, "value": value}, "append_action": action}}
+
+
+def _mutate_headers(mutations: dict[str, Any]) -> dict[str, Any]:
+    return _run_filter("header_mutation.v3.HeaderMutation", mutations=mutations)
+
+
+def _run_filter(kind: str, **config: Any) -> dict[str, Any]:
+    """Build the matcher action that runs a filter of this type."""
+    name = kind.partition(".")[0]
+    action = {
+        "@type": f"{_FILTER_TYPE_PREFIX}composite.v3.ExecuteFilterAction",
+        "typed_config": {
+            "name": name,
+            "typed_config": {"@type": _FILTER_TYPE_PREFIX + kind, **config},
+        },
+    }
+    return {"action": {"name": name, "typed_config": action}}
