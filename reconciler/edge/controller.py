@@ -49,7 +49,7 @@ from reconciler.errors import MillError
 from reconciler.fsm.state import State
 from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
 from reconciler.ledger.certificate_cache import HostCertificateCache
-from reconciler.ledger.replicated_state import Ledger
+from reconciler.ledger.replicated_state import StateSource
 from reconciler.net.ipv6_addresses import list_ipv6_addresses
 from reconciler.pki.certificates import TlsIdentity
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
@@ -201,7 +201,7 @@ class EdgeController:
         """Wait until Envoy has responded to a routing table without the unreachable networks."""
         await self._exclusions_published.wait()
 
-    async def run(self, ledger: Ledger) -> None:
+    async def run(self, ledger: StateSource) -> None:
         """Keep Envoy and DNS in sync with the replicated cluster state until cancelled.
 
         On exit, close the xDS socket. Envoy keeps running.
@@ -223,7 +223,7 @@ class EdgeController:
             await self._supervisor.stop()
             await self._dns.close()
 
-    async def _wait_for_initial_state(self, ledger: Ledger) -> State:
+    async def _wait_for_initial_state(self, ledger: StateSource) -> State:
         """Wait until this node's copy of the cluster state is at least as new as the configuration
         that its running Envoy has, and return it.
 
@@ -240,7 +240,7 @@ class EdgeController:
             state = await ledger.wait_for_change(state)
         return state
 
-    async def _watch_state(self, ledger: Ledger, state: State) -> None:
+    async def _watch_state(self, ledger: StateSource, state: State) -> None:
         attempted, served = state, await self._publish_all(state)
         while True:
             if served:
@@ -256,7 +256,9 @@ class EdgeController:
                 self._builder.certificate_slots.move_to_permanent_filter_chains()
                 served = await self._publish(state, self._publish_envoy(state))
 
-    async def _batch_new_replicas(self, ledger: Ledger, published: State, state: State) -> State:
+    async def _batch_new_replicas(
+        self, ledger: StateSource, published: State, state: State
+    ) -> State:
         """Wait briefly while the only unpublished changes are replicas of new services, and
         return the newest state.
         """
@@ -369,7 +371,7 @@ class EdgeController:
         except (MillError, OSError) as error:
             self._dns_error = f"DNS: {error}"
 
-    async def _wait_for_change(self, ledger: Ledger, state: State) -> State:
+    async def _wait_for_change(self, ledger: StateSource, state: State) -> State:
         """Wait for a state change, a due retry or a republish request; return the newest state."""
         timeout_s = self._promotion_delay_s()
         if self._error:

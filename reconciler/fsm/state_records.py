@@ -256,6 +256,7 @@ class Allocation(ImmutableRecord, frozen=True, kw_only=True):
     - `ahead`: routed before its deploy commits, because the allocation it replaces has stopped.
     - `standby`: replaced, but still running without traffic during the watch period.
     - `oom_kills`, `refused_forks`: the limit hits of the current start that events have recorded.
+    - `local_restarts`: further starts, which its node made without a leader.
     """
 
     id: str
@@ -286,6 +287,7 @@ class Allocation(ImmutableRecord, frozen=True, kw_only=True):
     standby: bool = added_in_format(3, False)
     oom_kills: int = added_in_format(6, 0)
     refused_forks: int = added_in_format(6, 0)
+    local_restarts: int = added_in_format(9, 0)
 
     @property
     def is_restarting_after_planned_exit(self) -> bool:

@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 import structlog
 from msgspec.structs import replace
@@ -166,6 +166,15 @@ class StateMachine:
             self._replay_state = state
 
 
+class StateSource(Protocol):
+    """A cluster state that can be read and watched: the ledger, or a view of it."""
+
+    @property
+    def state(self) -> State: ...
+
+    async def wait_for_change(self, seen: State) -> State: ...
+
+
 class Ledger:
     """A node's interface to the Raft-replicated cluster state: read it, wait for changes, propose
     commands.
@@ -178,11 +187,22 @@ class Ledger:
         self._machine = machine
         self._clock = clock
         self._state_changed = asyncio.Event()
+        self._recovered: State | None = None
 
     @property
     def state(self) -> State:
         """The latest state applied on this node. On a follower it may be slightly stale."""
-        return self._machine.state
+        state = self._machine.state
+        if (recovered := self._recovered) is not None:
+            if state.index < recovered.index:
+                return recovered
+            self._recovered = None
+        return state
+
+    def use_recovered_state(self, state: State) -> None:
+        """Serve a state that this node applied before it restarted, until Raft catches up."""
+        self._recovered = state
+        self.notify_state_changed(state.index)
 
     @property
     def is_leader(self) -> bool:
@@ -242,6 +262,10 @@ class Ledger:
         """
         self._state_changed.set()
         self._state_changed = asyncio.Event()
+
+    async def wait_for_notification(self) -> None:
+        """Wait for the next call of `notify_state_changed`."""
+        await self._state_changed.wait()
 
     async def wait_for_change(self, seen: State) -> State:
         """Wait until the state differs from `seen`, and return the latest state."""

@@ -11,6 +11,7 @@ import os
 import socket
 import time
 from collections.abc import Coroutine, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -104,6 +105,7 @@ from reconciler.fsm.state_records import Secret
 from reconciler.git.repository_poller import RepositoryPoller
 from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
 from reconciler.ledger.certificate_cache import HostCertificateCache
+from reconciler.ledger.last_known_state import AppliedPosition, read_log_file
 from reconciler.ledger.replicated_state import Ledger, StateHistory, StateMachine
 from reconciler.net import network_namespace_setup
 from reconciler.net.host_uplink_and_routes import SlirpUplink
@@ -117,6 +119,7 @@ from reconciler.node.firewall_monitor import FirewallMonitor
 from reconciler.node.host_warnings import OptionalFeatureCache
 from reconciler.node.hosted_git_access import GitPushManifestValidator, HostedRepositoryAccess
 from reconciler.node.leadership import LeaderLoopSupervisor
+from reconciler.node.local_restarts import LocalRestartController, LocalStateView
 from reconciler.node.log_export_launcher import LogExportLauncher
 from reconciler.node.membership_tracking import (
     RaftMembershipView,
@@ -129,6 +132,7 @@ from reconciler.node.network_sync import (
     sync_peer_routes,
     watch_peer_reachability,
 )
+from reconciler.node.restart_records import RestartRecordSyncer
 from reconciler.oci.registry import list_tags, resolve_image_digest
 from reconciler.pki.certificates import CsrSigner, NodeIdentity, TlsIdentity
 from reconciler.raft.async_replica import RaftReplica
@@ -178,9 +182,7 @@ class NodeServer:
         self.cluster_key = (self.data / "cluster.key").read_bytes()
         self.certificates = HostCertificateCache(self.cluster_key)
         self.logins = BasicAuthCredentialsCache(self.cluster_key)
-        self.state_machine = StateMachine()
-        self.replica = RaftReplica(self._raft_settings(), self.state_machine)
-        self.ledger = Ledger(self.replica, self.state_machine, self.clock)
+        self._create_ledger()
         identity = self.identity_store.identity
         self.credentials = PeerCredentials(identity.ca_pem, identity.cert_pem, identity.key_pem)
         self.ca = NodeCertificateIssuer(self.ledger, CsrSigner(), self.cluster_key)
@@ -278,6 +280,7 @@ class NodeServer:
         """Start all of the node's components, and serve until `stop` is set."""
         self.replica.add_log_closed_callback(self._on_log_closed)
         await self.replica.start()
+        self.replica.add_applied_callback(self.applied_position.save)
         self.replica.add_applied_callback(self.ledger.notify_state_changed)
         self.replica.add_leadership_callback(self.leadership.on_leadership_changed)
         await network_namespace_setup.ensure_node_network(self.layout)
@@ -353,6 +356,8 @@ class NodeServer:
                     group.create_task,
                     (
                         self.drift.run(),
+                        self._run_local_restarts(supervisor),
+                        self.restart_records.run(),
                         self._run_edge_with_restarts(self.edge),
                         self.leadership.run(),
                         self._run_periodic_cleanup(runtime),
@@ -456,6 +461,16 @@ class NodeServer:
             cert_file=identity / "cert.pem",
             key_file=identity / "key.pem",
         )
+
+    def _create_ledger(self) -> None:
+        """Create the ledger, and the parts that stand in for a leader while there is none."""
+        self.state_machine = StateMachine()
+        self.replica = RaftReplica(self._raft_settings(), self.state_machine)
+        self.ledger = Ledger(self.replica, self.state_machine, self.clock)
+        self.applied_position = AppliedPosition(self.data / "applied", self.ledger)
+        self.restart_records = RestartRecordSyncer(self.applied_position, self.data / "allocs")
+        self.local_view = LocalStateView(self.ledger, self.applied_position)
+        self.local_restarts: LocalRestartController | None = None
 
     def _create_admission(self) -> DeployAdmission:
         return DeployAdmission(
@@ -662,8 +677,16 @@ class NodeServer:
     ) -> AllocSupervisor:
         def send_report(report: AgentReport) -> None:
             agent.send_report(report)
+            if self.local_restarts is not None:
+                self.local_restarts.on_alloc_report()
 
-        supervisor = AllocSupervisor(runtime, self.data / "allocs", send_report, time.monotonic)
+        supervisor = AllocSupervisor(
+            runtime,
+            self.data / "allocs",
+            send_report,
+            time.monotonic,
+            sync_stop_mark=self.restart_records.sync_stop_mark,
+        )
         handlers: RpcHandlers = {
             **self.ca.rpc_handlers,
             BACKUP_JOB_RPC: self._create_backup_jobs(runtime, supervisor).stream_reports,
@@ -709,6 +732,21 @@ class NodeServer:
             self.config.name, handlers, agent.explain_stale_leader_rejection
         )
         return supervisor
+
+    async def _run_local_restarts(self, supervisor: AllocSupervisor) -> None:
+        assert self.agent is not None, "started first"
+        self.local_restarts = LocalRestartController(
+            self.config.name,
+            self.ledger,
+            self.applied_position,
+            self.local_view,
+            supervisor,
+            self.agent,
+            lambda: self.replica.leader is not None and not self.replica.disk_failure_reason,
+            partial(read_log_file, self.data / "log"),
+            lambda: not self.network_policy.error,
+        )
+        await self.local_restarts.run()
 
     def _create_image_endpoint(self) -> ImageRpcHandlers:
         assert self.images is not None, "made with the runtime"
@@ -772,7 +810,7 @@ class NodeServer:
     async def _run_edge_with_restarts(self, edge: EdgeController) -> None:
         while True:
             try:
-                await edge.run(self.ledger)
+                await edge.run(self.local_view)
             except* MillError as group:
                 for error in group.exceptions:
                     log.error("edge_failed", reason=str(error))

@@ -7,7 +7,7 @@ import contextlib
 import os
 import signal
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -28,11 +28,17 @@ from reconciler.executor.agent.health_probes import (
     run_probe,
 )
 from reconciler.executor.agent.singleton_lease import read_lease_expiry, write_lease_expiry
-from reconciler.executor.agent.start_request_store import load_start_requests, save_start_request
+from reconciler.executor.agent.start_request_store import (
+    list_allocs_not_stopped,
+    load_start_requests,
+    mark_as_stopped,
+    save_start_request,
+)
 from reconciler.executor.agent.wait_for_open_port import wait_for_open_port
 from reconciler.executor.rpc.messages import AgentReport, AllocReport, StartRequest
 from reconciler.util.aligned_timers import shorten_to_tick, sleep_until_next_tick
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
+from reconciler.util.files import sync_directory
 
 log = structlog.get_logger()
 
@@ -44,7 +50,10 @@ LEASE_DURATION_S = 10.0
 
 
 class AllocSupervisor:
-    """Supervises all allocations of this node."""
+    """Supervises all allocations of this node.
+
+    `sync_stop_mark` makes an allocation's stop mark durable, before its container is stopped.
+    """
 
     def __init__(
         self,
@@ -53,7 +62,14 @@ class AllocSupervisor:
         send_report: Callable[[AgentReport], None],
         now: Callable[[], float],
         lease_s: float = LEASE_DURATION_S,
+        sync_stop_mark: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
+        self._sync_stop_mark = sync_stop_mark
+        self._restartable: set[str] = set()
+        """The allocations that a leader has started on this node and has not stopped."""
+        self._missing: dict[str, int] = {}
+        """Those among them whose container was gone at startup, with their local restarts."""
+        self._are_acks_required = False
         self._lease = SingletonLease(now, lease_path_for(requests_dir), lease_s)
         self._runtime = runtime
         self._requests_dir = requests_dir
@@ -75,13 +91,16 @@ class AllocSupervisor:
         self._requests_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         requests = load_start_requests(self._requests_dir)
         existing = {f.alloc: f for f in await self._runtime.recover_containers()}
-        for path in list(self._requests_dir.iterdir()):
+        self._restartable = list_allocs_not_stopped(self._requests_dir)
+        for path in sorted(self._requests_dir.iterdir()):
             # A container may be gone after a reboot or power cut. The leader then misses it in the
             # inventory and requests it again. A run-once container is reported as exited instead,
             # because it may already have run.
             request = requests.get(path.name)
             if path.name not in existing and request is not None and request.once:
                 existing[path.name] = ExistingContainer(path.name, running=False)
+            elif path.name in self._restartable and (path.name not in existing or request is None):
+                self._missing[path.name] = request.local_restarts if request else 0
             elif path.name not in existing:
                 path.unlink(missing_ok=True)
         for alloc in sorted(existing):
@@ -95,6 +114,8 @@ class AllocSupervisor:
             return
         actor = self._actors.get(request.alloc)
         current = actor.request if actor is not None else None
+        if local_restarts := self._count_local_restarts(request.alloc):
+            request = msgspec.structs.replace(request, local_restarts=local_restarts)
         try:
             if current is None or request.restarts > current.restarts:
                 save_start_request(self._requests_dir, request)
@@ -110,29 +131,100 @@ class AllocSupervisor:
                 )
             )
             return
+        self._restartable.add(request.alloc)
+        self._missing.pop(request.alloc, None)
+        if request.alone:  # it succeeds any missing container, even if the local state lags
+            self.forget_missing_containers(request.service)
         if actor is not None:
             actor.set_desired_state(request)
         else:
             self._launch(self._create_actor(request.alloc, request))
 
+    def restart_locally(self, request: StartRequest, reason: str) -> bool:
+        """Start a service's allocation again without a leader, and return True if that is allowed.
+
+        It must be one that a leader has started on this node and has not stopped.
+        """
+        alloc = request.alloc
+        actor = self._actors.get(alloc)
+        if self._is_shutting_down or alloc not in self._restartable:
+            return False
+        current = actor.request if actor is not None else request
+        if current is None or current.once or current.leased:
+            return False
+        request = msgspec.structs.replace(
+            request,
+            restarts=max(request.restarts, current.restarts),
+            local_restarts=self._count_local_restarts(alloc) + 1,
+        )
+        try:
+            save_start_request(self._requests_dir, request)
+        except OSError as error:  # the earlier request is enough to adopt the container
+            log.warning("order_unwritten", alloc=alloc, reason=str(error))
+        self._missing.pop(alloc, None)
+        if actor is None:
+            actor = self._create_actor(alloc, request)
+            self._launch(actor)
+        actor.restart(request, reason)
+        return True
+
+    def forget_missing_containers(self, service: str = "") -> None:
+        """Give up the allocations, of one service or of all, whose containers were gone at startup
+        and that the leader has not requested again.
+        """
+        for alloc in list(self._missing):
+            if service in ("", alloc.rpartition("-")[0]):
+                self._forget_missing_container(alloc)
+
+    def _forget_missing_container(self, alloc: str) -> None:
+        del self._missing[alloc]
+        self._restartable.discard(alloc)
+        try:
+            (self._requests_dir / alloc).unlink(missing_ok=True)
+            sync_directory(self._requests_dir)
+        except OSError as error:
+            log.warning("stop_not_recorded", alloc=alloc, reason=str(error))
+
+    def _count_local_restarts(self, alloc: str) -> int:
+        actor = self._actors.get(alloc)
+        if actor is not None and actor.request is not None:
+            return actor.request.local_restarts
+        return self._missing.get(alloc, 0)
+
     def stop(self, alloc: str, *, kill: bool) -> None:
         """Stop and remove an allocation. An unknown allocation is reported as absent."""
         if self._is_shutting_down:
             return
+        if alloc in self._missing:
+            self._forget_missing_container(alloc)
         actor = self._actors.get(alloc)
         if actor is None:
             self._send_report(AllocReport(alloc=alloc, phase="absent"))
             return
+        self._restartable.discard(alloc)
+        mark_as_stopped(self._requests_dir, alloc)
         if actor.request is not None:
             self._grace_s_by_alloc[alloc] = 0.0 if kill else actor.request.stop_timeout_ms / 1000
         actor.set_desired_state(None)
 
     def next_heartbeat_number(self) -> int:
-        """Return the sequence number for a heartbeat that is sent now, or 0 if no allocation
-        depends on the node's singleton lease.
+        """Return the sequence number for a heartbeat that is sent now, or 0 if it needs no
+        acknowledgement.
         """
         leased = any(a.request is not None and a.request.leased for a in self._actors.values())
-        return self._lease.record_heartbeat() if leased else 0
+        return self._lease.record_heartbeat() if leased or self._are_acks_required else 0
+
+    def request_heartbeat_acks(self, *, required: bool) -> bool:
+        """Set whether heartbeats need an acknowledgement even without a singleton. Return True if
+        they did not until now.
+        """
+        was_required, self._are_acks_required = self._are_acks_required, required
+        return required and not was_required
+
+    @property
+    def last_acknowledged_age_s(self) -> float:
+        """The seconds since the newest acknowledged heartbeat was sent; infinite if none was."""
+        return self._lease.age_s
 
     def acknowledge_heartbeat(self, number: int) -> None:
         """Extend the node's lease (permission to run singletons), because a leader has received
@@ -228,6 +320,7 @@ class AllocSupervisor:
                 exit_code=exit_status.code if exit_status else None,
                 oom=exit_status.oom if exit_status else False,
             )
+        actor.report = actor.with_local_restarts(actor.report)
         self._launch(actor)
 
     def _launch(self, actor: AllocRunner) -> None:
@@ -247,6 +340,7 @@ class AllocSupervisor:
             self._has_other_container,
             self._lease,
             self._pause_counts,
+            None if request is not None and request.once else self._sync_stop_mark,
         )
         self._actors[alloc] = actor
         return actor
@@ -274,7 +368,9 @@ class AllocSupervisor:
                 # One actor's failure must not take down the node and all other actors.
                 log.exception("actor_failed", alloc=alloc)
                 await asyncio.sleep(ACTOR_RETRY_DELAY_S)
-        (self._requests_dir / alloc).unlink(missing_ok=True)
+        if alloc not in self._missing:
+            self._restartable.discard(alloc)
+            (self._requests_dir / alloc).unlink(missing_ok=True)
         self._actors.pop(alloc, None)
         self._tasks.pop(alloc, None)
         self._grace_s_by_alloc.pop(alloc, None)
@@ -313,6 +409,9 @@ class AllocRunner(msgspec.Struct):
     has_other_container: Callable[[str, str], bool]
     lease: SingletonLease
     pause_counts: Counter[str]
+    sync_stop_mark: Callable[[str], Awaitable[None]] | None = None
+    local_restart_reason: str = ""
+    is_restart_due: bool = False
     has_container: bool = False
     running_incarnation: int = -1
     ended_incarnation: int = -1
@@ -332,14 +431,38 @@ class AllocRunner(msgspec.Struct):
         if request is not None and current is not None and request.restarts <= current.restarts:
             self.send_report(self.report)
             return
-        self.request = request
+        self.request, self.local_restart_reason, self.is_restart_due = request, "", False
         self._changed.set()
+
+    def restart(self, request: StartRequest, reason: str) -> None:
+        """Replace the container without a new incarnation, which only a leader may number."""
+        self.request, self.local_restart_reason, self.is_restart_due = request, reason, True
+        self.report = self.with_local_restarts(
+            AllocReport(alloc=self.alloc, phase="starting", restarts=request.restarts)
+        )
+        self._changed.set()
+
+    def with_local_restarts(self, report: AllocReport) -> AllocReport:
+        """Return the report with the number of local restarts, and the last one's reason."""
+        if self.request is None or not self.request.local_restarts:
+            return report
+        return msgspec.structs.replace(
+            report,
+            local_restarts=self.request.local_restarts,
+            local_restart_reason=self.local_restart_reason,
+        )
 
     async def run(self, grace_s: Callable[[], float]) -> None:
         """Reconcile the allocation until it has been removed."""
         while True:
             self._changed.clear()
             request = self.request
+            if self.is_restart_due:
+                self.is_restart_due, self.running_incarnation, self.ended_incarnation = (
+                    False,
+                    -1,
+                    -1,
+                )
             if request is None:
                 await self._stop(grace_s())
                 if self.request is None:
@@ -359,6 +482,9 @@ class AllocRunner(msgspec.Struct):
                 await self._changed.wait()
 
     def _publish_report(self, report: AllocReport) -> None:
+        if self.is_restart_due:
+            return  # it describes the container that is about to be replaced
+        report = self.with_local_restarts(report)
         if report.phase == "running":
             report = msgspec.structs.replace(report, volumes=self.volumes)
         if report.phase in ("running", "exited"):
@@ -610,6 +736,8 @@ class AllocRunner(msgspec.Struct):
         )
 
     async def _stop(self, grace_s: float) -> None:
+        if self.sync_stop_mark is not None:
+            await self.sync_stop_mark(self.alloc)
         exit_status = await self._remove_container(grace_s)
         killed = (
             self.running_incarnation >= 0
@@ -668,6 +796,11 @@ class SingletonLease:
     def remaining_s(self) -> float:
         """The seconds until the lease expires; zero or negative if it has expired."""
         return self.expires_at - self._now()
+
+    @property
+    def age_s(self) -> float:
+        """The seconds since the heartbeat that last extended the lease was sent."""
+        return self._lease_s - self.remaining_s
 
     def record_heartbeat(self) -> int:
         """Record the send time of a new heartbeat, and return its number."""

@@ -196,7 +196,7 @@ class NodeContainerRuntime:
         """
         setup: list[asyncio.Task[object]] = []
         try:
-            if request.restarts:
+            if request.restarts or request.local_restarts:
                 await containers.stop_container(
                     self._client, request.alloc, request.stop_timeout_ms / 1000
                 )

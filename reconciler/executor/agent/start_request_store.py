@@ -1,8 +1,13 @@
-"""Store start requests on the node's disk, so that a restarted agent can adopt its containers."""
+"""Store start requests on the node's disk, so that a restarted agent can adopt its containers.
+
+A request's file also shows that the node ran the allocation and may restart it without a leader,
+unless the file is marked as stopped.
+"""
 
 from __future__ import annotations
 
 import os
+import stat
 from pathlib import Path
 
 import msgspec
@@ -43,6 +48,25 @@ def save_start_request(directory: Path, request: StartRequest) -> None:
     temp_path.rename(directory / request.alloc)
     if request.once:
         sync_directory(directory)
+
+
+def mark_as_stopped(directory: Path, alloc: str) -> None:
+    """Record that a leader has requested an allocation's stop, without a sync.
+
+    The mark is the file's read-only mode. It needs no free space, and the request stays readable
+    for its stop timeout.
+    """
+    try:
+        (directory / alloc).chmod(stat.S_IRUSR)
+    except FileNotFoundError:
+        pass
+    except OSError as error:
+        log.warning("stop_not_recorded", alloc=alloc, reason=str(error))
+
+
+def list_allocs_not_stopped(directory: Path) -> set[str]:
+    """Return the allocations that have a file, even an unreadable one, without the stop mark."""
+    return {path.name for path in directory.iterdir() if path.stat().st_mode & stat.S_IWUSR}
 
 
 def _read_start_request(path: Path) -> StartRequest | None:

@@ -144,6 +144,7 @@ class StartRequest(VersionedStruct, frozen=True, tag="start", kw_only=True):
     `leased`: stop if the node loses contact with the leader, which may start a replacement.
     `hostname`: the container's host name; "" for `alloc`.
     `terminal`, `piped`: a client will attach to a terminal or to pipes; see AttachRequest.
+    `local_restarts`: set only by the agent, in its saved copy; see AllocReport.
     `seccomp`: "default" allows only the system calls in mill's profile.
     """
 
@@ -192,6 +193,7 @@ class StartRequest(VersionedStruct, frozen=True, tag="start", kw_only=True):
     memory_max_bytes: int = added_in_format(6, 0)
     sysctls: tuple[Sysctl, ...] = added_in_format(6, ())
     groups: tuple[str, ...] = added_in_format(8, ())
+    local_restarts: int = added_in_format(9, 0)
 
 
 class StopRequest(VersionedStruct, frozen=True, tag="stop", kw_only=True):
@@ -227,6 +229,8 @@ class AllocReport(VersionedStruct, frozen=True, tag="alloc", kw_only=True):
     `volumes`: the `VOLUME` paths in the image of a running container.
     `refuses`: its port refuses connections.
     `oom_kills`, `refused_forks`: how often this incarnation hit its memory and process limits.
+    `local_restarts`: how often the node has restarted the allocation without a leader, which does
+    not change `restarts`. `local_restart_reason`: why, if the current container is such a restart.
     """
 
     alloc: str
@@ -245,6 +249,8 @@ class AllocReport(VersionedStruct, frozen=True, tag="alloc", kw_only=True):
     refuses: bool = added_in_format(1, False)
     oom_kills: int = added_in_format(1, 0)
     refused_forks: int = added_in_format(1, 0)
+    local_restarts: int = added_in_format(1, 0)
+    local_restart_reason: str = added_in_format(1, "")
 
 
 class PullReport(VersionedStruct, frozen=True, tag="pull", kw_only=True):
@@ -376,7 +382,7 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     `righted`: recent drift corrections, newest last.
     `warnings`: other problems on the machine.
     `held`: host ports that services cannot use.
-    `number`: set if an allocation is leased, so that the leader acknowledges the heartbeat.
+    `number`: set if an allocation is leased or Raft knows no leader; requests an acknowledgement.
     `tunnels`: set on real machines, but not on nodes of `mill dev`.
     `use`: disk and memory usage.
     `faults`: problems on the machine, with their fixes.

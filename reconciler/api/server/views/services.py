@@ -88,7 +88,7 @@ def build_allocation_row(
         memory=alloc.memory_bytes,
         memory_max=memory_limit if memory_limit > alloc.memory_bytes else UNSET,
         started_at=responses.format_optional_timestamp(alloc.started_ms),
-        restarts=alloc.restarts,
+        restarts=alloc.restarts + alloc.local_restarts,
         revision=alloc.revision,
         reason="on standby" if alloc.standby else unhealthy_reason or alloc.reason,
     )

@@ -51,6 +51,14 @@ class ResourceLimitEventRecorder:
             self._recorded_at[alloc.id, kind] = now
 
 
+async def record_local_restarts(ledger: Ledger, alloc: Allocation, report: AllocReport) -> None:
+    """Record the restarts that a node made without a leader, once all nodes can read the entry."""
+    if ledger.state.all_nodes_support_format(c.RecordLocalRestarts.__since__):
+        await ledger.propose_command(
+            c.RecordLocalRestarts(alloc.id, report.local_restarts, report.local_restart_reason)
+        )
+
+
 async def record_container_incident(ledger: Ledger, command: c.RecordIncident) -> bool:
     """Record a container incident, such as an OOM kill, in the Raft log, and return True if it was
     recorded.

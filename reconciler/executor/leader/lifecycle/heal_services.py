@@ -24,7 +24,10 @@ from reconciler.executor.leader.alloc_status import (
     next_alloc_status,
 )
 from reconciler.executor.leader.container_start_request import alloc_start_request
-from reconciler.executor.leader.lifecycle.container_fault_events import ResourceLimitEventRecorder
+from reconciler.executor.leader.lifecycle.container_fault_events import (
+    ResourceLimitEventRecorder,
+    record_local_restarts,
+)
 from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm import commands as c
@@ -86,6 +89,13 @@ def restart_delay_s(
     """
     failures = 0 if _was_stable(alloc, now_ms) else alloc.restarts - forgiven
     return delays_s[min(failures, len(delays_s) - 1)]
+
+
+def can_restart_unhealthy_replica(state: State, service: str) -> bool:
+    """Return True if at least half of the service's replicas are healthy, or it has only one."""
+    replicas = [alloc for alloc in state.active_allocs_of_service(service) if alloc.live]
+    healthy_count = sum(alloc.status == "healthy" for alloc in replicas)
+    return len(replicas) == 1 or 2 * healthy_count >= len(replicas)
 
 
 def _ready_nodes(state: State) -> set[str]:
@@ -237,6 +247,11 @@ class AllocHealingController(msgspec.Struct):
         if agent is None:
             return
         report = agent.allocs.get(alloc.id)
+        if report is not None and report.local_restarts > alloc.local_restarts:
+            await record_local_restarts(self.ledger, alloc, report)
+            if self.ledger.state.allocations.get(alloc.id) is not alloc:
+                self.agents.wake_report_waiters()
+                return  # the next pass sees the new record
         current = alloc_condition_from_report(alloc, report)
         if current == "unheard":
             self._send_start(alloc, agent)
@@ -251,6 +266,13 @@ class AllocHealingController(msgspec.Struct):
         elif alloc.status == "healthy" and current in ("sick", "ended"):
             # Remove it from the routes first.
             await self._set_status(alloc, "running", self._failure_reason(alloc, report))
+        elif (
+            alloc.status == "healthy"
+            and current in ("coming", "up")
+            and report.local_restart_reason
+        ):
+            # Its node has replaced the container that was healthy.
+            await self._set_status(alloc, "starting", report.local_restart_reason)
         elif current == "ended" or (
             current == "sick"
             and alloc.status == "running"
@@ -300,12 +322,7 @@ class AllocHealingController(msgspec.Struct):
         return report.refuses or not served or now - since >= HANG_TIMEOUT_S
 
     def _can_restart_safely(self, alloc: Allocation) -> bool:
-        """Return True if at least half of the service's replicas are healthy, or it has
-        only one.
-        """
-        replicas = [a for a in self.ledger.state.active_allocs_of_service(alloc.service) if a.live]
-        healthy_count = sum(a.status == "healthy" for a in replicas)
-        return len(replicas) == 1 or 2 * healthy_count >= len(replicas)
+        return can_restart_unhealthy_replica(self.ledger.state, alloc.service)
 
     def _is_backoff_over(self, alloc: Allocation) -> bool:
         """Return whether a failed allocation may start again. The first call starts the wait."""
