@@ -48,6 +48,10 @@ def build_parts() -> dict[str, Sequence[Command]]:
         ],
         "releases": [_module("tests.releases.run --seeds 0..1000")],
         "workload-moves": [_module("tests.sim.whole.workload_moves")],
+        "leaderless": [
+            _module("tests.sim.whole.leaderless"),
+            _pytest("", "tests/machines/leaderless.py"),
+        ],
         "growth": [_module("tests.sim.scale.growth")],
         "linearizability": [_module("tests.proof.rounds --rounds 50")],
         "pushes": [_module("tests.proof.pushes")],

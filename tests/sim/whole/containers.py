@@ -127,7 +127,10 @@ class SimContainers(MadeUp):
     ) -> SimulatedContainer:
         rng, now_s, tag = self._world.rng, self._world.now_s, tag_of(request.image)
         exits = tag == TAG_DONE or (tag == TAG_EXITS and request.restarts < EXITS_BEFORE_RUNNING)
-        self._world.cluster_invariants.on_container_start(self._node.name, request, previous)
+        if self._world.leaderless_invariants.on_container_start(self._node, request):
+            self._world.cluster_invariants.on_local_container_start(self._node.name, request)
+        else:
+            self._world.cluster_invariants.on_container_start(self._node.name, request, previous)
         self._node.volumes |= {mount.folder for mount in request.mounts if mount.new}
         serves_at_s = now_s + rng.choice((0.0, 0.1, 0.6, 2.0))
         self._world.note(f"{self._node.name} starts {request.alloc} {request.restarts}")
@@ -145,6 +148,7 @@ class SimContainers(MadeUp):
 
     async def stop(self, alloc: str, grace_s: float) -> None:
         container = self.by_alloc.get(alloc)
+        self._world.leaderless_invariants.on_container_stop(self._node, alloc)
         self._world.cluster_invariants.on_container_stop(self._node.name, alloc, container)
         await super().stop(alloc, grace_s)
         if container is not None:

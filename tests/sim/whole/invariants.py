@@ -347,6 +347,15 @@ class ClusterInvariants:
         self._check_mounts(node, request)
         self.starts[request.alloc] += 1
 
+    def on_local_container_start(self, node: str, request: StartRequest) -> None:
+        """Check a start without a leader, which the log may have overtaken (see
+        `leaderless_invariants.py`).
+        """
+        if request.once:
+            self._check_run_start(node, request)
+        self._check_exclusive(node, request)
+        self.starts[request.alloc] += 1
+
     def _check_run_start(self, node: str, request: StartRequest) -> None:
         """Check that a run starts only once, despite leader changes and machine faults."""
         run = self.newest.runs.get(request.alloc)
@@ -366,11 +375,20 @@ class ClusterInvariants:
                 self._fail(f"{run.deploy} runs {run.name} as {twice}")
 
     def _check_exclusive(self, node: str, request: StartRequest) -> None:
-        """Check that no other container of an exclusive service runs on any machine."""
+        """Check that no other container of an exclusive service runs on any machine.
+
+        Unless it is a singleton, a node that is cut off may restart a copy that the log has given
+        up, on its own old copy of any volume.
+        """
         if not request.alone:
             return
+        is_stale_copy = self._world.leaderless_invariants.is_stale_copy
         for machine in self._world.all_nodes.values():
             for name, other in machine.containers.by_alloc.items():
+                if machine.name != node and (
+                    is_stale_copy(request) or is_stale_copy(other.request)
+                ):
+                    continue
                 if (
                     other.exit_status is None
                     and other.request.service == request.service
