@@ -11,6 +11,7 @@
 # make bench     run the benchmarks and compare with similar tools
 # make soak      run the long soak tests; only some of them: make soak PARTS="disk vm"
 # make envoy-module  recompile the Envoy module; run it after changing reconciler/edge/envoy/http1_fixup.c
+# make docs      build the manual as a site in build/site
 # make screenshots  regenerate the manual's screenshots of the web UI
 # make clean     remove .venv, build output and caches
 # Targets install missing dependencies: Debian packages with apt, Python packages from the lock file.
@@ -29,7 +30,7 @@ QEMU_PACKAGE = qemu-system-$(if $(filter aarch64,$(shell uname -m)),arm,x86)
 SOAK_PACKAGES = haproxy gcc libc6-dev ansible-core mmdebstrap $(QEMU_PACKAGE) $(if $(shell command -v go),,golang-go) $(TEST_PACKAGES)
 
 .DEFAULT_GOAL := help
-.PHONY: help envoy-module package release screenshots demo test format check unit bench soak soak-mutants install clean
+.PHONY: help docs envoy-module package release screenshots demo test format check unit bench soak soak-mutants install clean
 
 help:
 	@sed -n 's/^# \(make .*\)/\1/p' Makefile
@@ -49,6 +50,9 @@ release: $(STAMP)
 demo: $(STAMP)
 	@$(BIN)/python -m examples.demo
 
+docs:
+	@PYTHON="$(PYTHON)" bash scripts/docs.sh
+
 format: $(STAMP)
 	$(BIN)/ruff format .
 
@@ -64,6 +68,7 @@ test: $(STAMP)
 	$(BIN)/ruff format --check --quiet . || { echo 'error: run make format'; exit 1; }
 	$(BIN)/ruff check .
 	@BENCH_PACKAGES="$(TEST_PACKAGES)" bash scripts/install.sh
+	@PYTHON="$(PYTHON)" bash scripts/docs.sh --install
 	@$(BIN)/python -m tests.runner.parallel
 
 bench: $(STAMP)

@@ -20,12 +20,16 @@ theme:
   icon:
     logo: material/wind-turbine
   palette:
+    - media: "(prefers-color-scheme)"
+      toggle: { icon: material/brightness-auto, name: Use light colors }
     - media: "(prefers-color-scheme: light)"
       scheme: default
       primary: blue grey
+      toggle: { icon: material/brightness-7, name: Use dark colors }
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
       primary: blue grey
+      toggle: { icon: material/brightness-4, name: Use the system's colors }
   features:
     - content.code.copy
     - navigation.footer
@@ -51,55 +55,81 @@ markdown_extensions:
       slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }
 
 nav:
-  - index.md
+  - Overview: index.md
   - Start:
-      - start/first-app.md
+      - Install: start/install.md
+      - First app: start/first-app.md
+      - Deploy from git: start/git.md
   - Guides:
-      - guides/ci.md
-      - guides/database-upgrades.md
-      - guides/rotation.md
-      - guides/unattended-install.md
+      - Staging and production: guides/staging-and-production.md
+      - Databases and backups: guides/databases-and-backups.md
+      - Import from Compose: guides/import.md
+      - HTTPS: guides/https.md
+      - Secrets: guides/secrets.md
+      - Rollbacks and hotfixes: guides/rollbacks-and-hotfixes.md
+      - Previews: guides/previews.md
+      - Deploy from CI: guides/ci.md
+      - Several stacks: guides/several-stacks.md
+      - Machines and upgrades: guides/machines-and-upgrades.md
+      - Unattended install: guides/unattended-install.md
+      - Monitoring and log export: guides/monitoring.md
+      - PostgreSQL upgrade: guides/database-upgrades.md
+      - Password rotation: guides/rotation.md
+  - Concepts:
+      - concepts/cluster.md
+      - concepts/deploys.md
+      - concepts/sources.md
+      - concepts/network-and-data.md
   - Troubleshooting:
       - troubleshooting/index.md
+      - troubleshooting/failures.md
+      - troubleshooting/disaster-recovery.md
   - Reference:
-      - reference/api.md
-      - reference/backups.md
-      - reference/commands.md
-      - reference/deploys.md
-      - reference/dev.md
-      - reference/dns.md
-      - reference/environments.md
-      - reference/forward-auth.md
-      - reference/gates.md
-      - reference/gitops.md
-      - reference/gpus.md
-      - reference/history.md
-      - reference/https.md
-      - reference/images.md
-      - reference/import.md
-      - reference/ingress.md
-      - reference/install.md
-      - reference/language.md
-      - reference/machines.md
-      - reference/monitoring.md
-      - reference/new.md
-      - reference/operations.md
-      - reference/placement.md
-      - reference/previews.md
-      - reference/projects.md
-      - reference/secrets.md
-      - reference/security.md
-      - reference/tasks.md
-      - reference/upgrading.md
-      - reference/volumes.md
-      - reference/web-ui.md
-  - Internals:
-      - internals/architecture.md
-      - internals/benchmarks.md
-      - internals/developing.md
-      - internals/proof.md
-      - internals/scaling.md
-      - dependencies.md
+      - All pages: reference/index.md
+      - Limits: reference/limits.md
+      - Manifest language: reference/language.md
+      - Commands: reference/commands.md
+      - HTTP API: reference/api.md
+      - Glossary: reference/glossary.md
+      - Releases:
+          - Deploys: reference/deploys.md
+          - Git sources: reference/gitops.md
+          - Release gates: reference/gates.md
+          - Environments: reference/environments.md
+          - Previews: reference/previews.md
+          - Secrets in git: reference/secrets.md
+          - Images: reference/images.md
+          - History: reference/history.md
+      - Workloads:
+          - Tasks: reference/tasks.md
+          - Volumes: reference/volumes.md
+          - Backups: reference/backups.md
+          - Projects: reference/projects.md
+          - Placement: reference/placement.md
+          - GPUs: reference/gpus.md
+          - mill new: reference/new.md
+          - mill import: reference/import.md
+      - Network:
+          - Ingress: reference/ingress.md
+          - HTTPS: reference/https.md
+          - DNS and proxies: reference/dns.md
+          - Forward authentication: reference/forward-auth.md
+      - Cluster:
+          - Installation: reference/install.md
+          - Machines: reference/machines.md
+          - Upgrade notes: reference/upgrading.md
+          - mill dev: reference/dev.md
+          - Operations: reference/operations.md
+          - Monitoring: reference/monitoring.md
+          - Security: reference/security.md
+          - Web UI: reference/web-ui.md
   - Examples:
       - examples/repo/README.md
       - examples/stack/README.md
+  - Internals:
+      - internals/architecture.md
+      - internals/developing.md
+      - internals/proof.md
+      - internals/benchmarks.md
+      - internals/scaling.md
+      - dependencies.md

@@ -45,7 +45,7 @@ def on_page_content(html: str, **_: object) -> str:
 
 
 def _indent_list_items(markdown: str) -> str:
-    """Indent the contents of list items by four spaces, as Python-Markdown requires."""
+    """Separate list items and indent their contents by four spaces, as Python-Markdown requires."""
     lines, padding, in_fence = [], "", False
     for line in markdown.split("\n"):
         if line.startswith("```"):
@@ -53,5 +53,7 @@ def _indent_list_items(markdown: str) -> str:
         if line and not line.startswith(" "):
             marker = None if in_fence else _LIST_ITEM_RE.match(line)
             padding = " " * (4 - len(marker[0])) if marker else ""
+            if marker:
+                lines.append("")
         lines.append(padding + line if line.startswith(" ") else line)
     return "\n".join(lines)

@@ -318,7 +318,7 @@ def quorum_recovery_hint(view: ClusterReachability) -> str:
         )
     return (
         "restart each node with: mill agent, or systemctl start mill; if they are permanently "
-        "lost, see the recovery steps in docs/reference/machines.md"
+        "lost, see the recovery steps in docs/troubleshooting/disaster-recovery.md"
     )
 
 

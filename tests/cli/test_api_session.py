@@ -227,7 +227,7 @@ async def test_lost_quorum_lists_unresponsive_nodes_and_shows_stale_state(
             "state of node-1, which may be stale"
         )
         assert hint.startswith("hint: restart each node with: mill agent")
-        assert "recovery steps in docs/reference/machines.md" in hint
+        assert "recovery steps in docs/troubleshooting/disaster-recovery.md" in hint
         assert json.loads((await offline.run_async(command, "--json")).out)["stale"] is True
     statuses = [line.split()[1:3] for line in (await offline.run_async("nodes")).lines[1:]]
     assert statuses == [["ready", "leader"], ["unresponsive", "voter"], ["unresponsive", "voter"]]

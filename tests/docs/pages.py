@@ -14,8 +14,17 @@ PAGES = (
     *sorted((ROOT / "docs").rglob("*.md")),
     *sorted((ROOT / "examples").rglob("*.md")),
 )
+FIRST_SETUP = (
+    "docs/index.md",
+    "docs/start/install.md",
+    "docs/start/first-app.md",
+    "docs/start/git.md",
+    "docs/guides/staging-and-production.md",
+    "docs/guides/databases-and-backups.md",
+)
+"""The pages that take a new user from git to staging and production, with a secret and a backup."""
 
-_FENCE_RE = re.compile(r"^```([\w-]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+_FENCE_RE = re.compile(r'^```([\w-]*)(?: title="([^"]+)")?\n(.*?)^```$', re.MULTILINE | re.DOTALL)
 _INLINE_CODE_RE = re.compile(r"`([^`]+)`")
 
 
@@ -27,6 +36,8 @@ class FencedBlock:
     line: int
     language: str
     text: str
+    title: str | None
+    """The name of the file that the reader saves the block as."""
 
     def __str__(self) -> str:
         return f"{relative_name(self.page)}:{self.line}"
@@ -43,7 +54,7 @@ def read_page(path: str) -> str:
 def find_fenced_blocks(language: str | None = None) -> list[FencedBlock]:
     """Return the fenced blocks of all pages, optionally only those in `language`."""
     return [
-        FencedBlock(path, text.count("\n", 0, match.start()) + 1, match[1], match[2])
+        FencedBlock(path, text.count("\n", 0, match.start()) + 1, match[1], match[3], match[2])
         for path in PAGES
         for text in [path.read_text()]
         for match in _FENCE_RE.finditer(text)

@@ -21,12 +21,14 @@ from reconciler.api.server import (
     uvicorn_server,
 )
 from reconciler.api.server.handlers import secrets
+from reconciler.api.server.handlers.sources.settings import MIN_POLL_MS
 from reconciler.api.server.handlers.tokens import DEFAULT_JOIN_TOKEN_TTL_MS
 from reconciler.cli.commands import dev
 from reconciler.cli.commands.mcp import MCP_REQUIREMENT
 from reconciler.edge.dns import zone_resolver
 from reconciler.edge.envoy import process
 from reconciler.executor.agent import exec, health_probes, logfile
+from reconciler.executor.builds import builder, sandbox
 from reconciler.executor.containerd import oci_runtime_spec
 from reconciler.executor.leader.admission import (
     deploy_admission,
@@ -36,14 +38,16 @@ from reconciler.executor.leader.admission import (
 from reconciler.executor.leader.agent_connections import LeaderTimings
 from reconciler.executor.leader.deploy import pipeline
 from reconciler.executor.leader.nodes import membership
-from reconciler.fsm import apply_cluster, apply_deploys, codec, secret_versions
+from reconciler.executor.storage import image_store
+from reconciler.fsm import apply_cluster, apply_deploys, codec, images, secret_versions
 from reconciler.git.reader_messages import GitReadLimits
-from reconciler.language import read, scanner, source_text_and_errors, top_level_blocks
+from reconciler.language import read, scanner, sops_file, source_text_and_errors, top_level_blocks
+from reconciler.language.shared_limits_and_parsers import MAX_DURATION_MS
 from reconciler.machine import installation as machine
 from reconciler.net import wireguard
 from reconciler.net.addresses import ClusterAddressPlan
 from reconciler.net.netns import NodeNetworkLayout
-from reconciler.oci import image
+from reconciler.oci import build_context, image, registry
 from reconciler.pki import certificates
 from reconciler.plan import resource_reservations
 from reconciler.raft.settings_and_members import RaftSettings, RaftTimings
@@ -62,34 +66,50 @@ TROUBLESHOOTING, SECURITY, HISTORY = (
     "docs/reference/security.md",
     "docs/reference/history.md",
 )
+LIMITS, RECOVERY = "docs/reference/limits.md", "docs/troubleshooting/disaster-recovery.md"
 _MIB = 1 << 20
 
 FIGURES = [
-    (OPERATIONS, f"| nodes of `mill dev` | {dev.MAX_NODES} |"),
+    (LIMITS, f"| nodes of `mill dev` | {dev.MAX_NODES} |"),
     (
-        OPERATIONS,
+        LIMITS,
         f"| containers on a node | {resource_reservations.ADDRESSES_PER_NODE} addresses |",
     ),
-    (OPERATIONS, f"| replicas of a service | {deploy_admission.MAX_REPLICAS:,} |"),
-    (OPERATIONS, f"| processes and threads of a container | {oci_runtime_spec.MAX_PIDS:,} |"),
-    (OPERATIONS, f"commands in the containers of a node | {exec.MAX_EXEC_SESSIONS} at once |"),
-    (OPERATIONS, f"| layers of an image | {image.MAX_IMAGE_LAYERS} |"),
-    (OPERATIONS, f"| body of a request | {request_bodies.MAX_BODY_BYTES // _MIB} MiB |"),
-    (OPERATIONS, f"| a secret's value | {secrets.MAX_SECRET_VALUE_BYTES // 1024} KiB |"),
-    (OPERATIONS, f"| {uvicorn_server.MAX_CONNECTIONS:,}; {process.MAX_CONNECTIONS:,} |"),
-    (OPERATIONS, f"entry in the log | {codec.MAX_COMMAND_BYTES // 1024} KiB"),
-    (OPERATIONS, f"wait up to {deploy_operations.QUEUE_TIMEOUT_S / 60:g} min"),
-    (OPERATIONS, f"at least the last {apply_cluster.MIN_RETAINED_DEPLOYS} |"),
-    (OPERATIONS, f"at least {apply_cluster.MIN_RETAINED_EVENTS:,} |"),
-    (OPERATIONS, f"| kept: revisions of a service | {apply_deploys.RETAINED_REVISIONS} |"),
-    (SECURITY, f"The last {secret_versions.RETAINED_SECRET_VERSIONS} versions of a secret"),
+    (LIMITS, f"| replicas of a service | {deploy_admission.MAX_REPLICAS:,} |"),
+    (LIMITS, f"| processes and threads of a container | {oci_runtime_spec.MAX_PIDS:,} |"),
+    (LIMITS, f"commands in the containers of a node | {exec.MAX_EXEC_SESSIONS} at once |"),
+    (LIMITS, f"| layers of an image | {image.MAX_IMAGE_LAYERS} |"),
+    (LIMITS, f"| body of a request | {request_bodies.MAX_BODY_BYTES // _MIB} MiB |"),
+    (LIMITS, f"| a secret's value | {secrets.MAX_SECRET_VALUE_BYTES // 1024} KiB |"),
+    (LIMITS, f"a node's API | {uvicorn_server.MAX_CONNECTIONS:,} |"),
+    (LIMITS, f"a node's ingress | {process.MAX_CONNECTIONS:,} |"),
+    (LIMITS, f"| every {MIN_POLL_MS // 1000} s to {MAX_DURATION_MS // 86_400_000} d,"),
+    (LIMITS, f"KiB and {sops_file.MAX_SOPS_VALUES:,} values |"),
+    (LIMITS, f"| a layer | {image_store.MAX_BLOB_BYTES >> 30} GiB |"),
+    (LIMITS, f"| an image's manifest | {registry.MAX_MANIFEST_BYTES // _MIB} MiB |"),
+    (LIMITS, f"| images in the cluster | {images.MAX_IMAGES:,} |"),
+    (LIMITS, f"| uploads to a node at once | {image_store.MAX_CONCURRENT_UPLOADS};"),
     (
-        OPERATIONS,
+        LIMITS,
+        f"| {build_context.MAX_CONTEXT_BYTES // _MIB} MiB in "
+        f"{build_context.MAX_CONTEXT_FILES:,} files |",
+    ),
+    (LIMITS, f"and {sandbox.MAX_MEMORY_BYTES >> 30} GiB at most |"),
+    (LIMITS, f"up to {sandbox.MAX_CACHE_PERCENT}% of it is cache"),
+    (LIMITS, f"| a build's duration | {builder.BUILD_TIMEOUT_S / 60:g} minutes |"),
+    (LIMITS, f"entry in the log | {codec.MAX_COMMAND_BYTES // 1024} KiB"),
+    (LIMITS, f"wait up to {deploy_operations.QUEUE_TIMEOUT_S / 60:g} min"),
+    (LIMITS, f"at least the last {apply_cluster.MIN_RETAINED_DEPLOYS} |"),
+    (LIMITS, f"at least {apply_cluster.MIN_RETAINED_EVENTS:,} |"),
+    (LIMITS, f"| revisions of a service | {apply_deploys.RETAINED_REVISIONS} |"),
+    (LIMITS, f"| versions of a secret | {secret_versions.RETAINED_SECRET_VERSIONS},"),
+    (
+        LIMITS,
         f"| journal until the next snapshot | {RaftSettings.snapshot_bytes // _MIB} MiB, "
         f"or {RaftSettings.snapshot_entries:,} entries |",
     ),
     (
-        OPERATIONS,
+        LIMITS,
         f"| {GitReadLimits().files:,}; {GitReadLimits().total_bytes // _MIB} MiB; "
         f"{GitReadLimits().fetched_bytes // _MIB} MiB; {GitReadLimits().cpu_s} s |",
     ),
@@ -100,12 +120,12 @@ FIGURES = [
     ),
     (TROUBLESHOOTING, f"A deploy waits {pipeline.EDGE_CONFIRM_TIMEOUT_S:g} s for the Envoy"),
     (TROUBLESHOOTING, f"did not stop within {pipeline.ROLLBACK_TIMEOUT_S:g} s"),
-    (OPERATIONS, f"{len(logfile.LOG_FILE_NAMES)} files of {logfile.MAX_FILE_BYTES // _MIB} MiB"),
-    (OPERATIONS, f"A line over {logfile.MAX_LINE_BYTES // 1024} KiB is split"),
+    (LIMITS, f"{len(logfile.LOG_FILE_NAMES)} files of {logfile.MAX_FILE_BYTES // _MIB} MiB"),
+    (LIMITS, f"A line over {logfile.MAX_LINE_BYTES // 1024} KiB is split"),
     (SECURITY, f"It lasts {certificates.IDENTITY_VALIDITY_DAYS} days"),
     (SECURITY, f"lasts {certificates.CA_VALIDITY_DAYS // 365} years"),
     (MACHINES, f"once it is `down` ({LeaderTimings().node_down_timeout_s:g} s)"),
-    (MACHINES, f"After {LeaderTimings().node_down_timeout_s:g} s the lost nodes are `down`"),
+    (RECOVERY, f"After {LeaderTimings().node_down_timeout_s:g} s the lost nodes are `down`"),
     (SECURITY, f"VXLAN (id {wireguard.VXLAN_ID}, UDP {wireguard.VXLAN_PORT})"),
     (MACHINES, "`{}`, `{}`, `{}` and `{}`".format(*ClusterAddressPlan().all_networks)),
     (MACHINES, f"Ports {machine.HTTP_PORT} and {machine.HTTPS_PORT} of every machine"),
@@ -119,13 +139,13 @@ FIGURES = [
     ),
     (API, f"{audit.MAX_FIELD_CHARS} characters of it are kept"),
     (API, f"more than {auth_rate_limit.AUTH_FAILURE_BURST} wrong tokens at once from one address"),
-    (LANGUAGE, f"| files of a manifest | {source_text_and_errors.MAX_FILES:,} |"),
-    (LANGUAGE, f"| one file | {source_text_and_errors.MAX_FILE_BYTES // 1024} KiB |"),
-    (LANGUAGE, f"| all files together | {source_text_and_errors.MAX_MANIFEST_BYTES // _MIB} MiB |"),
-    (LANGUAGE, f"| services; tasks; variables | {read.MAX_SERVICES:,} each |"),
-    (LANGUAGE, f"| nesting | {scanner.MAX_NESTING} |"),
+    (LIMITS, f"| files of a manifest | {source_text_and_errors.MAX_FILES:,} |"),
+    (LIMITS, f"| one file | {source_text_and_errors.MAX_FILE_BYTES // 1024} KiB |"),
+    (LIMITS, f"| all files together | {source_text_and_errors.MAX_MANIFEST_BYTES // _MIB} MiB |"),
+    (LIMITS, f"| services; tasks; variables | {read.MAX_SERVICES:,} each |"),
+    (LIMITS, f"| nesting | {scanner.MAX_NESTING} |"),
     (
-        LANGUAGE,
+        LIMITS,
         f"| {scanner.MAX_TOKENS:,} a file, {top_level_blocks.MAX_MANIFEST_TOKENS:,} together |",
     ),
     (
@@ -139,6 +159,8 @@ FIGURES = [
         f"{manifest_parser_pool.MAX_CPU_S:g} s of",
     ),
     ("docs/reference/install.md", f"apt install ./mill_{VERSION}_amd64.deb && mill init"),
+    ("docs/start/install.md", f"apt install ./mill_{VERSION}_amd64.deb"),
+    ("docs/guides/machines-and-upgrades.md", f"apt install ./mill_{VERSION}_amd64.deb"),
     (ARCHITECTURE, f"from {RaftTimings().election_min_s:g} to {RaftTimings().election_max_s:g} s"),
     (ARCHITECTURE, f"heartbeats go out every {RaftTimings().heartbeat_s:g} s"),
     (ARCHITECTURE, f"steps down after {RaftTimings().step_down_s:g} s"),

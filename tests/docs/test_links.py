@@ -10,6 +10,7 @@ import pytest
 from tests.docs.pages import PAGES, ROOT, find_inline_code, read_prose, read_table, relative_name
 
 _LINK_RE = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
+_NAMED_PAGE_RE = re.compile(r"(?:\bdocs|/usr/share/doc/mill)/([\w/-]+\.md)(?:#([\w-]+))?")
 _REPO_PATH_RE = re.compile(r"(?:reconciler|tests|docs|examples|bench|protos)/[\w./-]*")
 
 
@@ -31,6 +32,23 @@ def test_relative_links_resolve(page: Path) -> None:
 def test_mentioned_repository_paths_exist(page: Path) -> None:
     paths = [code for code in find_inline_code(read_prose(page)) if _REPO_PATH_RE.fullmatch(code)]
     assert [code for code in paths if not (ROOT / code).exists()] == []
+
+
+def test_pages_named_in_messages_help_and_comments_exist() -> None:
+    named = {
+        (relative_name(file), page, anchor)
+        for directory in ("reconciler", "debian", "scripts")
+        for file in (ROOT / directory).rglob("*")
+        if file.is_file() and file.suffix in ("", ".py", ".sh", ".html", ".service")
+        for page, anchor in _NAMED_PAGE_RE.findall(file.read_text(errors="replace"))
+    }
+    assert len(named) > 40
+    assert [
+        (file, page, anchor)
+        for file, page, anchor in sorted(named)
+        if not (ROOT / "docs" / page).is_file()
+        or (anchor and anchor not in _anchors(ROOT / "docs" / page))
+    ] == []
 
 
 def test_architecture_page_lists_every_package_and_only_existing_files() -> None:

@@ -23,8 +23,9 @@ PAGE = "docs/reference/language.md"
 EXAMPLE_DIRS = sorted({path.parent for path in (ROOT / "examples").rglob("*.mill")})
 
 
-@pytest.mark.parametrize("fence", find_fenced_blocks("hcl"), ids=str)
+@pytest.mark.parametrize("fence", [f for f in find_fenced_blocks("hcl") if not f.title], ids=str)
 def test_documented_manifest_is_valid(fence: FencedBlock) -> None:
+    """A block with a title may need other files, and `test_guides.py` deploys it with them."""
     assert read_manifest({"doc.mill": fence.text.encode()}).problems == ()
 
 

@@ -12,6 +12,7 @@ import pytest
 
 CONDA_PACKAGES = {
     "sops": "go-sops=3.13.1",
+    "age-keygen": "age=1.3.1",
     "gitea": "gitea=1.25.5",
     "oauth2-proxy": "oauth2-proxy=7.15.1",
     "postgres": "postgresql=18",

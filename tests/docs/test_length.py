@@ -1,0 +1,47 @@
+"""The pages that people read stay short. Exact behaviour belongs in `docs/reference/`."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from tests.docs.pages import FIRST_SETUP, PAGES, ROOT, read_page, relative_name
+
+READ_SECTIONS = ("docs", "start", "concepts", "guides", "troubleshooting")
+READ_PAGES = [
+    page for page in PAGES if page.parent.name in READ_SECTIONS and page.name != "dependencies.md"
+]
+MAX_WORDS = 20_000
+MAX_FIRST_SETUP_WORDS = 5_000
+MAX_GUIDE_WORDS = 950
+MAX_README_LINES_BEFORE_TABLES = 70
+
+
+def count_words(page: Path) -> int:
+    """Count as `wc -w` does, so including code and the separators of tables."""
+    return len(page.read_text().split())
+
+
+def test_pages_to_read_are_within_the_word_limit() -> None:
+    assert len(READ_PAGES) > 20
+    assert sum(map(count_words, READ_PAGES)) <= MAX_WORDS
+
+
+def test_first_setup_is_within_the_word_limit_and_each_page_links_to_the_next() -> None:
+    assert sum(count_words(ROOT / page) for page in FIRST_SETUP) <= MAX_FIRST_SETUP_WORDS
+    for page, next_page in pairwise(FIRST_SETUP):
+        assert f"{Path(next_page).name})" in read_page(page)
+
+
+@pytest.mark.parametrize(
+    "page", [p for p in READ_PAGES if p.parent.name in ("start", "guides")], ids=relative_name
+)
+def test_guide_is_within_the_word_limit(page: Path) -> None:
+    assert count_words(page) <= MAX_GUIDE_WORDS
+
+
+def test_readme_fits_on_two_screens_before_its_tables() -> None:
+    introduction = read_page("README.md").partition("\n|")[0]
+    assert introduction.count("\n") <= MAX_README_LINES_BEFORE_TABLES
