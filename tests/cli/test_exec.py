@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 import pytest
+from msgspec.structs import replace
 
 from reconciler.api.types.rows import AllocationRow, ReplicaCounts, ServiceRow
 from reconciler.cli.commands.cp import ContainerPath, parse_copy_path
@@ -84,6 +85,14 @@ def build_service_row(*allocations: tuple[str, str, str]) -> ServiceRow:
         diverged=False,
         allocations=rows,
     )
+
+
+def test_exec_prefers_the_live_revision_to_one_on_standby() -> None:
+    web = build_service_row(("old", "n1", "healthy"), ("new", "n1", "healthy"))
+    old, new = web.allocations
+    web = replace(web, revision=2, allocations=(old, replace(new, revision=2)))
+    assert choose_running_allocation(web).id == "new"
+    assert choose_running_allocation(web, alloc="old").id == "old"
 
 
 def test_exec_prefers_a_healthy_allocation_and_honors_filters() -> None:

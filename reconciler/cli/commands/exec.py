@@ -210,7 +210,11 @@ def choose_running_allocation(
             hint=f"check its status with: mill ps {service.name}; read its logs with: "
             f"mill logs {service.name} --previous",
         )
-    return min(candidates, key=lambda row: _EXEC_STATUSES.index(row.status))
+    # During a watch, the previous revision is on standby and still healthy.
+    return min(
+        candidates,
+        key=lambda row: (_EXEC_STATUSES.index(row.status), row.revision != service.revision),
+    )
 
 
 def _report_exit(exit_frame: ExitFrame) -> int:
