@@ -22,6 +22,7 @@ PROSE_WORDS = frozenset(
         "node",
         "of",
         "on",
+        "opened",
         "says",
         "that",
         "would",
