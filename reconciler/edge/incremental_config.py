@@ -2,36 +2,37 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Mapping
-from itertools import chain, compress, repeat
-from operator import is_not
+from collections.abc import Iterable, Set
+from operator import attrgetter
 from typing import TypeVar
 
-import msgspec
+from msgspec.structs import replace
 
-from reconciler.edge.dns import control_messages
+from reconciler.edge.dns import control_messages as dns
 from reconciler.edge.dns.zone_builder import (
     allocation_dns_record,
-    build_dns_zone,
     build_dns_zone_with_previews,
     dns_records_of_services,
-    has_dns_aliases,
     new_services_with_dns_name,
-    service_dns_records,
 )
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
+    ServiceRouting,
     UpstreamCluster,
     UpstreamEndpoint,
     allocation_endpoint,
-    build_edge_routing_table,
+    build_service_routing,
     can_receive_traffic_on_any_port,
+    merge_ports,
+    merge_routes,
     routable_endpoints,
+    service_spec_used_for_routing,
     services_whose_requests_wait_for_a_backend,
+    services_with_extended_retries,
 )
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Allocation, TaskRun
+from reconciler.fsm.state_differences import find_changed_and_removed
+from reconciler.fsm.state_records import Allocation, ServiceChange
 
 T = TypeVar("T")
 
@@ -39,104 +40,175 @@ T = TypeVar("T")
 class IncrementalEdgeConfig:
     """Envoy's routing table and the DNS zone for the latest cluster state, updated incrementally.
 
-    The result equals what `routing_table.py` computes from scratch. Without this, every step of a
-    deploy made each node process all allocations, which was costly with 400 of them.
+    The result equals what `routing_table.py` computes from scratch. Only the services and
+    allocations that have changed are examined, so a deploy costs the same beside any number of
+    others.
     """
 
     def __init__(self) -> None:
-        self._state: State | None = None
-        self.table = EdgeRoutingTable()
-        self.zone = control_messages.DnsZone({}, {})
+        self._reset(State())
+
+    def _reset(self, state: State) -> None:
+        """Start again from an empty state that has the cluster-wide settings of `state`."""
+        self._state = State(
+            nodes=state.nodes, pages=state.pages, previews=state.previews, previewed=state.previewed
+        )
+        self.table = EdgeRoutingTable(hosts=merge_routes(state, ()))
+        self.zone = dns.DnsZone({}, {})
+        self.new_services: set[str] = set()
+        """The services without a live revision. Their routing depends on the running deploys."""
+        self._splitting_services: set[str] = set()
+        """The services with a `split`. Their routes depend on other services."""
+        self._extended_retries = self._held = frozenset[str]()
+        self._routings: dict[str, ServiceRouting] = {}
+        self._clusters: dict[str, UpstreamCluster] = {}
+        self._allocs: dict[str, dict[str, Allocation]] = {}
         self._endpoints: dict[str, dict[str, UpstreamEndpoint]] = {}
 
     def update(self, state: State) -> None:
         """Update the routing table and the DNS zone to match the cluster state `state`."""
+        if state is self._state:
+            return
+        if not _has_same_cluster_settings(self._state, state):
+            self._reset(state)
         before, self._state = self._state, state
-        if before is None or not _has_same_service_config(before, state):
-            self._rebuild(state)
-        else:
-            if before.allocations is not state.allocations:
-                self._update_allocations(before.allocations, state)
-            if before.runs is not state.runs:
-                self._update_runs(before.runs, state)
+        services = self._find_changed_services(before, state)
+        changed, removed = find_changed_and_removed(before.allocations, state.allocations)
+        self._update_routings(state, services)
+        self._update_allocations(state, changed, removed, services)
+        affected = services.union(alloc.service for alloc in (*changed, *removed))
+        self._update_clusters(affected)
+        zone = build_dns_zone_with_previews(
+            state,
+            self._service_records(state, affected),
+            self._container_records(before, state, changed, removed),
+        )
+        if zone != self.zone:
+            self.zone = zone
 
-    def _rebuild(self, state: State) -> None:
-        self.table, self.zone = build_edge_routing_table(state), build_dns_zone(state)
-        self._endpoints = defaultdict(dict)
-        for alloc in state.allocations.values():
-            endpoint = allocation_endpoint(state, alloc)
-            if endpoint is not None:
-                self._endpoints[alloc.service][alloc.id] = endpoint
-
-    def _update_allocations(self, before: dict[str, Allocation], state: State) -> None:
-        """Update endpoints and DNS names, given that services, specs and deploys are unchanged."""
-        after = state.allocations
-        changed, removed = _find_changed_and_removed(before, after)
-        touched, names, names_changed = set(), dict(self.zone.allocations), False
-        for alloc in (*removed, *changed):
-            exists = alloc.id in after
-            if _set_or_remove(
-                self._endpoints[alloc.service],
-                alloc.id,
-                allocation_endpoint(state, alloc) if exists else None,
-            ):
-                touched.add(alloc.service)
-            names_changed |= _set_or_remove(
-                names, alloc.id, allocation_dns_record(alloc) if exists else None
+    def _find_changed_services(self, before: State, state: State) -> set[str]:
+        """Return the services whose routing may differ for another reason than their replicas."""
+        names = {
+            record.name
+            for records in (
+                *find_changed_and_removed(before.services, state.services),
+                *find_changed_and_removed(before.specs, state.specs),
             )
-        if touched:
-            self._update_clusters(touched)
-        replaced = [before[alloc.id] for alloc in changed if alloc.id in before]
-        services = self._service_records(state, [*removed, *replaced], changed)
-        if names_changed or services is not self.zone.services or has_dns_aliases(state):
-            self._update_zone(state, services, names)
+            for record in records
+        }
+        if _running_changes(before) != _running_changes(state):
+            names |= self.new_services
+        if names:
+            names |= self._splitting_services
+        if _deploy_inputs(before) != _deploy_inputs(state):
+            extended_retries = services_with_extended_retries(state)
+            held = services_whose_requests_wait_for_a_backend(state)
+            names |= (extended_retries ^ self._extended_retries) | (held ^ self._held)
+            self._extended_retries, self._held = extended_retries, held
+        return names
 
-    def _service_records(
-        self, state: State, old: list[Allocation], new: list[Allocation]
-    ) -> dict[str, control_messages.DnsServiceRecord]:
-        """Return the services' DNS records after the allocations `old` were replaced by `new`."""
-        named = new_services_with_dns_name(state, new)
-        if new_services_with_dns_name(state, old) - named:
-            return service_dns_records(state)  # other replicas may still give it its name
-        records = self.zone.services
-        added = [state.services[name] for name in sorted(named) if name not in records]
-        return records | dns_records_of_services(state, added) if added else records
+    def _update_routings(self, state: State, names: Set[str]) -> None:
+        has_new_addresses = has_new_routes = has_new_ports = False
+        for name in names:
+            service = state.services.get(name)
+            is_new = service is not None and state.live_revision(name) is None
+            _set_membership(self.new_services, name, is_new)
+            spec = service_spec_used_for_routing(state, service) if service else None
+            is_splitting = spec is not None and any(route.split for route in spec.routes)
+            _set_membership(self._splitting_services, name, is_splitting)
+            old = self._routings.get(name)
+            new = build_service_routing(state, service, self._extended_retries) if service else None
+            _set_or_remove(self._routings, name, new)
+            has_new_addresses |= (old and old.address) != (new and new.address)
+            has_new_routes |= (old.routes if old else ()) != (new.routes if new else ())
+            has_new_ports |= (old.ports if old else ()) != (new.ports if new else ())
+        routings = self._routings.values()
+        if has_new_addresses:
+            addresses = tuple(sorted(map(attrgetter("address"), routings)))
+            self.table = replace(self.table, addresses=addresses)
+        if has_new_routes:
+            hosts = merge_routes(state, filter(attrgetter("routes"), routings))
+            self.table = replace(self.table, hosts=hosts)
+        if has_new_ports:
+            ports = merge_ports(filter(attrgetter("ports"), routings))
+            self.table = replace(self.table, ports=ports)
 
-    def _update_zone(
+    def _update_allocations(
         self,
         state: State,
-        services: dict[str, control_messages.DnsServiceRecord],
-        names: dict[str, control_messages.DnsAllocationRecord],
+        changed: Iterable[Allocation],
+        removed: Iterable[Allocation],
+        changed_services: Iterable[str],
     ) -> None:
-        new_zone = build_dns_zone_with_previews(state, services, names)
-        if new_zone != self.zone:
-            self.zone = new_zone
+        """Update the allocations and endpoints of each service."""
+        for alloc in removed:
+            del self._allocs[alloc.service][alloc.id]
+            self._endpoints[alloc.service].pop(alloc.id, None)
+            if not self._allocs[alloc.service]:
+                del self._allocs[alloc.service], self._endpoints[alloc.service]
+        outdated = {}
+        for alloc in changed:
+            outdated[alloc.id] = self._allocs.setdefault(alloc.service, {})[alloc.id] = alloc
+        for name in changed_services:
+            outdated.update(self._allocs.get(name, {}))
+        for alloc in outdated.values():
+            endpoints = self._endpoints.setdefault(alloc.service, {})
+            _set_or_remove(endpoints, alloc.id, allocation_endpoint(state, alloc))
 
-    def _update_runs(self, before: dict[str, TaskRun], state: State) -> None:
-        """Update the DNS names of task runs, which affect nothing else in the edge."""
-        changed, removed = _find_changed_and_removed(before, state.runs)
-        names, names_changed = dict(self.zone.allocations), False
-        for run in removed:
-            names_changed |= _set_or_remove(names, run.id, None)
-        for run in changed:
-            names_changed |= _set_or_remove(names, run.id, allocation_dns_record(run))
-        if names_changed or has_dns_aliases(state):
-            self._update_zone(state, self.zone.services, names)
+    def _update_clusters(self, names: Iterable[str]) -> None:
+        has_changed = False
+        for name in names:
+            endpoints = routable_endpoints(self._endpoints.get(name, {}).values())
+            # An existing service with a port keeps its cluster even without healthy endpoints.
+            cluster = (
+                UpstreamCluster(name, endpoints, name in self._held)
+                if endpoints or name in self._routings
+                else None
+            )
+            has_changed |= _set_or_remove(self._clusters, name, cluster)
+        if has_changed:
+            clusters = tuple(map(self._clusters.__getitem__, sorted(self._clusters)))
+            self.table = replace(self.table, clusters=clusters)
 
-    def _update_clusters(self, touched: set[str]) -> None:
-        clusters = {cluster.service: cluster for cluster in self.table.clusters}
-        # An existing service with a port keeps its cluster even without healthy endpoints.
-        addressed = {address.service for address in self.table.addresses}
-        for name in touched:
-            endpoints = routable_endpoints(self._endpoints[name].values())
-            if endpoints or name in addressed:
-                held = name in clusters and clusters[name].held
-                clusters[name] = UpstreamCluster(name, endpoints, held)
-            else:
-                clusters.pop(name, None)
-        self.table = msgspec.structs.replace(
-            self.table, clusters=tuple(clusters[name] for name in sorted(clusters))
+    def _service_records(self, state: State, names: Set[str]) -> dict[str, dns.DnsServiceRecord]:
+        """Return the services' DNS records, with those of `names` computed again."""
+        if not names:
+            return self.zone.services
+        services = (state.services[name] for name in names if name in state.services)
+        updated = dns_records_of_services(
+            state,
+            (
+                service
+                for service in services
+                if service.live
+                or new_services_with_dns_name(state, self._allocs.get(service.name, {}).values())
+            ),
         )
+        records = dict(self.zone.services)
+        for name in sorted(names):
+            _set_or_remove(records, name, updated.get(name))
+        return records
+
+    def _container_records(
+        self, before: State, state: State, changed: list[Allocation], removed: list[Allocation]
+    ) -> dict[str, dns.DnsAllocationRecord]:
+        """Return the DNS records of the allocations and task runs."""
+        changed_runs, removed_runs = find_changed_and_removed(before.runs, state.runs)
+        if not (changed or removed or changed_runs or removed_runs):
+            return self.zone.allocations
+        records = dict(self.zone.allocations)
+        for container in (*removed, *removed_runs):
+            records.pop(container.id, None)
+        for container in (*changed, *changed_runs):
+            _set_or_remove(records, container.id, allocation_dns_record(container))
+        return records
+
+
+def _set_membership(members: set[str], name: str, is_member: bool) -> None:
+    if is_member:
+        members.add(name)
+    else:
+        members.discard(name)
 
 
 def _set_or_remove(mapping: dict[str, T], key: str, value: T | None) -> bool:
@@ -150,39 +222,26 @@ def _set_or_remove(mapping: dict[str, T], key: str, value: T | None) -> bool:
     return True
 
 
-def _find_changed_and_removed(
-    before: Mapping[str, T], after: Mapping[str, T]
-) -> tuple[list[T], list[T]]:
-    """Return the records that are new or changed in `after`, and those that it no longer has.
-
-    A copy of a table keeps its order and its unchanged records. Comparing by position therefore
-    skips most of them without a lookup. Each record must contain its own key.
-    """
-    differs_at_position = map(is_not, after.values(), chain(before.values(), repeat(None)))
-    keys = [
-        key for key in compress(after, differs_at_position) if before.get(key) is not after[key]
-    ]
-    changed = [after[key] for key in keys]
-    if len(after) == len(before) + sum(key not in before for key in keys):
-        return changed, []
-    return changed, [record for key, record in before.items() if key not in after]
+def _running_changes(state: State) -> dict[str, tuple[ServiceChange, ...]]:
+    return {deploy.id: deploy.changes for deploy in state.running_deploys()}
 
 
-def _has_same_service_config(a: State, b: State) -> bool:
+def _deploy_inputs(state: State) -> tuple[object, ...]:
+    return state.running_deploys(), state.deploys_in_post_deploy_watch()
+
+
+def _has_same_cluster_settings(a: State, b: State) -> bool:
+    """Return True if both states have the same settings that can affect any service."""
     return (
-        a.services is b.services
-        and a.specs is b.specs
-        and a.pages == b.pages
-        and a.previews is b.previews
-        and a.active_deploy == b.active_deploy
-        and a.beside == b.beside
+        a.pages == b.pages
+        and a.previews == b.previews
+        and (a.previewed is b.previewed or _preview_sources(a) == _preview_sources(b))
         and has_same_node_support(a, b)
-        and (
-            a.deploys is b.deploys
-            or services_whose_requests_wait_for_a_backend(a)
-            == services_whose_requests_wait_for_a_backend(b)
-        )
     )
+
+
+def _preview_sources(state: State) -> dict[str, str]:
+    return {name: preview.of for name, preview in state.previewed.items()}
 
 
 def has_same_node_support(a: State, b: State) -> bool:

@@ -156,6 +156,14 @@ class EdgeRoutingTable(msgspec.Struct, frozen=True, gc=False):
     challenges: tuple[AcmeChallengeResponse, ...] = ()
 
 
+class ServiceRouting(msgspec.Struct, frozen=True, gc=False):
+    """A service's own part of the routing table: its address, routes (by host) and ports."""
+
+    address: VirtualAddress
+    routes: tuple[tuple[str, PathRoute], ...] = ()
+    ports: tuple[PublishedTcpUdpPort, ...] = ()
+
+
 def build_edge_routing_table(state: State) -> EdgeRoutingTable:
     """Compute the routes, upstream endpoints and ports that each node's edge proxy should serve for
     `state`.
@@ -163,75 +171,91 @@ def build_edge_routing_table(state: State) -> EdgeRoutingTable:
     A service without healthy replicas keeps its cluster, address and routes (503, not 404). A
     removed service keeps only its cluster, until its last request has finished.
     """
-    endpoints: dict[str, list[UpstreamEndpoint]] = {}
-    addresses: list[VirtualAddress] = []
-    routes: list[tuple[str, PathRoute]] = []
-    ports: list[PublishedTcpUdpPort] = []
-    extended_retries, held = (
-        services_with_extended_retries(state),
-        services_whose_requests_wait_for_a_backend(state),
-    )
-    for service in state.services.values():
-        spec = service_spec_used_for_routing(state, service)
-        if spec is None or spec.port is None:
-            continue
-        endpoints[service.name] = []
-        addresses.append(VirtualAddress(service.vip, spec.port, service.name))
-        if service.live:
-            preview_auth = _preview_auth(state, service)
-            for route in spec.routes if preview_auth is not None else ():
-                path = normalize_route_path(route.path)
-                routes.append(
-                    (
-                        route.host.lower(),
-                        PathRoute(
-                            path,
-                            service.name,
-                            route.websocket,
-                            route.strip_prefix,
-                            "http" if route.protocol == "http" else "h2c",
-                            service.name in extended_retries,
-                            route.tls,
-                            route if preview_auth or _has_rules(route) else None,
-                            preview_auth=preview_auth or "",
-                            split=tuple(
-                                (entry.service, entry.percent)
-                                for entry in route.split
-                                if _has_port(state, entry.service)
-                            ),
-                            port=route.port,
-                        ),
-                    )
-                )
-            ports += [
-                PublishedTcpUdpPort(
-                    entry.protocol,
-                    entry.port,
-                    service.name,
-                    entry.to or spec.port,
-                    entry.proxy_protocol,
-                    service.vip,
-                )
-                for entry in spec.listens
-            ]
+    extended_retries = services_with_extended_retries(state)
+    held = services_whose_requests_wait_for_a_backend(state)
+    routings = [
+        routing
+        for service in state.services.values()
+        if (routing := build_service_routing(state, service, extended_retries))
+    ]
+    endpoints: dict[str, list[UpstreamEndpoint]] = {item.address.service: [] for item in routings}
     for alloc in state.allocations.values():
         endpoint = allocation_endpoint(state, alloc)
         if endpoint is not None:
             endpoints.setdefault(alloc.service, []).append(endpoint)
-    if state.pages.host:  # reserved for the web UI: a service there could steal sessions
-        routes = [entry for entry in routes if entry[0] != state.pages.host]
-        routes.append(
-            (state.pages.host, PathRoute("/", WEB_UI_SERVICE, websocket=True, to_https=True))
-        )
     return EdgeRoutingTable(
         clusters=tuple(
             UpstreamCluster(name, routable_endpoints(endpoints[name]), name in held)
             for name in sorted(endpoints)
         ),
-        addresses=tuple(sorted(addresses)),
-        hosts=_group_by_host(routes),
-        ports=_deduplicate_ports(ports),
+        addresses=tuple(sorted(routing.address for routing in routings)),
+        hosts=merge_routes(state, routings),
+        ports=merge_ports(routings),
     )
+
+
+def build_service_routing(
+    state: State, service: Service, extended_retries: frozenset[str]
+) -> ServiceRouting | None:
+    """Compute a service's address, routes and ports. Return None if it has no port."""
+    spec = service_spec_used_for_routing(state, service)
+    if spec is None or spec.port is None:
+        return None
+    address = VirtualAddress(service.vip, spec.port, service.name)
+    if not service.live:
+        return ServiceRouting(address)
+    preview_auth = _preview_auth(state, service)
+    routes = tuple(
+        (
+            route.host.lower(),
+            PathRoute(
+                normalize_route_path(route.path),
+                service.name,
+                route.websocket,
+                route.strip_prefix,
+                "http" if route.protocol == "http" else "h2c",
+                service.name in extended_retries,
+                route.tls,
+                route if preview_auth or _has_rules(route) else None,
+                preview_auth=preview_auth or "",
+                split=tuple(
+                    (entry.service, entry.percent)
+                    for entry in route.split
+                    if _has_port(state, entry.service)
+                ),
+                port=route.port,
+            ),
+        )
+        for route in (spec.routes if preview_auth is not None else ())
+    )
+    ports = tuple(
+        PublishedTcpUdpPort(
+            entry.protocol,
+            entry.port,
+            service.name,
+            entry.to or spec.port,
+            entry.proxy_protocol,
+            service.vip,
+        )
+        for entry in spec.listens
+    )
+    return ServiceRouting(address, routes, ports)
+
+
+def merge_routes(state: State, routings: Iterable[ServiceRouting]) -> tuple[HostRoutes, ...]:
+    """Return the routes of these services and of the web UI, by host."""
+    routes = [entry for routing in routings for entry in routing.routes]
+    if state.pages.host:  # reserved for the web UI: a service there could steal sessions
+        routes = [entry for entry in routes if entry[0] != state.pages.host]
+        routes.append(
+            (state.pages.host, PathRoute("/", WEB_UI_SERVICE, websocket=True, to_https=True))
+        )
+    return _group_by_host(routes)
+
+
+def merge_ports(routings: Iterable[ServiceRouting]) -> tuple[PublishedTcpUdpPort, ...]:
+    """Return the published ports of these services."""
+    return _deduplicate_ports([port for routing in routings for port in routing.ports])
 
 
 _RULE_FIELDS = (

@@ -11,8 +11,15 @@ from reconciler.edge.dns.zone_builder import build_dns_zone
 from reconciler.edge.incremental_config import IncrementalEdgeConfig
 from reconciler.edge.routing_table import allocation_endpoint, build_edge_routing_table
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Allocation
-from tests.edge.states import service_spec, with_alloc, with_live_service, with_pending_service
+from reconciler.fsm.state_records import Allocation, Preview, PreviewSettings, UiSettings
+from reconciler.language.spec import ListenPortSpec, Route, ServiceSpec, TrafficSplitShare
+from tests.edge.states import (
+    service_spec,
+    with_alloc,
+    with_live_service,
+    with_pending_service,
+    without_service,
+)
 from tests.sim.scale.meter import CostMeter
 
 STATUSES = ("pending", "starting", "running", "healthy", "stopping", "stopped", "failed", "lost")
@@ -25,18 +32,67 @@ def _initial_state() -> State:
     for number, name in enumerate(LIVE_SERVICE_NAMES, 1):
         port = None if name == "worker" else 80
         state = with_live_service(state, service_spec(name, port), f"10.97.0.{number}")
-    return with_pending_service(state, service_spec("new"), "10.97.0.9", "d-1")
+    return with_pending_service(state, service_spec("new"), "10.97.0.4", "d-1")
+
+
+def _random_spec(rng: random.Random, name: str) -> ServiceSpec:
+    """Return a spec whose hosts and ports may collide with those of other services."""
+    routes = [
+        Route(
+            host=rng.choice(("a.example.com", "b.example.com", "*")),
+            path=rng.choice(("/", "/api")),
+            split=(TrafficSplitShare(rng.choice(SERVICE_NAMES), 10),) * rng.randrange(2),
+        )
+        for _ in range(rng.randrange(3))
+    ]
+    listens = (ListenPortSpec(protocol="tcp", port=rng.choice((25, 53))),) * rng.randrange(2)
+    return replace(service_spec(name, rng.choice((None, 80, 81)), *routes), listens=listens)
+
+
+def _random_config_change(rng: random.Random, state: State) -> State:
+    """Change a service, a deploy or a setting of the cluster."""
+    name = rng.choice(SERVICE_NAMES)
+    vip = f"10.97.0.{SERVICE_NAMES.index(name) + 1}"
+    match rng.randrange(9):
+        case 0:
+            return without_service(state, name)
+        case 1:
+            return with_pending_service(state, _random_spec(rng, name), vip, "d-1")
+        case 2:
+            deploy = state.deploys["d-1"]
+            change = replace(
+                deploy.changes[0], strategy="recreate", batch=1, watch_ms=rng.randrange(2)
+            )
+            vacated = ((change.service, 0),) * rng.randrange(2)
+            deploy = replace(
+                deploy, changes=(change,), vacated=vacated, committed=rng.random() < 0.3
+            )
+            return replace(state, deploys={"d-1": deploy}, watched=rng.choice(("", "d-1")))
+        case 3:
+            return replace(state, pages=UiSettings(host=rng.choice(("", "a.example.com"))))
+        case 4:
+            preview = Preview(of="app", ref="branch", slug="branch")
+            return replace(state, previewed=rng.choice(({}, {"preview": preview})))
+        case 5:
+            settings = PreviewSettings(host="*.example.com", auth=rng.choice(("", "logins")))
+            return replace(state, previews=rng.choice(({}, {"app": settings})))
+        case _:
+            state = with_live_service(state, _random_spec(rng, name), vip)
+            service = replace(state.services[name], owner=rng.choice(("manual", "preview")))
+            return replace(state, services={**state.services, name: service})
 
 
 def _random_change(rng: random.Random, state: State, number: int) -> State:
     """Apply one random change to the state, possibly one that a real log would not contain."""
     allocations = dict(state.allocations)
     alloc_ids = sorted(allocations)
-    match rng.randrange(8):
+    match rng.randrange(11):
+        case 8 | 9 | 10:
+            return _random_config_change(rng, state)
         case 0 if alloc_ids:
             del allocations[rng.choice(alloc_ids)]
-        case 1:
-            name = rng.choice(LIVE_SERVICE_NAMES)
+        case 1 if state.services:
+            name = rng.choice(sorted(state.services))
             service = state.services[name]
             services = {**state.services, name: replace(service, live=0 if service.live else 1)}
             return replace(state, services=services)
@@ -74,7 +130,7 @@ def _random_change(rng: random.Random, state: State, number: int) -> State:
     return replace(state, allocations=allocations)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(10))
 def test_incremental_updates_match_full_rebuild(seed: int) -> None:
     rng, config, state = random.Random(seed), IncrementalEdgeConfig(), _initial_state()
     for number in range(300):

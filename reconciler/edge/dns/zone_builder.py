@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from operator import attrgetter
 
 from reconciler.edge.dns import control_messages as dns
 from reconciler.edge.routing_table import (
@@ -64,9 +65,9 @@ def has_dns_aliases(state: State) -> bool:
     This checks the specs, because an environment's services may outlive their source.
     """
     return bool(state.previewed) or any(
-        spec.environment or spec.project
+        any(map(attrgetter(field), specs.values()))
         for specs in (state.specs, state.task_specs)
-        for spec in specs.values()
+        for field in ("environment", "project")
     )
 
 
