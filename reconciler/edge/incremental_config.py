@@ -30,8 +30,8 @@ from reconciler.edge.routing_table import (
     services_whose_requests_wait_for_a_backend,
     services_with_extended_retries,
 )
-from reconciler.fsm.state import State
-from reconciler.fsm.state_differences import find_changed_and_removed
+from reconciler.fsm.state import AllocOrRun, State
+from reconciler.fsm.state_differences import find_changed_and_removed, find_changed_services
 from reconciler.fsm.state_records import Allocation, ServiceChange
 
 T = TypeVar("T")
@@ -55,7 +55,7 @@ class IncrementalEdgeConfig:
         )
         self.table = EdgeRoutingTable(hosts=merge_routes(state, ()))
         self.zone = dns.DnsZone({}, {})
-        self.new_services: set[str] = set()
+        self._new_services: set[str] = set()
         """The services without a live revision. Their routing depends on the running deploys."""
         self._splitting_services: set[str] = set()
         """The services with a `split`. Their routes depend on other services."""
@@ -72,7 +72,7 @@ class IncrementalEdgeConfig:
         if not _has_same_cluster_settings(self._state, state):
             self._reset(state)
         before, self._state = self._state, state
-        services = self._find_changed_services(before, state)
+        services = self._find_outdated_services(before, state)
         changed, removed = find_changed_and_removed(before.allocations, state.allocations)
         self._update_routings(state, services)
         self._update_allocations(state, changed, removed, services)
@@ -86,18 +86,11 @@ class IncrementalEdgeConfig:
         if zone != self.zone:
             self.zone = zone
 
-    def _find_changed_services(self, before: State, state: State) -> set[str]:
+    def _find_outdated_services(self, before: State, state: State) -> set[str]:
         """Return the services whose routing may differ for another reason than their replicas."""
-        names = {
-            record.name
-            for records in (
-                *find_changed_and_removed(before.services, state.services),
-                *find_changed_and_removed(before.specs, state.specs),
-            )
-            for record in records
-        }
+        names = find_changed_services(before, state)
         if _running_changes(before) != _running_changes(state):
-            names |= self.new_services
+            names |= self._new_services
         if names:
             names |= self._splitting_services
         if _deploy_inputs(before) != _deploy_inputs(state):
@@ -112,7 +105,7 @@ class IncrementalEdgeConfig:
         for name in names:
             service = state.services.get(name)
             is_new = service is not None and state.live_revision(name) is None
-            _set_membership(self.new_services, name, is_new)
+            _set_membership(self._new_services, name, is_new)
             spec = service_spec_used_for_routing(state, service) if service else None
             is_splitting = spec is not None and any(route.split for route in spec.routes)
             _set_membership(self._splitting_services, name, is_splitting)
@@ -194,12 +187,14 @@ class IncrementalEdgeConfig:
     ) -> dict[str, dns.DnsAllocationRecord]:
         """Return the DNS records of the allocations and task runs."""
         changed_runs, removed_runs = find_changed_and_removed(before.runs, state.runs)
-        if not (changed or removed or changed_runs or removed_runs):
+        updated: list[AllocOrRun] = [*changed, *changed_runs]
+        deleted: list[AllocOrRun] = [*removed, *removed_runs]
+        if not (updated or deleted):
             return self.zone.allocations
         records = dict(self.zone.allocations)
-        for container in (*removed, *removed_runs):
+        for container in deleted:
             records.pop(container.id, None)
-        for container in (*changed, *changed_runs):
+        for container in updated:
             _set_or_remove(records, container.id, allocation_dns_record(container))
         return records
 

@@ -507,7 +507,7 @@ def private_network_members(state: State) -> PrivateNetworks:
     A container is a member while it has an address.
     """
     specs: list[Workload] = [*state.specs.values(), *state.task_specs.values()]
-    if not any(spec.network for spec in specs):
+    if not any(map(attrgetter("network"), specs)):
         return {}
     addresses: dict[str, list[str]] = defaultdict(list)
     for service in state.services.values():

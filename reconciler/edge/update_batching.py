@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from itertools import compress
+from operator import attrgetter
+
 from msgspec.structs import replace
 
 from reconciler.edge.routing_table import EdgeRoutingTable
+from reconciler.fsm.allocation_index import select_by_status
 from reconciler.fsm.state import State
+from reconciler.fsm.state_differences import find_changed_and_removed
 from reconciler.fsm.state_records import Deploy
 
-_STATUSES_BEFORE_START = ("pending", "pulling", "starting")
+_STATUSES_BEFORE_START = frozenset({"pending", "pulling", "starting"})
 
 BATCH_DELAY_S = 0.1
 """The longest delay, which is about as long as a container takes to start. The commit of a small
@@ -21,9 +26,7 @@ LARGE_BATCH_PENDING_STARTS = 16
 
 def batch_delay_s(state: State) -> float:
     """Return how long the edge may delay the replicas of new services."""
-    pending_starts = sum(
-        alloc.status in _STATUSES_BEFORE_START for alloc in state.allocations.values()
-    )
+    pending_starts = len(select_by_status(state.allocations, _STATUSES_BEFORE_START))
     return LARGE_BATCH_DELAY_S if pending_starts >= LARGE_BATCH_PENDING_STARTS else BATCH_DELAY_S
 
 
@@ -33,15 +36,14 @@ def is_change_only_starting_new_services(before: State, after: State) -> bool:
 
     Such a service has no routes and no known callers before its deploy commits.
     """
-    if not before.allocations.keys() <= after.allocations.keys():
+    changed, removed = find_changed_and_removed(before.allocations, after.allocations)
+    if removed:
         return False
     deploys = {item.id for item in after.running_deploys() if _has_no_waiters(after, item)}
     if not deploys:
         return False
-    for alloc in after.allocations.values():
+    for alloc in changed:
         previous = before.allocations.get(alloc.id)
-        if previous is alloc:
-            continue
         service = after.services.get(alloc.service)
         if (
             alloc.deploy not in deploys
@@ -70,10 +72,17 @@ def adds_only_services_that_are_starting(
         for change in deploy.changes
         if change.action == "create"
     }
-    return bool(new_services) and published == replace(
-        desired,
-        clusters=tuple(c for c in desired.clusters if c.endpoints or c.service not in new_services),
-        addresses=tuple(a for a in desired.addresses if a.service not in new_services),
+    if not new_services:
+        return False
+    clusters = set(desired.clusters).symmetric_difference(published.clusters)
+    addresses = set(desired.addresses).symmetric_difference(published.addresses)
+    return (
+        new_services.isdisjoint(map(attrgetter("service"), published.addresses))
+        and clusters.isdisjoint(published.clusters)
+        and all(not item.endpoints and item.service in new_services for item in clusters)
+        and all(item.service in new_services for item in addresses)
+        and published
+        == replace(desired, clusters=published.clusters, addresses=published.addresses)
     )
 
 
@@ -86,7 +95,9 @@ def has_last_container_started(before: State, after: State) -> bool:
 
 
 def _is_starting_containers(state: State, deploy: Deploy) -> bool:
-    statuses = {alloc.status for alloc in state.allocations.values() if alloc.deploy == deploy.id}
+    allocs = state.allocations.values()
+    is_of_deploy = map(deploy.id.__eq__, map(attrgetter("deploy"), allocs))
+    statuses = {alloc.status for alloc in compress(allocs, is_of_deploy)}
     return not statuses or not statuses.isdisjoint(_STATUSES_BEFORE_START)
 
 

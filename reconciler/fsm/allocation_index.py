@@ -7,11 +7,15 @@ were changed in bulk, has a plain dictionary. That is scanned, until the next ch
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
+from itertools import compress
+from operator import attrgetter
+from typing import TypeVar
 
-from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, TaskRun
 
 _IdsByName = dict[str, tuple[str, ...]]
+_Record = TypeVar("_Record", Allocation, TaskRun)
 
 
 class _IndexedAllocations(dict[str, Allocation]):
@@ -84,6 +88,22 @@ def find_active_allocs_on_node(
         for alloc in allocations.values()
         if alloc.node == node and alloc.status not in ENDED_STATUSES
     ]
+
+
+def find_active_alloc_ids_on_node(allocations: Mapping[str, Allocation], node: str) -> set[str]:
+    """Return the ids of a node's allocations that have not ended."""
+    if isinstance(allocations, _IndexedAllocations):
+        return set(allocations.active_ids_by_node.get(node, ()))
+    return {alloc.id for alloc in find_active_allocs_on_node(allocations, node)}
+
+
+def select_by_status(records: Mapping[str, _Record], statuses: Container[str]) -> list[_Record]:
+    """Return the allocations or runs that have one of `statuses`, in their order.
+
+    This scans them all, but runs no Python code for each, as a comprehension would.
+    """
+    values = records.values()
+    return list(compress(values, map(statuses.__contains__, map(attrgetter("status"), values))))
 
 
 def _copy_with_index(allocations: Mapping[str, Allocation]) -> _IndexedAllocations:

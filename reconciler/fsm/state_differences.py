@@ -7,6 +7,8 @@ from itertools import chain, compress, filterfalse, repeat
 from operator import is_not
 from typing import TypeVar
 
+from reconciler.fsm.state import State
+
 T = TypeVar("T")
 
 
@@ -27,3 +29,15 @@ def find_changed_and_removed(
     if len(after) == len(before) + sum(key not in before for key in keys):
         return changed, []
     return changed, [before[key] for key in filterfalse(after.__contains__, before)]
+
+
+def find_changed_services(before: State, after: State) -> set[str]:
+    """Return the names of the services whose record or specs were added, changed or removed."""
+    return {
+        record.name
+        for records in (
+            *find_changed_and_removed(before.services, after.services),
+            *find_changed_and_removed(before.specs, after.specs),
+        )
+        for record in records
+    }

@@ -20,6 +20,7 @@ from reconciler.fsm.certificate_hosts import (
 )
 from reconciler.fsm.secret_encryption import decrypt_secret_value
 from reconciler.fsm.state import State
+from reconciler.fsm.state_differences import find_changed_services
 from reconciler.fsm.state_records import EncryptedText, Secret, SecretVersion
 from reconciler.pki.pem import EXPIRY_WARNING_MS, HostCertificate, parse_host_certificate
 
@@ -67,18 +68,18 @@ class HostCertificateCache:
         last_state = self._last_state
         if (
             last_state is None
-            or last_state.services is not state.services
-            or last_state.specs is not state.specs
             or last_state.secrets is not state.secrets
             or last_state.pages is not state.pages
             or last_state.certificates is not state.certificates
+            or last_state.acme is not state.acme
+            or _have_live_routes_changed(last_state, state)
         ):
             old_cache, self._cache = self._cache, {}
             self._sites = tuple(
                 self._secret_site(state, name, hosts, old_cache)
                 for name, hosts in hosts_by_tls_secret(live_service_specs(state)).items()
             ) + tuple(self._acme_sites(state, old_cache))
-            self._last_state = state
+        self._last_state = state
         return self._sites
 
     def _secret_site(
@@ -169,6 +170,14 @@ class HostCertificateCache:
             for secret, version in zip(secrets, versions, strict=True)
         ]
         return parse_host_certificate("\n".join(texts), _describe_secrets(secrets))
+
+
+def _have_live_routes_changed(before: State, after: State) -> bool:
+    for name in find_changed_services(before, after):
+        old, new = before.live_spec(name), after.live_spec(name)
+        if (old.routes if old else ()) != (new.routes if new else ()):
+            return True
+    return False
 
 
 def host_certificate_warnings(site: CertificateWithHosts, now_ms: int) -> Iterator[str]:

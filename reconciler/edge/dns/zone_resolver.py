@@ -12,6 +12,7 @@ in the cluster's own subnets (RFC 6303).
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import NamedTuple
 
 import dns.exception
@@ -78,13 +79,26 @@ class ZoneResolver:
     """
 
     def __init__(self, zone: DnsZone | None, serial: int) -> None:
-        self._records = None if zone is None else _build_name_index(zone)
-        self._reverse_names = {} if zone is None else _build_reverse_index(zone)
-        self._reverse_zones = {labels[1:] for labels in self._reverse_names}
+        self._zone = zone
         self._soa = dns.rrset.from_text(
             _APEX, TTL_S, "IN", "SOA", _SOA_TEMPLATE.format(serial=serial & 0xFFFFFFFF)
         )
         self._cache: dict[tuple[bytes, bytes, bytes, bool], bytes] = {}
+
+    # The indexes are built by the first query that needs them. A deploy publishes several zones,
+    # and waits for the last one.
+
+    @cached_property
+    def _records(self) -> dict[_Labels, _NameRecords] | None:
+        return None if self._zone is None else _build_name_index(self._zone)
+
+    @cached_property
+    def _reverse_names(self) -> dict[_Labels, str]:
+        return {} if self._zone is None else _build_reverse_index(self._zone)
+
+    @cached_property
+    def _reverse_zones(self) -> set[_Labels]:
+        return {labels[1:] for labels in self._reverse_names}
 
     def resolve(self, query: bytes, tcp: bool) -> bytes | None:
         """Return the encoded response, None to forward the query, or NO_RESPONSE to drop it.
@@ -96,9 +110,8 @@ class ZoneResolver:
         question = _parse_question(query)
         if question is None:
             return self._build_response(query, tcp)
-        if (
-            question.labels[-1:] != (_MILL_LABEL,)
-            and question.labels[-6:][1:] not in self._reverse_zones
+        if question.labels[-1:] != (_MILL_LABEL,) and not self._is_own_reverse_name(
+            question.labels
         ):
             return None
         if question.options is None:
@@ -117,6 +130,9 @@ class ZoneResolver:
         end = question.end
         return query[:2] + cached[2:_HEADER_BYTES] + query[_HEADER_BYTES:end] + cached[end:]
 
+    def _is_own_reverse_name(self, labels: _Labels) -> bool:
+        return labels[-1:] == (b"arpa",) and labels[-6:][1:] in self._reverse_zones
+
     def _build_response(self, wire: bytes, tcp: bool) -> bytes | None:
         if wire[2] & _OPCODE_MASK:
             return _error_response(wire, dns.rcode.NOTIMP)
@@ -127,10 +143,7 @@ class ZoneResolver:
         if len(query.question) != 1:
             return _error_response(wire, dns.rcode.FORMERR)
         name = query.question[0].name
-        if (
-            not name.is_subdomain(_APEX)
-            and _lowercase_labels(name)[-6:][1:] not in self._reverse_zones
-        ):
+        if not name.is_subdomain(_APEX) and not self._is_own_reverse_name(_lowercase_labels(name)):
             return None
         response = dns.message.make_response(
             query, recursion_available=True, our_payload=MAX_UDP_BYTES

@@ -26,7 +26,7 @@ class CostMeter:
 
     def __init__(self, *, count_lines: bool) -> None:
         self.totals: Counter[str] = Counter()
-        self._count_lines = count_lines
+        self.count_lines = count_lines
         self._lines = 0
 
     def add_message(self, data: bytes) -> None:
@@ -37,18 +37,18 @@ class CostMeter:
     def charge(self, account: str, action: Callable[[], T]) -> T:
         """Run `action`, and add its work to `account`. Calls may be nested."""
         previous_tracer = sys.gettrace()
-        if self._count_lines:
+        if self.count_lines:
             sys.settrace(self._trace_call)
         before = self._read_work()
         try:
             return action()
         finally:
             self.totals[account] += self._read_work() - before
-            if self._count_lines:
+            if self.count_lines:
                 sys.settrace(previous_tracer)
 
     def _read_work(self) -> float:
-        return self._lines if self._count_lines else time.thread_time() * 1000
+        return self._lines if self.count_lines else time.thread_time() * 1000
 
     def _trace_call(self, frame: FrameType, _event: str, _arg: object) -> Any:
         return self._trace_line if frame.f_code.co_filename.startswith(_PACKAGE_DIR) else None

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from reconciler.net.addresses import ClusterAddressPlan
 from reconciler.raft.settings_and_members import AddLearner, Membership, apply_membership_change
 from tests.sim.scale.growth import (
     LINE_TOLERANCES,
+    SETTLE_S,
     deploy_and_verify,
     find_excessive_growth,
     formed_cluster,
@@ -15,6 +18,11 @@ from tests.sim.scale.growth import (
 from tests.sim.scale.meter import CostMeter
 from tests.sim.whole.world import member
 
+MAX_LINES_PER_OTHER_SERVICE = {"leader": 270, "apply": 25, "edge": 3}
+"""The executed lines that each running service may add to the deploy of another. Admission reads
+all services a few times; the loops that react to every entry and report must not.
+"""
+
 
 def test_executed_lines_messages_and_bytes_grow_no_faster_than_the_cluster() -> None:
     small, large = (
@@ -22,6 +30,29 @@ def test_executed_lines_messages_and_bytes_grow_no_faster_than_the_cluster() -> 
     )
     assert all(costs["leader"] and costs["messages"] for costs in small.phases.values())
     assert find_excessive_growth(small, large, LINE_TOLERANCES) == []
+
+
+def test_one_more_service_beside_400_allocations_scans_them_only_a_few_times() -> None:
+    meter, lines = CostMeter(count_lines=False), []
+    specs = [replace(spec, routes=(), replicas=1, cpu_milli=10) for spec in make_services(402, 1)]
+    with formed_cluster(3, meter) as world:
+        for others, additional in ((specs[:40], specs[40]), (specs[41:401], specs[401])):
+            assert world.deploy(others).outcome == "deployed"
+            world.run_for(SETTLE_S)
+            meter.count_lines = True
+            meter.totals.clear()
+            assert world.deploy([additional]).outcome == "deployed"
+            world.run_for(SETTLE_S)
+            lines.append(meter.totals.copy())
+            meter.count_lines = False
+    per_service = {
+        account: (lines[1][account] - lines[0][account]) / 360
+        for account in MAX_LINES_PER_OTHER_SERVICE
+    }
+    assert all(lines[0][account] for account in per_service)
+    assert all(
+        per_service[account] <= limit for account, limit in MAX_LINES_PER_OTHER_SERVICE.items()
+    ), per_service
 
 
 def test_large_deploy_copies_the_allocations_per_batch_and_not_per_entry() -> None:

@@ -6,7 +6,9 @@ passes. Pausing in proportion to its size keeps a loop's share of the processor 
 
 from __future__ import annotations
 
+from reconciler.fsm.allocation_index import select_by_status
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import ENDED_STATUSES
 
 MAX_EXAMINED_PER_S = 20_000
 """How many allocations a loop examines in a second: with 5,000, passes are 0.25 s apart."""
@@ -17,5 +19,9 @@ MAX_PAUSE_S = 0.5
 
 def delay_between_loop_iterations_s(state: State) -> float:
     """Return the shortest time between two passes over all allocations; 0 in a small cluster."""
-    pause_s = sum(1 for _ in state.active_allocs_and_runs()) / MAX_EXAMINED_PER_S
+    ended = (
+        *select_by_status(state.allocations, ENDED_STATUSES),
+        *select_by_status(state.runs, ENDED_STATUSES),
+    )
+    pause_s = (len(state.allocations) + len(state.runs) - len(ended)) / MAX_EXAMINED_PER_S
     return min(pause_s, MAX_PAUSE_S) if pause_s >= MIN_PAUSE_S else 0.0

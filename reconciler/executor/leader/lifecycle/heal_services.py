@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping
-from itertools import count
+from itertools import compress, count
+from operator import attrgetter
 
 import msgspec
 import structlog
@@ -29,6 +30,7 @@ from reconciler.executor.leader.lifecycle.container_fault_events import (
     record_local_restarts,
 )
 from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
+from reconciler.executor.leader.lifecycle.healing_worklist import HealingWorklist
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_allocations import (
@@ -57,12 +59,10 @@ BACKOFF_RESET_MS = 10 * 60 * 1000
 """An allocation that was healthy for this long restarts with the shortest backoff again."""
 POLL_INTERVAL_S = 0.5
 DEBOUNCE_S = 0.02
-"""Reports arrive in bursts and each pass scans all live allocations, so run one pass per burst."""
+"""Reports arrive in bursts and each pass compares all records, so run one pass per burst."""
 IDLE_TO_WORK_RATIO = 3
 """Sleep this many times as long as a pass took, so that passes over thousands do not delay deploys.
 """
-RESYNC_INTERVAL_S = 10.0
-"""Run a full pass this often, even without new log entries or reports."""
 STALL_THRESHOLD_S = 5.0
 """A leader that was paused for this long cannot conclude that a node is unresponsive."""
 
@@ -132,7 +132,8 @@ class AllocHealingController(msgspec.Struct):
     )
     _fault_since: dict[str, float] = msgspec.field(default_factory=dict)
     _nodes_checked_at: float = float("inf")
-    _last_pass: tuple[State, int, float] | None = None
+    _last_pass: tuple[State, int] | None = None
+    _worklist: HealingWorklist = msgspec.field(default_factory=HealingWorklist)
 
     async def run(self) -> None:
         while True:
@@ -160,15 +161,17 @@ class AllocHealingController(msgspec.Struct):
         await self._reconcile_nodes()
         now = self.ledger.clock.monotonic()
         if self._last_pass is not None and not self._restart_at:
-            state, report_count, passed_at = self._last_pass
+            state, report_count = self._last_pass
             if (
                 state is self.ledger.state
                 and report_count == self.agents.report_count
-                and now - passed_at < RESYNC_INTERVAL_S
+                and not self._worklist.is_resync_due(now)
             ):
                 return  # nothing has changed since the last pass
-        self._last_pass = self.ledger.state, self.agents.report_count, now
-        for alloc_id in list(self.ledger.state.allocations):
+        self._last_pass = self.ledger.state, self.agents.report_count
+        worklist = self._worklist
+        worklist.add_changes(self.ledger.state, self.agents, now)
+        for alloc_id in list(filter(worklist.allocs.__contains__, self.ledger.state.allocations)):
             # Look it up again: an earlier command in this loop may have changed or stopped it.
             alloc = self.ledger.state.allocations.get(alloc_id)
             if (
@@ -181,6 +184,10 @@ class AllocHealingController(msgspec.Struct):
                     await self._reconcile_alloc(alloc)
                 except ProposalRejectedError as rejection:
                     log.info("command_refused", alloc=alloc_id, reason=rejection.what)
+                else:
+                    worklist.remove_alloc_if_healthy(alloc)
+            else:
+                worklist.allocs.discard(alloc_id)
         await self._fill_vacant_slots()
         await self._stop_temporary_replacements()
         self._prune_tracking()
@@ -363,19 +370,24 @@ class AllocHealingController(msgspec.Struct):
 
     async def _fill_vacant_slots(self) -> None:
         """Schedule replacements for the replicas whose allocations were lost with their node."""
-        state = self.ledger.state
+        state, names = self.ledger.state, self._worklist.services
+        allocs = state.allocations.values()
         occupied_by_service: dict[str, dict[int, str]] = {}
-        for alloc in state.allocations.values():
+        for alloc in compress(allocs, map(names.__contains__, map(attrgetter("service"), allocs))):
             if alloc.live and alloc.status not in ENDED_STATUSES:
                 occupied_by_service.setdefault(alloc.service, {})[alloc.slot] = alloc.node
         ready = _ready_nodes(state)
-        for name in sorted(state.services):
+        for name in sorted(names):
             spec, revision = state.live_spec(name), state.live_revision(name)
             if spec is None or revision is None:
+                names.discard(name)
                 continue  # a command earlier in this pass may have removed it
-            if is_image_awaiting_restore(state, revision.digest):
+            vacant = _vacant_slots(ready, spec, occupied_by_service.get(name, {}))
+            if not vacant:
+                names.discard(name)
+            if not vacant or is_image_awaiting_restore(state, revision.digest):
                 continue
-            for slot, allowed in _vacant_slots(ready, spec, occupied_by_service.get(name, {})):
+            for slot, allowed in vacant:
                 if healing_blocked_reason(
                     state, name, slot
                 ) or is_volume_used_by_rolling_back_deploy(state, spec):
@@ -420,7 +432,7 @@ class AllocHealingController(msgspec.Struct):
 
         They are stopped once the old allocations serve again, or if they fail.
         """
-        for alloc in [a for a in self.ledger.state.allocations.values() if a.ahead]:
+        for alloc in list(filter(attrgetter("ahead"), self.ledger.state.allocations.values())):
             agent = self.agents.get_if_connected(alloc.node)
             report = agent.allocs.get(alloc.id) if agent else None
             is_unhealthy = report is not None and alloc_condition_from_report(alloc, report) in (

@@ -8,7 +8,7 @@ removed too.
 from __future__ import annotations
 
 import asyncio
-from itertools import starmap
+from itertools import filterfalse, starmap
 
 import msgspec
 import structlog
@@ -19,6 +19,7 @@ from reconciler.executor.leader.lifecycle.container_fault_events import record_c
 from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
 from reconciler.executor.rpc.messages import StopRequest
 from reconciler.fsm import commands as c
+from reconciler.fsm.allocation_index import find_active_alloc_ids_on_node, select_by_status
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
@@ -58,8 +59,9 @@ class OldAllocShutdownController(msgspec.Struct):
         next pass.
         """
         state = self.ledger.state
-        stopping = [
-            holder for holder in state.active_allocs_and_runs() if holder.status == "stopping"
+        stopping: list[AllocOrRun] = [
+            *select_by_status(state.allocations, {"stopping"}),
+            *select_by_status(state.runs, {"stopping"}),
         ]
         now = self.ledger.clock.monotonic()
         self._drain_deadlines = {
@@ -148,7 +150,8 @@ class OldAllocShutdownController(msgspec.Struct):
         finished run.
         """
         state = self.ledger.state
-        for alloc_id in agent.allocs:
+        expected = find_active_alloc_ids_on_node(state.allocations, agent.node)
+        for alloc_id in filterfalse(expected.__contains__, agent.allocs):
             alloc = state.find_alloc_or_run(alloc_id)
             if alloc is None or alloc.status in ENDED_STATUSES or alloc.node != agent.node:
                 self._send_stop(alloc_id, agent)
