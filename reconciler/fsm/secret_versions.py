@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from operator import attrgetter
 
 from msgspec.structs import replace
 
@@ -32,10 +33,10 @@ def with_new_current_version(state: State, secret: Secret, current: SecretVersio
     """Return the secret with `current` as its last version, and without the old versions beyond the
     retention limit that no workload refers to.
     """
-    others = tuple(version for version in secret.versions if version.version != current.version)
+    others = tuple([version for version in secret.versions if version.version != current.version])
     above = current.version - RETAINED_SECRET_VERSIONS
     # The version that was current until now may have a low number after a rollback.
-    was_restored = any(version.version > others[-1].version for version in others)
+    was_restored = bool(others) and max(map(attrgetter("version"), others)) > others[-1].version
     candidates, kept = (others[:-1], others[-1:]) if was_restored else (others, ())
     return replace(
         secret,

@@ -37,7 +37,9 @@ class RaftProtocolError(ValueError):
     """A peer violated the Raft protocol; its connection is closed."""
 
 
-COMMIT_NOTICE_DELAY_S = 0.0005  # how long a commit notice waits for new entries to piggyback on
+COMMIT_NOTICE_DELAY_S = 0.002
+"""How long a commit notice waits for new entries to piggyback on. A client's next write needs about
+1 ms to arrive through the API; a separate notice would wake every node just then."""
 LEARNER_BATCH_INTERVAL_S = 0.05
 """The minimum interval between commit notices to learners. No commit waits for a learner, so a
 burst of entries costs each of them one message, one sync and one update of its edge."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from operator import attrgetter
 from pathlib import Path
 from typing import Protocol, assert_never
 
@@ -60,6 +61,9 @@ class RaftMember(msgspec.Struct, frozen=True):
     port: int
 
 
+_member_name = attrgetter("name")
+
+
 class Membership(msgspec.Struct, frozen=True):
     """The members of the Raft cluster. Voters elect and acknowledge; learners only replicate.
 
@@ -78,7 +82,7 @@ class Membership(msgspec.Struct, frozen=True):
         return next((member for member in self.all_members if member.name == name), None)
 
     def is_voter(self, name: str) -> bool:
-        return any(member.name == name for member in self.voters)
+        return name in map(_member_name, self.voters)  # runs several times in each tick
 
 
 class RaftTimings(msgspec.Struct, frozen=True):

@@ -325,6 +325,8 @@ def idempotent_request_id(ctx: RequestContext) -> str:
     A key is scoped to the caller's token and the endpoint. The ID ends in a fingerprint of the
     request's content.
     """
+    if not read_idempotency_key(ctx):
+        return ""
     return encode_idempotency_key_for_storage(
         ctx.local_cluster_state, _build_request_id(ctx, _canonicalize_json(ctx.body))
     )

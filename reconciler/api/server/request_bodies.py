@@ -49,7 +49,9 @@ async def read_body(request: Request, max_bytes: int = MAX_BODY_BYTES) -> bytes:
             started_at = asyncio.get_running_loop().time()
             async for chunk in request.stream():
                 body += chunk
-                timeout.reschedule(started_at + BODY_TIMEOUT_S + len(body) / MIN_BODY_BYTES_PER_S)
+                if len(body) >= MIN_BODY_BYTES_PER_S:  # less than a second is not worth a timer
+                    extra_s = len(body) / MIN_BODY_BYTES_PER_S
+                    timeout.reschedule(started_at + BODY_TIMEOUT_S + extra_s)
                 if len(body) > max_bytes:
                     raise _body_too_large_error(max_bytes)
     except TimeoutError as error:
