@@ -15,6 +15,7 @@ import re
 import socket
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import lru_cache
 from typing import assert_never
 from urllib.parse import quote, urljoin, urlsplit
 
@@ -57,6 +58,13 @@ _HTTPS_REQUIRED_RE = re.compile(
 """The messages with which nginx, Go, Apache and Tomcat reject plain HTTP on an HTTPS port."""
 _TLS_ALERT_PREFIX = b"\x15\x03"
 """The start of a TLS alert record, with which other servers reject plain HTTP (RFC 8446, 5.1)."""
+
+_SUCCESS_HEAD_RE = re.compile(rb"HTTP/1\.[01] (2\d\d)(?: [ -~]*)?\r\n(?:[\w-]+:[\t -~]*\r\n)*\r\n")
+"""A complete 2xx response head. Nearly every probe of a running container gets one, and h11 would
+take as long for it as the rest of the probe. h11 reads all other responses, and the first ones.
+"""
+MAX_CACHED_REQUESTS = 512
+"""Enough for the containers of a node."""
 
 _REJECTION_STATUSES = (400, 403, 421)
 _SAFE_PATH_CHARS = "/?%:@!$&'()*+,;=~"
@@ -166,7 +174,7 @@ async def _run_probe(probe: ProbeConfig, target: ProbeTarget, *, first: bool) ->
                 case "tcp":
                     return await _probe_tcp(target)
                 case "http":
-                    return await _probe_http(target, probe.path, probe.host)
+                    return await _probe_http(target, probe.path, probe.host, first=first)
                 case "command":
                     code, output = await target.run(probe.command, timeout_s)
                     if first and not code and target.port is not None:
@@ -281,12 +289,14 @@ class _ProbeResponse(msgspec.Struct, frozen=True):
     body: str = ""
 
 
-async def _probe_http(target: ProbeTarget, path: str, host: str) -> ProbeResult:
+async def _probe_http(target: ProbeTarget, path: str, host: str, *, first: bool) -> ProbeResult:
     """Send a GET for `host` and follow its redirects. A redirect to another host passes."""
     host = host or f"{target.address}:{target.port}"
     name, address, request_path = urlsplit(f"//{host}").hostname, f"http://{host}{path}", path
     for _ in range(1 + MAX_REDIRECTS):
-        response = await _get(target, request_path, host, https=address.startswith("https:"))
+        response = await _get(
+            target, request_path, host, https=address.startswith("https:"), first=first
+        )
         if response is None:
             return ProbeResult(False, f"GET {request_path} received no response")
         message = f"GET {request_path} returned {response.status}"
@@ -321,29 +331,46 @@ async def _probe_http(target: ProbeTarget, path: str, host: str) -> ProbeResult:
     return ProbeResult(200 <= response.status < 300, message)
 
 
-async def _get(target: ProbeTarget, path: str, host: str, *, https: bool) -> _ProbeResponse | None:
+def _start_request(path: str, host: str, https: bool) -> tuple[h11.Connection, bytes]:
+    """Return a connection that awaits the response to a GET, and the bytes of that request."""
+    connection = h11.Connection(h11.CLIENT)
+    request = h11.Request(
+        method="GET",
+        target=path,
+        headers=[
+            ("Host", host),
+            ("User-Agent", "mill-health"),
+            ("Connection", "close"),
+            *([("X-Forwarded-Proto", "https")] if https else ()),
+        ],
+    )
+    encoded = connection.send(request) or b""
+    connection.send(h11.EndOfMessage())  # without a body, this produces no bytes
+    return connection, encoded
+
+
+@lru_cache(MAX_CACHED_REQUESTS)
+def _encode_request(path: str, host: str, https: bool) -> bytes:
+    return _start_request(path, host, https)[1]
+
+
+async def _get(
+    target: ProbeTarget, path: str, host: str, *, https: bool, first: bool
+) -> _ProbeResponse | None:
     with await _connect(target) as sock:
         loop = asyncio.get_running_loop()
-        connection = h11.Connection(h11.CLIENT)
-        request = h11.Request(
-            method="GET",
-            target=path,
-            headers=[
-                ("Host", host),
-                ("User-Agent", "mill-health"),
-                ("Connection", "close"),
-                *([("X-Forwarded-Proto", "https")] if https else ()),
-            ],
-        )
-        await loop.sock_sendall(sock, connection.send(request) or b"")
-        connection.send(h11.EndOfMessage())  # without a body, this produces no bytes
+        await loop.sock_sendall(sock, _encode_request(path, host, https))
+        received = await loop.sock_recv(sock, READ_BYTES)
+        if received.startswith(_TLS_ALERT_PREFIX):
+            raise _TlsExpectedError
+        if not first and (success := _SUCCESS_HEAD_RE.match(received)):
+            return _ProbeResponse(int(success[1]))
+        connection, _ = _start_request(path, host, https)
+        connection.receive_data(received)
         while True:
             event = connection.next_event()
             if event is h11.NEED_DATA:
-                received = await loop.sock_recv(sock, READ_BYTES)
-                if received.startswith(_TLS_ALERT_PREFIX):
-                    raise _TlsExpectedError
-                connection.receive_data(received)
+                connection.receive_data(await loop.sock_recv(sock, READ_BYTES))
             elif isinstance(event, h11.Response):
                 location = dict(event.headers).get(b"location", b"").decode("latin-1")
                 rejected = event.status_code in _REJECTION_STATUSES

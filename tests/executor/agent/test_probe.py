@@ -67,6 +67,24 @@ async def test_http_probe_passes_only_on_2xx(status: bytes, passed: bool) -> Non
     assert status[:3].decode() in result.detail
 
 
+@pytest.mark.parametrize(
+    "response",
+    [
+        b"HTTP/1.0 200\r\n\r\n",
+        b"HTTP/1.1 200 OK\nserver: bare line feeds\n\n",
+        b"HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 503 Busy\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nno colon\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nserver: cut off",
+        b"HTTP/1.1 2000 OK\r\n\r\n",
+        b"",
+    ],
+)
+async def test_later_http_probes_judge_a_response_like_the_first(response: bytes) -> None:
+    probe = ProbeConfig(kind="http", path="/")
+    async with serve_response(response) as target:
+        assert await run_probe(probe, target) == await run_probe(probe, target, first=True)
+
+
 async def test_non_http_response_fails_with_reason() -> None:
     async with serve_response(b"hello\r\n\r\n") as probe_target:
         result = await run_probe(ProbeConfig(kind="http", path="/"), probe_target)
