@@ -6,10 +6,14 @@ GIT_PROTOCOL, and without the filter a request for 100 commits also returns all 
 
 from __future__ import annotations
 
+import io
+from collections.abc import Callable
 from typing import Any
 
 from dulwich.client import GitClient, SSHGitClient, Urllib3HttpGitClient
 from dulwich.protocol import CAPABILITY_FILTER, pkt_line
+
+READ_AHEAD_BYTES = 16 * 1024
 
 
 class ProtocolV0ObjectFilter:
@@ -53,8 +57,43 @@ class _FilteringClient(GitClient):
         return (capabilities | self.filter_v0.required_capabilities(server_capabilities), *rest)
 
 
+class _RawReader(io.RawIOBase):
+    """A raw stream that gets its data from a `read` function."""
+
+    def __init__(self, read: Callable[[int], bytes]) -> None:
+        self._read = read
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        data = self._read(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
+
+
 class HttpClient(_FilteringClient, Urllib3HttpGitClient):
     """A client for git's smart HTTP protocol."""
+
+    _is_listing_refs = False
+
+    def get_refs(self, *args: Any, **kwargs: Any) -> Any:
+        """List the refs, reading each response in large blocks.
+
+        dulwich reads every line, and its length, separately through urllib3, which takes a sixth
+        of a poll's processor time.
+        """
+        self._is_listing_refs = True
+        try:
+            return super().get_refs(*args, **kwargs)
+        finally:
+            self._is_listing_refs = False
+
+    def _http_request(self, *args: Any, **kwargs: Any) -> Any:
+        response, read = super()._http_request(*args, **kwargs)
+        if self._is_listing_refs:
+            read = io.BufferedReader(_RawReader(read), READ_AHEAD_BYTES).read
+        return response, read
 
     def _smart_request(self, service: str, url: str, data: Any) -> Any:
         return super()._smart_request(

@@ -13,7 +13,7 @@ import re
 import ssl
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from email.utils import parsedate_to_datetime
 from functools import lru_cache
 from pathlib import Path
@@ -171,8 +171,9 @@ def _ca_path_mtimes() -> Iterator[tuple[str, int]]:
     """Yield each existing CA file or directory with its modification time."""
     paths = ssl.get_default_verify_paths()
     for path in (paths.cafile, paths.capath, *CA_BUNDLE_PATHS):
-        if path and Path(path).exists():
-            yield path, Path(path).stat().st_mtime_ns
+        if path:
+            with suppress(FileNotFoundError, NotADirectoryError):
+                yield path, os.stat(path).st_mtime_ns  # pathlib slows each git poll
 
 
 @lru_cache(maxsize=2)
