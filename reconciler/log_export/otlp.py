@@ -133,7 +133,8 @@ def interpret_response(response: HttpResponse, credentials: Iterable[str] = ()) 
         return ExportResult("misconfigured", _describe(summary, location, credentials))
     message = "" if is_page else body.message or _extract_message(response.body)
     reason = _describe(f"the receiver responded with HTTP {status}", message, credentials)
-    if status == 413:
+    # The OpenTelemetry Collector reports its size limit with 400.
+    if status == 413 or (status == 400 and "too large" in message.lower()):
         return ExportResult("too_large", reason)
     if status in (400, 422) and not is_page:  # a page comes from a proxy, which read no lines
         return ExportResult("invalid", reason)

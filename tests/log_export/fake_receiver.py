@@ -48,7 +48,7 @@ class FakeReceiver:
 
     def __init__(self) -> None:
         self.response = Response()
-        self.max_body_bytes = 64 << 20
+        self.max_body_bytes, self.too_large_response = 64 << 20, Response(413)
         self.records: list[Record] = []
         self.requests: list[dict[str, str]] = []
         self.is_open = asyncio.Event()
@@ -86,7 +86,8 @@ class FakeReceiver:
                     return
             await self.is_open.wait()
             content = gzip.decompress(body)
-            response = Response(413) if len(content) > self.max_body_bytes else self.response
+            is_too_large = len(content) > self.max_body_bytes
+            response = self.too_large_response if is_too_large else self.response
             if response.status < 300:
                 self.records += decode_request(content)
             lines = [

@@ -224,14 +224,20 @@ async def test_refused_lines_are_not_repeated_and_raise_an_alarm(
     assert re.search(expected, alarm)
 
 
-async def test_batches_shrink_to_the_limit_and_only_an_oversized_line_is_lost(node: Node) -> None:
-    node.receiver.max_body_bytes = 3000
+@pytest.mark.parametrize(
+    "response",
+    [Response(413), Response(400, b'{"code":3,"message":"http: request body too large"}')],
+)
+async def test_batches_shrink_to_the_limit_and_only_an_oversized_line_is_lost(
+    node: Node, response: Response
+) -> None:
+    node.receiver.max_body_bytes, node.receiver.too_large_response = 3000, response
     node.write("web", [*make_lines(0, 40), b"x" * 4000, *make_lines(40, 80)])
     node.write("db", make_lines(0, 40))
     await node.export()
     assert node.receiver.list_lines("web") == decode(make_lines(0, 80))
     assert node.receiver.list_lines("db") == decode(make_lines(0, 40))
-    assert "lost 1 line on node-1: the receiver responded with HTTP 413" in node.list_alarms()[0]
+    assert "lost 1 line on node-1: the receiver responded with HTTP 4" in node.list_alarms()[0]
 
 
 @pytest.mark.parametrize(
