@@ -46,6 +46,7 @@ BENCHMARKS = (
     "large_deploy",
     "growth",
     "forward",
+    "service_names",
 )
 """Ordered from pure functions to end-to-end scenarios."""
 
