@@ -40,6 +40,7 @@ BENCHMARKS = (
     "builds",
     "push_to_response",
     "logs",
+    "log_export",
     "idle",
     "schedules",
     "screen",

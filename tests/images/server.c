@@ -13,6 +13,7 @@
  * ONE_AT_A_TIME=1 each request waits for the previous one. Websocket messages are echoed.
  * READY_AFTER_MS delays the start, and EXIT_AFTER_MS exits with EXIT_CODE after that time.
  * LOG_LINES prints that many lines at startup; LOG_EVERY_MS prints LOG_AT_ONCE lines periodically.
+ * LOG_SUFFIX is appended to the periodic lines.
  * FAIL_PERCENT returns 500 for that share of the requests to other paths.
  * With EXIT_AFTER_REQUESTS, it exits with code 1 after that many requests other than probes.
  */
@@ -172,7 +173,7 @@ static void *exit_later(void *argument) {
 static void *log_on(void *argument) {
     long at_once = atol(setting("LOG_AT_ONCE", "1"));
     for (long tick = 1;; tick++) {
-        printf("tick %ld\n", tick);
+        printf("tick %ld%s\n", tick, setting("LOG_SUFFIX", ""));
         if (tick % at_once == 0) pause_ms((long)argument);
     }
     return NULL;

@@ -82,6 +82,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
         "postgres-upgrade": [_pytest("", "tests/proof/postgres_upgrade.py")],
         "service-names": [_pytest("", "tests/proof/service_names.py")],
         "auth-services": [_pytest("", "tests/proof/auth_services.py")],
+        "log-export": [_pytest("", "tests/proof/log_export.py")],
         "envoy-module": [
             ["make", "envoy-module"],
             ["git", "--no-pager", "diff", "--exit-code", "reconciler/edge/envoy/http1_fixup.*.so"],
