@@ -18,6 +18,7 @@ from reconciler.executor.agent.logfile import (
     DECODE_CHUNK_BYTES,
     LOG_FILE_NAMES,
     MAX_LINE_BYTES,
+    REMOVED_FILE,
     LineSplitter,
     LogFile,
     LogFollower,
@@ -141,7 +142,7 @@ def test_rotation_keeps_three_files_of_bounded_size(tmp_path: Path) -> None:
     for number in range(100):
         file.append(b"stdout", [b"%03d" % number])
     file.close()
-    assert sorted(path.name for path in tmp_path.iterdir()) == sorted(LOG_FILE_NAMES)
+    assert {path.name for path in tmp_path.iterdir()} == {*LOG_FILE_NAMES, REMOVED_FILE}
     assert all(path.stat().st_size <= 1000 for path in tmp_path.iterdir())
     retained = line_texts(read_last_lines(tmp_path, 1000))
     assert retained == [f"{number:03}" for number in range(100 - len(retained), 100)]
