@@ -97,6 +97,11 @@ class DaemonPaths(msgspec.Struct, frozen=True):
         """
         return self.root / "io.containerd.content.v1.content/blobs"
 
+    @property
+    def bundles_dir(self) -> Path:
+        """Return the directory of the tasks' OCI bundles, each at `NAMESPACE/ID`."""
+        return self.state / "io.containerd.runtime.v2.task"
+
 
 def daemon_paths(directory: Path) -> DaemonPaths:
     """Return the paths of the daemon in `directory`, whether or not it is running.
@@ -136,12 +141,16 @@ def start_daemon(directory: Path) -> int:
             # An earlier version started it. Its containers would be accessible only to root.
             stop_daemon(directory)
             pid = None
-        return _wait_until_serving(paths, _spawn_daemon(paths) if pid is None else pid)
+        if pid is None:
+            for namespace, container_id in _find_dead_tasks(paths):
+                _remove_task_state(paths, namespace, container_id)
+            pid = _spawn_daemon(paths)
+        return _wait_until_serving(paths, pid)
 
 
 def stop_daemon_if_outdated(directory: Path) -> str:
-    """Stop the daemon if its binary or configuration has changed, so that `start_daemon` starts the
-    new one.
+    """Stop the daemon if its binary or configuration has changed, or if it has kept the state of
+    dead tasks, so that `start_daemon` starts a new one.
 
     Running containers are unaffected, but none may be starting. Blocks. Returns the reason why an
     outdated daemon was left running, or "" if there is no problem.
@@ -153,7 +162,8 @@ def stop_daemon_if_outdated(directory: Path) -> str:
     program, config = shutil.which("containerd"), _render_config(paths)
     if program is None:
         return "containerd is no longer installed"
-    if paths.config.read_text() == config and is_same_file(f"/proc/{pid}/exe", program):
+    is_current = paths.config.read_text() == config and is_same_file(f"/proc/{pid}/exe", program)
+    if is_current and not _find_dead_tasks(paths):
         return ""
     candidate_config = paths.config.with_suffix(".next")
     with open(candidate_config, "w", opener=owner_only_file_opener) as file:
@@ -204,24 +214,55 @@ def purge_daemon(directory: Path) -> None:
     """
     paths = daemon_paths(directory)
     stop_daemon(directory)
-    for record in sorted(paths.runc_root.glob("*/*")):
-        command = ["runc", "--root", str(record.parent), "delete", "--force", record.name]
-        subprocess.run(command, capture_output=True, check=False, timeout=STOP_TIMEOUT_S)
+    for namespace, container_id in _list_tasks(paths):
+        _remove_task_state(paths, namespace, container_id)
     address_args = ("-address", str(paths.socket))
     for pid, argv in list(iter_command_lines()):
-        if _is_shim(argv, address_args):
+        if _is_shim(argv) and address_args in pairwise(argv):
             _signal_and_wait(pid, signal.SIGKILL, STOP_TIMEOUT_S)
-    # Shim sockets are in /run/containerd/s. containerd 2 records the address in a JSON file.
-    for address_file in (
-        *paths.state.glob("*/*/*/address"),
-        *paths.state.glob("*/*/*/bootstrap.json"),
-    ):
-        for address in re.findall(r'unix://([^"\s]+)', address_file.read_text()):
-            Path(address).unlink(missing_ok=True)
     _unmount_below(paths.directory)
     shutil.rmtree(paths.directory, ignore_errors=True)
     if paths.socket.parent != paths.directory:
         shutil.rmtree(paths.socket.parent, ignore_errors=True)
+
+
+def _list_tasks(paths: DaemonPaths) -> list[tuple[str, str]]:
+    """Return the namespace and id of each task for which containerd or runc has state."""
+    directories = (*paths.bundles_dir.glob("*/*"), *paths.runc_root.glob("*/*"))
+    return sorted({(directory.parent.name, directory.name) for directory in directories})
+
+
+def _find_dead_tasks(paths: DaemonPaths) -> list[tuple[str, str]]:
+    """Return the namespace and id of each task that has state but no shim, as after a boot.
+
+    containerd and runc expect their state on a tmpfs, and do not sync it. Here it is on disk, so a
+    power cut can leave empty files. containerd then fails to clean up, and can never create that
+    task again. The state cannot move to /run, because running shims use its paths.
+    """
+    # The shim's address is not compared, so that a moved socket never ends a running container.
+    shims = [dict(pairwise(argv)) for _, argv in iter_command_lines() if _is_shim(argv)]
+    alive = {(options.get("-namespace"), options.get("-id")) for options in shims}
+    return [task for task in _list_tasks(paths) if task not in alive]
+
+
+def _remove_task_state(paths: DaemonPaths, namespace: str, container_id: str) -> None:
+    """Kill any processes of a task, and delete its state, however damaged that is.
+
+    The container's record and snapshot stay. The daemon must not be running.
+    """
+    runc_root, bundle = paths.runc_root / namespace, paths.bundles_dir / namespace / container_id
+    command = ["runc", "--root", str(runc_root), "delete", "--force", container_id]
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        subprocess.run(command, capture_output=True, check=False, timeout=STOP_TIMEOUT_S)
+    # Shim sockets are in /run/containerd/s. containerd 2 records the address in a JSON file.
+    for name in ("address", "bootstrap.json"):
+        with contextlib.suppress(OSError, ValueError):
+            for address in re.findall(r'unix://([^"\s]+)', (bundle / name).read_text()):
+                Path(address).unlink(missing_ok=True)
+    _unmount_below(bundle)
+    shutil.rmtree(runc_root / container_id, ignore_errors=True)
+    if not os.path.ismount(bundle / "rootfs"):  # never delete the container's own files
+        shutil.rmtree(bundle, ignore_errors=True)
 
 
 @contextlib.contextmanager
@@ -313,9 +354,8 @@ def _is_containerd(argv: list[str], config_args: tuple[str, str]) -> bool:
     return Path(argv[0]).name == "containerd" and tuple(argv[1:3]) == config_args
 
 
-def _is_shim(argv: list[str], address: tuple[str, str]) -> bool:
-    shim = Path(argv[0]).name.startswith("containerd-shim")
-    return shim and address in pairwise(argv)
+def _is_shim(argv: list[str]) -> bool:
+    return Path(argv[0]).name.startswith("containerd-shim")
 
 
 def _signal_and_wait(pid: int, signum: int, timeout_s: float) -> bool:

@@ -180,6 +180,54 @@ async def test_daemon_directory_is_reusable_after_all_processes_were_killed(
         daemon.purge_daemon(daemon_dir)
 
 
+def _cut_power(paths: daemon.DaemonPaths, container_id: str, pid: int) -> None:
+    """Leave a container as a power cut does: no process, no mount, and its new files empty."""
+    for victim in (*_find_shim_pids(container_id), pid):
+        os.kill(victim, signal.SIGKILL)
+    (bundle,) = paths.state.glob(f"*/*/{container_id}")
+    (runc_state,) = paths.runc_root.glob(f"*/{container_id}")
+    subprocess.run(["umount", "--lazy", bundle / "rootfs"], check=True)
+    for path in (*bundle.iterdir(), *runc_state.iterdir()):
+        if path.is_file():
+            path.write_bytes(b"")
+
+
+@pytest.mark.parametrize("is_daemon_running", [False, True])
+async def test_container_starts_after_a_power_cut_emptied_its_state_and_others_keep_running(
+    tmp_path: Path, registry: str, is_daemon_running: bool
+) -> None:
+    """The daemon is running if the machine booted with an older release, which kept the state."""
+    daemon_dir, name = tmp_path / "daemon", f"cut-{os.getpid()}"
+    daemon.start_daemon(daemon_dir)
+    try:
+        paths = daemon.daemon_paths(daemon_dir)
+        async with ContainerdClient(paths.socket, "power", runc_root=paths.runc_root) as client:
+            await client.ensure_namespace()
+            image = await pull.pull_image(client, f"{registry}/web:v1", None, None, ignore_progress)
+            specs = ContainerSpecFactory(tmp_path, image)
+            pid = await create_and_start(client, specs.spec(name))
+            other_pid = await create_and_start(client, specs.spec("other"))
+        await asyncio.to_thread(daemon.stop_daemon, daemon_dir)
+        _cut_power(paths, name, pid)
+        await wait_until(
+            lambda: not is_process_alive(pid) and not _find_shim_pids(name), "both are dead"
+        )
+        if is_daemon_running:
+            daemon._wait_until_serving(paths, daemon._spawn_daemon(paths))
+
+        assert await asyncio.to_thread(daemon.stop_daemon_if_outdated, daemon_dir) == ""
+        daemon_pid = await asyncio.to_thread(daemon.start_daemon, daemon_dir)
+        async with ContainerdClient(paths.socket, "power", runc_root=paths.runc_root) as client:
+            assert is_process_alive(await create_and_start(client, specs.spec(name)))
+            assert await containers.find_running_pid(client, "other") == other_pid
+            assert await asyncio.to_thread(daemon.stop_daemon_if_outdated, daemon_dir) == ""
+            assert daemon.find_daemon_pid(daemon_dir) == daemon_pid
+            for container_id in (name, "other"):
+                await remove_container(client, container_id)
+    finally:
+        daemon.purge_daemon(daemon_dir)
+
+
 async def test_start_is_retried_if_late_cleanup_removes_the_bundle(
     tmp_path: Path, registry: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
