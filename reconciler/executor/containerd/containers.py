@@ -31,6 +31,7 @@ from reconciler.executor.containerd.client import (
     RuntimeNotFoundError,
     ShimDiedError,
 )
+from reconciler.executor.containerd.daemon import daemon_paths, remove_abandoned_task
 from reconciler.executor.containerd.generated import (
     containers_pb2,
     events_pb2,
@@ -61,7 +62,9 @@ _KILL_TIMEOUT_S = 15.0
 """A process exits immediately after SIGKILL, unless it is blocked on a hanging disk."""
 
 _MAX_CREATE_ATTEMPTS, _CREATE_RETRY_DELAY_S = 4, 1.5
-"""The daemon cleans up after an interrupted Create within 2 to 3 s."""
+"""The daemon cleans up after an interrupted Create within 2 to 3 s. If that fails, it does not try
+again, so mill cleans up before the last attempt.
+"""
 
 _MAX_SHIM_ATTEMPTS, _SHIM_RETRY_DELAY_S = 50, 0.2
 """The daemon cleans up after a dead shim within 5 s, which is its own timeout for that."""
@@ -237,6 +240,11 @@ async def start_container(
                 if not _is_bundle_conflict(error) or not attempts_left:
                     raise
                 await asyncio.sleep(_CREATE_RETRY_DELAY_S)
+                if attempts_left == 1 and await _get_process(client, container_id) is None:
+                    paths = daemon_paths(client.runc_root.parent)
+                    await asyncio.to_thread(
+                        remove_abandoned_task, paths, client.namespace, container_id
+                    )
         else:
             raise ContainerRuntimeError(
                 "cannot start the container: its containerd task keeps changing, "

@@ -226,6 +226,15 @@ def purge_daemon(directory: Path) -> None:
         shutil.rmtree(paths.socket.parent, ignore_errors=True)
 
 
+def remove_abandoned_task(paths: DaemonPaths, namespace: str, container_id: str) -> None:
+    """Kill the shim of a task that the daemon does not know, and delete its state. Blocks."""
+    options = {("-address", str(paths.socket)), ("-namespace", namespace), ("-id", container_id)}
+    for pid, argv in list(iter_command_lines()):
+        if _is_shim(argv) and options <= set(pairwise(argv)):
+            _signal_and_wait(pid, signal.SIGKILL, STOP_TIMEOUT_S)
+    _remove_task_state(paths, namespace, container_id)
+
+
 def _list_tasks(paths: DaemonPaths) -> list[tuple[str, str]]:
     """Return the namespace and id of each task for which containerd or runc has state."""
     directories = (*paths.bundles_dir.glob("*/*"), *paths.runc_root.glob("*/*"))
@@ -248,7 +257,7 @@ def _find_dead_tasks(paths: DaemonPaths) -> list[tuple[str, str]]:
 def _remove_task_state(paths: DaemonPaths, namespace: str, container_id: str) -> None:
     """Kill any processes of a task, and delete its state, however damaged that is.
 
-    The container's record and snapshot stay. The daemon must not be running.
+    The container's record and snapshot stay. A running daemon must not know the task.
     """
     runc_root, bundle = paths.runc_root / namespace, paths.bundles_dir / namespace / container_id
     command = ["runc", "--root", str(runc_root), "delete", "--force", container_id]

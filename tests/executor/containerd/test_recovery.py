@@ -256,6 +256,23 @@ async def test_start_is_retried_if_late_cleanup_removes_the_bundle(
         daemon.purge_daemon(daemon_dir)
 
 
+async def test_container_starts_if_containerd_failed_to_remove_its_earlier_bundle(
+    client: ContainerdClient,
+    specs: ContainerSpecFactory,
+    paths: daemon.DaemonPaths,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """containerd tries that only once, and for 5 s, after a Create was interrupted."""
+    monkeypatch.setattr(containers, "_CREATE_RETRY_DELAY_S", 0.01)
+    other_pid = await create_and_start(client, specs.spec("other"))
+    (paths.bundles_dir / client.namespace / "one" / "rootfs").mkdir(parents=True)
+
+    assert is_process_alive(await create_and_start(client, specs.spec("one")))
+    assert await containers.find_running_pid(client, "other") == other_pid
+    for container_id in ("one", "other"):
+        await remove_container(client, container_id)
+
+
 def test_socket_goes_in_run_if_the_directory_path_is_too_long(tmp_path: Path) -> None:
     daemon_dir = tmp_path / ("deep" * 30)
     try:
