@@ -36,6 +36,7 @@ from reconciler.fsm.state_records import (
 from reconciler.language.read import read_manifest
 from reconciler.language.spec import ServiceSpec, TaskSpec, encode_canonical_spec, spec_hash
 from reconciler.pki.certificates import issue_tls_identity
+from reconciler.version import VERSION
 from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import CLUSTER_CA, CLUSTER_KEY, ApiTestCluster
 
@@ -102,6 +103,7 @@ class SampleCluster:
                     cpu_milli=4_000,
                     memory_bytes=16_000_000_000,
                     format=FORMAT,
+                    version=VERSION,
                 )
             )
         await propose(
