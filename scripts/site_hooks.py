@@ -10,7 +10,14 @@ from mkdocs.structure.files import File, Files, InclusionLevel
 from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).parents[1]
-SEARCH_BOOSTS = {"start": 3, "concepts": 3, "guides": 3, "troubleshooting": 3, "internals": 0.3}
+SEARCH_BOOSTS = {
+    "start/": 3,
+    "concepts/": 3,
+    "guides/": 3,
+    "troubleshooting/": 3,
+    "reference/limits.md": 6,
+    "internals/": 0.2,
+}
 """Search ranks the pages to read above the reference, and the pages for developers below it."""
 _LIST_ITEM_RE = re.compile(r"(?:-|\d+\.) ")
 
@@ -33,8 +40,9 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Rewrite the links between the manual and the examples, and indent the list items."""
-    if boost := SEARCH_BOOSTS.get(page.file.src_uri.partition("/")[0]):
-        page.meta["search"] = {"boost": boost}
+    for prefix, boost in SEARCH_BOOSTS.items():
+        if page.file.src_uri.startswith(prefix):
+            page.meta["search"] = {"boost": boost}
     markdown = markdown.replace("](../../examples/", "](../examples/")
     return _indent_list_items(markdown.replace("](../../docs/", "](../../"))
 

@@ -58,3 +58,35 @@ def test_search_finds_a_page_with_requests_only_to_the_site(site_url: str) -> No
         requested = page.evaluate("performance.getEntriesByType('resource').map(e => e.name)")
     assert requested
     assert [url for url in requested if not url.startswith(site_url)] == []
+
+
+def test_tables_of_attributes_fit_a_laptop_screen(site_url: str) -> None:
+    with launch_browser() as page:
+        page.set_viewport(1280, 800)
+        page.navigate(f"{site_url}reference/language.html")
+        page.wait_until("document.querySelector('.md-typeset__scrollwrap')")
+        clipped = page.evaluate(
+            "[...document.querySelectorAll('.md-typeset__scrollwrap')]"
+            ".filter(e => e.scrollWidth > e.clientWidth).map(e => e.innerText.slice(0, 80))"
+        )
+    assert clipped == []
+
+
+def test_broken_link_and_anchor_fail_the_build(tmp_path: Path) -> None:
+    (tmp_path / "docs").mkdir()
+    (tmp_path / "docs/index.md").write_text("# Home\n\n[page](gone.md), [heading](#lost)\n")
+    (tmp_path / "mkdocs.yml").write_text(
+        f"INHERIT: {ROOT / 'mkdocs.yml'}\nhooks: []\nnav: [index.md]\n"
+    )
+    build = subprocess.run(
+        [ROOT / "build/docs-venv/bin/python", "-m", "mkdocs", "build"],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    warnings = [line for line in build.stderr.splitlines() if line.startswith("WARNING")]
+    assert build.returncode == 1
+    assert len(warnings) == 2, build.stderr
+    assert "gone.md" in warnings[0]
+    assert "#lost" in warnings[1]
