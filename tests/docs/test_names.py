@@ -81,6 +81,24 @@ def test_options_named_without_their_command_exist(page: Path) -> None:
     assert not unknown, f"correct {sorted(unknown)}, or add them to OTHER_OPTIONS"
 
 
+@cache
+def _read_source_words() -> frozenset[str]:
+    directories = ("reconciler", "tests", "bench")
+    files = [file for directory in directories for file in (ROOT / directory).rglob("*.py")]
+    return frozenset(
+        word for file in files for word in re.findall(r"\w+", f"{file.stem} {file.read_text()}")
+    )
+
+
+@pytest.mark.parametrize(
+    "page", [page for page in PAGES if page.parent.name == "internals"], ids=relative_name
+)
+def test_identifiers_in_pages_for_developers_exist(page: Path) -> None:
+    codes = find_inline_code(read_prose(page))
+    names = {code for code in codes if re.fullmatch(r"\w+_\w+|(?:[A-Z][a-z]+){2,}", code)}
+    assert names - _read_source_words() == set()
+
+
 def test_preview_variables_are_those_of_the_code() -> None:
     codes = find_inline_code(read_prose(ROOT / "docs/reference/previews.md"))
     assert {code for code in codes if re.fullmatch(r"\w*preview\w*", code)} == PREVIEW_VARIABLES
