@@ -337,7 +337,11 @@ def _diff_service(
         keeps_containers=keeps_containers,
         warnings=(
             *_stale_secret_warnings(desired.spec, pins, state),
-            *_replaced_rollback_warnings(service, owner, state),
+            *(
+                _replaced_manual_change_warnings(desired, service, state, discard_hotfix)
+                if service.diverged and owner != MANUAL_OWNER
+                else ()
+            ),
         ),
     )
 
@@ -357,17 +361,20 @@ def _diff_keeping_hotfix(
     return replace(diff, warnings=(*diff.warnings, warning))
 
 
-def _replaced_rollback_warnings(service: Service, owner: str, state: State) -> tuple[str, ...]:
-    """Return a warning if a commit is about to replace a rollback of the service."""
-    origin = (
-        origin_of_last_service_change(state, service)
-        if service.diverged and owner != MANUAL_OWNER
-        else None
+def _replaced_manual_change_warnings(
+    desired: DesiredService, service: Service, state: State, discard_hotfix: bool
+) -> tuple[str, ...]:
+    """Return a warning if a commit is about to replace a user's change of the service."""
+    origin = origin_of_last_service_change(state, service)
+    kind = origin.kind if origin else "manual"
+    is_expected = discard_hotfix or is_same_declared_spec(
+        desired.spec, state.live_spec(service.name)
     )
-    if origin is None or origin.kind != "rollback":
+    if kind == "watch" or (is_expected and kind != "rollback"):
         return ()
-    author = f" by {origin.author}" if origin.author else ""
-    return (f"this commit replaces the rollback of {service.name}{author}",)
+    change = {"rollback": "rollback", "scale": "scaling"}.get(kind, "hotfix")
+    author = f" by {origin.author}" if origin and origin.author and kind != "git" else ""
+    return (f"this commit replaces the {change} of {service.name}{author}",)
 
 
 def _is_diverged_after_update(service: Service, owner: str, same: bool) -> bool:

@@ -268,6 +268,9 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
         format_pinned_image(spec.image, desired.digest),
     )
     image = [FieldChange("image", before, after)] if before != after else []
+    replaces_hotfix = (
+        task.diverged and not (diverged or discard_hotfix) and not is_same_declared_spec(spec, old)
+    )
     return TaskDiff(
         task=task.name,
         action="update",
@@ -281,6 +284,7 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
         diverged=diverged,
         changes=(*image, *changed_fields(old, spec)),
         same_run=desired.digest == task.digest and is_same_task_ignoring_build(spec, old),
+        warnings=(f"this commit replaces the hotfix of {task.name}",) if replaces_hotfix else (),
     )
 
 

@@ -216,8 +216,10 @@ def test_commit_that_changes_service_ends_hotfix():
     cluster = make_three_node_cluster()
     cluster.deploy(make_service("web"), owner="repo")
     cluster.deploy(make_service("web", user="hot"))
-    cluster.deploy(make_service("web", user="committed"), owner="repo")
+    plan = cluster.deploy(make_service("web", user="committed"), owner="repo")
+    assert "this commit replaces the hotfix of web" in plan.warnings
     assert not cluster.state.services["web"].diverged
+    assert cluster.deploy(make_service("web", user="next"), owner="repo").warnings == ()
 
 
 def test_merging_hotfix_into_branch_ends_it_without_restart():

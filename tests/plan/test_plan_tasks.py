@@ -10,7 +10,7 @@ from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.spec import TaskSpec, encode_canonical_spec, spec_hash
 from reconciler.plan.deploy_plan import make_deploy_plan
 from reconciler.plan.diff import OwnershipConflictError
-from reconciler.plan.tasks import DesiredTask, NameConflictError
+from reconciler.plan.tasks import DesiredTask, NameConflictError, diff_tasks
 from tests.plan.cluster import PlanningCluster, make_service, make_three_node_cluster
 
 REPORT_TASK = TaskSpec(name="report", image="r/report:1")
@@ -78,5 +78,8 @@ def test_task_hotfix_survives_unchanged_commit_until_discarded() -> None:
     assert deploy_task(cluster, replace(REPORT_TASK, image="r/report:fixed")) == "update"
     assert cluster.state.tasks["report"].diverged
     assert deploy_task(cluster, REPORT_TASK, "repo") == "unchanged"
+    changed = DesiredTask(replace(REPORT_TASK, image="r/report:next"), "sha256:next")
+    (diff,) = diff_tasks([changed], cluster.state, owner="repo")
+    assert diff.warnings == ("this commit replaces the hotfix of report",)
     assert deploy_task(cluster, REPORT_TASK, "repo", discard_hotfixes_of=("report",)) == "update"
     assert not cluster.state.tasks["report"].diverged
