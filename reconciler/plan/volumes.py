@@ -9,7 +9,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 
 import msgspec
 
-from reconciler.errors import Conflict
+from reconciler.errors import Conflict, NotFound
 from reconciler.fsm.apply_volumes import node_bound_to_volume, services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -467,3 +467,14 @@ def _choose_node_for_group(group: list[ServiceSpec], state: State) -> frozenset[
         [request], state.nodes.values(), reservations, nodes_by_image_digest(state)
     ).slots.get(request.service, ())
     return frozenset(slot.node for slot in slots) or common_eligible_nodes(state, group)
+
+
+def volume_not_found_error(state: State, name: str) -> NotFound:
+    """Return the error for an unknown volume. For a service's name, it lists that one's volumes."""
+    volumes = ", ".join(volume.name for volume in persistent_volumes(state.live_spec(name)))
+    return NotFound(
+        f"volume {name[:64]} not found",
+        hint=f"{name} is a service; name one of its volumes: {volumes}"
+        if volumes
+        else "list them with: mill volume list",
+    )

@@ -14,6 +14,7 @@ from reconciler.plan.volumes import (
     VolumeConflictError,
     unpersisted_data_warnings,
     volume_blocked_reason,
+    volume_not_found_error,
 )
 from tests.plan.cluster import GIB, PlanningCluster, make_service, make_three_node_cluster
 
@@ -167,3 +168,11 @@ def test_uncovered_image_volume_warns_with_suggested_manifest_line(path: str, li
         )
         == []
     )
+
+
+def test_service_given_as_a_volume_is_answered_with_its_volumes(cluster: PlanningCluster) -> None:
+    hints = [volume_not_found_error(cluster.state, name).hint for name in ("db", "other")]
+    assert hints == [
+        "db is a service; name one of its volumes: data",
+        "list them with: mill volume list",
+    ]

@@ -298,9 +298,11 @@ def add_git_source(
     if settings.json:
         print_json(raw)
     elif not settings.quiet and response.url.startswith(HOSTED_URL_SCHEME):
+        is_own = response.url == HOSTED_URL_SCHEME + response.name
+        step = "run" if is_own else "unless you already push to that repository, run"
         click.echo(
             f"  {sanitize_line(response.name)}: follows {describe_followed_refs(response)} of a "
-            "repository in the cluster; in your app's directory, run:"
+            f"repository in the cluster; in your app's directory, {step}:"
         )
         print_lines(
             [

@@ -27,7 +27,6 @@ from reconciler.api.types.volumes import (
     VolumeResponse,
     VolumeRow,
 )
-from reconciler.errors import NotFound
 from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
@@ -37,7 +36,7 @@ from reconciler.plan.restore_warnings import (
     warn_about_secrets_newer_than_backup,
 )
 from reconciler.plan.unprotected_volumes import mounts_by_volume, needs_backup
-from reconciler.plan.volumes import requested_volume_size
+from reconciler.plan.volumes import requested_volume_size, volume_not_found_error
 
 
 async def list_volumes(ctx: RequestContext, call: calls.ListVolumes) -> VolumeList:
@@ -73,7 +72,7 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
     backups = state.backups.get(name)
     record = state.volumes.get(name) or (VolumeRecord(name=name) if backups and name else None)
     if record is None:
-        raise NotFound(f"volume {name[:64]} not found", hint="list them with: mill volume list")
+        raise volume_not_found_error(state, name)
     backups = backups or VolumeBackups()
     return VolumeResponse(
         **msgspec.structs.asdict(

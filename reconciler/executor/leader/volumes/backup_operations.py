@@ -44,6 +44,7 @@ from reconciler.plan.restore_warnings import (
     warn_about_migrations_newer_than_data,
     warn_about_secrets_newer_than_backup,
 )
+from reconciler.plan.volumes import volume_not_found_error
 
 # Set the backup location, and start a backup, restore or verification.
 #
@@ -236,9 +237,7 @@ class BackupOperations(msgspec.Struct, frozen=True):
         if volume == IMAGES_BACKUP_KEY or (
             record is None and config is None and volume not in state.backups
         ):
-            raise NotFound(
-                f"volume {volume[:64]} not found", hint="list them with: mill volume list"
-            )
+            raise volume_not_found_error(state, volume)
         copy = find_volume_copy(state, volume, snapshot) if kind == "restore" else None
         if copy and record and record.node not in ("", copy.node):
             raise Conflict(

@@ -40,6 +40,7 @@ from reconciler.plan.drain import draining_nodes
 from reconciler.plan.volumes import (
     can_remove_volume_copy,
     find_volume_move_target,
+    volume_not_found_error,
     volumes_moving_together,
 )
 from reconciler.util.asyncio_helpers import completes_within
@@ -328,7 +329,7 @@ class VolumeOperations(msgspec.Struct, frozen=True):
     def _require_volume(self, name: str) -> VolumeRecord:
         record = self.ledger.state.volumes.get(name)
         if record is None:
-            raise NotFound(f"volume {name[:64]} not found", hint="list them with: mill volume list")
+            raise volume_not_found_error(self.ledger.state, name)
         return record
 
 
