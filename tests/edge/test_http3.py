@@ -95,8 +95,9 @@ async def test_http3_is_advertised_and_serves_same_certificate(node: EdgeNode) -
         assert (response.status, b'"path": "/x?y=1"' in response.body) == (200, True)
         assert b'"x-forwarded-proto": "https"' in response.body
         assert (await h3_client.request("nobody.example.com")).status == 404
-    output = await curl(node, "-I", f"https://{HOST}:{node.ingress.https_port}/")
-    assert f'alt-svc: h3=":{node.ingress.https_port}"; ma=3600' in output
+    for option, path in (("-I", "/"), ("-i", "/"), ("-i", "/a%20b")):
+        output = await curl(node, option, f"https://{HOST}:{node.ingress.https_port}{path}")
+        assert f'alt-svc: h3=":{node.ingress.https_port}"; ma=3600' in output
     assert "alt-svc" not in await curl(node, "-I", f"http://{HOST}:{node.ingress.http_port}/")
     for item in live:
         await item.kill_node()

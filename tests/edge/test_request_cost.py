@@ -8,15 +8,16 @@ import re
 from typing import Any
 
 import pytest
+from envoy.config.route.v3 import route_pb2
 
 from reconciler.edge.envoy.listeners import (
     TRUSTED_PROXY_SUFFIX,
     build_http_connection_manager_filter,
 )
-from reconciler.edge.envoy.path_matching import PLAIN_TARGET_PATTERN
-from reconciler.edge.envoy.request_dispatch import FIND_ROUTE_FILTER
+from reconciler.edge.envoy.path_matching import AMBIGUOUS_PATH_PARTS, PLAIN_TARGET_PATTERN
+from reconciler.edge.envoy.request_dispatch import FIND_ROUTE_FILTER, MAX_HOSTS_WITH_SHORTCUTS
 from reconciler.edge.envoy.routes import build_virtual_host
-from reconciler.edge.envoy.xds import ECDS, LDS
+from reconciler.edge.envoy.xds import ECDS, LDS, RDS
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
     HostRoutes,
@@ -49,7 +50,7 @@ def list_enabled(filters: list[dict[str, Any]]) -> list[str]:
 
 @pytest.mark.parametrize("name", ["http", "https", "http3", "https" + TRUSTED_PROXY_SUFFIX])
 def test_plain_route_passes_one_filter_before_the_router(name: str) -> None:
-    manager = build_http_connection_manager_filter(name, access_log_enabled=True, https_port=443)
+    manager = build_http_connection_manager_filter(name, access_log_enabled=True)
     filters = manager["typed_config"]["http_filters"]
     assert list_enabled(filters) == [FIND_ROUTE_FILTER, "envoy.filters.http.router"]
     upstream_filters = filters[-1]["typed_config"]["upstream_http_filters"]
@@ -74,12 +75,44 @@ async def test_only_ambiguous_paths_run_lua(harness: EnvoyHarness, web: EchoBack
     client.close()
 
 
+async def count_dispatched_filters(harness: EnvoyHarness) -> int:
+    stats = await harness.envoy.admin_request("/stats?format=json&filter=delegation_success")
+    return sum(row.get("value", 0) for row in json.loads(stats)["stats"])
+
+
+async def test_plain_get_passes_only_the_router(harness: EnvoyHarness, web: EchoBackend) -> None:
+    assert (await harness.publish(make_table(web, GUARDED, PLAIN))).acked
+    client = KeepAliveClient(harness.ingress.address, harness.ingress.http_port, HOST)
+    assert (await client.request("GET", "/admin"))[0] == 403
+    before = await count_dispatched_filters(harness)
+    for path in ("/", "/a/b.css", "/search?q=a"):
+        assert (await client.request("GET", path))[0] == 200
+    assert await count_dispatched_filters(harness) == before
+    for count, request in enumerate((("OPTIONS", "/"), ("GET", "/?q=%20"), ("GET", "//a")), 1):
+        assert (await client.request(*request))[0] == 200
+        assert await count_dispatched_filters(harness) == before + count
+    client.close()
+
+
+@pytest.mark.parametrize(("extra_hosts", "routes"), [(0, 2), (1, 1)])
+async def test_many_hosts_get_no_shortcuts(
+    harness: EnvoyHarness, extra_hosts: int, routes: int
+) -> None:
+    names = [f"s{number}.example.com" for number in range(MAX_HOSTS_WITH_SHORTCUTS + extra_hosts)]
+    table = EdgeRoutingTable((), (), tuple(HostRoutes(name, (PLAIN,)) for name in names))
+    (resource,) = harness.builder.build(table)[RDS].values()
+    hosts = route_pb2.RouteConfiguration.FromString(resource.body.value).virtual_hosts
+    assert {len(host.routes) for host in hosts if host.name in names} == {routes}
+
+
 def test_plain_pattern_matches_exactly_the_paths_with_one_reading() -> None:
     for length in range(6):
         for characters in itertools.product("/.%;\\?a", repeat=length):
             target = "/" + "".join(characters)
             is_ambiguous = re.search(r"[%;\\]|//|/\.", target.partition("?")[0])
             assert bool(re.fullmatch(PLAIN_TARGET_PATTERN, target)) != bool(is_ambiguous), target
+            if is_ambiguous:
+                assert any(part in target for part in AMBIGUOUS_PATH_PARTS), target
 
 
 async def test_first_access_rule_applies_to_open_connection_and_changes_no_listener(

@@ -30,8 +30,8 @@ from reconciler.edge.certificate_filter_chains import (
     ChainAssignments,
 )
 from reconciler.edge.envoy.access_log import ACCESS_LOG
-from reconciler.edge.envoy.request_dispatch import build_dispatch_filter
 from reconciler.edge.envoy.routes import (
+    ALT_SVC_METADATA,
     HTTP_FILTERS,
     INGRESS_ROUTE_CONFIG,
     LOCAL_REPLY_CONFIG,
@@ -313,6 +313,9 @@ def _filter_chains(
 ) -> list[dict[str, Any]]:
     """Build one filter chain for direct clients and, if there are any, one for trusted proxies."""
     chains: list[dict[str, Any]] = [{"name": name, "filters": [make_filter(name)]}]
+    if name == "https":
+        alt_svc = f'h3=":{ingress.https_port}"; ma=3600'  # RFC 7838
+        chains[0]["metadata"] = {"filter_metadata": {ALT_SVC_METADATA: {"value": alt_svc}}}
     if ingress.trusted_proxies:
         networks = [to_cidr_range(text) for text in ingress.trusted_proxies]
         chains.append(
@@ -487,16 +490,13 @@ report IPv4-mapped addresses, which match no IPv4 rule and would count as one cl
 _TRUSTED_PROXY_OVERRIDES = {
     "xff_num_trusted_hops": 1,
     "preserve_external_request_id": True,
-    "http_filters": _CONNECTION_MANAGER_DEFAULTS["http_filters"],
     "early_header_mutation_extensions": [_remove_headers(), _NORMALIZE_FORWARDED_FOR],
 }
 """The client is the last address in X-Forwarded-For. X-Forwarded-Proto and X-Request-ID are kept.
 """
 
 
-def build_http_connection_manager_filter(
-    name: str, *, access_log_enabled: bool, https_port: int = 0
-) -> dict[str, Any]:
+def build_http_connection_manager_filter(name: str, *, access_log_enabled: bool) -> dict[str, Any]:
     """Build the HttpConnectionManager filter for the filter chains called `name`."""
     listener = name.removesuffix(TRUSTED_PROXY_SUFFIX)
     overrides: dict[str, Any] = {"stat_prefix": listener}
@@ -504,9 +504,6 @@ def build_http_connection_manager_filter(
         overrides["access_log"] = ACCESS_LOG
     if listener == "http3":
         overrides |= {"codec_type": "HTTP3", "http3_protocol_options": {}}
-    if name == "https":
-        _, *others = _CONNECTION_MANAGER_DEFAULTS["http_filters"]
-        overrides["http_filters"] = [build_dispatch_filter(https_port), *others]
     if name.endswith(TRUSTED_PROXY_SUFFIX):
         overrides |= _TRUSTED_PROXY_OVERRIDES
     return {"name": name, "typed_config": {**_CONNECTION_MANAGER_DEFAULTS, **overrides}}
@@ -523,14 +520,10 @@ def build_dynamic_filter_config_reference(name: str) -> dict[str, Any]:
     }
 
 
-def build_dynamic_connection_manager_config(
-    name: str, *, access_log_enabled: bool, https_port: int
-) -> Any:
+def build_dynamic_connection_manager_config(name: str, *, access_log_enabled: bool) -> Any:
     """Build the TypedExtensionConfig that serves a connection manager over ECDS."""
     return json_format.ParseDict(
-        build_http_connection_manager_filter(
-            name, access_log_enabled=access_log_enabled, https_port=https_port
-        ),
+        build_http_connection_manager_filter(name, access_log_enabled=access_log_enabled),
         extension_pb2.TypedExtensionConfig(),
     )
 

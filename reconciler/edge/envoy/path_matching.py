@@ -34,6 +34,8 @@ PLAIN_TARGET_PATTERN = r"(?:/[^/.%;\\?][^/%;\\?]*)*/?(?:\?.*)?"
 """Matches a request target whose path has only one reading: it has no `%`, `;` or backslash, and no
 segment is empty or starts with a dot. The script would leave such a request unchanged.
 """
+AMBIGUOUS_PATH_PARTS = ("%", ";", "\\", "//", "/.")
+"""A path that contains none of these is plain."""
 
 SAFE_METHODS = ("GET", "HEAD", "OPTIONS")  # RFC 9110, 9.2.1
 SAFE_METHOD_RETRY_HEADERS = {"x-envoy-retry-on": "reset", "x-envoy-max-retries": "1"}

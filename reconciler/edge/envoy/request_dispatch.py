@@ -2,26 +2,30 @@
 
 It is Envoy's composite filter, which runs one of these for each request:
 
-- a plain path and a safe method: a header mutation that allows a retry and advertises HTTP/3;
-- a plain path and another method: one that only advertises HTTP/3, or none;
+- a plain path and a safe method: a header mutation that allows a retry;
+- a plain path and another method: none;
 - anything else: the script in `path_matching.py`.
 
-Each filter that a request passes costs about 4 % of its processor time, and the script 11 %. The
-choice depends on no route, so the listeners do not change when an access rule is added.
+The choice depends on no route, so the listeners do not change when an access rule is added. The
+filter costs a tenth of a request's processor time, so a route may have a shortcut that disables it
+for the most common requests.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
+from envoy.config.route.v3 import route_components_pb2
 from envoy.extensions.common.matching.v3 import extension_matcher_pb2
 from envoy.extensions.filters.common.matcher.action.v3 import skip_action_pb2
 from envoy.extensions.filters.http.composite.v3 import composite_pb2
 from envoy.extensions.filters.http.header_mutation.v3 import header_mutation_pb2
 from envoy.extensions.filters.http.lua.v3 import lua_pb2
 from envoy.type.matcher.v3 import http_inputs_pb2
+from google.protobuf import json_format
 
 from reconciler.edge.envoy.path_matching import (
+    AMBIGUOUS_PATH_PARTS,
     FIND_ROUTE_LUA,
     PLAIN_TARGET_PATTERN,
     SAFE_METHOD_RETRY_HEADERS,
@@ -48,24 +52,62 @@ _FILTER_TYPE_PREFIX = _TYPE_PREFIX + "extensions.filters.http."
 _SKIP_TYPE = _TYPE_PREFIX + "extensions.filters.common.matcher.action.v3.SkipFilter"
 _SKIP = {"action": {"name": "skip", "typed_config": {"@type": _SKIP_TYPE}}}
 
+_RETRY_HEADERS = [
+    {"header": {"key": name, "value": value}, "append_action": "OVERWRITE_IF_EXISTS_OR_ADD"}
+    for name, value in SAFE_METHOD_RETRY_HEADERS.items()
+]
 
-def build_dispatch_filter(http3_port: int = 0) -> dict[str, Any]:
-    """Build the filter. If `http3_port` is set, Alt-Svc advertises it (RFC 7838)."""
-    advertise = {}
-    if http3_port:
-        alt_svc = _set_header("alt-svc", f'h3=":{http3_port}"; ma=3600', "ADD_IF_ABSENT")
-        advertise = {"response_mutations": [alt_svc]}
-    retry = [
-        _set_header(name, value, "OVERWRITE_IF_EXISTS_OR_ADD")
-        for name, value in SAFE_METHOD_RETRY_HEADERS.items()
-    ]
-    safe = _mutate_headers({"request_mutations": retry, **advertise})
+_SHORTCUT_TEMPLATE = json_format.ParseDict(
+    {
+        # No regular expression, because Envoy would compile one for each route. These also reject
+        # some plain targets, by their query, which then take the original route.
+        "match": {
+            "headers": [
+                {"name": ":method", "string_match": {"exact": "GET"}},
+                *(
+                    {"name": ":path", "string_match": {"contains": part}, "invert_match": True}
+                    for part in AMBIGUOUS_PATH_PARTS
+                ),
+            ]
+        },
+        "request_headers_to_add": _RETRY_HEADERS,
+        "typed_per_filter_config": {
+            FIND_ROUTE_FILTER: {
+                "@type": f"{_TYPE_PREFIX}config.route.v3.FilterConfig",
+                "disabled": True,
+            }
+        },
+    },
+    route_components_pb2.Route(),
+)
+
+MAX_HOSTS_WITH_SHORTCUTS = 100
+"""Envoy rebuilds all routes when a host is added, and shortcuts double their number."""
+
+
+def build_shortcut_route(route: Any) -> Any:
+    """Build a copy of `route` that takes GET requests with a plain path past the dispatch filter.
+
+    It must directly precede `route`, so that it takes no request from another route.
+    """
+    shortcut = route_components_pb2.Route()
+    shortcut.CopyFrom(_SHORTCUT_TEMPLATE)
+    shortcut.MergeFrom(route)
+    return shortcut
+
+
+def build_dispatch_filter() -> dict[str, Any]:
+    """Build the filter that runs the path-matching script unless the path is plain."""
+    safe = _run_filter(
+        "header_mutation.v3.HeaderMutation",
+        mutations={"request_mutations": [{"append": header} for header in _RETRY_HEADERS]},
+    )
     by_method = {
         "matcher_tree": {
             "input": _header_input(":method"),
             "exact_match_map": {"map": dict.fromkeys(SAFE_METHODS, safe)},
         },
-        "on_no_match": _mutate_headers(advertise) if advertise else _SKIP,
+        "on_no_match": _SKIP,
     }
     is_plain = {
         "single_predicate": {
@@ -98,14 +140,6 @@ def build_dispatch_filter(http3_port: int = 0) -> dict[str, Any]:
 def _header_input(name: str) -> dict[str, Any]:
     kind = f"{_TYPE_PREFIX}type.matcher.v3.HttpRequestHeaderMatchInput"
     return {"name": name, "typed_config": {"@type": kind, "header_name": name}}
-
-
-def _set_header(name: str, value: str, action: str) -> dict[str, Any]:
-    return {"append": {"header": {"key": name, "value": value}, "append_action": action}}
-
-
-def _mutate_headers(mutations: dict[str, Any]) -> dict[str, Any]:
-    return _run_filter("header_mutation.v3.HeaderMutation", mutations=mutations)
 
 
 def _run_filter(kind: str, **config: Any) -> dict[str, Any]:

@@ -43,7 +43,11 @@ from reconciler.edge.envoy.path_matching import (
     prefix_regex_for_any_encoding,
     prefix_regex_with_optional_slash,
 )
-from reconciler.edge.envoy.request_dispatch import FIND_ROUTE_FILTER, build_dispatch_filter
+from reconciler.edge.envoy.request_dispatch import (
+    FIND_ROUTE_FILTER,
+    build_dispatch_filter,
+    build_shortcut_route,
+)
 from reconciler.edge.envoy.upstreams import API_CLUSTER, http_cluster_name
 from reconciler.edge.routing_table import (
     WEB_UI_SERVICE,
@@ -78,6 +82,9 @@ INGRESS_ROUTE_CONFIG = "ingress"
 
 MISSING_HOST_PLACEHOLDER = "-no-host.invalid"
 """The host assumed for an HTTP/1.0 request without `Host`. No manifest can name it."""
+
+ALT_SVC_METADATA = "mill.alt_svc"
+"""The metadata of the filter chains that advertise HTTP/3. Its `value` is the Alt-Svc header."""
 
 _SERVICE_ROUTE_TEMPLATE = json_format.ParseDict(
     {"route": {"timeout": "0s"}}, route_components_pb2.Route()
@@ -147,6 +154,16 @@ _BASE_ROUTE_CONFIG = json_format.ParseDict(
                 "append_action": "OVERWRITE_IF_EXISTS_OR_ADD",
             }
         ],
+        # Envoy omits an empty header, so other filter chains send none.
+        "response_headers_to_add": [
+            {
+                "header": {
+                    "key": "alt-svc",
+                    "value": f"%METADATA(LISTENER_FILTER_CHAIN:{ALT_SVC_METADATA}:value)%",
+                },
+                "append_action": "ADD_IF_ABSENT",
+            }
+        ],
         "most_specific_header_mutations_wins": True,  # a route's `request_headers` take precedence
         "max_direct_response_body_size_bytes": MAX_PAGE_BYTES,
         "virtual_hosts": [{"name": HOOKS_HOST, "domains": [HOOKS_HOST], "routes": [_HOOKS_ROUTE]}],
@@ -161,10 +178,13 @@ _VIRTUAL_HOST_TEMPLATE = json_format.ParseDict(
 
 
 def build_virtual_host(
-    host: HostRoutes, https_port: int = 0, challenges: tuple[AcmeChallengeResponse, ...] = ()
+    host: HostRoutes,
+    https_port: int = 0,
+    challenges: tuple[AcmeChallengeResponse, ...] = (),
+    with_shortcuts: bool = False,
 ) -> Any:
     """Build the Envoy VirtualHost with all routes of one host name. If `https_port` is set, routes
-    that require HTTPS redirect to it.
+    that require HTTPS redirect to it. `with_shortcuts`: see `build_shortcut_route`.
 
     Envoy rebuilds all virtual hosts when one is added, so shared settings are elsewhere: the health
     check and hooks in `path_matching.py`, retries in `upstreams.py`. There is no request timeout;
@@ -204,6 +224,8 @@ def build_virtual_host(
             apply_route_rules(route, path)
             if path.extended_retries:
                 route.MergeFrom(EXTENDED_RETRIES_ROUTE)
+            if with_shortcuts and not route.typed_per_filter_config:
+                message.routes.insert(len(message.routes) - 1, build_shortcut_route(route))
     return message
 
 

@@ -30,6 +30,7 @@ from reconciler.edge.envoy.listeners import (
     build_virtual_ip_listener,
     virtual_ip_listener_name,
 )
+from reconciler.edge.envoy.request_dispatch import MAX_HOSTS_WITH_SHORTCUTS
 from reconciler.edge.envoy.routes import (
     INGRESS_ROUTE_CONFIG,
     build_route_configuration,
@@ -77,7 +78,7 @@ from reconciler.language.spec import Route, ServiceSpec
 from reconciler.ledger.certificate_cache import CertificateWithHosts
 from reconciler.pki.certificates import TlsIdentity, certificate_dns_names
 
-_VirtualHostKey = tuple[HostRoutes, int, tuple[AcmeChallengeResponse, ...]]
+_VirtualHostKey = tuple[HostRoutes, int, tuple[AcmeChallengeResponse, ...], bool]
 """The arguments of `virtual_host`, used as a cache key."""
 
 _RouteTarget = tuple[UpstreamProtocol, int]
@@ -358,9 +359,7 @@ class XdsResourceBuilder:
 
     def _connection_manager(self, name: str) -> Any:
         return build_dynamic_connection_manager_config(
-            name,
-            access_log_enabled=self._ingress.access_log_enabled,
-            https_port=self._ingress.https_port,
+            name, access_log_enabled=self._ingress.access_log_enabled
         )
 
     def _https_listener(self, key: tuple[str, str, ChainAssignments]) -> bytes:
@@ -389,6 +388,7 @@ class XdsResourceBuilder:
                 if certified & {host.host, wildcard_name_covering_host(host.host)}
                 else 0,
                 tuple(item for item in challenges if item.host == host.host),
+                len(hosts) <= MAX_HOSTS_WITH_SHORTCUTS,
             )
             for host in hosts
         )
