@@ -16,7 +16,7 @@ SEARCH_BOOSTS = {
     "guides/": 3,
     "troubleshooting/": 3,
     "reference/limits.md": 6,
-    "internals/": 0.2,
+    "internals/": 0.01,
 }
 """Search ranks the pages to read above the reference, and the pages for developers below it."""
 _LIST_ITEM_RE = re.compile(r"(?:-|\d+\.) ")
