@@ -61,7 +61,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
         "traffic": [_module("tests.proof.traffic")],
         "disk": [_module("tests.proof.disk --builds 300")],
         "boxes": [_module("tests.vm.soak")],
-        "vm": [_module("debian.build"), _module("tests.vm.machine")],
+        "vm": [_module("tests.vm.machine")],
         "ansible": [
             _pytest("", "tests/machines/scripted_setup.py"),
             _module("tests.packaging.unattended"),

@@ -1,7 +1,7 @@
-"""Create a disk image with Debian 12, and install mill as on a server: `apt install ./mill_….deb`.
+"""Create a disk image of Debian 12 as providers deliver it, with AppArmor, ufw and Docker.
 
-No test may write more than 1 GB or 20,000 files. Everything is downloaded and installed directly
-into one file system that is smaller than that, so an installation that outgrows it fails.
+This test may write 1.5 GB and 27,000 files. Everything is downloaded and installed directly into
+one file system that is no larger than that, so an installation that outgrows it fails.
 """
 
 from __future__ import annotations
@@ -12,20 +12,19 @@ from pathlib import Path
 
 from debian.build import DEPENDS
 
-INSTALL_SCRIPT = Path(__file__).with_name("install_debian.sh")
-PACKAGES = ("systemd-sysv", "dbus", "procps", "curl", "docker-registry", "python3")
+PACKAGES = (
+    *("systemd-sysv", "dbus", "procps", "curl", "python3", "apparmor", "ufw", "docker.io"),
+    *("firewalld", "docker-registry", "slirp4netns", "busybox-static"),
+)
 """The packages that the test needs in addition to the kernel and mill's dependencies."""
-DISK_BYTES = 950_000_000
-DISK_INODES = 19_968
-"""A multiple of 128, which mkfs.ext4 does not round up on a disk of this size."""
+DISK_BYTES = 1_500_000_000
+DISK_INODES = 26_880
+"""A multiple of 192, which mkfs.ext4 does not round up on a disk of this size."""
 
 
-def create_disk_image(
-    image: Path, architecture: str, mill_package: Path, extra_files: Path
-) -> None:
-    """Create `image` with Debian, mill and the tree `extra_files`.
-
-    The kernel and initrd are written to `IMAGE.kernel` and `IMAGE.initrd`.
+def create_disk_image(image: Path, architecture: str) -> None:
+    """Create `image` with Debian, and write its kernel and initrd to `IMAGE.kernel` and
+    `IMAGE.initrd`.
     """
     with image.open("wb") as file:
         file.truncate(DISK_BYTES)
@@ -34,10 +33,18 @@ def create_disk_image(
     assert _read_superblock(image)["Inode count"] <= DISK_INODES
     dependencies = [alternatives.split()[0] for alternatives in DEPENDS]
     packages = ",".join((*PACKAGES, *dependencies, f"linux-image-cloud-{architecture}"))
+    _run_isolated("install_debian.sh", image, architecture, _find_debian_mirror(), packages)
+
+
+def add_to_disk_image(image: Path, mill_package: Path, extra_files: Path) -> None:
+    """Install a package of mill in `image`, and add the tree `extra_files`."""
+    _run_isolated("add_to_debian.sh", image, mill_package, extra_files)
+
+
+def _run_isolated(script: str, *arguments: str | Path) -> None:
     # The kernel removes the mounts and processes of these namespaces however the script ends.
     unshare = ["unshare", "--mount", "--pid", "--mount-proc", "--kill-child"]
-    arguments = [str(image), architecture, _find_debian_mirror(), packages]
-    subprocess.run([*unshare, INSTALL_SCRIPT, *arguments, mill_package, extra_files], check=True)
+    subprocess.run([*unshare, Path(__file__).with_name(script), *arguments], check=True)
 
 
 def format_disk_usage(image: Path) -> str:
