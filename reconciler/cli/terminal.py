@@ -246,7 +246,7 @@ def _raw_terminal_mode(descriptor: int) -> Iterator[None]:
     """
     before = termios.tcgetattr(descriptor)
     try:
-        tty.setraw(descriptor)
+        tty.setraw(descriptor, termios.TCSADRAIN)  # the default discards pending input
         yield
     finally:
         termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
