@@ -226,7 +226,7 @@ def _deploy_inputs(state: State) -> tuple[object, ...]:
 
 
 def _has_same_cluster_settings(a: State, b: State) -> bool:
-    """Return True if both states have the same settings that can affect any service."""
+    """Return True if no cluster-wide input of the routing table differs between the states."""
     return (
         a.pages == b.pages
         and a.previews == b.previews

@@ -54,7 +54,7 @@ PROXIED = ServiceNat({VIP: (BACKEND,)}, frozenset({(VIP, "tcp", PORT)}))
 BYPASSED = ServiceNat(PROXIED.backends, PROXIED.proxied, frozenset({(VIP, PORT)}))
 
 
-class Scene:
+class BypassNetwork:
     """A service's replica on node 2, and a caller and the proxy on node 1."""
 
     def __init__(self, containers: ListeningContainers, stack: ExitStack) -> None:
@@ -79,9 +79,9 @@ class Scene:
 
 
 @pytest.fixture
-async def scene(containers: ListeningContainers) -> AsyncIterator[Scene]:
+async def scene(containers: ListeningContainers) -> AsyncIterator[BypassNetwork]:
     with ExitStack() as stack:
-        scene = Scene(containers, stack)
+        scene = BypassNetwork(containers, stack)
         yield scene
         for task in scene.tasks:
             task.cancel()
@@ -109,7 +109,9 @@ async def assert_reset(client: socket.socket) -> None:
         await asyncio.to_thread(client.recv, 1)
 
 
-async def test_service_sees_the_callers_node_and_private_networks_hold(scene: Scene) -> None:
+async def test_service_sees_the_callers_node_and_private_networks_hold(
+    scene: BypassNetwork,
+) -> None:
     await load(scene.containers, BYPASSED)
     node_1, node_2 = scene.containers.layouts
     for caller, source in (
@@ -135,7 +137,7 @@ async def test_service_sees_the_callers_node_and_private_networks_hold(scene: Sc
 
 
 async def test_refused_connection_reaches_the_proxy_but_a_reset_reaches_the_client(
-    scene: Scene,
+    scene: BypassNetwork,
 ) -> None:
     await load(scene.containers, BYPASSED)
     client, accepted = scene.connect_to_replica()
@@ -148,7 +150,7 @@ async def test_refused_connection_reaches_the_proxy_but_a_reset_reaches_the_clie
     assert_round_trip(scene.connect(), scene.proxy)
 
 
-async def test_connections_keep_their_path_when_the_rules_change(scene: Scene) -> None:
+async def test_connections_keep_their_path_when_the_rules_change(scene: BypassNetwork) -> None:
     await ensure_service_nat(scene.layout, PROXIED)
     proxied = scene.connect(), scene.stack.enter_context(scene.proxy.accept()[0])
     await ensure_service_nat(scene.layout, BYPASSED, PROXIED)
@@ -162,7 +164,7 @@ async def test_connections_keep_their_path_when_the_rules_change(scene: Scene) -
     assert_round_trip(scene.connect(), scene.proxy)
 
 
-async def test_port_of_a_closed_connection_is_reusable_for_the_proxy(scene: Scene) -> None:
+async def test_port_of_a_closed_connection_is_reusable_for_the_proxy(scene: BypassNetwork) -> None:
     await ensure_service_nat(scene.layout, BYPASSED)
     client, accepted = scene.connect_to_replica()
     address = client.getsockname()
@@ -176,7 +178,7 @@ async def test_port_of_a_closed_connection_is_reusable_for_the_proxy(scene: Scen
     assert_round_trip(client, scene.proxy)
 
 
-async def test_draining_replica_is_busy_until_its_connection_closes(scene: Scene) -> None:
+async def test_draining_replica_is_busy_until_its_connection_closes(scene: BypassNetwork) -> None:
     controller = scene.start_controller()
     await apply(controller, "healthy")
     client, accepted = scene.connect_to_replica()
@@ -197,7 +199,7 @@ async def test_draining_replica_is_busy_until_its_connection_closes(scene: Scene
 
 @pytest.mark.parametrize("agent_restarts", [False, True])
 async def test_idle_connection_is_reset_when_its_replica_is_lost(
-    scene: Scene, agent_restarts: bool
+    scene: BypassNetwork, agent_restarts: bool
 ) -> None:
     controller = scene.start_controller()
     await apply(controller, "healthy")
@@ -207,7 +209,7 @@ async def test_idle_connection_is_reset_when_its_replica_is_lost(
     await assert_reset(client)
 
 
-async def test_connection_to_a_silent_node_is_reset_without_a_leader(scene: Scene) -> None:
+async def test_connection_to_a_silent_node_is_reset_without_a_leader(scene: BypassNetwork) -> None:
     await ensure_service_nat(scene.layout, BYPASSED)
     client, _ = scene.connect_to_replica()
     tracker = BypassConnectionTracker(scene.layout, unreachable_timeout_s=0.1)
@@ -216,7 +218,7 @@ async def test_connection_to_a_silent_node_is_reset_without_a_leader(scene: Scen
     await assert_reset(client)
 
 
-async def test_keepalive_probe_renews_an_idle_connection(scene: Scene) -> None:
+async def test_keepalive_probe_renews_an_idle_connection(scene: BypassNetwork) -> None:
     await ensure_service_nat(scene.layout, BYPASSED)
     setting = "net/netfilter/nf_conntrack_tcp_timeout_established"
     write_sysctl(scene.layout.node_netns, setting, 600)
@@ -233,7 +235,7 @@ async def test_keepalive_probe_renews_an_idle_connection(scene: Scene) -> None:
 
 
 async def test_bypass_that_cannot_be_removed_is_an_error_of_the_edge(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
+    scene: BypassNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     controller = scene.start_controller()
     await apply(controller, "healthy")

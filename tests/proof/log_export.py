@@ -66,14 +66,14 @@ def receiver_program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return program
 
 
-class Receiver:
+class OtlpReceiver:
     """The receiver as a process outside the cluster, and the lines that it has decoded."""
 
     def __init__(self, program: Path, max_body_bytes: int = MAX_BODY_BYTES) -> None:
         self._argv = (program, f"127.0.0.1:{free_port()}", str(max_body_bytes))
         self.block = f'log_export "out" {{ url = "http://{self._argv[1]}"; access = true }}\n'
         self.lines: dict[str, dict[int, str]] = defaultdict(dict)
-        """By instance and time. A repeated line replaces itself."""
+        """The received lines, by allocation and timestamp. A line sent twice is stored once."""
         self.resources: dict[str, dict[str, str]] = {}
         self.streams: dict[str, str] = {}
 
@@ -147,7 +147,7 @@ async def test_no_line_is_missing_after_an_outage_restarts_and_a_lost_quorum(
     tmp_path: Path, registry: str, receiver_program: Path
 ) -> None:
     push_image(f"http://{registry}", "shell", "v1", shell_image())
-    receiver = Receiver(receiver_program)
+    receiver = OtlpReceiver(receiver_program)
     services = TICKER.format(name="web", replicas=3) + TICKER.format(name="old", replicas=1)
     async with run_cluster(tmp_path / "dev", registry) as cluster:
         async with receiver.run():
@@ -199,7 +199,7 @@ async def test_stalled_receiver_blocks_no_container_and_rotated_lines_are_counte
     tmp_path: Path, registry: str, receiver_program: Path
 ) -> None:
     """The receiver also has a size limit below that of a full batch."""
-    receiver, count = Receiver(receiver_program, max_body_bytes=300_000), 700_000
+    receiver, count = OtlpReceiver(receiver_program, max_body_bytes=300_000), 700_000
     loud = (
         f'service "loud" {{ image = "REG/web:v1"; port = 8080; env {{ LOG_LINES = "{count}" }} }}'
     )

@@ -30,7 +30,7 @@ service "caller" {
 """
 
 
-class Scene:
+class ServiceNameCluster:
     """A cluster with the service `db`, and a caller on each machine."""
 
     def __init__(self, machines: LabCluster) -> None:
@@ -84,7 +84,7 @@ class Scene:
 def test_calls_by_name_survive_changes_and_end_when_the_node_fails(
     make_machines: LabClusterFactory,
 ) -> None:
-    scene = Scene(machines := make_machines(3))
+    scene = ServiceNameCluster(machines := make_machines(3))
     scene.wait_for_bypass()
     with scene.expect_no_failure("recreate"):
         machines.deploy_successfully(1, MANIFEST % ("recreate", 'STEP = "second"'))

@@ -68,7 +68,9 @@ def _visit(address: str = ADDRESS) -> str:
 
 
 def _wait_for_traffic(guest: Guest) -> None:
-    """Wait for outbound traffic and for visitors, and check that nothing else is forwarded."""
+    """Wait until a container can connect out and the ingress answers on IPv4 and IPv6. Then check
+    that the server does not forward a neighbouring machine's traffic.
+    """
     for command in (_fetch_from_container("web"), _visit(), _visit("[2001:db8::1]")):
         guest.wait_until(command)
     assert not guest.succeeds(_fetch_from("neighbour", OUTSIDE_URL))

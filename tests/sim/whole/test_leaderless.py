@@ -33,7 +33,7 @@ LONGER_THAN_ANY_WAIT_S = local_restarts.STARTUP_WAIT_S + 2
 
 
 @dataclass
-class Scene:
+class DeployedService:
     """A deployed service, and one of its allocations: on a follower, if it has one there."""
 
     recorder: stories.StoryRecorder
@@ -77,14 +77,14 @@ class Scene:
         return self.recorder.world.now_s - started_s
 
 
-def play(story: Callable[[Scene], None], spec: ServiceSpec = WEB) -> None:
+def play(story: Callable[[DeployedService], None], spec: ServiceSpec = WEB) -> None:
     def run(recorder: stories.StoryRecorder) -> None:
         recorder.deploy("the service", spec)
         recorder.wait_for_deploys()
         world = recorder.world
         allocs = world.cluster_invariants.newest.allocations.values()
         alloc = min(allocs, key=lambda alloc: world.all_nodes[alloc.node].leads)
-        scene = Scene(recorder, world.all_nodes[alloc.node], alloc.id)
+        scene = DeployedService(recorder, world.all_nodes[alloc.node], alloc.id)
         scene.advance(2)
         story(scene)
 
@@ -92,7 +92,7 @@ def play(story: Callable[[Scene], None], spec: ServiceSpec = WEB) -> None:
 
 
 def test_crashes_back_off_and_are_recorded_when_the_leader_returns() -> None:
-    def story(scene: Scene) -> None:
+    def story(scene: DeployedService) -> None:
         scene.lose_quorum()
         scene.advance(LONGER_THAN_ANY_WAIT_S)
         waits_s = []
@@ -119,7 +119,7 @@ def test_crashes_back_off_and_are_recorded_when_the_leader_returns() -> None:
 
 
 def test_reboot_starts_the_service_and_leader_waits_until_it_is_healthy() -> None:
-    def story(scene: Scene) -> None:
+    def story(scene: DeployedService) -> None:
         scene.lose_quorum()
         reboot(scene.recorder.world, scene.node)
         assert scene.wait_for_container() >= local_restarts.STARTUP_WAIT_S
@@ -133,24 +133,24 @@ def test_reboot_starts_the_service_and_leader_waits_until_it_is_healthy() -> Non
     play(story, DB)
 
 
-def _lose_election(scene: Scene) -> None:
+def _lose_election(scene: DeployedService) -> None:
     scene.recorder.world.kill(scene.recorder.wait_for_leader())
 
 
-def _fill_disk(scene: Scene) -> None:
+def _fill_disk(scene: DeployedService) -> None:
     scene.node.disk.full = True
     scene.node.close()
 
 
-def _lose_raft_traffic(scene: Scene) -> None:
+def _lose_raft_traffic(scene: DeployedService) -> None:
     cut_off(scene.recorder.world, scene.node, raft=True, agents=False)
 
 
 @pytest.mark.parametrize("fault", [_lose_election, _fill_disk, _lose_raft_traffic])
 def test_node_leaves_restarts_to_a_leader_that_reaches_its_agent(
-    fault: Callable[[Scene], None],
+    fault: Callable[[DeployedService], None],
 ) -> None:
-    def story(scene: Scene) -> None:
+    def story(scene: DeployedService) -> None:
         scene.advance(local_restarts.STARTUP_WAIT_S)
         fault(scene)
         for _ in range(2):
@@ -165,7 +165,7 @@ def test_node_leaves_restarts_to_a_leader_that_reaches_its_agent(
     play(story)
 
 
-def stop_unknown_to_the_local_log(scene: Scene) -> None:
+def stop_unknown_to_the_local_log(scene: DeployedService) -> None:
     """Stop an allocation whose node receives no log entries, and cut the power during the stop."""
     world = scene.recorder.world
     _lose_raft_traffic(scene)
@@ -179,7 +179,7 @@ def stop_unknown_to_the_local_log(scene: Scene) -> None:
     assert scene.container is None
 
 
-def reboot_during_deploy(scene: Scene) -> None:
+def reboot_during_deploy(scene: DeployedService) -> None:
     scene.recorder.deploy("a new version", replace(WEB, user="7", bake_ms=60_000))
     scene.recorder.until(lambda: len(scene.node.containers.by_alloc) == 2)
     scene.advance(2)
@@ -189,7 +189,7 @@ def reboot_during_deploy(scene: Scene) -> None:
     assert list(scene.node.containers.by_alloc) == [scene.alloc]
 
 
-def reboot_stays_down(scene: Scene) -> None:
+def reboot_stays_down(scene: DeployedService) -> None:
     scene.lose_quorum()
     reboot(scene.recorder.world, scene.node)
     scene.advance(LONGER_THAN_ANY_WAIT_S)
@@ -209,7 +209,7 @@ def test_singleton_is_not_started_without_a_leader() -> None:
 
 
 def test_node_whose_log_lost_its_last_state_starts_and_routes_nothing() -> None:
-    def story(scene: Scene) -> None:
+    def story(scene: DeployedService) -> None:
         position = scene.node.process.position
         position.path.write_bytes(struct.pack("<qq", position.index + 5, position.time_ms))
         scene.node.restart_records.sync(position.path)
@@ -220,7 +220,7 @@ def test_node_whose_log_lost_its_last_state_starts_and_routes_nothing() -> None:
 
 
 def test_allocation_is_not_started_on_a_volume_that_is_moving_or_being_restored() -> None:
-    def story(scene: Scene) -> None:
+    def story(scene: DeployedService) -> None:
         build = partial(local_restarts.build_local_start_request, alloc=scene.record, term=1)
         assert build(scene.state) is not None
         moving = replace(scene.state.volumes["db"], move=VolumeMove(to="n9", folder="db.2"))
@@ -236,7 +236,7 @@ def test_restarts_are_not_recorded_while_a_node_cannot_read_the_entry(
 ) -> None:
     monkeypatch.setattr(c.RecordLocalRestarts, "__since__", 1_000)
 
-    def story(scene: Scene) -> None:
+    def story(scene: DeployedService) -> None:
         scene.lose_quorum()
         scene.exit_container()
         scene.wait_for_container()
@@ -282,7 +282,7 @@ async def _skip_sync(_self: RestartRecordSyncer, _alloc: str) -> None:
 def test_simulation_detects_mutant(
     monkeypatch: pytest.MonkeyPatch,
     mutation: tuple[object, str, object],
-    story: Callable[[Scene], None],
+    story: Callable[[DeployedService], None],
     noticed: str,
 ) -> None:
     monkeypatch.setattr(*mutation)

@@ -14,7 +14,7 @@ RESYNC_INTERVAL_S = 10.0
 
 
 class HealingWorklist:
-    """The allocations and services that have changed since they were last found in order.
+    """The allocations and services that the healing loop must examine, because they changed.
 
     The loop removes an entry once it needs nothing. So the reports of a deploy do not make it
     examine all the other allocations again.
