@@ -121,14 +121,33 @@ def create_socket_in_namespace(
     Do not call this in a node's main thread: `/proc/self/net` shows that thread's namespace to all
     others. Raises `NetworkSetupError` if the namespace does not exist or cannot be entered.
     """
+    return create_sockets_in_namespace(netns_path, 1, family, kind, protocol)[0]
+
+
+def create_sockets_in_namespace(
+    netns_path: str, count: int, family: int, kind: int, protocol: int = 0
+) -> list[socket.socket]:
+    """Create `count` sockets like `create_socket_in_namespace`, or none if that fails."""
+
+    def create() -> list[socket.socket]:
+        sockets: list[socket.socket] = []
+        try:
+            while len(sockets) < count:
+                sockets.append(socket.socket(family, kind, protocol))
+        except OSError:
+            for sock in sockets:
+                sock.close()
+            raise
+        return sockets
+
     path = Path(netns_path)
     origin = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
         if _libc.setns(origin, _CLONE_NEWNET):  # the thread would have no permission to return
-            return run_in_namespace(path, lambda: socket.socket(family, kind, protocol))
+            return run_in_namespace(path, create)
         try:
             _enter_namespace(path)
-            return socket.socket(family, kind, protocol)
+            return create()
         finally:
             if _libc.setns(origin, _CLONE_NEWNET):
                 raise _error_from_errno("cannot leave the network namespace", path)

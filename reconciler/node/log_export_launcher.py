@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from reconciler.executor.agent.health_probes import open_probe_socket
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.rpc.messages import LogExportReport
 from reconciler.fsm.state_records import Secret
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.net.probe_sockets import open_probe_socket
 from reconciler.node.config import NodeConfig
 from reconciler.util.clock import Clock
 

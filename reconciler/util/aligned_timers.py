@@ -7,6 +7,8 @@ import asyncio
 TICK_S = 2.0
 """The shortest interval of an idle node's periodic work."""
 MIN_ALIGNED_DELAY_S = 10.0
+FINE_TICK_S, MIN_FINE_ALIGNED_DELAY_S = 0.125, 1.0
+"""The same for frequent work, of which one wake-up must not collect too much."""
 EARLY_WAKE_UP_S = 0.001
 """A timer may fire this much too early. The same tick must not be waited for again."""
 
@@ -35,3 +37,12 @@ def shorten_to_tick(delay_s: float) -> float:
     if delay_s < MIN_ALIGNED_DELAY_S or delay_s % TICK_S:
         return delay_s
     return delay_s - TICK_S + time_to_next_tick_s(TICK_S)
+
+
+def shorten_to_any_tick(delay_s: float) -> float:
+    """Shorten a delay like `shorten_to_tick`, or by less than FINE_TICK_S if only that fits."""
+    if delay_s >= MIN_ALIGNED_DELAY_S and not delay_s % TICK_S:
+        return shorten_to_tick(delay_s)
+    if delay_s < MIN_FINE_ALIGNED_DELAY_S or delay_s % FINE_TICK_S:
+        return delay_s
+    return delay_s - FINE_TICK_S + time_to_next_tick_s(FINE_TICK_S)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from reconciler.util.aligned_timers import shorten_to_tick, time_to_next_tick_s
+from reconciler.util.aligned_timers import shorten_to_any_tick, shorten_to_tick, time_to_next_tick_s
 
 
 @pytest.mark.parametrize(
@@ -27,4 +27,16 @@ async def test_delay_is_shortened_only_if_the_period_stays_the_same(
     with monkeypatch.context() as patch:
         patch.setattr(asyncio.get_running_loop(), "time", lambda: 100.5)
         shortened_s = shorten_to_tick(delay_s)
+    assert shortened_s == pytest.approx(expected_s)
+
+
+@pytest.mark.parametrize(
+    ("delay_s", "expected_s"), [(10.0, 9.4), (15.0, 14.9), (1.0, 0.9), (1.1, 1.1), (0.5, 0.5)]
+)
+async def test_delay_that_fits_no_long_tick_ends_on_a_fine_one(
+    monkeypatch: pytest.MonkeyPatch, delay_s: float, expected_s: float
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio.get_running_loop(), "time", lambda: 100.6)
+        shortened_s = shorten_to_any_tick(delay_s)
     assert shortened_s == pytest.approx(expected_s)

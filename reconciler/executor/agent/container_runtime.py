@@ -23,11 +23,7 @@ from reconciler.executor.agent.container_runtime_interface import (
     ExistingContainer,
 )
 from reconciler.executor.agent.exec import ExecSessionManager
-from reconciler.executor.agent.health_probes import (
-    ProbeTarget,
-    ResourceLimitViolationCounts,
-    open_probe_socket,
-)
+from reconciler.executor.agent.health_probes import ProbeTarget, ResourceLimitViolationCounts
 from reconciler.executor.agent.host_directory_mounts import HostDirectoryChecker
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.volumes import (
@@ -85,6 +81,7 @@ from reconciler.fsm.secret_encryption import decrypt_secret_value
 from reconciler.language.spec import ExtraHostsEntry
 from reconciler.net import network_namespace_setup
 from reconciler.net.netns import NodeNetworkLayout
+from reconciler.net.probe_sockets import open_probe_socket
 from reconciler.oci.registry_session import ImagePullError
 from reconciler.util.processes import process_age_s
 from reconciler.versioned_structs import copy_shared_fields

@@ -14,7 +14,6 @@ import os
 import re
 import socket
 from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache
 from typing import assert_never
 from urllib.parse import quote, urljoin, urlsplit
@@ -25,7 +24,6 @@ from msgspec.structs import replace
 
 from reconciler.errors import printable
 from reconciler.executor.rpc.messages import ProbeConfig
-from reconciler.net.netns import create_socket_in_namespace
 from reconciler.util.event_loop_stalls import timeout_excluding_stalls
 
 INITIAL_PROBE_TIMES_MS = (50, 100, 200, 400)
@@ -70,22 +68,10 @@ _REJECTION_STATUSES = (400, 403, 421)
 _SAFE_PATH_CHARS = "/?%:@!$&'()*+,;=~"
 _NODE_RESOURCE_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
-_SOCKET_THREAD = ThreadPoolExecutor(1, "probe")
-"""In the loop's shared pool, a probe would queue behind log reads and other slow jobs."""
-
 MakeSocket = Callable[[], Awaitable[socket.socket]]
 RunCommand = Callable[[tuple[str, ...], float], Awaitable[tuple[int, str]]]
 ListenAddresses = tuple[tuple[str, int], ...]
 """The addresses and ports on which a container accepts TCP connections."""
-
-
-async def open_probe_socket(netns_path: str) -> socket.socket:
-    """Create a non-blocking TCP socket in a network namespace."""
-    sock = await asyncio.get_running_loop().run_in_executor(
-        _SOCKET_THREAD, create_socket_in_namespace, netns_path, socket.AF_INET, socket.SOCK_STREAM
-    )
-    sock.setblocking(False)
-    return sock
 
 
 async def _unknown_listeners() -> None:
@@ -226,11 +212,27 @@ def _describe_command(probe: ProbeConfig) -> str:
 async def _connect(target: ProbeTarget) -> socket.socket:
     sock = await target.make_socket()
     try:
-        await asyncio.get_running_loop().sock_connect(sock, (target.address, target.port))
+        address = target.address, target.port
+        if target.can_poll_port:
+            await _connect_local(sock, address)
+        else:
+            await asyncio.get_running_loop().sock_connect(sock, address)
     except BaseException:
         sock.close()
         raise
     return sock
+
+
+async def _connect_local(sock: socket.socket, address: tuple[str, int | None]) -> None:
+    """Connect without a turn of the event loop if possible. Raises OSError.
+
+    On the local bridge, the handshake is usually complete when the first call returns. The second
+    call then succeeds, and otherwise waits as usual.
+    """
+    try:
+        sock.connect(address)
+    except BlockingIOError:
+        await asyncio.get_running_loop().sock_connect(sock, address)
 
 
 async def _probe_tcp(target: ProbeTarget) -> ProbeResult:
@@ -292,7 +294,7 @@ class _ProbeResponse(msgspec.Struct, frozen=True):
 async def _probe_http(target: ProbeTarget, path: str, host: str, *, first: bool) -> ProbeResult:
     """Send a GET for `host` and follow its redirects. A redirect to another host passes."""
     host = host or f"{target.address}:{target.port}"
-    name, address, request_path = urlsplit(f"//{host}").hostname, f"http://{host}{path}", path
+    address, request_path = f"http://{host}{path}", path
     for _ in range(1 + MAX_REDIRECTS):
         response = await _get(
             target, request_path, host, https=address.startswith("https:"), first=first
@@ -307,7 +309,7 @@ async def _probe_http(target: ProbeTarget, path: str, host: str, *, first: bool)
             parts = urlsplit(address)
         except ValueError:
             return ProbeResult(False, f"{message}, a redirect to an invalid URL")
-        if parts.hostname != name:
+        if parts.hostname != urlsplit(f"//{host}").hostname:
             return ProbeResult(True, f"{message}, a redirect to another host")
         request_path = quote(
             f"{parts.path or '/'}{'?' * bool(parts.query)}{parts.query}", safe=_SAFE_PATH_CHARS

@@ -6,16 +6,12 @@ import asyncio
 from functools import partial
 from typing import assert_never
 
-from reconciler.executor.agent.health_probes import (
-    MakeSocket,
-    ProbeTarget,
-    open_probe_socket,
-    run_probe,
-)
+from reconciler.executor.agent.health_probes import MakeSocket, ProbeTarget, run_probe
 from reconciler.executor.leader.container_start_request import build_health_probe
 from reconciler.executor.leader.deploy.stage_context import ConfirmHealth
 from reconciler.fsm.state_records import Allocation
 from reconciler.language.spec import ServiceSpec
+from reconciler.net.probe_sockets import open_probe_socket
 from reconciler.util.event_loop_stalls import timeout_excluding_stalls
 
 CONNECT_TIMEOUT_S = 2.0
