@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
+from operator import attrgetter
 from typing import Literal
 
 import msgspec
@@ -238,7 +239,7 @@ def make_deploy_plan(
         ],
         state,
     )
-    live = live_allocations(state)
+    live = live_allocations(state, {change_diff.service for change_diff in diffs})
     after = {
         change_diff.service: change_diff.spec
         for change_diff in diffs
@@ -318,15 +319,15 @@ def make_deploy_plan(
     )
 
 
-def live_allocations(state: State) -> dict[str, tuple[Allocation, ...]]:
-    """Return each service's allocations that belong to its live revision and have not ended, sorted
-    by replica slot.
+def live_allocations(state: State, services: Set[str]) -> dict[str, tuple[Allocation, ...]]:
+    """Return the allocations of each of `services` that belong to its live revision and have not
+    ended, sorted by replica slot.
 
     This takes one pass over the state.
     """
     by_service: dict[str, list[Allocation]] = {}
     for alloc in state.allocations.values():
-        if alloc.live and alloc.status not in ENDED_STATUSES:
+        if alloc.service in services and alloc.live and alloc.status not in ENDED_STATUSES:
             by_service.setdefault(alloc.service, []).append(alloc)
     return {
         name: tuple(sorted(allocs, key=lambda a: (a.slot, a.id)))
@@ -796,9 +797,11 @@ def find_dependency_cycle(
     """Return a dependency cycle among `specs` and the live services, such as `("a", "b", "a")`, or
     ().
     """
+    # A workload without dependencies cannot be a part of a cycle.
+    dependents = {spec.name for spec in filter(attrgetter("depends_on"), state.specs.values())}
     graph = {
         name: spec.depends_on
-        for name in sorted(state.services)
+        for name in sorted(dependents)
         if name not in removed and (spec := state.live_spec(name)) is not None
     }
     graph |= {spec.name: spec.depends_on for spec in specs}
@@ -811,6 +814,8 @@ def broken_dependency_warnings(
     """Return warnings for services that keep running while a dependency is removed or changes its
     port.
     """
+    if not removed and not any(_has_port_changed(state.live_spec(s.name), s) for s in specs):
+        return ()
     before = {name: state.live_spec(name) for name in sorted(state.services)}
     after = before | {spec.name: spec for spec in specs}
     warnings: list[str] = []

@@ -193,6 +193,8 @@ def check_route_conflicts(
 
     `removed` are the services that the deploy removes.
     """
+    if not any(spec.routes or spec.listens for spec in specs):
+        return
     excluded = {*removed, *(spec.name for spec in specs)}
     claimed: dict[object, Service] = {}
     for name, service in sorted(state.services.items()):
@@ -223,6 +225,8 @@ def check_route_conflicts(
 
 def _check_certificates(specs: Sequence[ServiceSpec], state: State, excluded: Set[str]) -> None:
     """Reject a second certificate for a host, even if its paths belong to different services."""
+    if not any(route.tls_secret for spec in specs for route in spec.routes):
+        return
     claimed: dict[str, tuple[str, str]] = {}
     for name in sorted(state.services.keys() - excluded):
         spec = state.live_spec(name)

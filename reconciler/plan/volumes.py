@@ -144,6 +144,8 @@ def check_volume_conflicts(
     shared. `removed` are the services that the deploy removes.
     """
     specs = list(specs)
+    if not any(map(persistent_volumes, specs)):
+        return
     excluded = {*removed, *(spec.name for spec in specs)}
     claimed = {
         volume.name: (name, volume)

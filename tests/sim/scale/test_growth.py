@@ -18,7 +18,7 @@ from tests.sim.scale.growth import (
 from tests.sim.scale.meter import CostMeter
 from tests.sim.whole.world import member
 
-MAX_LINES_PER_OTHER_SERVICE = {"leader": 270, "apply": 25, "edge": 3}
+MAX_LINES_PER_OTHER_SERVICE = {"leader": 160, "apply": 25, "edge": 3}
 """The executed lines that each running service may add to the deploy of another. Admission reads
 all services a few times; the loops that react to every entry and report must not.
 """
