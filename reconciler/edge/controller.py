@@ -12,6 +12,8 @@ import contextlib
 from collections.abc import Callable, Coroutine
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
+from itertools import chain, filterfalse
+from operator import attrgetter
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
@@ -33,6 +35,7 @@ from reconciler.edge.incremental_config import IncrementalEdgeConfig, has_same_n
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
     PublishedTcpUdpPort,
+    UpstreamCluster,
     acme_challenge_responses,
     exclude_endpoints_in_networks,
     service_spec_used_for_routing,
@@ -53,6 +56,7 @@ from reconciler.ledger.replicated_state import StateSource
 from reconciler.net.ipv6_addresses import list_ipv6_addresses
 from reconciler.pki.certificates import TlsIdentity
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
+from reconciler.util.sweeping_cache import SweepingCache
 
 if TYPE_CHECKING:
     from reconciler.edge.dns.process_control import DnsProcess
@@ -123,6 +127,7 @@ class EdgeController:
         self._confirmed_index = 0
         self._delayed_report: asyncio.TimerHandle | None = None
         self._busy_ips: frozenset[str] = frozenset()
+        self._drain_cache = SweepingCache(_list_draining_endpoints)
         self._draining: dict[tuple[str, int], str] = {}
         self._error = ""
         self._envoy_error = ""
@@ -355,7 +360,7 @@ class EdgeController:
             self._ipv6.record_rejections(publication.nacks)
 
     def _build_resources(self, state: State) -> XdsResources:
-        new_services = (service for service in state.services.values() if not service.live)
+        new_services = filterfalse(attrgetter("live"), state.services.values())
         specs = (service_spec_used_for_routing(state, service) for service in new_services)
         resources = self._builder.build(self._table, filter(None, specs))
         return self._ipv6.add_to(resources, self._table.ports)
@@ -391,12 +396,7 @@ class EdgeController:
 
     def _mark_drains(self) -> None:
         """Record the draining endpoints. A newly draining one counts as busy until it is polled."""
-        draining = {
-            (endpoint.ip, endpoint.port): cluster.service
-            for cluster in self._table.clusters
-            for endpoint in cluster.endpoints
-            if endpoint.draining
-        }
+        draining = dict(chain.from_iterable(self._drain_cache.get_all(self._table.clusters)))
         draining |= {
             (ip, port.target_port): service
             for port in self._current_and_moved_ports()
@@ -480,6 +480,13 @@ class EdgeController:
         if error != self._error:
             self._error = error
             self._on_change()
+
+
+def _list_draining_endpoints(cluster: UpstreamCluster) -> tuple[tuple[tuple[str, int], str], ...]:
+    """Return the address of each draining endpoint, with the name of its service."""
+    return tuple(
+        ((item.ip, item.port), cluster.service) for item in cluster.endpoints if item.draining
+    )
 
 
 def _has_same_edge_inputs(a: State, b: State) -> bool:

@@ -1,29 +1,16 @@
-"""Decide which traffic to a service's address the kernel forwards, and keep its rules up to date.
-
-That is every port on which Envoy does not listen, and Envoy's TCP ports while it could neither try
-another replica nor make a connection wait.
-"""
+"""Keep the kernel's rules for the addresses of services up to date."""
 
 from __future__ import annotations
 
 import asyncio
 import shutil
-from collections import defaultdict
 from collections.abc import Callable, Set
-from ipaddress import IPv4Address, IPv4Network
 
 import structlog
 
 from reconciler.edge.bypass_tracker import BypassConnectionTracker
-from reconciler.edge.routing_table import (
-    EdgeRoutingTable,
-    UpstreamCluster,
-    UpstreamEndpoint,
-    allocation_endpoint_on_port,
-    can_receive_traffic_on_any_port,
-    exclude_endpoints_in_networks,
-    routable_endpoints,
-)
+from reconciler.edge.routing_table import EdgeRoutingTable
+from reconciler.edge.service_nat_builder import IncrementalServiceNat, build_service_nat
 from reconciler.errors import MillError
 from reconciler.fsm.state import State
 from reconciler.net.netns import NodeNetworkLayout
@@ -34,83 +21,11 @@ from reconciler.net.service_nat import (
     has_removed_backends,
 )
 
+__all__ = ["ServiceNatController", "build_service_nat"]
+
 log = structlog.get_logger()
 
 RETRY_DELAY_S = 5.0
-
-
-def build_service_nat(
-    state: State, table: EdgeRoutingTable, avoided_networks: frozenset[str] = frozenset()
-) -> ServiceNat:
-    """Compute the NAT rules that forward each service's virtual IP address to its containers.
-
-    The rules match `table`, which Envoy serves for `state`. Services without a `port` are not in
-    the table. Their allocations are chosen by the same rules.
-    """
-    if not can_receive_traffic_on_any_port(state):
-        return ServiceNat()
-    workers: dict[str, list[UpstreamEndpoint]] = defaultdict(list)
-    for alloc in state.allocations.values():
-        if alloc.port is None and (endpoint := allocation_endpoint_on_port(state, alloc, 0)):
-            workers[alloc.service].append(endpoint)
-    worker_table = EdgeRoutingTable(
-        tuple(UpstreamCluster(name, routable_endpoints(items)) for name, items in workers.items())
-    )
-    backends = {}
-    for cluster in (
-        *exclude_endpoints_in_networks(worker_table, avoided_networks).clusters,
-        *table.clusters,
-    ):
-        addresses = tuple(endpoint.ip for endpoint in cluster.endpoints if not endpoint.draining)
-        if addresses and (service := state.services.get(cluster.service)):
-            backends[service.vip] = addresses
-    if not backends:
-        return ServiceNat()
-    proxied: set[tuple[str, str, int]] = {(item.ip, "tcp", item.port) for item in table.addresses}
-    proxied.update((port.vip, port.protocol, port.target_port) for port in table.ports)
-    bypassed = _find_bypassed_ports(table, avoided_networks)
-    return ServiceNat(
-        backends,
-        frozenset(entry for entry in proxied if entry[0] in backends),
-        frozenset(entry for entry in bypassed if entry[0] in backends),
-    )
-
-
-def _find_bypassed_ports(
-    table: EdgeRoutingTable, avoided_networks: frozenset[str]
-) -> set[tuple[str, int]]:
-    """Return the service addresses and TCP ports for which Envoy would only copy bytes.
-
-    A deploy by itself is no reason to use Envoy: the connection pools that its containers open
-    would stay there for as long as they run.
-    """
-    avoided = [IPv4Network(network) for network in avoided_networks]
-    only_endpoints = {}
-    for cluster in table.clusters:
-        serving = [endpoint for endpoint in cluster.endpoints if not endpoint.draining]
-        if (
-            len(serving) == 1
-            and not cluster.held
-            and not any(IPv4Address(serving[0].ip) in network for network in avoided)
-        ):
-            only_endpoints[cluster.service] = serving[0]
-    # Envoy adds the PROXY header, and maps the port while a deploy changes it.
-    rewritten = {
-        (port.vip, port.target_port)
-        for port in table.ports
-        if port.protocol == "tcp" and port.proxy_protocol
-    }
-    candidates = {
-        (port.vip, port.target_port)
-        for port in table.ports
-        if port.protocol == "tcp" and port.service in only_endpoints
-    }
-    for address in table.addresses:
-        if endpoint := only_endpoints.get(address.service):
-            (candidates if endpoint.port == address.port else rewritten).add(
-                (address.ip, address.port)
-            )
-    return candidates - rewritten
 
 
 class ServiceNatController:
@@ -124,6 +39,7 @@ class ServiceNatController:
     def __init__(self, layout: NodeNetworkLayout, on_change: Callable[[], None]) -> None:
         self._layout = layout
         self._on_change = on_change
+        self._builder = IncrementalServiceNat()
         self._desired = ServiceNat()
         self._applied: ServiceNat | None = None  # an earlier process may have left rules
         self._last_loaded = ServiceNat()  # a failed transaction leaves these rules in place
@@ -154,7 +70,7 @@ class ServiceNatController:
         """Load the NAT rules that match Envoy's `table` into the kernel, if they have changed.
         `run` retries after a failure.
         """
-        self._desired = nat = build_service_nat(state, table, avoided_networks)
+        self._desired = nat = self._builder.update(state, table, avoided_networks)
         self._inputs = state, avoided_networks
         # nftables is optional for `mill dev`, which reports once that it is missing.
         if nat != self._applied and not self.warning and shutil.which("nft"):

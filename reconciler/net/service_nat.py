@@ -14,6 +14,9 @@ import ipaddress
 import socket
 import struct
 from collections.abc import Iterable
+from functools import cached_property
+from itertools import filterfalse
+from operator import itemgetter
 
 import msgspec
 
@@ -53,7 +56,7 @@ _CONNTRACK_SYSCTLS = {
 }
 
 
-class ServiceNat(msgspec.Struct, frozen=True):
+class ServiceNat(msgspec.Struct, frozen=True, dict=True):
     """The DNAT configuration with which a node maps services' virtual IPs to container addresses.
 
     `backends`: the allocation addresses behind each service address; never empty. `proxied`: the
@@ -66,10 +69,27 @@ class ServiceNat(msgspec.Struct, frozen=True):
     proxied: frozenset[tuple[str, str, int]] = frozenset()
     bypassed: frozenset[tuple[str, int]] = frozenset()
 
-    @property
+    @cached_property
     def bypass_backends(self) -> frozenset[str]:
         """The allocation addresses that get connections which bypass Envoy."""
-        return frozenset(self.backends[vip][0] for vip, _ in self.bypassed)
+        first = itemgetter(0)
+        return frozenset(map(first, map(self.backends.__getitem__, map(first, self.bypassed))))
+
+    def without(self, other: ServiceNat) -> ServiceNat:
+        """Return the entries that `other` lacks, or in which it has other backends."""
+        return ServiceNat(
+            dict(filterfalse(other.backends.items().__contains__, self.backends.items())),
+            self.proxied - other.proxied,
+            self.bypassed - other.bypassed,
+        )
+
+    def merged_with(self, other: ServiceNat) -> ServiceNat:
+        """Return the entries of both configurations."""
+        return ServiceNat(
+            self.backends | other.backends,
+            self.proxied | other.proxied,
+            self.bypassed | other.bypassed,
+        )
 
 
 async def ensure_service_nat(
@@ -87,8 +107,8 @@ async def ensure_service_nat(
                 update_set_elements,
                 layout.node_netns_path,
                 _TABLE_NAME,
-                _encode_elements(loaded),
-                _encode_elements(nat),
+                _encode_elements(loaded.without(nat)),
+                _encode_elements(nat.without(loaded)),
             )
             return
     await run_network_command(
@@ -117,7 +137,7 @@ def has_removed_backends(before: ServiceNat, after: ServiceNat) -> bool:
     """
     return any(
         not set(addresses).issubset(after.backends.get(vip, ()))
-        for vip, addresses in before.backends.items()
+        for vip, addresses in before.without(after).backends.items()
     )
 
 

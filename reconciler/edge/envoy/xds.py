@@ -20,6 +20,7 @@ import itertools
 import os
 import re
 from collections.abc import AsyncIterator, Mapping
+from operator import attrgetter, ne
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -298,11 +299,11 @@ class DeltaXdsStream:
 
     def _stale_names(self, kind: str, subscription: _Subscription) -> tuple[str, ...]:
         versions, desired = subscription.versions, self._desired.get(kind, {})
+        differs = map(ne, map(versions.get, desired), map(attrgetter("version"), desired.values()))
         new = (
             name
-            for name, packed in desired.items()
-            if versions.get(name) != packed.version
-            and not packed.is_already_served_by(versions.get(name))
+            for name in itertools.compress(desired, differs)
+            if not desired[name].is_already_served_by(versions.get(name))
         )
         if subscription.wildcard:
             return tuple(new)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Hashable, Iterable
+from itertools import chain, repeat
+from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple
 
 from google.protobuf import any_pb2
@@ -77,6 +79,7 @@ from reconciler.fsm.certificate_hosts import wildcard_name_covering_host
 from reconciler.language.spec import Route, ServiceSpec
 from reconciler.ledger.certificate_cache import CertificateWithHosts
 from reconciler.pki.certificates import TlsIdentity, certificate_dns_names
+from reconciler.util.sweeping_cache import SweepingCache
 
 _VirtualHostKey = tuple[HostRoutes, int, tuple[AcmeChallengeResponse, ...], bool]
 """The arguments of `virtual_host`, used as a cache key."""
@@ -121,6 +124,8 @@ class XdsResourceBuilder:
         self._host_cache: dict[_VirtualHostKey, bytes] = {}
         self._site_cache: dict[CertificateWithHosts, SerializedXdsResource] = {}
         """Hosts and sites have separate caches, because not every build visits them."""
+        self._cluster_cache = SweepingCache(self._service_clusters)
+        self._vip_listener_cache = SweepingCache(self._vip_listener)
         self._previous_cache: dict[Hashable, Any] = {}
         self._current_cache: dict[Hashable, Any] = {}
 
@@ -196,38 +201,43 @@ class XdsResourceBuilder:
                     targets.setdefault(auth.service, set()).add(("http", 0))
                 for service, _ in path.split:
                     targets.setdefault(service, set()).add((path.protocol, path.port))
-        for upstream in table.clusters:
-            before, unrouted = self._route_targets.get(upstream.service), set[_RouteTarget]()
+        clusters = dict(
+            zip(map(attrgetter("service"), table.clusters), table.clusters, strict=True)
+        )
+        unrouted: list[str] = []
+        for service, before in self._route_targets.items():
             if (
-                before
-                and before != targets.get(upstream.service)
-                and any(item.draining for item in upstream.endpoints)
+                before != targets.get(service)
+                and service in clusters
+                and any(item.draining for item in clusters[service].endpoints)
             ):
                 # The routes may be gone, but active requests are still counted in their cluster.
-                unrouted = before - targets.setdefault(upstream.service, set())
-                targets[upstream.service] |= unrouted
-            key = upstream, tuple(sorted(targets.get(upstream.service, ())))
-            for name, item, endpoints in self._memoize(
-                ("service", key), self._service_clusters, key
-            ):
-                resources[CDS][name], resources[EDS][name] = item, endpoints
-            for protocol, port in unrouted:
-                # Keep the endpoints that suit the old route. Envoy uses it until the new routes
-                # arrive, and for requests that are still waiting for `forward_auth`.
-                name = http_cluster_name(upstream.service, protocol, port)
-                resources[EDS][name] = self._endpoints.get(name, resources[EDS][name])
+                current = targets.setdefault(service, set())
+                unrouted += [http_cluster_name(service, *target) for target in before - current]
+                current |= before
+        ordered = {service: tuple(sorted(items)) for service, items in targets.items()}
+        keys = list(zip(clusters.values(), map(ordered.get, clusters, repeat(())), strict=True))
+        rows = list(chain.from_iterable(self._cluster_cache.get_all(keys)))
+        resources[CDS].update(map(itemgetter(0, 1), rows))
+        resources[EDS].update(map(itemgetter(0, 2), rows))
+        for name in unrouted:
+            # Keep the endpoints that suit the old route. Envoy uses it until the new routes
+            # arrive, and for requests that are still waiting for `forward_auth`.
+            resources[EDS][name] = self._endpoints.get(name, resources[EDS][name])
         self._route_targets, self._endpoints = targets, resources[EDS]
-        self._add_raw_ports(table, resources)
+        self._add_raw_ports(table, clusters, resources)
 
     def _add_raw_ports(
-        self, table: EdgeRoutingTable, resources: dict[str, dict[str, SerializedXdsResource]]
+        self,
+        table: EdgeRoutingTable,
+        clusters: dict[str, UpstreamCluster],
+        resources: dict[str, dict[str, SerializedXdsResource]],
     ) -> None:
         """Add the cluster and endpoints of each raw port.
 
         A port that has moved keeps its previous target's draining endpoints, so that Envoy still
         counts their connections.
         """
-        clusters = {upstream.service: upstream for upstream in table.clusters}
         current = {raw_port_resource_name(port): port for port in table.ports}
         draining: dict[str, list[UpstreamEndpoint]] = {}
         moved = {}
@@ -334,10 +344,7 @@ class XdsResourceBuilder:
                 listeners[HTTP3_LISTENER] = self._pack_cached(
                     LDS, (HTTP3_LISTENER, *chain_key), self._http3_listener
                 )
-        for address in table.addresses:
-            listeners[virtual_ip_listener_name(address)] = self._pack_cached(
-                LDS, address, self._vip_listener
-            )
+        listeners.update(self._vip_listener_cache.get_all(table.addresses))
         for port in table.ports:
             if port.open:
                 listeners[raw_port_resource_name(port)] = self._pack_cached(
@@ -368,8 +375,9 @@ class XdsResourceBuilder:
     def _http3_listener(self, key: tuple[str, str, ChainAssignments]) -> bytes:
         return build_http3_listener(self._ingress, *key[1:])
 
-    def _vip_listener(self, address: VirtualAddress) -> Any:
-        return build_virtual_ip_listener(address, exclusive=self._exclusive)
+    def _vip_listener(self, address: VirtualAddress) -> tuple[str, SerializedXdsResource]:
+        listener = build_virtual_ip_listener(address, exclusive=self._exclusive)
+        return virtual_ip_listener_name(address), serialize_xds_resource(LDS, listener)
 
     def _port_listener(self, port: PublishedTcpUdpPort) -> Any:
         return build_raw_port_external_listener(port, self._ingress)
