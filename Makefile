@@ -10,7 +10,7 @@
 # make test      run the checks and all tests, including those with real containers
 # make bench     run the benchmarks and compare with similar tools
 # make soak      run the long soak tests; only some of them: make soak PARTS="disk vm"
-# make envoy-module  recompile the Envoy module; run it after changing reconciler/edge/envoy/http1_fixup.c
+# make envoy-module  recompile the Envoy modules; run it after changing a C file in reconciler/edge/envoy
 # make docs      build the manual as a site in build/site
 # make screenshots  regenerate the manual's screenshots of the web UI
 # make clean     remove .venv, build output and caches
@@ -91,11 +91,11 @@ soak-mutants: $(STAMP)
 ZIG := .venv/ziglang==0.17.0
 envoy-module: $(STAMP)
 	@[ -d $(ZIG) ] || $(BIN)/pip install -qq --disable-pip-version-check --no-deps --target $(ZIG) $(notdir $(ZIG))
-	@cd reconciler/edge/envoy && for machine in x86_64 aarch64; do \
+	@cd reconciler/edge/envoy && for module in header_scan http1_fixup; do for machine in x86_64 aarch64; do \
 	  ../../../$(ZIG)/ziglang/zig cc -target $$machine-linux-none -c -fPIC -O2 -fno-stack-protector -Wall -Wextra \
-	    -Wno-unused-parameter -DSOURCE="\"$$(sha256sum < http1_fixup.c | cut -d ' ' -f 1)\"" -o ../../../$(ZIG)/http1_fixup.o http1_fixup.c && \
-	  ../../../$(ZIG)/ziglang/zig ld.lld -shared -s -o http1_fixup.$$machine.so ../../../$(ZIG)/http1_fixup.o || exit 1; \
-	done
+	    -Wno-unused-parameter -DSOURCE="\"$$(sha256sum < $$module.c | cut -d ' ' -f 1)\"" -o ../../../$(ZIG)/$$module.o $$module.c && \
+	  ../../../$(ZIG)/ziglang/zig ld.lld -shared -s -o $$module.$$machine.so ../../../$(ZIG)/$$module.o || exit 1; \
+	done; done
 
 clean:
 	rm -rf .venv build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -85,7 +85,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
         "log-export": [_pytest("", "tests/proof/log_export.py")],
         "envoy-module": [
             ["make", "envoy-module"],
-            ["git", "--no-pager", "diff", "--exit-code", "reconciler/edge/envoy/http1_fixup.*.so"],
+            ["git", "--no-pager", "diff", "--exit-code", "reconciler/edge/envoy/*.so"],
         ],
         "fuzz-envoy-module": [_module("tests.edge.fuzz_http1_fixup")],
         "fuzz-parsers": [_pytest("MILL_ODD_INPUT=100", *_find_tests("test_fuzz.py"))],

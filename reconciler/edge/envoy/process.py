@@ -43,6 +43,8 @@ HTTP1_FIXUP_MODULE = Path(__file__).with_name(f"http1_fixup.{os.uname().machine}
 """The module that corrects responses which Envoy would reject: `http1_fixup.c`, compiled by `make
 envoy-module`. All HTTP/1 services use it, since it costs less than can be measured. A filter in an
 internal listener would cost a tenth, and hide whether a container can be reached."""
+HEADER_SCAN_MODULE = Path(__file__).with_name(f"header_scan.{os.uname().machine}.so")
+"""The module that lets a request without proxy headers skip their removal: `header_scan.c`."""
 
 MAX_CONNECTIONS = 50_000
 """The limit on one Envoy's downstream connections, each of which uses about 50 KB."""
@@ -430,11 +432,15 @@ def build_bootstrap_config(node: str) -> dict[str, Any]:
     endpoint = {"endpoint": {"address": {"pipe": {"path": XDS_SOCKET}}}}
     back_off = {"retry_back_off": {"base_interval": "0.1s", "max_interval": "0.5s"}}
     watchdog = {"miss_timeout": UNUSED_TIMER_INTERVAL, "megamiss_timeout": UNUSED_TIMER_INTERVAL}
+    digests = {
+        "answers": _module_digest(HTTP1_FIXUP_MODULE),
+        "header_scan": _module_digest(HEADER_SCAN_MODULE),
+    }
     return {
         "stats_flush_on_admin": True,  # there is no sink, and a flush visits every statistic
         "watchdogs": {"main_thread_watchdog": watchdog, "worker_watchdog": watchdog},
         # Envoy never reloads a module. A different digest makes it outdated, so it is replaced.
-        "node": {"id": node, "cluster": "mill", "metadata": {"answers": _module_digest()}},
+        "node": {"id": node, "cluster": "mill", "metadata": digests},
         "admin": {"address": {"pipe": {"path": ADMIN_SOCKET, "mode": 0o600}}},
         "dynamic_resources": {
             "ads_config": {
@@ -483,11 +489,11 @@ def build_bootstrap_config(node: str) -> dict[str, Any]:
     }
 
 
-def _module_digest() -> str:
+def _module_digest(module: Path) -> str:
     try:
-        return hashlib.sha256(HTTP1_FIXUP_MODULE.read_bytes()).hexdigest()
+        return hashlib.sha256(module.read_bytes()).hexdigest()
     except OSError:
-        return ""  # Envoy runs without the module, and the node reports why
+        return ""  # Envoy runs without the module
 
 
 def _is_starting(pid: int) -> bool:

@@ -45,8 +45,8 @@ ECDS = _TYPE_URL_PREFIX + "envoy.config.core.v3.TypedExtensionConfig"
 ADD_ORDER = (SDS, ECDS, CDS, EDS, LDS, RDS)
 REMOVE_ORDER = (LDS, CDS)
 
-_MODULE_ERROR_RE = re.compile(r"dynamic[ _]?module|mill\.answers", re.I)
-"""Matches Envoy's rejection of a cluster whose module, or the extension for it, is unusable."""
+_MODULE_ERROR_RE = re.compile(r"dynamic[ _]?module|mill\.(?:answers|header_scan)", re.I)
+"""Matches Envoy's rejection of a resource whose module, or the extension for it, is unusable."""
 _MAX_REASON_CHARS = 400
 """Envoy repeats the reason for every cluster."""
 
@@ -55,8 +55,8 @@ class SerializedXdsResource(NamedTuple):
     """An Envoy configuration (xDS) resource, serialized into a protobuf `Any` and versioned by a
     hash of its bytes.
 
-    `any_version_ok`: any version that Envoy already has will do. `fallback`: the same cluster for
-    an Envoy that cannot load the dynamic module. `is_withdrawal`: as an update, it is sent after
+    `any_version_ok`: any version that Envoy already has will do. `fallback`: the same resource for
+    an Envoy that cannot load its dynamic module. `is_withdrawal`: as an update, it is sent after
     the routes.
     """
 
@@ -112,18 +112,18 @@ class DeltaXdsStream:
         self._requested: list[_ResourceBatch] = []
         self._rewarmed: set[str] = set()
         self._nonces = itertools.count(1)
-        self.module_error = ""
-        """Why this Envoy cannot load the dynamic module; it then gets the fallback clusters."""
+        self.module_errors: dict[str, str] = {}
+        """Why this Envoy cannot load the module of a resource type, which then gets fallbacks."""
 
     def set_desired_resources(self, desired: XdsResources) -> None:
         """Set the resources that Envoy should have.
 
         Resources that it rejected earlier are retried, because a port may be free by now.
         """
-        if self.module_error and CDS in desired:
+        for kind in self.module_errors.keys() & desired.keys():
             desired = {
                 **desired,
-                CDS: {name: packed.fallback or packed for name, packed in desired[CDS].items()},
+                kind: {name: packed.fallback or packed for name, packed in desired[kind].items()},
             }
         self._desired = desired
         for kind, name in self._rejected:
@@ -230,10 +230,11 @@ class DeltaXdsStream:
         if sent is None or not request.HasField("error_detail"):
             return
         reason: str = request.error_detail.message
-        if sent.kind == CDS and not self.module_error and _MODULE_ERROR_RE.search(reason):
-            self.module_error = reason[:_MAX_REASON_CHARS]
-            # Envoy may have accepted some of these clusters. Send all of them again as changes.
-            self._subscriptions[CDS].versions.update(dict.fromkeys(sent.names, ""))
+        can_fall_back = sent.kind in (CDS, ECDS) and sent.kind not in self.module_errors
+        if can_fall_back and _MODULE_ERROR_RE.search(reason):
+            self.module_errors[sent.kind] = reason[:_MAX_REASON_CHARS]
+            # Envoy may have accepted some of these resources. Send all of them again as changes.
+            self._subscriptions[sent.kind].versions.update(dict.fromkeys(sent.names, ""))
             self.set_desired_resources(self._desired)
             return
         for name in sent.names:
@@ -478,8 +479,8 @@ class AdsServer:
 
     @property
     def envoy_module_load_error(self) -> str:
-        """Why the connected Envoy runs without the dynamic module; empty if it has the module."""
-        return self._stream.module_error if self._stream else ""
+        """Why the connected Envoy runs without `http1_fixup.c`; empty if it has the module."""
+        return self._stream.module_errors.get(CDS, "") if self._stream else ""
 
     async def publish_xds_resources(
         self, index: int, resources: XdsResources, timeout_s: float = ACK_TIMEOUT_S

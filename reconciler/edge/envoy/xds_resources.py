@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Hashable, Iterable
+from functools import partial
 from itertools import chain, repeat
 from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple
@@ -359,15 +360,17 @@ class XdsResourceBuilder:
     def _connection_managers(self) -> dict[str, SerializedXdsResource]:
         """Return the HTTPS listener's connection managers, keyed by ECDS name."""
         suffixes = ("", TRUSTED_PROXY_SUFFIX) if self._ingress.trusted_proxies else ("",)
-        return {
-            "https" + suffix: self._pack_cached(ECDS, "https" + suffix, self._connection_manager)
-            for suffix in suffixes
-        }
+        names = ["https" + suffix for suffix in suffixes]
+        return {name: self._memoize((ECDS, name), self._connection_manager, name) for name in names}
 
-    def _connection_manager(self, name: str) -> Any:
-        return build_dynamic_connection_manager_config(
-            name, access_log_enabled=self._ingress.access_log_enabled
+    def _connection_manager(self, name: str) -> SerializedXdsResource:
+        build = partial(
+            build_dynamic_connection_manager_config,
+            name,
+            access_log_enabled=self._ingress.access_log_enabled,
         )
+        fallback = serialize_xds_resource(ECDS, build(with_header_scan=False))
+        return serialize_xds_resource(ECDS, build())._replace(fallback=fallback)
 
     def _https_listener(self, key: tuple[str, str, ChainAssignments]) -> bytes:
         return build_https_listener(self._ingress, *key[1:])
