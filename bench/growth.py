@@ -1,6 +1,6 @@
 """Time one additional service with 0 and with N running containers, for mill and plain containerd.
 
-Usage: `python -m bench.growth [--beside 400] [--runs 5]`
+Usage: `python -m bench.growth [--beside 400] [--runs 21]`
 
 containerd and the kernel also slow down with each container, so the result is mill's slowdown
 relative to the baseline's, measured alternately in the same run.
@@ -81,7 +81,7 @@ async def measure_relative_slowdown(existing_count: int, runs: int) -> float:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--beside", type=int, default=400)
-    parser.add_argument("--runs", type=int, default=5)
+    parser.add_argument("--runs", type=int, default=21)
     options = parser.parse_args()
     ratio = asyncio.run(measure_relative_slowdown(options.beside, options.runs))
     print(f"mill's growth over the floor's: {ratio:.2f}, aim {TARGET_RATIO}")

@@ -3,7 +3,7 @@ backend and core.
 
 The proxy runs on one core, and the client and backend on another. On a busy machine a proxy's
 throughput varies by 50 % between rounds, but its CPU time per request does not, so compare that.
-Every round runs all proxies.
+The proxies take turns in every round.
 
 Usage: `python -m bench.proxies [--rounds 5] [--seconds 2]`
 """
@@ -19,6 +19,7 @@ import re
 import shutil
 import statistics
 import tempfile
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -41,6 +42,7 @@ from reconciler.pki.certificates import create_ca, issue_tls_identity
 
 HOST = "s00000.example.com"
 CONNECTIONS = 32
+RESPONSE_BODY = "x" * 100
 
 BACKEND_CONFIG = """worker_processes 1; daemon off; pid {folder}/pid; error_log /dev/null;
 events {{ worker_connections 4096; }}
@@ -123,6 +125,8 @@ BARE_ENVOY_CONFIG = """static_resources:
 
 CPU_TARGETS = {BARE_ENVOY: "1.15", "Caddy": "0.99"}
 """The highest ratios of mill's processor time per HTTPS request to that of other proxies."""
+EXTRA_TARGET_ROUNDS_FACTOR = 3
+"""These comparisons get more rounds, because one round varies by more than the targets allow."""
 
 
 def build_bare_envoy_command(config: Path) -> list[str]:
@@ -179,17 +183,25 @@ def taskset_prefix(number: int) -> list[str]:
     return ["taskset", "-c", str(cores[number % len(cores)])]
 
 
+def pin_to_core(pid: int, number: int) -> None:
+    """Move all threads of a running process to the core that `taskset_prefix` selects."""
+    core = int(taskset_prefix(number)[-1])
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(ProcessLookupError):
+            os.sched_setaffinity(int(thread.name), {core})
+
+
 def cpu_s(pids: Iterable[int]) -> float:
     """Return the CPU seconds of the processes, their threads and their children
     (nginx's worker).
     """
-    total = 0
+    total = 0.0
     for pid in pids:
         children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         for process_id in (pid, *map(int, children)):
-            fields = Path(f"/proc/{process_id}/stat").read_text().rpartition(")")[2].split()
-            total += int(fields[11]) + int(fields[12])
-    return total / os.sysconf("SC_CLK_TCK")
+            # The id that clock_getcpuclockid(3) returns. /proc counts only in steps of 10 ms.
+            total += time.clock_gettime(~process_id << 3 | 2)
+    return total
 
 
 async def run_load(proxy: RunningProxy, load: LoadProfile, seconds: int) -> ProxyLoadResult:
@@ -245,6 +257,25 @@ async def start_reference_proxy(
     )
 
 
+async def start_backend(directory: Path) -> tuple[asyncio.subprocess.Process, int]:
+    """Start the nginx that answers all proxied requests, and return it with its port."""
+    port, config = free_port(), directory / "backend.conf"
+    config.write_text(
+        BACKEND_CONFIG.format(folder=directory, at=f"{ADDRESS}:{port}", body=RESPONSE_BODY)
+    )
+    process = await asyncio.create_subprocess_exec(
+        *taskset_prefix(1),
+        "nginx",
+        "-p",
+        directory,
+        "-c",
+        config,
+        stderr=asyncio.subprocess.DEVNULL,
+    )
+    await wait_for_port(port)
+    return process, port
+
+
 async def wait_for_port(port: int) -> None:
     async with asyncio.timeout(30):
         while True:
@@ -263,7 +294,7 @@ def print_report(results: dict[str, dict[str, list[ProxyLoadResult]]]) -> None:
         mill_results = by_proxy["mill"]
         for name, rounds in by_proxy.items():
             medians = [statistics.median(item[n] for item in rounds) for n in range(3)]
-            ratios = [a.cpu_us / b.cpu_us for a, b in zip(mill_results, rounds, strict=True)]
+            ratios = [a.cpu_us / b.cpu_us for a, b in zip(mill_results, rounds, strict=False)]
             comparison = (
                 ""
                 if name == "mill"
@@ -325,22 +356,8 @@ async def main(rounds: int, seconds: int) -> None:
         directory = Path(name)
         pem = directory / "site.pem"
         pem.write_bytes(identity.cert_pem + identity.key_pem)
-        port, running = free_port(), []
-        (directory / "backend.conf").write_text(
-            BACKEND_CONFIG.format(folder=directory, at=f"{ADDRESS}:{port}", body="x" * 100)
-        )
-        running.append(
-            await asyncio.create_subprocess_exec(
-                *taskset_prefix(1),
-                "nginx",
-                "-p",
-                name,
-                "-c",
-                str(directory / "backend.conf"),
-                stderr=asyncio.subprocess.DEVNULL,
-            )
-        )
-        await wait_for_port(port)
+        backend, port = await start_backend(directory)
+        running = [backend]
         logs = LogStore(directory / "logs")
         pipes = await open_access_log_pipes(logs)
         envoy, ads = EnvoyProcess(directory / "edge", pipes=pipes), AdsServer()
@@ -358,11 +375,7 @@ async def main(rounds: int, seconds: int) -> None:
             await envoy.ensure_running()
             await envoy.wait_until_ready(60)
             assert envoy.pid is not None
-            core = taskset_prefix(0)[-1]
-            pinned = await asyncio.create_subprocess_exec(
-                "taskset", "-a", "-p", "-c", core, str(envoy.pid), stdout=asyncio.subprocess.DEVNULL
-            )
-            await pinned.wait()
+            pin_to_core(envoy.pid, 0)
             proxies["mill"] = RunningProxy(ingress.https_port, (envoy.pid,))
             for peer in REFERENCE_PROXIES:
                 process = await start_reference_proxy(
@@ -384,6 +397,10 @@ async def main(rounds: int, seconds: int) -> None:
                         results[load.name][item].append(
                             await run_load(proxies[item], load, seconds)
                         )
+            load, targeted = LOAD_PROFILES[0], ["mill", *CPU_TARGETS]
+            for number in range(rounds * EXTRA_TARGET_ROUNDS_FACTOR):
+                for item in targeted[:: 1 if number % 2 else -1]:
+                    results[load.name][item].append(await run_load(proxies[item], load, seconds))
             print_report(
                 {
                     load: {item: by_proxy[item] for item in names}

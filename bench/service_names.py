@@ -18,6 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
+from bench import nat_floor
 from bench.cleanup import treat_termination_as_interrupt
 from bench.figures import Figure, format_ratio, publish
 from reconciler.node.config import load_node_config
@@ -29,7 +30,8 @@ from tests.proof.postgres_upgrade import DEBIAN_BIN_DIR, build_postgres_layer
 
 T = TypeVar("T")
 
-MAX_ROUND_TRIP_RATIO, MIN_DOWNLOAD_RATIO = 1.3, 0.8
+TARGETS = "1.3", "at least 0.8"
+"""For the ratios of a round trip's duration and of a download's rate."""
 PGBENCH_ROUNDS, PGBENCH_TRANSACTIONS = 5, 3000
 PORTS = {"echo": 5000, "db": 5432}
 MANIFEST = """
@@ -93,20 +95,24 @@ def build_figure(
 
 
 def compare_transfers(
-    program: Path, caller: ServiceCaller, direct: str, place: str, rounds: int
+    program: Path,
+    netns: str,
+    addresses: tuple[str, str],
+    suffix: str,
+    rounds: int,
+    targets: tuple[str, str] = ("", ""),
 ) -> list[Figure]:
-    def measure(address: str) -> list[float]:
-        return [float(word) for word in run_in(caller.netns, program, address).split()]
+    """Compare a service's address with its container's, in this order in `addresses`."""
 
-    samples = alternate(measure, caller.address, direct, rounds)
+    def measure(address: str) -> list[float]:
+        return [float(word) for word in run_in(netns, program, address).split()]
+
+    samples = alternate(measure, *addresses, rounds)
     name_us, direct_us = ([row[0] * 1e6 for row in rows] for rows in samples)
     name_rate, direct_rate = ([row[1] / 1e6 for row in rows] for rows in samples)
-    suffix = f"by a service's name, {place}"
     return [
-        build_figure(f"a round trip {suffix}", "µs", name_us, direct_us, f"{MAX_ROUND_TRIP_RATIO}"),
-        build_figure(
-            f"a download {suffix}", "MB/s", name_rate, direct_rate, f"at least {MIN_DOWNLOAD_RATIO}"
-        ),
+        build_figure(f"a round trip {suffix}", "µs", name_us, direct_us, targets[0]),
+        build_figure(f"a download {suffix}", "MB/s", name_rate, direct_rate, targets[1]),
     ]
 
 
@@ -141,18 +147,26 @@ async def compare(directory: Path, registry: str, program: Path, rounds: int) ->
                 if service == "db":
                     figures.append(compare_queries(caller, direct, place))
                 else:
-                    figures += compare_transfers(program, caller, direct, place, rounds)
+                    addresses, suffix = (caller.address, direct), f"by a service's name, {place}"
+                    figures += compare_transfers(
+                        program, caller.netns, addresses, suffix, rounds, TARGETS
+                    )
     return figures
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=15)
+    parser.add_argument("--rounds", type=int, default=41)
     rounds = parser.parse_args().rounds
     with tempfile.TemporaryDirectory() as name, local_registry(Path(name) / "registry") as url:
         program = Path(name) / "round_trip"
         publish_images(url, program)
         figures = asyncio.run(compare(Path(name), url.removeprefix("http://"), program, rounds))
+        print("measuring the kernel's NAT without mill", flush=True)
+        with nat_floor.serve_behind_bare_nat(program) as netns:
+            addresses = nat_floor.SERVICE_ADDRESS, nat_floor.SERVER_ADDRESS
+            suffix = "through the kernel's NAT without mill, on one node"
+            figures += compare_transfers(program, netns, addresses, suffix, rounds)
     for figure in figures:
         publish(figure)
         target = f" (target: {figure.target})" if figure.target else ""
