@@ -205,13 +205,13 @@ import os, time, pytest
 
 @pytest.fixture
 def made():
-    os.mkdir("made by {name}")
     yield
     while not os.path.exists("asked again"):
         time.sleep(0.01)
     os.rmdir("made by {name}")
 
 def test_holds(made):
+    os.mkdir("made by {name}")  # only now has pytest registered the cleanup
     time.sleep(60)
 """
 RUNNER_SCRIPT = """
