@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import statistics
 import tempfile
 import time
@@ -38,6 +39,8 @@ TARGET_RATIO = 1.3
 MILESTONES = ("healthy", "routed", "done")
 LARGE_DEPLOY_SERVICES = 20
 """Deploys with at least this many services are repeated less often."""
+MAX_SWARM_SERVICES_PER_CORE = 15
+"""Swarm starts a process for each probe. On two slow cores, 50 services did not become healthy."""
 FIRST_DEPLOYS_PER_ROUND = 5
 """A round counts the median. One pair is so short that its ratio varies from 1.0 to 1.5."""
 TEARDOWN_PAUSE_S = 6.0
@@ -242,7 +245,7 @@ async def run_round(
             samples[f"floor {size}"],
             {"done": await ctr.time_until_ready(registry, small_workloads(size))},
         )
-        if peer is not None:
+        if peer is not None and size <= MAX_SWARM_SERVICES_PER_CORE * len(os.sched_getaffinity(0)):
             _add_samples(
                 samples[f"swarm {size}"],
                 {"done": await peer.time_create(small_workloads(size), 1.0)},
