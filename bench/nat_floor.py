@@ -1,4 +1,4 @@
-"""The floor of `bench.service_names`: a service address that costs nothing but the kernel's NAT.
+"""The baseline of `bench.service_names`: the kernel's NAT without mill's rules.
 
 A client and a server have a network namespace each, on a bridge in a third. Two rules translate a
 connection's first packet, and no rule sees the later ones.

@@ -8,7 +8,7 @@ TICK_S = 2.0
 """The shortest interval of an idle node's periodic work."""
 MIN_ALIGNED_DELAY_S = 10.0
 FINE_TICK_S, MIN_FINE_ALIGNED_DELAY_S = 0.125, 1.0
-"""The same for frequent work, of which one wake-up must not collect too much."""
+"""The shorter tick for frequent timers, and the shortest delay that is aligned to it."""
 EARLY_WAKE_UP_S = 0.001
 """A timer may fire this much too early. The same tick must not be waited for again."""
 
@@ -40,7 +40,11 @@ def shorten_to_tick(delay_s: float) -> float:
 
 
 def shorten_to_any_tick(delay_s: float) -> float:
-    """Shorten a delay like `shorten_to_tick`, or by less than FINE_TICK_S if only that fits."""
+    """Shorten a delay so that it ends together with other timers.
+
+    A long multiple of TICK_S ends on that tick. Other multiples of FINE_TICK_S end on the fine
+    tick, from MIN_FINE_ALIGNED_DELAY_S upwards. Any other delay is returned unchanged.
+    """
     if delay_s >= MIN_ALIGNED_DELAY_S and not delay_s % TICK_S:
         return shorten_to_tick(delay_s)
     if delay_s < MIN_FINE_ALIGNED_DELAY_S or delay_s % FINE_TICK_S:

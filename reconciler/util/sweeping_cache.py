@@ -11,7 +11,7 @@ V = TypeVar("V")
 
 
 class SweepingCache(Generic[K, V]):
-    """Keeps the results for the keys of the last call, and runs no Python code for a known key."""
+    """Caches the results of `compute`, and evicts every key that the latest lookup omitted."""
 
     def __init__(self, compute: Callable[[K], V]) -> None:
         self._compute = compute

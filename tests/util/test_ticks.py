@@ -33,7 +33,7 @@ async def test_delay_is_shortened_only_if_the_period_stays_the_same(
 @pytest.mark.parametrize(
     ("delay_s", "expected_s"), [(10.0, 9.4), (15.0, 14.9), (1.0, 0.9), (1.1, 1.1), (0.5, 0.5)]
 )
-async def test_delay_that_fits_no_long_tick_ends_on_a_fine_one(
+async def test_delay_is_aligned_to_the_longest_tick_that_divides_it(
     monkeypatch: pytest.MonkeyPatch, delay_s: float, expected_s: float
 ) -> None:
     with monkeypatch.context() as patch:

@@ -224,7 +224,7 @@ async def _connect(target: ProbeTarget) -> socket.socket:
 
 
 async def _connect_local(sock: socket.socket, address: tuple[str, int | None]) -> None:
-    """Connect without a turn of the event loop if possible. Raises OSError.
+    """Connect to a container on this node, and wait only if necessary. Raises OSError.
 
     On the local bridge, the handshake is usually complete when the first call returns. The second
     call then succeeds, and otherwise waits as usual.
