@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TypeAlias
 
 from reconciler.net import netlink
@@ -20,14 +20,14 @@ _MAX_ELEMENTS_PER_MESSAGE = 500
 
 # From linux/netfilter/nfnetlink.h and linux/netfilter/nf_tables.h.
 _BATCH_BEGIN, _BATCH_END = 16, 17
-_NFTABLES = 10
-_NEW_ELEMENTS, _DELETE_ELEMENTS = _NFTABLES << 8 | 12, _NFTABLES << 8 | 14
+NFTABLES = 10
+_NEW_ELEMENTS, _DELETE_ELEMENTS = NFTABLES << 8 | 12, NFTABLES << 8 | 14
 _LIST_TABLE, _LIST_SET, _LIST_ELEMENTS, _LIST_ITEM = 1, 2, 3, 1
 _ELEMENT_KEY, _ELEMENT_DATA = 1, 2
 _DATA_VALUE, _DATA_VERDICT = 1, 2
 _VERDICT_CODE, _VERDICT_CHAIN = 1, 2
 _GOTO = struct.pack("!i", -4)
-_BATCH_HEADER = struct.pack("!BBH", socket.AF_UNSPEC, 0, _NFTABLES)  # nfgenmsg
+_BATCH_HEADER = struct.pack("!BBH", socket.AF_UNSPEC, 0, NFTABLES)  # nfgenmsg
 _IPV4_HEADER = struct.pack("!BBH", socket.AF_INET, 0, 0)
 
 
@@ -49,8 +49,12 @@ def update_set_elements(
         added = [_pack_element(*element) for element in elements.items() - existing.items()]
         requests += [(_DELETE_ELEMENTS, 0, body) for body in _pack_lists(table, name, removed)]
         requests += [(_NEW_ELEMENTS, netlink.CREATE, b) for b in _pack_lists(table, name, added)]
-    if not requests:
-        return
+    if requests:
+        send_transaction(netns_path, requests)
+
+
+def send_transaction(netns_path: str, requests: Sequence[tuple[int, int, bytes]]) -> None:
+    """Apply nftables requests, each a type, flags and a body, atomically. Blocks."""
     batch = (
         pack_message(_BATCH_BEGIN, 0, _BATCH_HEADER),
         *(pack_message(kind, flags | netlink.ACK, body) for kind, flags, body in requests),

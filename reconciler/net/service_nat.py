@@ -22,6 +22,7 @@ import msgspec
 
 from reconciler.net.bypass_connections import BYPASS_MARK
 from reconciler.net.conntrack import delete_udp_flows
+from reconciler.net.nat_cache import ensure_nat_cache
 from reconciler.net.netns import NodeNetworkLayout, run_network_command, write_sysctl
 from reconciler.net.nftables_set_updates import SetElements, update_set_elements
 
@@ -43,16 +44,19 @@ REFUSAL_TIMEOUT_S = 3
 """How long a service's connections go to Envoy after its replica refused one. The refused client
 repeats its SYN after a second.
 """
+_TCP_TIMEOUTS_S = {
+    # Each connection to Envoy leaves an entry for its SYN.
+    "syn_sent": 10,
+    "time_wait": 5,
+    # A client may close its side and then wait for the response; the default is a minute.
+    "close_wait": 3600,
+}
 _CONNTRACK_SYSCTLS = {
     # The packets of Envoy's connections must not create entries that look established.
     "netfilter/nf_conntrack_tcp_loose": 0,
     # A packet outside the expected window would stay untranslated, and reset its connection.
     "netfilter/nf_conntrack_tcp_be_liberal": 1,
-    # Each connection to Envoy leaves an entry for its SYN.
-    "netfilter/nf_conntrack_tcp_timeout_syn_sent": 10,
-    "netfilter/nf_conntrack_tcp_timeout_time_wait": 5,
-    # A client may close its side and then wait for the response; the default is a minute.
-    "netfilter/nf_conntrack_tcp_timeout_close_wait": 3600,
+    **{f"netfilter/nf_conntrack_tcp_timeout_{state}": s for state, s in _TCP_TIMEOUTS_S.items()},
 }
 
 
@@ -120,6 +124,7 @@ async def ensure_service_nat(
         lines=tuple(build_service_nat_rules(layout, nat)),
     )
     await asyncio.to_thread(_write_sysctls, layout)
+    await ensure_nat_cache(layout, _TCP_TIMEOUTS_S)
 
 
 def _write_sysctls(layout: NodeNetworkLayout) -> None:
