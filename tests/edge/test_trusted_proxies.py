@@ -69,6 +69,11 @@ async def test_headers_from_trusted_proxy_are_kept(tmp_path: Path) -> None:
     assert "192.0.2.66" not in headers.values()
 
 
+async def test_repeated_real_ip_header_is_replaced(tmp_path: Path) -> None:
+    sent = ("X-Real-IP: 192.0.2.66", "x-real-ip: 192.0.2.67")
+    assert (await headers_at_backend(tmp_path, sent=sent))["x-real-ip"] == "127.0.0.1"
+
+
 async def test_missing_headers_from_trusted_proxy_are_filled_in(tmp_path: Path) -> None:
     headers = await headers_at_backend(tmp_path, "127.0.0.1/32", sent=())
     assert headers["x-forwarded-proto"] == "http"

@@ -438,6 +438,12 @@ def build_bootstrap_config(node: str) -> dict[str, Any]:
     }
     return {
         "stats_flush_on_admin": True,  # there is no sink, and a flush visits every statistic
+        # Every request sets these. To look up a header that is not inline, Envoy first builds an
+        # index of all headers, which costs 3 % of the request.
+        "inline_headers": [
+            {"inline_header_name": "x-real-ip", "inline_header_type": "REQUEST_HEADER"},
+            {"inline_header_name": "alt-svc", "inline_header_type": "RESPONSE_HEADER"},
+        ],
         "watchdogs": {"main_thread_watchdog": watchdog, "worker_watchdog": watchdog},
         # Envoy never reloads a module. A different digest makes it outdated, so it is replaced.
         "node": {"id": node, "cluster": "mill", "metadata": digests},
