@@ -125,7 +125,7 @@ BARE_ENVOY_CONFIG = """static_resources:
 
 CPU_TARGETS = {BARE_ENVOY: "1.15", "Caddy": "0.99"}
 """The highest ratios of mill's processor time per HTTPS request to that of other proxies."""
-EXTRA_TARGET_ROUNDS_FACTOR = 3
+EXTRA_TARGET_ROUNDS_FACTOR = 8
 """These comparisons get more rounds, because one round varies by more than the targets allow."""
 
 
