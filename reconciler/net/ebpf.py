@@ -77,7 +77,7 @@ def attach_filter(link: str, direction: Direction, name: str, program_fd: int) -
 def _open_object(command: int, attributes: bytes) -> Iterator[int]:
     machine = os.uname().machine
     if machine not in _SYSCALL_NUMBERS:
-        raise OSError(errno.ENOSYS, f"mill does not support eBPF on {machine}")
+        raise OSError(errno.ENOSYS, f"unsupported architecture for eBPF: {machine}")
     number, buffer = _SYSCALL_NUMBERS[machine], ctypes.create_string_buffer(attributes)
     fd = _libc.syscall(ctypes.c_long(number), command, buffer, len(attributes))
     if fd < 0:
