@@ -15,6 +15,7 @@ add chain inet own coming {{ type filter hook input priority 0; }}
 add rule inet own coming udp dport {{ {ports} }} drop"""
 
 
+@pytest.mark.soak
 def test_firewall_that_drops_tunnel_traffic_is_reported_with_fix(
     make_machines: LabClusterFactory,
 ) -> None:

@@ -46,6 +46,7 @@ async def test_client_history_is_linearizable_under_fault(plan: RoundPlan, tmp_p
         assert outcome.reads_after_resume, "the leader that woke answered reads"
 
 
+@pytest.mark.soak
 async def test_checker_catches_leader_that_skips_read_index(tmp_path: Path) -> None:
     reports = []
     for seed in range(2, 10):  # real timing: sometimes no read reaches the stale leader in time

@@ -62,10 +62,10 @@ LANES = {
     "executor": ("executor",),
     DEFAULT_LANE: (),
     "raft": ("raft", "proof"),
+    "api": ("api", "cli", "ui", "alarms"),
     "containers": ("executor/containerd", "executor/agent/logs", "net"),
     "edge": ("edge", "pki"),
     "git": ("git", "releases"),
-    "api": ("api", "cli", "ui", "alarms"),
     "simulations": ("executor/leader/test_leader_dies.py", "sim", "growth"),
 }
 """The directories and files of each lane. Lanes that others wait for come first, then the longest,
