@@ -27,7 +27,7 @@ log = structlog.get_logger()
 PROGRAM_DIRECTORY = Path(__file__).parent
 """Each program's file has a line with the hash of its source, followed by its instructions."""
 MAX_FLOWS = 4096
-"""Two for each connection, in about 0.5 MB. The least recently used flow is evicted."""
+"""The cache's capacity. A connection uses two entries; the least recently used one is evicted."""
 UNACKNOWLEDGED_TIMEOUT_S = 86_400
 """The last packet that conntrack saw may seem unanswered, and by default an idle connection would
 then end after five minutes. With this timeout, `BypassConnectionTracker` renews it every hour.

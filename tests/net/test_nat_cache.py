@@ -33,7 +33,9 @@ pytestmark = pytest.mark.containers
 ROUND_TRIPS = 200
 
 
-class Node:
+class NodeWithService:
+    """A node with a listening service and a second container that calls it."""
+
     def __init__(self, containers, stack):
         self.paths, self.stack, self.layout = containers.paths, stack, containers.layouts[1]
         self.server = serve(stack, self.paths[BACKEND], TCP, BACKEND)
@@ -67,7 +69,7 @@ class Node:
 @pytest.fixture
 async def node(containers):
     with ExitStack() as stack:
-        node = Node(containers, stack)
+        node = NodeWithService(containers, stack)
         await ensure_service_nat(node.layout, BYPASSED)
         yield node
 
@@ -209,7 +211,7 @@ async def test_reset_ends_a_cached_connection_for_drains(node, closer, offload):
 
 
 async def test_connection_from_before_an_upgrade_is_not_cached(node):
-    """It has conntrack's default timeouts."""
+    """Such a connection lacks the longer conntrack timeouts that caching requires."""
     run_nft(node.layout, "delete", "table", "ip", "nat_cache")
     connection = node.connect()
     await ensure_service_nat(node.layout, BYPASSED)
@@ -248,7 +250,7 @@ async def test_rejected_program_is_logged_and_connections_work(containers, tmp_p
     (tmp_path / "nat_cache.ingress.bpf").write_bytes(b"\n" + bytes(8))
     monkeypatch.setattr(nat_cache, "PROGRAM_DIRECTORY", tmp_path)
     with ExitStack() as stack, capture_logs() as logs:
-        node = Node(containers, stack)
+        node = NodeWithService(containers, stack)
         await ensure_service_nat(node.layout, BYPASSED)
         assert node.count_routed(node.connect()) >= 2 * ROUND_TRIPS
     assert [entry["event"] for entry in logs] == ["nat_cache_not_loaded"]
