@@ -7,13 +7,23 @@ GIT_PROTOCOL, and without the filter a request for 100 commits also returns all 
 from __future__ import annotations
 
 import io
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from dulwich.client import GitClient, SSHGitClient, Urllib3HttpGitClient
-from dulwich.protocol import CAPABILITY_FILTER, pkt_line
+from dulwich.client import (
+    GitClient,
+    SSHGitClient,
+    Urllib3HttpGitClient,
+    build_ls_refs_request_v2,
+    extract_object_format_from_capabilities,
+    read_pkt_refs_v2,
+)
+from dulwich.objects import ObjectID
+from dulwich.protocol import CAPABILITY_FILTER, PEELED_TAG_SUFFIX, Protocol, pkt_line
+from dulwich.refs import Ref
 
 READ_AHEAD_BYTES = 16 * 1024
+_DELIMITER_PACKET = b"0001"
 
 
 class ProtocolV0ObjectFilter:
@@ -77,21 +87,49 @@ class HttpClient(_FilteringClient, Urllib3HttpGitClient):
 
     _is_listing_refs = False
 
-    def get_refs(self, *args: Any, **kwargs: Any) -> Any:
-        """List the refs, reading each response in large blocks.
+    def list_refs(
+        self, path: str, prefixes: Sequence[bytes], capabilities: set[bytes]
+    ) -> tuple[dict[Ref, ObjectID | None], set[bytes]]:
+        """Return the refs like `get_refs`, and the `capabilities` to pass for this path next time.
 
-        dulwich reads every line, and its length, separately through urllib3, which takes a sixth
-        of a poll's processor time.
+        Known capabilities save one request. They are empty unless the server speaks protocol v2
+        at this very URL, because the target of a redirect may change at any time.
         """
-        self._is_listing_refs = True
+        url = self._get_url(path)
+        self._is_listing_refs, self.dumb = True, False
         try:
-            return super().get_refs(*args, **kwargs)
+            if capabilities:
+                refs, peeled = self._send_ls_refs(url, prefixes, capabilities)
+            else:
+                refs, offered, final_url, _, peeled = self._discover_references(
+                    b"git-upload-pack", url, ref_prefix=prefixes
+                )
+                if self.protocol_version == 2 and final_url == url:
+                    capabilities = offered
         finally:
             self._is_listing_refs = False
+        refs.update((Ref(name + PEELED_TAG_SUFFIX), sha) for name, sha in peeled.items())
+        return refs, capabilities
+
+    def _send_ls_refs(
+        self, url: str, prefixes: Sequence[bytes], capabilities: set[bytes]
+    ) -> tuple[dict[Ref, ObjectID | None], dict[Ref, ObjectID]]:
+        """Return the refs, and the commits of the annotated tags among them."""
+        object_format = extract_object_format_from_capabilities(capabilities)
+        sections = build_ls_refs_request_v2(capabilities, object_format, prefixes)
+        body = _DELIMITER_PACKET.join(b"".join(map(pkt_line, lines)) for lines in sections)
+        self.protocol_version = 2
+        response, read = self._smart_request("git-upload-pack", url, body + pkt_line(None))
+        try:
+            refs, _, peeled = read_pkt_refs_v2(Protocol(read, len).read_pkt_seq())
+        finally:
+            response.close()
+        return refs, peeled
 
     def _http_request(self, *args: Any, **kwargs: Any) -> Any:
         response, read = super()._http_request(*args, **kwargs)
         if self._is_listing_refs:
+            # dulwich would read every line, and its length, separately through urllib3.
             read = io.BufferedReader(_RawReader(read), READ_AHEAD_BYTES).read
         return response, read
 

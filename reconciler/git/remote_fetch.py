@@ -41,6 +41,7 @@ from reconciler.git.commit_tree_reader import (
     read_manifests,
 )
 from reconciler.git.dulwich_clients import HttpClient, SshClient
+from reconciler.git.http_ref_polling import HttpRefPoller
 from reconciler.git.reader_messages import (
     BranchHead,
     BranchOrPathMissing,
@@ -290,22 +291,19 @@ def peel_tag(lookup: ObjectLookup, sha: ObjectID) -> ObjectID:
 
 
 def list_remote_refs(target: GitQuery, *prefixes: bytes) -> dict[Ref, ObjectID]:
-    """Return the commits of the refs with these prefixes, in one request. Older servers send all
-    refs.
-    """
-    refs = (
-        create_git_client(target)
-        .get_refs(target.location.path.encode(), ref_prefix=[Ref(prefix) for prefix in prefixes])
-        .refs
-    )
+    """Return the commits of the refs with these prefixes. Older servers send all refs."""
+    if target.location.kind == "ssh":
+        path = target.location.path.encode()
+        refs = create_git_client(target).get_refs(path, ref_prefix=prefixes).refs
+    else:
+        refs = _http_ref_poller.list_refs(target, prefixes)
     return {name: sha for name, sha in refs.items() if sha and name.startswith(prefixes)}
 
 
 def create_git_client(target: GitQuery) -> SshClient | HttpClient:
     """Create a client for the server of this repository."""
-    origin = target.location.origin
     if target.location.kind == "ssh":
-        url = urlsplit(origin)
+        url = urlsplit(target.location.origin)
         assert url.hostname is not None, "it was parsed"
         return SshClient(
             url.hostname,
@@ -316,6 +314,12 @@ def create_git_client(target: GitQuery) -> SshClient | HttpClient:
             thin_packs=False,
             quiet=True,
         )
+    return create_http_client(target)
+
+
+def create_http_client(target: GitQuery) -> HttpClient:
+    """Create a client for the HTTP server of this repository."""
+    origin = target.location.origin
     return HttpClient(
         origin,
         pool_manager=GitHttpPool(origin, target.credentials, SOCKET_READ_TIMEOUT_S),
@@ -324,6 +328,9 @@ def create_git_client(target: GitQuery) -> SshClient | HttpClient:
         thin_packs=False,
         quiet=True,
     )
+
+
+_http_ref_poller = HttpRefPoller(create_http_client)
 
 
 def fetch_pack(

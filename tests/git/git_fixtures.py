@@ -159,12 +159,24 @@ class GitServer:
         """The server's Git LFS objects, by SHA-256."""
         self.retry_after_values: list[str] = []
         self.only_v0 = False
+        self.keep_alive = False
+        self.connection_count = 0
+        self.dropped_requests = 0
+        """The number of upcoming requests whose connection is closed without a response."""
+        self.redirects: dict[str, str] = {}
+        """The new directory of each repository that has moved."""
         self.stall_fetches = threading.Event()
         self.fetch_stalled = threading.Event()
         self._closing = threading.Event()
         server = self
 
         class Handler(BaseHTTPRequestHandler):
+            def setup(self) -> None:
+                server.connection_count += 1
+                if server.keep_alive:
+                    self.protocol_version = "HTTP/1.1"
+                super().setup()
+
             def do_GET(self) -> None:
                 self._respond()
 
@@ -176,6 +188,10 @@ class GitServer:
 
             def _respond(self) -> None:
                 server.requests.append(f"{self.command} {self.path}")
+                if server.dropped_requests:
+                    server.dropped_requests -= 1
+                    self.close_connection = True
+                    return
                 if server.retry_after_values:
                     self.send_response(429)
                     self.send_header("Retry-After", server.retry_after_values.pop(0))
@@ -189,6 +205,13 @@ class GitServer:
                         self.end_headers()
                         return
                 body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
+                directory, _, rest = self.path[1:].partition("/")
+                if directory in server.redirects:
+                    self.send_response(301)
+                    self.send_header("Location", f"/{server.redirects[directory]}/{rest}")
+                    self.send_header("Content-Length", "0")
+                    self.end_headers()
+                    return
                 if "/info/lfs/" in self.path:
                     self._serve_lfs(body)
                     return

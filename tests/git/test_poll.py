@@ -192,7 +192,7 @@ async def test_unchanged_poll_over_http_fetches_no_objects(
         assert await poll_url(poller, server.url(repository), sha) == BranchUnchanged(sha)
     posts = [line for line in server.requests if line.startswith("POST")]
     gets = [line for line in server.requests if line.startswith("GET")]
-    assert (len(gets), len(posts)) == (3, 3)  # capabilities and ls-refs, no fetch
+    assert (len(gets), len(posts)) == (1, 3)  # capabilities once, then ls-refs, no fetch
 
 
 async def test_polls_share_one_long_lived_reader(
@@ -439,8 +439,8 @@ async def test_credentials_are_sent_up_front_after_first_401(
         assert await poll_url(
             poller, private_server.url(repository), sha, credentials=ada
         ) == BranchUnchanged(sha)
-        # Protocol v2 needs two requests per poll, plus one for the initial 401.
-        assert len(private_server.requests) == 2 * polls + 1
+        # The first poll also gets the 401 and asks for the capabilities.
+        assert len(private_server.requests) == polls + 2
 
 
 async def test_any_branch_and_any_commit_can_be_read(
