@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+from reconciler.util.shared_timers import sleep_on_shared_timer
+
 TICK_S = 2.0
 """The shortest interval of an idle node's periodic work."""
 MIN_ALIGNED_DELAY_S = 10.0
@@ -19,7 +21,7 @@ async def sleep_until_next_tick(interval_s: float) -> None:
     Waking an idle process costs more than most periodic checks do. Loops that use this function,
     with intervals that are multiples of each other, share their wake-ups.
     """
-    await asyncio.sleep(time_to_next_tick_s(interval_s))
+    await sleep_on_shared_timer(time_to_next_tick_s(interval_s))
 
 
 def time_to_next_tick_s(interval_s: float) -> float:

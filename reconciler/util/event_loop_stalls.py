@@ -7,8 +7,10 @@ other side.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager
+from types import TracebackType
+
+from reconciler.util.shared_timers import SharedTimer
 
 TIMEOUT_STEPS = 50
 """The minimum number of loop iterations within a timeout. An HTTP request takes about eight."""
@@ -16,28 +18,44 @@ STALL_CHECK_INTERVAL_S = 0.25
 MIN_STALL_S = 0.05
 
 
-@asynccontextmanager
-async def timeout_excluding_stalls(timeout_s: float) -> AsyncIterator[None]:
+def timeout_excluding_stalls(timeout_s: float) -> AbstractAsyncContextManager[None, None]:
     """Raise TimeoutError like `asyncio.timeout`, but later by the time that the loop stalled."""
-    loop, step_s = asyncio.get_running_loop(), timeout_s / TIMEOUT_STEPS
-    timer: asyncio.TimerHandle
+    return _SteppedTimeout(timeout_s)
 
-    def take_step(remaining: int, due_at: float) -> None:
-        nonlocal timer
-        if not remaining:
-            timeout.reschedule(loop.time())
+
+class _SteppedTimeout:
+    """A timeout that expires after TIMEOUT_STEPS timers in a row."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self._step_s, self._remaining_steps = timeout_s / TIMEOUT_STEPS, TIMEOUT_STEPS
+        self._timeout = asyncio.Timeout(None)
+
+    async def __aenter__(self) -> None:
+        await self._timeout.__aenter__()
+        self._loop = asyncio.get_running_loop()
+        self._due_at = self._loop.time() + self._step_s
+        # Most operations end within the first step, so those that start together share its timer.
+        self._timer: SharedTimer | asyncio.TimerHandle = SharedTimer(
+            self._loop, round(self._due_at, 2), self._take_step
+        )
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._timer.cancel()
+        await self._timeout.__aexit__(kind, error, trace)
+
+    def _take_step(self) -> None:
+        self._remaining_steps -= 1
+        if not self._remaining_steps:
+            self._timeout.reschedule(self._loop.time())
             return
         # Make up for the timer's own imprecision, but not for a stall.
-        due_at = max(due_at + step_s, loop.time() + step_s / 2)
-        timer = loop.call_at(due_at, take_step, remaining - 1, due_at)
-
-    async with asyncio.timeout(None) as timeout:
-        first_due_at = loop.time() + step_s
-        timer = loop.call_at(first_due_at, take_step, TIMEOUT_STEPS - 1, first_due_at)
-        try:
-            yield
-        finally:
-            timer.cancel()
+        self._due_at = max(self._due_at + self._step_s, self._loop.time() + self._step_s / 2)
+        self._timer = self._loop.call_at(self._due_at, self._take_step)
 
 
 class StallMeter:

@@ -39,6 +39,7 @@ from reconciler.executor.rpc.messages import AgentReport, AllocReport, StartRequ
 from reconciler.util.aligned_timers import shorten_to_any_tick, sleep_until_next_tick
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
 from reconciler.util.files import sync_directory
+from reconciler.util.shared_timers import sleep_on_shared_timer
 
 log = structlog.get_logger()
 
@@ -688,7 +689,7 @@ class AllocRunner(msgspec.Struct):
             if awaits_port and tracker.healthy is None:
                 awaits_port = not await wait_for_open_port(target, since_ms / 1000, delay_s)
             else:
-                await asyncio.sleep(shorten_to_any_tick(delay_s))
+                await sleep_on_shared_timer(shorten_to_any_tick(delay_s))
             pause_count = self.pause_counts[self.alloc]
             result = await self._probe_once(request, target, first=tracker.healthy is None)
             if pause_count % 2 or pause_count != self.pause_counts[self.alloc]:

@@ -227,12 +227,15 @@ async def _connect_local(sock: socket.socket, address: tuple[str, int | None]) -
     """Connect to a container on this node, and wait only if necessary. Raises OSError.
 
     On the local bridge, the handshake is usually complete when the first call returns. The second
-    call then succeeds, and otherwise waits as usual.
+    call then reports its result.
     """
     try:
         sock.connect(address)
     except BlockingIOError:
-        await asyncio.get_running_loop().sock_connect(sock, address)
+        try:
+            sock.connect(address)
+        except BlockingIOError:
+            await asyncio.get_running_loop().sock_connect(sock, address)
 
 
 async def _probe_tcp(target: ProbeTarget) -> ProbeResult:
@@ -362,6 +365,9 @@ async def _get(
     with await _connect(target) as sock:
         loop = asyncio.get_running_loop()
         await loop.sock_sendall(sock, _encode_request(path, host, https))
+        # Let the other probes send first. The response has then often arrived, and reading it
+        # needs no registration with the event loop.
+        await asyncio.sleep(0)
         received = await loop.sock_recv(sock, READ_BYTES)
         if received.startswith(_TLS_ALERT_PREFIX):
             raise _TlsExpectedError
