@@ -7,8 +7,8 @@ were changed in bulk, has a plain dictionary. That is scanned, until the next ch
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
-from itertools import compress
+from collections.abc import Container, Iterable, Mapping, Set
+from itertools import chain, compress, repeat
 from operator import attrgetter
 from typing import TypeVar
 
@@ -24,10 +24,12 @@ class _IndexedAllocations(dict[str, Allocation]):
     An allocation never changes its service or its node, and never resumes after it has ended.
     """
 
-    __slots__ = ("active_ids_by_node", "ids_by_service", "is_mutable")
+    __slots__ = ("active_ids_by_node", "ids_by_service", "is_mutable", "not_healthy_ids")
     active_ids_by_node: _IdsByName
     ids_by_service: _IdsByName
     is_mutable: bool
+    not_healthy_ids: dict[str, None] | None
+    """The allocations with another status than `healthy`, in order. None until they are needed."""
 
 
 def copy_allocations_with_update(
@@ -47,6 +49,13 @@ def copy_allocations_with_update(
         copy[alloc.id] = alloc
         if previous is None:
             by_service = _add_id(by_service, alloc.service, alloc.id)
+        if copy.not_healthy_ids is not None:
+            if alloc.status == "healthy":
+                copy.not_healthy_ids.pop(alloc.id, None)
+            elif previous is None:
+                copy.not_healthy_ids[alloc.id] = None
+            elif previous.status == "healthy":
+                copy.not_healthy_ids = None  # only a scan can find its place in the order
         was_active = previous is not None and previous.status not in ENDED_STATUSES
         is_active = alloc.status not in ENDED_STATUSES
         if is_active and not was_active:
@@ -77,6 +86,17 @@ def find_allocs_of_service(allocations: Mapping[str, Allocation], service: str) 
     return [alloc for alloc in allocations.values() if alloc.service == service]
 
 
+def find_allocs_of_services(
+    allocations: Mapping[str, Allocation], services: Set[str]
+) -> list[Allocation]:
+    """Return the allocations of several services. Only those of the same service are in order."""
+    if isinstance(allocations, _IndexedAllocations):
+        ids = chain.from_iterable(map(allocations.ids_by_service.get, services, repeat(())))
+        return list(map(allocations.__getitem__, ids))
+    values = allocations.values()
+    return list(compress(values, map(services.__contains__, map(attrgetter("service"), values))))
+
+
 def find_active_allocs_on_node(
     allocations: Mapping[str, Allocation], node: str
 ) -> list[Allocation]:
@@ -100,16 +120,30 @@ def find_active_alloc_ids_on_node(allocations: Mapping[str, Allocation], node: s
 def select_by_status(records: Mapping[str, _Record], statuses: Container[str]) -> list[_Record]:
     """Return the allocations or runs that have one of `statuses`, in their order.
 
-    This scans them all, but runs no Python code for each, as a comprehension would.
+    The healthy allocations, usually almost all, are examined only if `statuses` includes them.
     """
-    values = records.values()
+    values: Iterable[_Record] = records.values()
+    if "healthy" not in statuses and (ids := _find_not_healthy_ids(records)) is not None:
+        values = list(map(records.__getitem__, ids))
     return list(compress(values, map(statuses.__contains__, map(attrgetter("status"), values))))
+
+
+def _find_not_healthy_ids(records: Mapping[str, object]) -> Iterable[str] | None:
+    """Return the ids of the allocations that are not healthy, or None if there is no index."""
+    if not isinstance(records, _IndexedAllocations):
+        return None
+    if records.not_healthy_ids is None:
+        is_not_healthy = map("healthy".__ne__, map(attrgetter("status"), records.values()))
+        records.not_healthy_ids = dict.fromkeys(compress(records, is_not_healthy))
+    return records.not_healthy_ids
 
 
 def _copy_with_index(allocations: Mapping[str, Allocation]) -> _IndexedAllocations:
     copy = _IndexedAllocations(allocations)
-    copy.is_mutable = False
+    copy.is_mutable, copy.not_healthy_ids = False, None
     if isinstance(allocations, _IndexedAllocations):
+        if allocations.not_healthy_ids is not None:
+            copy.not_healthy_ids = allocations.not_healthy_ids.copy()
         copy.ids_by_service = allocations.ids_by_service
         copy.active_ids_by_node = allocations.active_ids_by_node
     else:

@@ -10,6 +10,8 @@ from reconciler.fsm.allocation_index import (
     copy_allocations_with_update,
     find_active_allocs_on_node,
     find_allocs_of_service,
+    find_allocs_of_services,
+    select_by_status,
 )
 from reconciler.fsm.codec import decode_state_snapshot, encode_state_snapshot
 from reconciler.fsm.deploy_changes_by_service import find_service_change
@@ -47,8 +49,17 @@ def test_every_version_of_indexed_allocations_matches_a_plain_dictionary() -> No
             for alloc in rng.sample(active, min(len(active), rng.randrange(3)))
         ]
         versions.append(copy_allocations_with_update(current, make_alloc(number, rng), *changed))
+        if rng.random() < 0.5:  # later versions inherit what this lookup has indexed
+            select_by_status(versions[-1], {"stopping"})
     for indexed in versions:
         plain = dict(indexed)
+        for statuses in ({"pending", "stopping"}, {"healthy", "lost"}, ENDED_STATUSES):
+            assert select_by_status(indexed, statuses) == select_by_status(plain, statuses)
+        for table in (indexed, plain):
+            found = find_allocs_of_services(table, {"a", "b", "unknown"})
+            assert sorted(a.id for a in found) == sorted(
+                k for k in plain if plain[k].service != "c"
+            )
         for name in (*NAMES, "unknown"):
             for find in (find_allocs_of_service, find_active_allocs_on_node):
                 assert find(indexed, name) == find(plain, name)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping
-from itertools import compress, count
+from itertools import count
 from operator import attrgetter
 
 import msgspec
@@ -33,6 +33,7 @@ from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_betwe
 from reconciler.executor.leader.lifecycle.healing_worklist import HealingWorklist
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm import commands as c
+from reconciler.fsm.allocation_index import find_allocs_of_services
 from reconciler.fsm.apply_allocations import (
     healing_blocked_reason,
     is_uncommitted_alloc_needed_for_traffic,
@@ -371,9 +372,8 @@ class AllocHealingController(msgspec.Struct):
     async def _fill_vacant_slots(self) -> None:
         """Schedule replacements for the replicas whose allocations were lost with their node."""
         state, names = self.ledger.state, self._worklist.services
-        allocs = state.allocations.values()
         occupied_by_service: dict[str, dict[int, str]] = {}
-        for alloc in compress(allocs, map(names.__contains__, map(attrgetter("service"), allocs))):
+        for alloc in find_allocs_of_services(state.allocations, names):
             if alloc.live and alloc.status not in ENDED_STATUSES:
                 occupied_by_service.setdefault(alloc.service, {})[alloc.slot] = alloc.node
         ready = _ready_nodes(state)
