@@ -7,29 +7,32 @@ another replica nor make a connection wait.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Set
+from collections.abc import Iterable, Sequence, Set
 from ipaddress import IPv4Address, IPv4Network
-from itertools import chain, compress, filterfalse
+from itertools import chain, filterfalse
 from operator import attrgetter
-from typing import NamedTuple, TypeVar
+from typing import Generic, TypeVar
 
 from reconciler.edge.incremental_config import has_same_node_support
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
+    PublishedTcpUdpPort,
     UpstreamCluster,
     UpstreamEndpoint,
+    VirtualAddress,
     allocation_endpoint_on_port,
     can_receive_traffic_on_any_port,
     exclude_endpoints_in_networks,
     routable_endpoints,
 )
+from reconciler.fsm.allocation_index import find_allocs_of_services
 from reconciler.fsm.state import State
 from reconciler.fsm.state_differences import find_changed_and_removed
 from reconciler.fsm.state_records import Allocation
 from reconciler.net.service_nat import ServiceNat
+from reconciler.util.sequence_differences import find_removed_and_added
 
-T = TypeVar("T")
-_service_of = attrgetter("service")
+_Row = TypeVar("_Row", UpstreamCluster, VirtualAddress, PublishedTcpUdpPort)
 
 
 def build_service_nat(
@@ -115,51 +118,82 @@ def _find_bypassed_ports(
     return candidates - rewritten
 
 
-class _NatInputs(NamedTuple):
-    state: State
-    table: EdgeRoutingTable
-    avoided_networks: frozenset[str]
+class _RowsByService(Generic[_Row]):
+    """An index of one list in the routing table."""
 
-    def build_for(self, services: Set[str]) -> ServiceNat:
-        """Compute only the rules of these services."""
-        table = EdgeRoutingTable(
-            clusters=_select_by_service(self.table.clusters, services),
-            addresses=_select_by_service(self.table.addresses, services),
-            ports=_select_by_service(self.table.ports, services),
-        )
-        allocs = _select_by_service(self.state.allocations.values(), services)
-        return _build_rules(self.state, allocs, table, self.avoided_networks)
+    def __init__(self) -> None:
+        self._rows: Sequence[_Row] = ()
+        self._by_service: dict[str, set[_Row]] = {}
+
+    def update(self, rows: Sequence[_Row]) -> set[str]:
+        """Index a new version of the list, and return the services whose rows have changed."""
+        removed, added = find_removed_and_added(self._rows, rows)
+        self._rows = rows
+        for row in added:
+            self._by_service.setdefault(row.service, set()).add(row)
+        for row in removed:
+            self._by_service[row.service].remove(row)
+            if not self._by_service[row.service]:
+                del self._by_service[row.service]
+        return {row.service for row in removed | added}
+
+    def select(self, service: str) -> tuple[_Row, ...]:
+        """Return the rows of a service, in no particular order."""
+        return tuple(self._by_service.get(service, ()))
 
 
 class IncrementalServiceNat:
     """Computes the same rules as `build_service_nat`, but only for the services that changed."""
 
     def __init__(self) -> None:
-        self._inputs: _NatInputs | None = None
+        self._state, self._avoided_networks = State(), frozenset[str]()
+        self._clusters = _RowsByService[UpstreamCluster]()
+        self._addresses = _RowsByService[VirtualAddress]()
+        self._ports = _RowsByService[PublishedTcpUdpPort]()
         self._nat = ServiceNat()
+        self._rules: dict[str, ServiceNat] = {}
 
     def update(
         self, state: State, table: EdgeRoutingTable, avoided_networks: frozenset[str]
     ) -> ServiceNat:
         """Return the rules for these inputs."""
-        before, after = self._inputs, _NatInputs(state, table, avoided_networks)
-        if (
-            before is None
-            or before.avoided_networks != avoided_networks
-            or not has_same_node_support(before.state, state)
+        services = _find_affected_services(self._state, state).union(
+            self._clusters.update(table.clusters),
+            self._addresses.update(table.addresses),
+            self._ports.update(table.ports),
+        )
+        if avoided_networks != self._avoided_networks or not has_same_node_support(
+            self._state, state
         ):
-            self._nat = build_service_nat(*after)
-        elif services := _find_affected_services(before, after):
-            old, new = before.build_for(services), after.build_for(services)
-            if old != new:
-                self._nat = self._nat.without(old).merged_with(new)
-        self._inputs = after
+            services.update(state.services)
+        self._state, self._avoided_networks = state, avoided_networks
+        self._rebuild(services)
         return self._nat
 
+    def _rebuild(self, services: Set[str]) -> None:
+        allocs = defaultdict(list)
+        for alloc in find_allocs_of_services(self._state.allocations, services):
+            allocs[alloc.service].append(alloc)
+        removed, added = [], []
+        for name in sorted(services):
+            table = EdgeRoutingTable(
+                clusters=self._clusters.select(name),
+                addresses=self._addresses.select(name),
+                ports=self._ports.select(name),
+            )
+            old = self._rules.pop(name, ServiceNat())
+            new = _build_rules(self._state, allocs[name], table, self._avoided_networks)
+            if new.backends:
+                self._rules[name] = new
+            if old != new:
+                removed.append(old)
+                added.append(new)
+        if added:
+            self._nat = self._nat.without(ServiceNat().merged_with(*removed)).merged_with(*added)
 
-def _find_affected_services(before: _NatInputs, after: _NatInputs) -> set[str]:
-    """Return the services whose rules may differ."""
-    old, new = before.state, after.state
+
+def _find_affected_services(old: State, new: State) -> set[str]:
+    """Return the services whose rules may differ even if the routing table is the same."""
     allocs = chain(*find_changed_and_removed(old.allocations, new.allocations))
     names = {alloc.service for alloc in allocs}
     services = chain(
@@ -170,17 +204,8 @@ def _find_affected_services(before: _NatInputs, after: _NatInputs) -> set[str]:
         else (),
     )
     names.update(service.name for service in services)
-    for read_rows in map(attrgetter, ("clusters", "addresses", "ports")):
-        old_rows, new_rows = read_rows(before.table), read_rows(after.table)
-        if old_rows is not new_rows:
-            names.update(map(_service_of, set(old_rows).symmetric_difference(new_rows)))
     return names
 
 
 def _running_deploy_ids(state: State) -> set[str]:
     return {deploy.id for deploy in state.running_deploys()}
-
-
-def _select_by_service(rows: Collection[T], services: Set[str]) -> tuple[T, ...]:
-    """Return the rows of these services, without running Python code for each row."""
-    return tuple(compress(rows, map(services.__contains__, map(_service_of, rows))))

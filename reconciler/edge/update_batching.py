@@ -8,10 +8,11 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from reconciler.edge.routing_table import EdgeRoutingTable
-from reconciler.fsm.allocation_index import select_by_status
+from reconciler.fsm.allocation_index import find_allocs_of_services, select_by_status
 from reconciler.fsm.state import State
 from reconciler.fsm.state_differences import find_changed_and_removed
 from reconciler.fsm.state_records import Deploy
+from reconciler.util.sequence_differences import find_removed_and_added
 
 _STATUSES_BEFORE_START = frozenset({"pending", "pulling", "starting"})
 
@@ -74,13 +75,13 @@ def adds_only_services_that_are_starting(
     }
     if not new_services:
         return False
-    clusters = set(desired.clusters).symmetric_difference(published.clusters)
-    addresses = set(desired.addresses).symmetric_difference(published.addresses)
+    removed_clusters, clusters = find_removed_and_added(published.clusters, desired.clusters)
+    removed_addresses, addresses = find_removed_and_added(published.addresses, desired.addresses)
     return (
-        new_services.isdisjoint(map(attrgetter("service"), published.addresses))
-        and clusters.isdisjoint(published.clusters)
+        not (removed_clusters or removed_addresses)
         and all(not item.endpoints and item.service in new_services for item in clusters)
         and all(item.service in new_services for item in addresses)
+        and new_services.isdisjoint(map(attrgetter("service"), published.addresses))
         and published
         == replace(desired, clusters=published.clusters, addresses=published.addresses)
     )
@@ -95,7 +96,8 @@ def has_last_container_started(before: State, after: State) -> bool:
 
 
 def _is_starting_containers(state: State, deploy: Deploy) -> bool:
-    allocs = state.allocations.values()
+    services = set(map(attrgetter("service"), deploy.changes))
+    allocs = find_allocs_of_services(state.allocations, services)
     is_of_deploy = map(deploy.id.__eq__, map(attrgetter("deploy"), allocs))
     statuses = {alloc.status for alloc in compress(allocs, is_of_deploy)}
     return not statuses or not statuses.isdisjoint(_STATUSES_BEFORE_START)

@@ -81,18 +81,23 @@ class ServiceNat(msgspec.Struct, frozen=True, dict=True):
 
     def without(self, other: ServiceNat) -> ServiceNat:
         """Return the entries that `other` lacks, or in which it has other backends."""
+        if other == ServiceNat():
+            return self
         return ServiceNat(
             dict(filterfalse(other.backends.items().__contains__, self.backends.items())),
             self.proxied - other.proxied,
             self.bypassed - other.bypassed,
         )
 
-    def merged_with(self, other: ServiceNat) -> ServiceNat:
-        """Return the entries of both configurations."""
+    def merged_with(self, *others: ServiceNat) -> ServiceNat:
+        """Return the entries of all these configurations."""
+        backends = self.backends.copy()
+        for other in others:
+            backends.update(other.backends)
         return ServiceNat(
-            self.backends | other.backends,
-            self.proxied | other.proxied,
-            self.bypassed | other.bypassed,
+            backends,
+            self.proxied.union(*(other.proxied for other in others)),
+            self.bypassed.union(*(other.bypassed for other in others)),
         )
 
 

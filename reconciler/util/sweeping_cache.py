@@ -6,6 +6,8 @@ from collections.abc import Callable, Hashable, Sequence
 from itertools import filterfalse
 from typing import Generic, TypeVar
 
+from reconciler.util.sequence_differences import find_differing_slices
+
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
 
@@ -15,13 +17,15 @@ class SweepingCache(Generic[K, V]):
 
     def __init__(self, compute: Callable[[K], V]) -> None:
         self._compute = compute
-        self._values: dict[K, V] = {}
+        self._keys: tuple[K, ...] = ()
+        self._values: list[V] = []
 
     def get_all(self, keys: Sequence[K]) -> list[V]:
         """Return the result for each of the distinct `keys`, and forget all other keys."""
-        for key in filterfalse(self._values.__contains__, keys):
-            self._values[key] = self._compute(key)
-        values = list(map(self._values.__getitem__, keys))
-        if len(self._values) != len(keys):
-            self._values = dict(zip(keys, values, strict=True))
-        return values
+        old, new = find_differing_slices(self._keys, keys)
+        known = dict(zip(self._keys[old], self._values[old], strict=True))
+        for key in filterfalse(known.__contains__, keys[new]):
+            known[key] = self._compute(key)
+        self._values[old] = map(known.__getitem__, keys[new])
+        self._keys = tuple(keys)
+        return self._values.copy()

@@ -6,6 +6,7 @@ import random
 import sys
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.edge.envoy.listeners import IngressConfig
 from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
@@ -34,6 +35,23 @@ def test_incremental_nat_rules_match_full_rebuild(seed: int) -> None:
             assert nat == build_service_nat(state, table, avoided)
             has_had_backends |= bool(nat.backends)
     assert has_had_backends
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_incremental_envoy_resources_match_those_of_a_new_builder(seed: int) -> None:
+    rng, state, ingress = random.Random(seed), _initial_state(), IngressConfig("127.0.0.1", 0)
+    config, builder, results = IncrementalEdgeConfig(), XdsResourceBuilder(ingress), []
+    for number in range(80):
+        config.update(state := _random_change(rng, state, number))
+        # A builder deliberately keeps old clusters for draining endpoints.
+        clusters = tuple(
+            replace(item, endpoints=()) if any(e.draining for e in item.endpoints) else item
+            for item in config.table.clusters
+        )
+        table = replace(config.table, clusters=clusters, ports=())
+        results.append((builder.build(table), XdsResourceBuilder(ingress).build(table)))
+    for incremental, rebuilt in results:  # later builds must not modify earlier results
+        assert incremental == rebuilt
 
 
 def add_service(state: State, number: int, port: int | None) -> State:

@@ -20,7 +20,7 @@ import itertools
 import os
 import re
 from collections.abc import AsyncIterator, Mapping
-from operator import attrgetter, ne
+from operator import is_not
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -89,6 +89,35 @@ class _Subscription(msgspec.Struct):
     names: set[str] = msgspec.field(default_factory=set)
     stale: tuple[str, ...] | None = None
     """The names whose desired version has not been sent, or None if that must be recomputed."""
+    compared: Mapping[str, SerializedXdsResource] = {}
+    """The desired resources at the time of the last comparison."""
+    candidates: set[str] = msgspec.field(default_factory=set)
+    """The names that were stale then, or whose version or subscription has changed since."""
+
+    def set_version(self, name: str, version: str | None) -> None:
+        """Record the version of a resource that Envoy has, or with None that it has none."""
+        self.candidates.add(name)
+        if version is None:
+            self.versions.pop(name, None)
+        else:
+            self.versions[name] = version
+
+    def find_stale_names(self, desired: Mapping[str, SerializedXdsResource]) -> tuple[str, ...]:
+        """Return the names of the subscribed resources that must be sent."""
+        if desired is not self.compared:
+            is_new = map(is_not, map(self.compared.get, desired), desired.values())
+            self.candidates.update(itertools.compress(desired, is_new))
+            self.compared = desired
+        self.candidates = {
+            name
+            for name in self.candidates
+            if name in desired
+            and (self.wildcard or name in self.names)
+            and not desired[name].is_already_served_by(self.versions.get(name))
+        }
+        if self.wildcard and len(self.candidates) > 1:
+            return tuple(filter(self.candidates.__contains__, desired))
+        return tuple(sorted(self.candidates))
 
 
 class _ResourceBatch(NamedTuple):
@@ -127,7 +156,7 @@ class DeltaXdsStream:
             }
         self._desired = desired
         for kind, name in self._rejected:
-            self._subscriptions[kind].versions.pop(name, None)
+            self._subscriptions[kind].set_version(name, None)
         self._rejected.clear()
         for subscription in self._subscriptions.values():
             subscription.stale = None
@@ -167,7 +196,7 @@ class DeltaXdsStream:
         names = [name for name in request.resource_names_subscribe if name != "*"]
         for name in request.resource_names_unsubscribe:
             subscription.names.discard(name)
-            subscription.versions.pop(name, None)
+            subscription.set_version(name, None)
             self._rejected.pop((kind, name), None)
         if names:
             self._subscribe(kind, subscription, names, first=first)
@@ -234,7 +263,8 @@ class DeltaXdsStream:
         if can_fall_back and _MODULE_ERROR_RE.search(reason):
             self.module_errors[sent.kind] = reason[:_MAX_REASON_CHARS]
             # Envoy may have accepted some of these resources. Send all of them again as changes.
-            self._subscriptions[sent.kind].versions.update(dict.fromkeys(sent.names, ""))
+            for name in sent.names:
+                self._subscriptions[sent.kind].set_version(name, "")
             self.set_desired_resources(self._desired)
             return
         for name in sent.names:
@@ -251,10 +281,11 @@ class DeltaXdsStream:
         for name in names:
             resubscribed = name in subscription.names
             subscription.names.add(name)
+            subscription.candidates.add(name)
             # Resend on a repeated subscription, or if the cluster changed before EDS was
             # subscribed.
             if (resubscribed and not first) or (kind == EDS and name in self._rewarmed):
-                subscription.versions.pop(name, None)
+                subscription.set_version(name, None)
         if kind == EDS:
             self._rewarmed.difference_update(names)
         missing = tuple(name for name in names if name not in subscription.versions)
@@ -284,7 +315,7 @@ class DeltaXdsStream:
             if subscription is None:
                 continue
             if subscription.stale is None:
-                subscription.stale = self._stale_names(kind, subscription)
+                subscription.stale = subscription.find_stale_names(self._desired.get(kind, {}))
             names = subscription.stale
             if kind == EDS and names:
                 withdrawals = _ResourceBatch(kind, names, is_withdrawal=True)
@@ -297,18 +328,6 @@ class DeltaXdsStream:
             if names or subscription.needs_initial_response:
                 return _ResourceBatch(kind, names)
         return withdrawals
-
-    def _stale_names(self, kind: str, subscription: _Subscription) -> tuple[str, ...]:
-        versions, desired = subscription.versions, self._desired.get(kind, {})
-        differs = map(ne, map(versions.get, desired), map(attrgetter("version"), desired.values()))
-        new = (
-            name
-            for name in itertools.compress(desired, differs)
-            if not desired[name].is_already_served_by(versions.get(name))
-        )
-        if subscription.wildcard:
-            return tuple(new)
-        return tuple(sorted(subscription.names.intersection(new)))
 
     def _next_removal(self) -> _ResourceBatch | None:
         for kind in REMOVE_ORDER:
@@ -359,10 +378,10 @@ class DeltaXdsStream:
             response.resources.add(
                 name=name, version=desired[name].version, resource=desired[name].body
             )
-            subscription.versions[name] = desired[name].version
+            subscription.set_version(name, desired[name].version)
         response.removed_resources.extend(absent)
         for name in absent:
-            subscription.versions.pop(name, None)
+            subscription.set_version(name, None)
         self._pending[nonce] = _ResourceBatch(kind, present)
         return response
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Hashable, Iterable
 from functools import partial
-from itertools import chain, repeat
-from operator import attrgetter, itemgetter
+from itertools import compress
+from operator import ne
 from typing import Any, NamedTuple
 
 from google.protobuf import any_pb2
@@ -80,6 +80,7 @@ from reconciler.fsm.certificate_hosts import wildcard_name_covering_host
 from reconciler.language.spec import Route, ServiceSpec
 from reconciler.ledger.certificate_cache import CertificateWithHosts
 from reconciler.pki.certificates import TlsIdentity, certificate_dns_names
+from reconciler.util.sequence_differences import find_removed_and_added
 from reconciler.util.sweeping_cache import SweepingCache
 
 _VirtualHostKey = tuple[HostRoutes, int, tuple[AcmeChallengeResponse, ...], bool]
@@ -99,6 +100,59 @@ class _TlsConfig(NamedTuple):
 
 def _route_target(route: Route) -> _RouteTarget:
     return "http" if route.protocol == "http" else "h2c", route.port
+
+
+class _UpstreamResources:
+    """The Envoy clusters and endpoints of all services. Only those that changed are rebuilt."""
+
+    def __init__(self) -> None:
+        self.by_service: dict[str, UpstreamCluster] = {}
+        self._upstreams: tuple[UpstreamCluster, ...] = ()
+        self._targets: dict[str, set[_RouteTarget]] = {}
+        self._outdated_services: set[str] = set()
+        self._cluster_names: dict[str, list[str]] = {}
+        self._clusters: dict[str, SerializedXdsResource] = {}
+        self._endpoints: dict[str, SerializedXdsResource] = {}
+
+    def set_upstreams(self, upstreams: tuple[UpstreamCluster, ...]) -> None:
+        """Set the services and endpoints for the next build."""
+        removed, added = find_removed_and_added(self._upstreams, upstreams)
+        self._upstreams = upstreams
+        for upstream in removed:
+            del self.by_service[upstream.service]
+        self.by_service.update((upstream.service, upstream) for upstream in added)
+        self._outdated_services.update(upstream.service for upstream in removed | added)
+
+    def build(
+        self, targets: dict[str, set[_RouteTarget]]
+    ) -> tuple[dict[str, SerializedXdsResource], dict[str, SerializedXdsResource]]:
+        """Return the CDS and EDS resources, given the protocols and ports that routes use."""
+        self._outdated_services.update(
+            self._targets.keys() - targets.keys(),
+            compress(targets, map(ne, targets.values(), map(self._targets.get, targets))),
+        )
+        self._targets = targets
+        for service in self._outdated_services:
+            for name in self._cluster_names.pop(service, ()):
+                del self._clusters[name], self._endpoints[name]
+        for service in sorted(self._outdated_services):
+            if upstream := self.by_service.get(service):
+                self._add_service(upstream, sorted(targets.get(service, ())))
+        self._outdated_services.clear()
+        return self._clusters.copy(), self._endpoints.copy()
+
+    def _add_service(self, upstream: UpstreamCluster, targets: list[_RouteTarget]) -> None:
+        is_withdrawal = not upstream.held and all(item.draining for item in upstream.endpoints)
+        clusters = {(tcp := build_tcp_cluster(upstream.service)).name: (tcp, 0)}
+        for protocol, port in targets:
+            cluster = build_http_cluster(upstream.service, protocol, port)
+            clusters[cluster.name] = cluster, port
+        for name, (cluster, port) in clusters.items():
+            self._clusters[name] = _pack_cluster(cluster)
+            self._endpoints[name] = serialize_xds_resource(
+                EDS, build_cluster_load_assignment(upstream, name, port)
+            )._replace(is_withdrawal=is_withdrawal)
+        self._cluster_names[upstream.service] = list(clusters)
 
 
 class XdsResourceBuilder:
@@ -125,7 +179,7 @@ class XdsResourceBuilder:
         self._host_cache: dict[_VirtualHostKey, bytes] = {}
         self._site_cache: dict[CertificateWithHosts, SerializedXdsResource] = {}
         """Hosts and sites have separate caches, because not every build visits them."""
-        self._cluster_cache = SweepingCache(self._service_clusters)
+        self._upstreams = _UpstreamResources()
         self._vip_listener_cache = SweepingCache(self._vip_listener)
         self._previous_cache: dict[Hashable, Any] = {}
         self._current_cache: dict[Hashable, Any] = {}
@@ -202,9 +256,8 @@ class XdsResourceBuilder:
                     targets.setdefault(auth.service, set()).add(("http", 0))
                 for service, _ in path.split:
                     targets.setdefault(service, set()).add((path.protocol, path.port))
-        clusters = dict(
-            zip(map(attrgetter("service"), table.clusters), table.clusters, strict=True)
-        )
+        self._upstreams.set_upstreams(table.clusters)
+        clusters = self._upstreams.by_service
         unrouted: list[str] = []
         for service, before in self._route_targets.items():
             if (
@@ -216,11 +269,7 @@ class XdsResourceBuilder:
                 current = targets.setdefault(service, set())
                 unrouted += [http_cluster_name(service, *target) for target in before - current]
                 current |= before
-        ordered = {service: tuple(sorted(items)) for service, items in targets.items()}
-        keys = list(zip(clusters.values(), map(ordered.get, clusters, repeat(())), strict=True))
-        rows = list(chain.from_iterable(self._cluster_cache.get_all(keys)))
-        resources[CDS].update(map(itemgetter(0, 1), rows))
-        resources[EDS].update(map(itemgetter(0, 2), rows))
+        resources[CDS], resources[EDS] = self._upstreams.build(targets)
         for name in unrouted:
             # Keep the endpoints that suit the old route. Envoy uses it until the new routes
             # arrive, and for requests that are still waiting for `forward_auth`.
@@ -257,27 +306,6 @@ class XdsResourceBuilder:
             resources[CDS][name] = self._pack_cached(CDS, port, build_raw_port_envoy_cluster)
             key = port, clusters[port.service], tuple(draining.get(name, ()))
             resources[EDS][name] = self._pack_cached(EDS, key, _build_port_endpoints)
-
-    def _service_clusters(
-        self, key: tuple[UpstreamCluster, tuple[_RouteTarget, ...]]
-    ) -> list[tuple[str, SerializedXdsResource, SerializedXdsResource]]:
-        upstream, targets = key
-        is_withdrawal = not upstream.held and all(item.draining for item in upstream.endpoints)
-        clusters = [(build_tcp_cluster(upstream.service), 0)]
-        clusters += [
-            (build_http_cluster(upstream.service, protocol, port), port)
-            for protocol, port in targets
-        ]
-        return [
-            (
-                cluster.name,
-                _pack_cluster(cluster),
-                serialize_xds_resource(
-                    EDS, build_cluster_load_assignment(upstream, cluster.name, port)
-                )._replace(is_withdrawal=is_withdrawal),
-            )
-            for cluster, port in clusters
-        ]
 
     def _tls_config(self, table: EdgeRoutingTable) -> _TlsConfig | None:
         """Build the TLS secrets, and assign each certificate to an Envoy filter chain or a

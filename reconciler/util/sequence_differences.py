@@ -1,0 +1,34 @@
+"""Compare two long sequences that share most of their objects, such as versions of a table."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from itertools import compress, count
+from operator import is_not
+from typing import TypeVar
+
+T = TypeVar("T", bound=Hashable)
+
+
+def find_differing_slices(before: Sequence[T], after: Sequence[T]) -> tuple[slice, slice]:
+    """Return the slice of each sequence that lies between their common start and common end.
+
+    Items are compared by identity, which is much cheaper than hashing them.
+    """
+    if before is after:
+        return slice(0, 0), slice(0, 0)
+    shorter = min(len(before), len(after))
+    start = next(compress(count(), map(is_not, before, after)), shorter)
+    differs_from_end = map(is_not, reversed(before), reversed(after))
+    end = next(compress(range(shorter - start), differs_from_end), shorter - start)
+    return slice(start, len(before) - end), slice(start, len(after) - end)
+
+
+def find_removed_and_added(before: Sequence[T], after: Sequence[T]) -> tuple[set[T], set[T]]:
+    """Return the items that only `before` has, and those that only `after` has.
+
+    Neither sequence may contain duplicates.
+    """
+    old_slice, new_slice = find_differing_slices(before, after)
+    old, new = set(before[old_slice]), set(after[new_slice])
+    return old - new, new - old
