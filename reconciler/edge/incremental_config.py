@@ -12,6 +12,7 @@ from reconciler.edge.dns import control_messages as dns
 from reconciler.edge.dns.zone_builder import (
     allocation_dns_record,
     build_dns_zone_with_previews,
+    create_alias_check,
     dns_records_of_services,
     new_services_with_dns_name,
 )
@@ -46,6 +47,7 @@ class IncrementalEdgeConfig:
     """
 
     def __init__(self) -> None:
+        self._has_aliases = create_alias_check()
         self._reset(State())
 
     def _reset(self, state: State) -> None:
@@ -82,6 +84,7 @@ class IncrementalEdgeConfig:
             state,
             self._service_records(state, affected),
             self._container_records(before, state, changed, removed),
+            self._has_aliases,
         )
         if zone != self.zone:
             self.zone = zone

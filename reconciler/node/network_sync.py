@@ -28,6 +28,7 @@ from reconciler.errors import MillError
 from reconciler.executor.rpc.messages import MachineFault, TunnelStatusReport
 from reconciler.fsm.apply_nodes import hash_node_public_keys, node_public_key
 from reconciler.fsm.state import State
+from reconciler.fsm.state_differences import SpecFieldCheck
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.net import network_namespace_setup, wireguard
 from reconciler.net.firewall import BlockingFirewall, find_firewall_blocking_inbound_ports
@@ -95,9 +96,9 @@ class NetworkPolicyController:
         The first pass always writes them, because an earlier process may have left others.
         """
         applied: PrivateNetworks | None = None if shutil.which("nft") else {}
-        state = ledger.state
+        state, has_networks = ledger.state, SpecFieldCheck("network")
         while True:
-            desired = private_network_members(state)
+            desired = private_network_members(state) if has_networks.check(state) else {}
             error = ""
             if desired != applied and state.cluster:
                 try:

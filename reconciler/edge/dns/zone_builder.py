@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from operator import attrgetter
 
 from reconciler.edge.dns import control_messages as dns
 from reconciler.edge.routing_table import (
@@ -13,6 +12,7 @@ from reconciler.edge.routing_table import (
 )
 from reconciler.fsm.apply_volumes import spec_of_container
 from reconciler.fsm.state import AllocOrRun, State
+from reconciler.fsm.state_differences import SpecFieldCheck
 from reconciler.fsm.state_records import Allocation, Service, TaskRun
 from reconciler.language.spec import Workload
 
@@ -30,19 +30,23 @@ def build_dns_zone(state: State) -> dns.DnsZone:
     allocations = {
         holder.id: name for holder in holders if (name := allocation_dns_record(holder)) is not None
     }
-    return build_dns_zone_with_previews(state, service_dns_records(state), allocations)
+    return build_dns_zone_with_previews(
+        state, service_dns_records(state), allocations, create_alias_check()
+    )
 
 
 def build_dns_zone_with_previews(
     state: State,
     services: dict[str, dns.DnsServiceRecord],
     allocations: dict[str, dns.DnsAllocationRecord],
+    has_aliases: SpecFieldCheck,
 ) -> dns.DnsZone:
     """Build a zone that includes the aliases and clients of each project, preview and environment.
 
     A container is listed as soon as it has an address, since it may send a query right at start-up.
     """
-    if not has_dns_aliases(state):
+    # An environment's services may outlive their source, so the specs decide.
+    if not (state.previewed or has_aliases.check(state)):
         return dns.DnsZone(services, allocations)
     aliases: dict[str, dict[str, str]] = {}
     for name, service in sorted(state.services.items()):
@@ -59,16 +63,9 @@ def build_dns_zone_with_previews(
     return dns.DnsZone(services, allocations, aliases, namespace_by_address)
 
 
-def has_dns_aliases(state: State) -> bool:
-    """Return True if a project, preview or environment exists, which has its own names.
-
-    This checks the specs, because an environment's services may outlive their source.
-    """
-    return bool(state.previewed) or any(
-        any(map(attrgetter(field), specs.values()))
-        for specs in (state.specs, state.task_specs)
-        for field in ("environment", "project")
-    )
+def create_alias_check() -> SpecFieldCheck:
+    """Return a check for projects and environments, which have their own DNS names."""
+    return SpecFieldCheck("environment", "project")
 
 
 def _dns_namespace(spec: Workload) -> str:
