@@ -21,7 +21,9 @@ def record_deployed_stack(state: State, stack: StackRecord | None) -> State:
     workloads = (state.services.keys() | state.tasks.keys()) - {*stack.workloads}
     volumes = state.volumes.keys() - {*stack.volumes}
     others = (
-        replace(
+        other
+        if workloads.issuperset(other.workloads) and volumes.issuperset(other.volumes)
+        else replace(
             other,
             workloads=tuple(name for name in other.workloads if name in workloads),
             volumes=tuple(name for name in other.volumes if name in volumes),

@@ -310,15 +310,17 @@ def abandoned_volume_warnings(
     """Yield a warning for each volume that a deploy leaves unused while a new, empty volume takes
     its path.
     """
-    live = {**{name: state.live_spec(name) for name in state.services}, **after}
-    used = {volume.name for spec in live.values() for volume in persistent_volumes(spec)}
     new_volumes = [
         (name, volume)
         for name in sorted(after)
         for volume in persistent_volumes(after[name])
         if volume.name not in state.volumes
     ]
-    for giver in sorted(after) if new_volumes else ():
+    if not new_volumes:
+        return
+    live = {**{name: state.live_spec(name) for name in state.services}, **after}
+    used = {volume.name for spec in live.values() for volume in persistent_volumes(spec)}
+    for giver in sorted(after):
         for old in persistent_volumes(state.live_spec(giver)):
             for name, new in new_volumes if old.name not in used else ():
                 if new.path == old.path and (name == giver or after[giver] is None):

@@ -7,7 +7,8 @@ directory, a renamed service or another image, makes a manifest a different stac
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
+from operator import attrgetter
 
 import msgspec
 from msgspec.structs import replace
@@ -44,8 +45,7 @@ def build_stack_record(reading: ManifestReadResult, request: DeployRequest) -> S
 def stack_record_to_store(stack: StackRecord, state: State) -> StackRecord | None:
     """Return the record for a deploy to store, or None if it is unchanged or cannot be stored."""
     is_hotfix = not stack.source and any(
-        owner != MANUAL_OWNER and spec.name in stack.workloads
-        for spec, owner, _ in _iter_workloads(state)
+        owner != MANUAL_OWNER for _, owner, _ in _iter_workloads(state, {*stack.workloads})
     )
     if (
         is_hotfix  # the workloads still belong to their source
@@ -63,10 +63,12 @@ def list_known_stacks(state: State) -> list[StackRecord]:
 
     The estimate groups workloads by their source, or else by the deploy that last changed them.
     """
-    recorded = {name for stack in state.stacks for name in stack.workloads}
+    unrecorded = {*state.services, *state.tasks}.difference(
+        *map(attrgetter("workloads"), state.stacks)
+    )
     groups: dict[tuple[str, str], list[Workload]] = {}
-    for spec, owner, deploy in _iter_workloads(state):
-        if spec.name not in recorded and not spec.guise:
+    for spec, owner, deploy in _iter_workloads(state, unrecorded):
+        if not spec.guise:
             key = ("", deploy) if owner == MANUAL_OWNER else (owner, "")
             groups.setdefault(key, []).append(spec)
     return [
@@ -123,7 +125,9 @@ def format_names(names: Sequence[str]) -> str:
 
 def takeover_warnings(stack: StackRecord, state: State) -> tuple[str, ...]:
     """Return a warning for each other stack whose workloads or volumes a manifest takes over."""
-    running = {spec.name for spec, _, _ in _iter_workloads(state)}
+    running = {spec.name for spec, _, _ in _iter_workloads(state, {*stack.workloads})}
+    if not running and state.volumes.keys().isdisjoint(stack.volumes):
+        return ()
     warnings = []
     for other in list_known_stacks(state):
         workloads = sorted({*stack.workloads} & {*other.workloads} & running)
@@ -199,11 +203,11 @@ def _image_basename(spec: Workload) -> str:
     return spec.image.partition("@")[0].rpartition("/")[2].partition(":")[0]
 
 
-def _iter_workloads(state: State) -> Iterator[tuple[Workload, str, str]]:
-    """Yield the spec, the owner and the last deploy of each live service and each task."""
-    for name, service in state.services.items():
+def _iter_workloads(state: State, names: Container[str]) -> Iterator[tuple[Workload, str, str]]:
+    """Yield the spec, the owner and the last deploy of the live services and tasks in `names`."""
+    for name in filter(names.__contains__, state.services):
         if revision := state.live_revision(name):
-            yield state.spec_of_revision(revision), service.owner, revision.deploy
-    for task in state.tasks.values():
-        if task.spec_hash in state.task_specs:
+            yield state.spec_of_revision(revision), state.services[name].owner, revision.deploy
+    for name, task in state.tasks.items():
+        if name in names and task.spec_hash in state.task_specs:
             yield state.task_specs[task.spec_hash], task.owner, task.deploy

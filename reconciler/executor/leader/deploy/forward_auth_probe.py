@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Iterator
+from operator import attrgetter
 from typing import NamedTuple, assert_never
 from urllib.parse import quote
 
@@ -142,7 +143,9 @@ def _affected_routes(state: State, deploy: Deploy) -> Iterator[_GuardedRoute]:
 
 
 def _guarded_routes(state: State) -> Iterator[_GuardedRoute]:
-    for name in sorted(state.services):
+    routed = filter(attrgetter("routes"), state.specs.values())
+    names = {spec.name for spec in routed for route in spec.routes if route.forward_auth}
+    for name in sorted(names):
         spec = state.live_spec(name)
         for route in spec.routes if spec else ():
             if target := route.forward_auth_target:
