@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 
-from reconciler.util.shared_timers import sleep_on_shared_timer
+from reconciler.util.shared_timers import sleep_until
 
 TICK_S = 2.0
 """The shortest interval of an idle node's periodic work."""
 MIN_ALIGNED_DELAY_S = 10.0
 FINE_TICK_S, MIN_FINE_ALIGNED_DELAY_S = 0.125, 1.0
 """The shorter tick for frequent timers, and the shortest delay that is aligned to it."""
+TICK_TOLERANCE_S = 0.0001
+"""A delay until a tick ends slightly after it, because the clock is read twice."""
 EARLY_WAKE_UP_S = 0.001
 """A timer may fire this much too early. The same tick must not be waited for again."""
 
@@ -21,7 +23,17 @@ async def sleep_until_next_tick(interval_s: float) -> None:
     Waking an idle process costs more than most periodic checks do. Loops that use this function,
     with intervals that are multiples of each other, share their wake-ups.
     """
-    await sleep_on_shared_timer(time_to_next_tick_s(interval_s))
+    await sleep_sharing_ticks(time_to_next_tick_s(interval_s))
+
+
+async def sleep_sharing_ticks(delay_s: float) -> None:
+    """Sleep like `asyncio.sleep`. All sleeps that end on the same fine tick use one timer."""
+    due_at = asyncio.get_running_loop().time() + delay_s
+    tick_at = round(due_at / FINE_TICK_S) * FINE_TICK_S
+    if abs(due_at - tick_at) < TICK_TOLERANCE_S:
+        await sleep_until(tick_at)
+    else:
+        await asyncio.sleep(delay_s)
 
 
 def time_to_next_tick_s(interval_s: float) -> float:

@@ -7,11 +7,7 @@ timers, each health check would cost more the more containers a node has.
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable
-
-ROUNDING_TOLERANCE_MS = 0.1
-"""A sleep until a tick ends slightly after it, because the clock is read twice."""
 
 _groups: dict[tuple[asyncio.AbstractEventLoop, float], _TimerGroup] = {}
 
@@ -53,8 +49,8 @@ class SharedTimer:
         self._group.remove(self)
 
 
-async def sleep_on_shared_timer(delay_s: float) -> None:
-    """Sleep like `asyncio.sleep`, but round the end up to a millisecond to share a timer."""
+async def sleep_until(due_at: float) -> None:
+    """Sleep until the loop time `due_at`, on one timer with all tasks that wait for that time."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[None] = loop.create_future()
 
@@ -62,8 +58,7 @@ async def sleep_on_shared_timer(delay_s: float) -> None:
         if not future.done():
             future.set_result(None)
 
-    due_ms = math.ceil((loop.time() + delay_s) * 1000 - ROUNDING_TOLERANCE_MS)
-    timer = SharedTimer(loop, due_ms / 1000, wake)
+    timer = SharedTimer(loop, due_at, wake)
     try:
         await future
     finally:

@@ -36,10 +36,13 @@ from reconciler.executor.agent.start_request_store import (
 )
 from reconciler.executor.agent.wait_for_open_port import wait_for_open_port
 from reconciler.executor.rpc.messages import AgentReport, AllocReport, StartRequest
-from reconciler.util.aligned_timers import shorten_to_any_tick, sleep_until_next_tick
+from reconciler.util.aligned_timers import (
+    shorten_to_any_tick,
+    sleep_sharing_ticks,
+    sleep_until_next_tick,
+)
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
 from reconciler.util.files import sync_directory
-from reconciler.util.shared_timers import sleep_on_shared_timer
 
 log = structlog.get_logger()
 
@@ -689,7 +692,7 @@ class AllocRunner(msgspec.Struct):
             if awaits_port and tracker.healthy is None:
                 awaits_port = not await wait_for_open_port(target, since_ms / 1000, delay_s)
             else:
-                await sleep_on_shared_timer(shorten_to_any_tick(delay_s))
+                await sleep_sharing_ticks(shorten_to_any_tick(delay_s))
             pause_count = self.pause_counts[self.alloc]
             result = await self._probe_once(request, target, first=tracker.healthy is None)
             if pause_count % 2 or pause_count != self.pause_counts[self.alloc]:
