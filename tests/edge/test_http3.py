@@ -116,8 +116,12 @@ async def test_max_body_counts_a_body_without_a_length_over_http2_and_http3(node
                 "--noproxy",
                 "*",
                 "--http2",
-                "-T",
-                "-",
+                # With -T, the request ends in a separate frame. Envoy may respond and reset the
+                # stream before it, and curl 7.88 then sometimes discards the response.
+                "--data-binary",
+                "@-",
+                "-H",
+                "Content-Length:",
                 "-o",
                 "/dev/null",
                 "-w",
