@@ -47,7 +47,7 @@ class IncrementalEdgeConfig:
     """
 
     def __init__(self) -> None:
-        self._has_aliases = create_alias_check()
+        self._alias_check = create_alias_check()
         self._reset(State())
 
     def _reset(self, state: State) -> None:
@@ -84,7 +84,7 @@ class IncrementalEdgeConfig:
             state,
             self._service_records(state, affected),
             self._container_records(before, state, changed, removed),
-            self._has_aliases,
+            self._alias_check,
         )
         if zone != self.zone:
             self.zone = zone

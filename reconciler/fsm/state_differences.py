@@ -44,14 +44,17 @@ def find_changed_services(before: State, after: State) -> set[str]:
 
 
 class SpecFieldCheck:
-    """Tells whether any spec sets one of `fields`. Reads the specs only when they have changed."""
+    """Checks whether any service or task uses one of the given settings, such as `network`.
+
+    The result is cached until the stored specs change.
+    """
 
     def __init__(self, *fields: str) -> None:
         self._fields = fields
         self._tables: tuple[Mapping[str, object], ...] = ({}, {})
         self._result = False
 
-    def check(self, state: State) -> bool:
+    def is_any_field_set(self, state: State) -> bool:
         """Return True if a stored spec of a service or task sets one of the fields."""
         tables = state.specs, state.task_specs
         if any(map(is_not, tables, self._tables)):

@@ -90,10 +90,10 @@ class HttpClient(_FilteringClient, Urllib3HttpGitClient):
     def list_refs(
         self, path: str, prefixes: Sequence[bytes], capabilities: set[bytes]
     ) -> tuple[dict[Ref, ObjectID | None], set[bytes]]:
-        """Return the refs like `get_refs`, and the `capabilities` to pass for this path next time.
+        """Return a repository's refs and the server's git protocol capabilities.
 
-        Known capabilities save one request. They are empty unless the server speaks protocol v2
-        at this very URL, because the target of a redirect may change at any time.
+        Passing those capabilities to the next call saves one request. They are empty if the server
+        lacks protocol v2 or redirects the URL, because a redirect may change at any time.
         """
         url = self._get_url(path)
         self._is_listing_refs, self.dumb = True, False

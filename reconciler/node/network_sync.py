@@ -96,9 +96,11 @@ class NetworkPolicyController:
         The first pass always writes them, because an earlier process may have left others.
         """
         applied: PrivateNetworks | None = None if shutil.which("nft") else {}
-        state, has_networks = ledger.state, SpecFieldCheck("network")
+        state, network_check = ledger.state, SpecFieldCheck("network")
         while True:
-            desired = private_network_members(state) if has_networks.check(state) else {}
+            desired = (
+                private_network_members(state) if network_check.is_any_field_set(state) else {}
+            )
             error = ""
             if desired != applied and state.cluster:
                 try:

@@ -1,4 +1,4 @@
-"""Repeated polls reuse connections and capabilities, and still see every change at the server."""
+"""Polling a git repository over HTTP reuses connections, but never returns outdated refs."""
 
 import shutil
 
@@ -14,73 +14,77 @@ from tests.git.git_fixtures import GitWorkTree, git
 
 
 @pytest.fixture
-def refs():
+def ref_poller():
     return HttpRefPoller(create_http_client)
 
 
-def read_ref(refs, url, name=b"refs/heads/main", credentials=None):
+def read_ref(ref_poller, url, name=b"refs/heads/main", credentials=None):
     query = GitQuery(location=parse_location(url), branch="main", credentials=credentials)
-    return refs.list_refs(query, [b"refs/"])[name].decode()
+    return ref_poller.list_refs(query, [b"refs/"])[name].decode()
 
 
 @pytest.mark.parametrize(("only_v0", "requests"), [(False, 4), (True, 3)])
-def test_polls_share_a_connection_and_see_each_commit(refs, repository, server, only_v0, requests):
+def test_polls_share_a_connection_and_see_each_commit(
+    ref_poller, repository, server, only_v0, requests
+):
     server.keep_alive, server.only_v0 = True, only_v0
     for number in range(3):
         sha = repository.commit({"file": str(number)})
-        assert read_ref(refs, server.url(repository)) == sha
+        assert read_ref(ref_poller, server.url(repository)) == sha
     assert (server.connection_count, len(server.requests)) == (1, requests)
 
 
 def test_expired_connection_is_not_reused(repository, server):
-    refs, server.keep_alive = HttpRefPoller(create_http_client, max_connection_age_s=0), True
+    ref_poller, server.keep_alive = HttpRefPoller(create_http_client, max_connection_age_s=0), True
     sha = repository.commit({"file": "1"})
-    assert [read_ref(refs, server.url(repository)) for _ in range(2)] == [sha, sha]
+    assert [read_ref(ref_poller, server.url(repository)) for _ in range(2)] == [sha, sha]
     assert server.connection_count == 2
 
 
 @pytest.mark.parametrize("change", ["closes the connection", "drops v2", "changes the hash"])
-def test_poll_succeeds_when_the_server_changes(refs, repository, server, change):
+def test_poll_succeeds_when_the_server_changes(ref_poller, repository, server, change):
     server.keep_alive = True
     repository.commit({"file": "1"})
-    read_ref(refs, server.url(repository))
+    read_ref(ref_poller, server.url(repository))
     server.dropped_requests = int(change == "closes the connection")
     server.only_v0 = change == "drops v2"
     if change == "changes the hash":
         shutil.rmtree(repository.directory)
         repository = GitWorkTree(repository.directory, "sha256")
     sha = repository.commit({"file": "2"})
-    assert read_ref(refs, server.url(repository)) == sha
+    assert read_ref(ref_poller, server.url(repository)) == sha
 
 
-def test_each_poll_follows_the_current_redirect(refs, server, tmp_path):
+def test_each_poll_follows_the_current_redirect(ref_poller, server, tmp_path):
     commits = {name: GitWorkTree(tmp_path / name).commit({"file": name}) for name in "abc"}
     for name in "bcabc":
         server.redirects = {} if name == "a" else {"a": name}
-        assert read_ref(refs, server.url_for_directory("a")) == commits[name]
+        assert read_ref(ref_poller, server.url_for_directory("a")) == commits[name]
 
 
-def test_deleted_repository_is_an_error_and_is_not_requested_twice(refs, repository, server):
+def test_deleted_repository_is_an_error_and_is_not_requested_twice(ref_poller, repository, server):
     repository.commit({"file": "1"})
-    read_ref(refs, server.url(repository))
+    read_ref(ref_poller, server.url(repository))
     shutil.rmtree(repository.directory)
     for _ in range(2):
         server.requests.clear()
         with pytest.raises(NotGitRepository):
-            read_ref(refs, server.url(repository))
+            read_ref(ref_poller, server.url(repository))
     assert len(server.requests) == 1
 
 
 @pytest.mark.parametrize("other", [None, GitCredentials("ada", "wrong")])
-def test_source_does_not_get_the_credentials_of_another(refs, repository, private_server, other):
+def test_source_does_not_get_the_credentials_of_another(
+    ref_poller, repository, private_server, other
+):
     sha, url = repository.commit({"file": "1"}), private_server.url(repository)
-    assert read_ref(refs, url, credentials=GitCredentials("ada", "s3cret")) == sha
+    assert read_ref(ref_poller, url, credentials=GitCredentials("ada", "s3cret")) == sha
     with pytest.raises(HTTPUnauthorized):
-        read_ref(refs, url, credentials=other)
+        read_ref(ref_poller, url, credentials=other)
 
 
-def test_every_poll_returns_the_commit_of_an_annotated_tag(refs, repository, server):
+def test_every_poll_returns_the_commit_of_an_annotated_tag(ref_poller, repository, server):
     sha = repository.commit({"file": "1"})
     git(repository.directory, "tag", "-a", "-m", "release", "v1")
     for _ in range(2):
-        assert read_ref(refs, server.url(repository), b"refs/tags/v1^{}") == sha
+        assert read_ref(ref_poller, server.url(repository), b"refs/tags/v1^{}") == sha

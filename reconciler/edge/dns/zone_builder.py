@@ -39,14 +39,14 @@ def build_dns_zone_with_previews(
     state: State,
     services: dict[str, dns.DnsServiceRecord],
     allocations: dict[str, dns.DnsAllocationRecord],
-    has_aliases: SpecFieldCheck,
+    alias_check: SpecFieldCheck,
 ) -> dns.DnsZone:
     """Build a zone that includes the aliases and clients of each project, preview and environment.
 
     A container is listed as soon as it has an address, since it may send a query right at start-up.
     """
     # An environment's services may outlive their source, so the specs decide.
-    if not (state.previewed or has_aliases.check(state)):
+    if not (state.previewed or alias_check.is_any_field_set(state)):
         return dns.DnsZone(services, allocations)
     aliases: dict[str, dict[str, str]] = {}
     for name, service in sorted(state.services.items()):

@@ -95,7 +95,7 @@ class _Subscription(msgspec.Struct):
     """The names that were stale then, or whose version or subscription has changed since."""
 
     def set_version(self, name: str, version: str | None) -> None:
-        """Record the version of a resource that Envoy has, or with None that it has none."""
+        """Record which version of a resource was sent to Envoy. None means that Envoy lacks it."""
         self.candidates.add(name)
         if version is None:
             self.versions.pop(name, None)
