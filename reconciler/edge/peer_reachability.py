@@ -20,7 +20,7 @@ from reconciler.util.asyncio_helpers import completes_within
 log = structlog.get_logger()
 
 
-# unresponsive nodes Distinguish dead nodes from busy ones, and close the connections to dead ones.
+# Distinguish dead nodes from busy ones, and close the connections to dead ones.
 #
 # A paused program (garbage collection, a checkpoint, CPU throttling) does not read, which TCP's
 # timers cannot tell from a network failure. Its kernel still answers, so each node pings the others
@@ -96,6 +96,7 @@ class PeerReachabilityMonitor:
         self._missed_pings: dict[str, int] = {}
         self._unresponsive: frozenset[str] = frozenset()
         self._down: frozenset[str] = frozenset()
+        self._reachable: set[str] = set()
 
     async def ping_peers_until_cancelled(
         self, peers: Callable[[], Iterable[MonitoredPeer]]
@@ -169,6 +170,7 @@ class PeerReachabilityMonitor:
             if self._missed_pings.get(peer.address, 0) > MAX_MISSED_PINGS
         )
         down = frozenset(peer.network for peer in peers if peer.down)
+        self._reachable = {peer.network for peer in peers} - unresponsive - down
         kills: list[tuple[frozenset[str], int | None]] = []
         if unresponsive != self._unresponsive:
             log.info("peers_silent", networks=sorted(unresponsive))
@@ -196,13 +198,15 @@ class PeerReachabilityMonitor:
 
     async def _kill_connections(self, networks: frozenset[str], mark: int | None) -> None:
         """Close the connections to these networks that have socket mark `mark`, or all if it is
-        None.
+        None. A peer that has recovered meanwhile is skipped, because it gets new requests again.
         """
         if self._wait_until_rerouted is not None:
             await completes_within(REROUTE_TIMEOUT_S, self._wait_until_rerouted())
         for pause_s in (0.0, KILL_REPEAT_DELAY_S):
             await asyncio.sleep(pause_s)
             for network in sorted(networks):
+                if network in self._reachable:
+                    continue
                 marked = ["and", "fwmark", "=", f"{mark:#x}"] if mark is not None else []
                 await self._run_in_namespace(
                     "ss", "-K", "-Htn", "state", "connected", "dst", network, *marked

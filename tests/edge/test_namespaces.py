@@ -506,3 +506,49 @@ async def test_requests_are_aborted_only_after_the_edge_avoids_the_dead_peers(
         finally:
             watching.cancel()
             await asyncio.wait({watching})
+
+
+@pytest.mark.parametrize("dead_peer_leaves", [False, True])
+async def test_connections_to_a_peer_that_has_recovered_stay_open(
+    net: NamespacePair, monkeypatch: pytest.MonkeyPatch, dead_peer_leaves: bool
+) -> None:
+    """New requests go to a peer as soon as it replies, which may be before a pending abort."""
+    monkeypatch.setattr("reconciler.edge.peer_reachability.REROUTE_TIMEOUT_S", 1e9)
+    recovering, dead = addresses = "10.77.9.8", "10.77.9.9"  # aborted in this order
+    peers = [MonitoredPeer(ip, f"{ip}/32") for ip in addresses]
+    changes, rerouted, clients = [], asyncio.Event(), {}
+
+    def open_socket(*kind):
+        return create_socket_in_namespace(net.node_path, socket.AF_INET, *kind)
+
+    monitor = PeerReachabilityMonitor(
+        net.node_path,
+        lambda: open_socket(socket.SOCK_RAW, socket.IPPROTO_ICMP),
+        changes.append,
+        wait_until_rerouted=rerouted.wait,
+    )
+    with contextlib.ExitStack() as stack:
+        for ip in addresses:
+            run_ip("-n", net.node, "address", "add", ip, "dev", "lo")
+            server = stack.enter_context(open_socket(socket.SOCK_STREAM))
+            server.bind((ip, 0))
+            server.listen()
+            clients[ip] = stack.enter_context(open_socket(socket.SOCK_STREAM))
+            clients[ip].setsockopt(socket.SOL_SOCKET, socket.SO_MARK, HTTP_SOCKET_MARK)
+            clients[ip].connect(server.getsockname())
+        watching = asyncio.create_task(monitor.ping_peers_until_cancelled(lambda: peers))
+        try:
+            await wait_until(lambda: monitor._missed_pings.get(dead) in (0, 1), "a reply")
+            for ip in addresses:
+                run_ip("-n", net.node, "address", "del", ip, "dev", "lo")
+            await wait_until(lambda: changes and len(changes[-1]) == 2, "two silent peers")
+            if dead_peer_leaves:
+                peers.pop()
+            run_ip("-n", net.node, "address", "add", recovering, "dev", "lo")
+            await wait_until(lambda: f"{recovering}/32" not in changes[-1], "the recovery")
+            rerouted.set()
+            await wait_until(lambda: clients[dead].getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
+            assert clients[recovering].getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == 0
+        finally:
+            watching.cancel()
+            await asyncio.wait({watching})
