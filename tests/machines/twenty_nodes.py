@@ -27,12 +27,20 @@ from types import FrameType
 import pytest
 
 from reconciler.executor.leader.nodes.membership import desired_voter_count
+from reconciler.net.wireguard import WIREGUARD_GO_PROCESS_NAME
 from reconciler.version import VERSION
 from tests.end_to_end.conftest import container_skip_reason
 from tests.machines.callers import secret_names
-from tests.machines.cluster import ROOT, LabCluster, create_demo_registry, lab_cluster
+from tests.machines.cluster import (
+    ROOT,
+    LabCluster,
+    create_demo_registry,
+    lab_cluster,
+    read_command_line,
+)
 from tests.machines.cluster_load import ClusterLoad, IngressRequest
 from tests.machines.rolling import upgrade_node, upgrade_order
+from tests.support.wait import raise_priority
 from tests.upgrade.versions import extract_release
 
 OLD_RELEASE = "2414566"  # 0.5.0
@@ -98,6 +106,17 @@ class ClusterProof:
         report(f"  all are ready after {time.monotonic() - started_at:.1f} s")
         self.deploy()
         assert self.machines.get_json(self.via, "status")["encryption"]["encrypted"]
+
+    def prioritize_tunnels(self) -> None:
+        """Give wireguard-go, if it is in use, the CPU priority of the upgraded agents.
+
+        Busy agents would otherwise starve it, and its node would appear unreachable.
+        """
+        for number in self.numbers:
+            for pid in self.machines.processes(number):
+                if WIREGUARD_GO_PROCESS_NAME in read_command_line(pid):
+                    for thread in Path(f"/proc/{pid}/task").iterdir():
+                        raise_priority(int(thread.name), UPGRADED_AGENT_NICE)
 
     def deploy(self) -> None:
         """Replace all replicas, and check that every machine runs one of the new ones."""
@@ -306,6 +325,7 @@ def prove_upgrade(proof: ClusterProof, release_tree: Path) -> None:
     """Form a cluster of an old release, and upgrade it under load, the leader last."""
     proof.machines.trees = dict.fromkeys(proof.numbers, release_tree)
     proof.join_all()
+    proof.prioritize_tunnels()
     proof.machines.agent_nice = UPGRADED_AGENT_NICE
     order = upgrade_order(proof.machines, len(proof.numbers))
     half = len(order) // 2
