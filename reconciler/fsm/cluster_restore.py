@@ -1,0 +1,67 @@
+"""The record of a cluster's restore from a backup, and what the restore pauses."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from reconciler.fsm.state_records import ImmutableRecord
+
+if TYPE_CHECKING:
+    from reconciler.fsm.state import State
+
+
+class ClusterRestore(ImmutableRecord, frozen=True, kw_only=True, since=10):
+    """The backup from which a cluster was restored, and how far that restore is.
+
+    - `cluster`, `taken_ms`: the cluster that wrote the backup, and when.
+    - `lineage`, `snapshot`: the backup's place in the store; "" for a file.
+    - `is_rebuild`: the leader restores the volumes and finishes by itself (`mill restore --from`).
+    - `began_ms`: when the backup was requested. `loaded_ms`: when it entered the state.
+    - `recovered_ms`: when a rebuild had nothing left to restore or start.
+    - `finished_ms`: when the pause ended or, in a drill, when the last check did.
+    - `running_sources`: the sources that were not suspended in the original cluster.
+    - `tokens`: the ids of the restored tokens. `tokens_omitted`: why there are none, or "".
+    - `lacks`: the settings that the backup's format cannot hold.
+    """
+
+    cluster: str = ""
+    taken_ms: int = 0
+    lineage: str = ""
+    snapshot: str = ""
+    is_rebuild: bool = False
+    began_ms: int = 0
+    loaded_ms: int = 0
+    recovered_ms: int = 0
+    finished_ms: int = 0
+    running_sources: tuple[str, ...] = ()
+    tokens: tuple[str, ...] = ()
+    tokens_omitted: str = ""
+    lacks: tuple[str, ...] = ()
+
+
+def is_paused_by_restore(state: State) -> bool:
+    """Return True if notifications, log exports and certificate orders must wait, because the
+    cluster may be a copy of one that still runs.
+    """
+    return state.drill or (state.restore is not None and not state.restore.finished_ms)
+
+
+def is_rebuilding(state: State) -> bool:
+    """Return True until `mill restore --from` has restored and started all that it can."""
+    return state.restore is not None and state.restore.is_rebuild and not state.restore.finished_ms
+
+
+def describe_missing_settings(restore: ClusterRestore) -> tuple[str, ...]:
+    """Return a warning if an earlier version wrote the backup, and so left settings out."""
+    if not restore.lacks:
+        return ()
+    return (
+        f"an earlier version of mill wrote this backup, so it lacks: {'; '.join(restore.lacks)}. "
+        "Set them again; `mill git resume NAME` brings back a source's alarms and log exports",
+    )
+
+
+def list_restored_tokens(state: State) -> tuple[str, ...]:
+    """Return the names, or else the ids, of the restored tokens that still exist."""
+    ids = state.restore.tokens if state.restore else ()
+    return tuple(state.tokens[key].name or key for key in ids if key in state.tokens)
