@@ -10,6 +10,7 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from reconciler.plan.same_version import without_build_inputs
 from reconciler.errors import Conflict
 from reconciler.fsm.service_handover_between_sources import (
     is_workload_handed_over_to_source,
@@ -651,16 +652,6 @@ def is_same_declared_spec(spec: Workload, other: Workload | None) -> bool:
     if not (spec.cpu_origin and other.cpu_origin):
         spec, other = without_cpu_origin(spec), without_cpu_origin(other)
     return spec == other or _without_default_seccomp(spec) == _without_default_seccomp(other)
-
-
-def without_build_inputs(spec: _Spec) -> _Spec:
-    """Return a copy of a built workload's spec with its `build` and `image` cleared, for callers
-    that compare the image digest instead.
-
-    The CPU origin of any spec is cleared too, because it never makes a new version.
-    """
-    spec = without_cpu_origin(spec)
-    return replace(spec, image="", build=None) if spec.build else spec
 
 
 def new_seccomp_profile_warning(spec: Workload, state: State) -> str:

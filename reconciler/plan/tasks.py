@@ -12,6 +12,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from reconciler.plan.same_version import without_build_inputs
 from reconciler.errors import Conflict
 from reconciler.fsm.service_handover_between_sources import (
     is_workload_handed_over_to_source,
@@ -35,7 +36,6 @@ from reconciler.plan.diff import (
     is_pruned_with_project,
     is_same_declared_spec,
     latest_secret_versions,
-    without_build_inputs,
 )
 from reconciler.plan.placement import PlacementRequest
 from reconciler.plan.plan_json import TaskPlan, format_pinned_image

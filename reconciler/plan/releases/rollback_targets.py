@@ -10,7 +10,7 @@ from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Revision, Service
 from reconciler.language.spec import ServiceSpec
-from reconciler.plan.diff import without_build_inputs
+from reconciler.plan.same_version import without_build_inputs
 from reconciler.plan.releases.history import (
     RELEASES_FORMAT,
     Release,
