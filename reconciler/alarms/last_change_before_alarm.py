@@ -10,13 +10,13 @@ from msgspec.structs import replace
 
 from reconciler.alarms.alarm import Alarm
 from reconciler.alarms.notifications import AlarmNotification
-from reconciler.fsm.change_history import (
+from reconciler.fsm.state import State
+from reconciler.language.alarm_kinds import get_alarm_traits
+from reconciler.plan.releases.change_history import (
     ClusterChange,
     find_last_change_before_alarm,
     list_cluster_changes,
 )
-from reconciler.fsm.state import State
-from reconciler.language.alarm_kinds import get_alarm_traits
 from reconciler.util.clock import format_rfc3339
 
 MAX_ANNOTATED_ALARMS = 50

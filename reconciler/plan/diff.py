@@ -10,7 +10,6 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from reconciler.plan.same_version import without_build_inputs
 from reconciler.errors import Conflict
 from reconciler.fsm.service_handover_between_sources import (
     is_workload_handed_over_to_source,
@@ -39,6 +38,7 @@ from reconciler.language.spec import (
     without_cpu_origin,
 )
 from reconciler.plan.plan_json import format_pinned_image
+from reconciler.plan.same_version import without_build_inputs
 
 MANUAL_OWNER = "manual"
 """The owner of manually deployed workloads. Every other owner is the name of a source."""

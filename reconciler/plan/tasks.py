@@ -12,7 +12,6 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from reconciler.plan.same_version import without_build_inputs
 from reconciler.errors import Conflict
 from reconciler.fsm.service_handover_between_sources import (
     is_workload_handed_over_to_source,
@@ -39,6 +38,7 @@ from reconciler.plan.diff import (
 )
 from reconciler.plan.placement import PlacementRequest
 from reconciler.plan.plan_json import TaskPlan, format_pinned_image
+from reconciler.plan.same_version import without_build_inputs
 from reconciler.plan.volumes import allowed_nodes_for_workload
 from reconciler.util.optional_imports import stub_module
 

@@ -17,11 +17,14 @@ from reconciler.alarms.notifications import (
 )
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_helpers import emit_event
-from reconciler.fsm.change_history import find_last_change_before_alarm, list_cluster_changes
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state_records import BackupSnapshot, DeployTrigger, PinnedSecretVersion
 from reconciler.language.read import read_manifest
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.releases.change_history import (
+    find_last_change_before_alarm,
+    list_cluster_changes,
+)
 from reconciler.plan.restore_warnings import warn_about_secrets_newer_than_backup
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 

@@ -10,7 +10,6 @@ from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Revision, Service
 from reconciler.language.spec import ServiceSpec
-from reconciler.plan.same_version import without_build_inputs
 from reconciler.plan.releases.history import (
     RELEASES_FORMAT,
     Release,
@@ -18,6 +17,7 @@ from reconciler.plan.releases.history import (
     deploy_number,
     find_release_history,
 )
+from reconciler.plan.same_version import without_build_inputs
 
 MAX_LISTED_COMMITS = 5
 

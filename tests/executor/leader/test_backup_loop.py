@@ -18,7 +18,6 @@ from reconciler.executor.requests import BackupJobProgress
 from reconciler.executor.rpc.peer_client import PeerClient
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_backups import volume_data_lineage_id
-from reconciler.fsm.change_history import list_cluster_changes
 from reconciler.fsm.deploy_receipts import query_receipts
 from reconciler.fsm.secret_encryption import encrypt_secret_value
 from reconciler.fsm.state_records import (
@@ -30,6 +29,7 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.language.spec import Volume, VolumeBackupSpec
 from reconciler.plan.backups import find_backup_problems
+from reconciler.plan.releases.change_history import list_cluster_changes
 from reconciler.util.clock import format_rfc3339
 from tests.executor.agent import backup_node
 from tests.executor.world import ExecutorCluster, slow_start_service, world

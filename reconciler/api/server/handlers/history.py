@@ -22,7 +22,6 @@ from reconciler.api.server.views.deploys import deploy_trigger_to_response
 from reconciler.api.types.changes import ChangeList, ChangeRow
 from reconciler.api.types.rows import SettingHistoryResponse, SettingHistoryRow
 from reconciler.errors import MillError, NotFound
-from reconciler.fsm.change_history import list_cluster_changes
 from reconciler.fsm.deploy_receipts import revision_history
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PinnedSecretVersion, Task
@@ -32,6 +31,7 @@ from reconciler.language.service_and_task_blocks import render_spec_fields
 from reconciler.language.spec import HealthCheckSpec, ServiceSpec, TaskSpec
 from reconciler.plan.diff import truncate_and_append_hash
 from reconciler.plan.plan_json import format_pinned_image
+from reconciler.plan.releases.change_history import list_cluster_changes
 
 DEFAULT_CHANGES = 50
 COMMIT_READ_TIMEOUT_S = 10.0

@@ -13,9 +13,9 @@ from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.views.changes import build_change_row
 from reconciler.api.types.receipts import DeployReceiptsResponse
-from reconciler.fsm.change_history import list_cluster_changes
 from reconciler.fsm.deploy_receipts import export_signed_receipts, query_receipts
 from reconciler.fsm.display_messages import format_stored_reason_for_display
+from reconciler.plan.releases.change_history import list_cluster_changes
 
 
 async def show_deploy_receipt(

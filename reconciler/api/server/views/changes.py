@@ -6,7 +6,7 @@ from msgspec import UNSET
 
 from reconciler.api.server import responses
 from reconciler.api.types.changes import ChangeRow
-from reconciler.fsm.change_history import ClusterChange
+from reconciler.plan.releases.change_history import ClusterChange
 
 
 def build_change_row(change: ClusterChange) -> ChangeRow:
