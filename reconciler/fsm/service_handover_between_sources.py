@@ -1,7 +1,7 @@
 """Look up the services and tasks that are moving from one git source to another. Pure.
 
 A moving workload keeps running and keeps its owner, until a deploy of the receiver takes it over.
-`git/service_handover_between_sources.py` decides which workloads move.
+`git/sources/service_handover_between_sources.py` decides which workloads move.
 """
 
 from __future__ import annotations

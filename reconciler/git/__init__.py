@@ -1,5 +1,5 @@
 """Poll git repositories and deploy their commits.
 
-The controller runs on the leader, and child processes read the repositories. Start with
-`source_controller.py` and `sync_decisions.py`.
+`sources` decides what to deploy. It reads repositories through `reader`, and CI results through
+`forges`. The modules of this directory are shared by all three, and by the API and the CLI.
 """

@@ -102,7 +102,7 @@ from reconciler.executor.storage.image_store import PushedImageStore
 from reconciler.fsm.images import digests_in_use
 from reconciler.fsm.secret_encryption import SecretEncryptor, decrypt_latest_secret_version
 from reconciler.fsm.state_records import Secret
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
 from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.ledger.last_known_state import AppliedPosition, read_log_file

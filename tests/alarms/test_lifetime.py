@@ -25,9 +25,9 @@ from reconciler.fsm.state_records import (
     SourceStatus,
     TaskChange,
 )
-from reconciler.git.cancel_outdated_builds import make_supersede_deploy_command
-from reconciler.git.reader_messages import BranchOrPathMissing, CommitManifests
-from reconciler.git.sync_decisions import decide_sync_action, format_error_with_hint
+from reconciler.git.reader.reader_messages import BranchOrPathMissing, CommitManifests
+from reconciler.git.sources.cancel_outdated_builds import make_supersede_deploy_command
+from reconciler.git.sources.sync_decisions import decide_sync_action, format_error_with_hint
 from reconciler.language.spec import TaskSpec, Volume, encode_canonical_spec, spec_hash
 from tests.alarms.test_rules import active_alarms
 from tests.plan.cluster import (

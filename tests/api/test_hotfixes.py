@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from reconciler.fsm.state_records import Revision
-from reconciler.git.sync_decisions import SyncOptions
+from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.language.spec import spec_hash
 from tests.api.cluster import ApiTestCluster, complete_deploy
 from tests.plan.cluster import make_service

@@ -13,7 +13,7 @@ from reconciler.cli.commands.sources import add_git_source
 from reconciler.fsm import commands as c
 from reconciler.fsm.source_settings import SOURCE_SETTINGS
 from reconciler.fsm.state_records import Preview, Source
-from reconciler.git.preview_decisions import make_commit_preview_command
+from reconciler.git.sources.preview_decisions import make_commit_preview_command
 from tests.api.cluster import ApiTestCluster, upgrade_node_format
 
 URL = "https://git.test/team/app.git"

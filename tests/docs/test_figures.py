@@ -40,7 +40,7 @@ from reconciler.executor.leader.deploy import pipeline
 from reconciler.executor.leader.nodes import membership
 from reconciler.executor.storage import image_store
 from reconciler.fsm import apply_cluster, apply_deploys, codec, images, secret_versions
-from reconciler.git.reader_messages import GitReadLimits
+from reconciler.git.reader.reader_messages import GitReadLimits
 from reconciler.language import read, scanner, sops_file, source_text_and_errors, top_level_blocks
 from reconciler.language.shared_limits_and_parsers import MAX_DURATION_MS
 from reconciler.machine import installation as machine

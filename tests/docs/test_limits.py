@@ -18,7 +18,8 @@ from reconciler.executor.leader import cluster_backup, control_loops
 from reconciler.executor.rpc import exec_session_frames
 from reconciler.fsm import apply_deploys, apply_placement, apply_source_tags, apply_tasks
 from reconciler.fsm.state_records import PreviewSettings, Source
-from reconciler.git import release_gate_decisions, repository_poller
+from reconciler.git.reader import repository_poller
+from reconciler.git.sources import release_gate_decisions
 from reconciler.language import log_export_block, preview_rewriting, secret_blocks
 from reconciler.log_export import exporter
 from reconciler.node import local_restarts

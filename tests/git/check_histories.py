@@ -17,8 +17,8 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from reconciler.fsm.state_records import Source
-from reconciler.git.forge_api import PageCache
-from reconciler.git.forge_checks import CheckResults, read_checks
+from reconciler.git.forges.forge_api import PageCache
+from reconciler.git.forges.forge_checks import CheckResults, read_checks
 from tests.support.fake_forge import FakeForge, running_forge
 from tests.support.simulated_ci import COMMIT, JobSpec, Run, SimulatedCi, Workflow
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.git.reader_fork_server import GitForkServer
-from reconciler.git.reader_messages import GitReadLimits
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.reader_fork_server import GitForkServer
+from reconciler.git.reader.reader_messages import GitReadLimits
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from tests.git.git_fixtures import DrippingServer, GitServer, GitWorkTree
 from tests.git.leader_harness import LeaderHarness, create_leader, running_controller
 from tests.git.small_cluster import ScriptedExecutor, create_single_node_ledger

@@ -13,8 +13,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-from reconciler.git.reader_messages import CommitManifests, PollResult
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.reader_messages import CommitManifests, PollResult
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
 
 GIT_ENV = {

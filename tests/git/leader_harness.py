@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
-from reconciler.git.reader_messages import PollResult
-from reconciler.git.release_gate_evaluator import ReleaseGateDependencies
-from reconciler.git.repository_poller import RepositoryPoller
-from reconciler.git.source_controller import SourceController
-from reconciler.git.sync_decisions import CommitDeployer
-from reconciler.git.tag_poller import TagPoller
+from reconciler.git.reader.reader_messages import PollResult
+from reconciler.git.reader.repository_poller import RepositoryPoller
+from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencies
+from reconciler.git.sources.source_controller import SourceController
+from reconciler.git.sources.sync_decisions import CommitDeployer
+from reconciler.git.sources.tag_poller import TagPoller
 from reconciler.ledger.replicated_state import Ledger
 from tests.git.git_fixtures import GitWorkTree
 from tests.git.small_cluster import InstantReplica, ScriptedExecutor, live_service_images

@@ -32,11 +32,11 @@ from reconciler.executor.storage.hosted_git_repositories import (
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import HostedRepository, Source
-from reconciler.git.reader_fork_server import GitForkServer
-from reconciler.git.repository_poller import RepositoryPoller
-from reconciler.git.source_controller import SourceController
-from reconciler.git.sync_decisions import CommitDeployer
-from reconciler.git.tag_poller import TagPoller
+from reconciler.git.reader.reader_fork_server import GitForkServer
+from reconciler.git.reader.repository_poller import RepositoryPoller
+from reconciler.git.sources.source_controller import SourceController
+from reconciler.git.sources.sync_decisions import CommitDeployer
+from reconciler.git.sources.tag_poller import TagPoller
 from reconciler.language.source_text_and_errors import InvalidManifestError, Problem
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.node.hosted_git_access import GitPushManifestValidator, HostedRepositoryAccess

@@ -13,8 +13,8 @@ import httpx
 from msgspec.structs import replace
 
 from reconciler.fsm.state_records import GitTag, Source
-from reconciler.git.commit_status_reporter import CommitStatus, send_status_once
-from reconciler.git.forge_checks import CheckResults, read_checks
+from reconciler.git.forges.commit_status_reporter import CommitStatus, send_status_once
+from reconciler.git.forges.forge_checks import CheckResults, read_checks
 from tests.support.gitea import USER, Gitea, running_gitea
 
 TIMEOUT_S = 120

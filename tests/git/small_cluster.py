@@ -16,8 +16,8 @@ from reconciler.errors import Conflict, Unavailable
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, ServiceChange, Source
-from reconciler.git.reader_messages import CommitManifests
-from reconciler.git.sync_decisions import SyncOptions, services_owned_by_source
+from reconciler.git.reader.reader_messages import CommitManifests
+from reconciler.git.sources.sync_decisions import SyncOptions, services_owned_by_source
 from reconciler.language.source_text_and_errors import InvalidManifestError, Problem
 from reconciler.language.spec import (
     HealthCheckSpec,

@@ -10,8 +10,8 @@ import pytest
 
 from reconciler.errors import Unavailable, Unprocessable
 from reconciler.git.local_build_context import LocalBuildContext
-from reconciler.git.reader_messages import CommitManifests, CommitRejected, GitQuery
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.reader_messages import CommitManifests, CommitRejected, GitQuery
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
 from reconciler.oci.build_context import LfsPointer
 from tests.git.git_fixtures import GitServer, GitWorkTree, git, poll_for_commit, poll_url

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from reconciler.cli.commands.manifests import read_manifest_files, read_referenced_files
-from reconciler.git.commit_build_contexts import LocalDirectoryAsGitCommit
 from reconciler.git.local_build_context import LocalBuildContext
-from reconciler.git.reader_messages import CommitRejected, GitQuery, GitReadLimits
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.commit_build_contexts import LocalDirectoryAsGitCommit
+from reconciler.git.reader.reader_messages import CommitRejected, GitQuery, GitReadLimits
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
 from tests.git.git_fixtures import GitServer, GitWorkTree, git, poll_for_commit, poll_url
 from tests.oci.unpack_context import unpack_context

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from reconciler.errors import Unprocessable
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import Source
-from reconciler.git.commit_status_reporter import (
+from reconciler.git.forges.commit_status_reporter import (
     CommitStatus,
     CommitStatusReporter,
     CommitStatusRequest,
@@ -122,7 +122,7 @@ def test_no_status_if_source_is_unreachable_or_lacks_head_or_forge() -> None:
 async def test_each_status_change_is_sent_once_even_after_forge_failure(
     forge: FakeForge, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reconciler.git.commit_status_reporter.RETRY_DELAY_S", 0.05)
+    monkeypatch.setattr("reconciler.git.forges.commit_status_reporter.RETRY_DELAY_S", 0.05)
     forge.failures_remaining = 1
     ledger, _ = create_single_node_ledger()
     await ledger.propose_command(
@@ -170,7 +170,7 @@ async def test_token_is_not_sent_to_redirect_on_other_server(forge: FakeForge) -
 async def test_rejected_token_is_reported_and_new_token_is_tried_immediately(
     forge: FakeForge, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reconciler.git.commit_status_reporter.RETRY_DELAY_S", 3600.0)
+    monkeypatch.setattr("reconciler.git.forges.commit_status_reporter.RETRY_DELAY_S", 3600.0)
     forge.token = "may-write"
     ledger, _ = create_single_node_ledger()
     await ledger.propose_command(
@@ -230,7 +230,7 @@ def test_forge_below_a_path_gets_the_project_without_that_path(
 async def test_rejected_status_is_retried_or_reported(
     forge: FakeForge, monkeypatch: pytest.MonkeyPatch, status: int, is_retried: bool
 ) -> None:
-    monkeypatch.setattr("reconciler.git.commit_status_reporter.RETRY_DELAY_S", 0.01)
+    monkeypatch.setattr("reconciler.git.forges.commit_status_reporter.RETRY_DELAY_S", 0.01)
     forge.failures_remaining, forge.failure_status = 1, status
     ledger, _ = create_single_node_ledger()
     await ledger.propose_command(

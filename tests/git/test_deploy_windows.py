@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from reconciler.git.deploy_windows import is_window_open, next_opening_ms, remaining_open_ms
+from reconciler.git.sources.deploy_windows import is_window_open, next_opening_ms, remaining_open_ms
 from reconciler.plan.tasks import next_due_time_ms
 
 BERLIN = "Europe/Berlin"

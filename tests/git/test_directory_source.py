@@ -8,8 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.git.reader_messages import BranchUnchanged, CommitRejected, RepositoryUnreachable
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.reader_messages import (
+    BranchUnchanged,
+    CommitRejected,
+    RepositoryUnreachable,
+)
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from tests.git.git_fixtures import WEB_MANIFEST, poll_for_commit, poll_url
 from tests.git.leader_harness import LeaderHarness
 

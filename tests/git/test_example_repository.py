@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.language.formatter import format_manifest
 from reconciler.language.read import read_manifest
 from tests.git.git_fixtures import GitWorkTree, poll_for_commit

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from reconciler.fsm.state_records import GitTag, Source
-from reconciler.git.forge_api import MAX_PAGES, PageCache
-from reconciler.git.forge_checks import CheckResults, ChecksUnavailable, read_checks
+from reconciler.git.forges.forge_api import MAX_PAGES, PageCache
+from reconciler.git.forges.forge_checks import CheckResults, ChecksUnavailable, read_checks
 from tests.git.check_histories import FLAVOURS, check_history
 from tests.support.fake_forge import FakeForge, running_forge
 from tests.support.simulated_ci import JobSpec, SimulatedCi, Workflow

@@ -21,7 +21,7 @@ from reconciler.fsm.state_records import (
     Source,
     SourceStatus,
 )
-from reconciler.git.reader_messages import (
+from reconciler.git.reader.reader_messages import (
     BranchOrPathMissing,
     BranchUnchanged,
     CommitManifests,
@@ -29,7 +29,7 @@ from reconciler.git.reader_messages import (
     PollResult,
     RepositoryUnreachable,
 )
-from reconciler.git.sync_decisions import (
+from reconciler.git.sources.sync_decisions import (
     CommitCannotDeployYet,
     CommitDeployed,
     CommitInvalid,

@@ -7,8 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.git.reader_messages import BranchHead, BranchOrPathMissing, GitQuery, GitReadLimits
-from reconciler.git.remote_fetch import fetch_pack, read_branch_head
+from reconciler.git.reader.reader_messages import (
+    BranchHead,
+    BranchOrPathMissing,
+    GitQuery,
+    GitReadLimits,
+)
+from reconciler.git.reader.remote_fetch import fetch_pack, read_branch_head
 from reconciler.git.repository_url import parse_location
 from tests.git.git_fixtures import WEB_MANIFEST, GitServer, GitWorkTree, git
 

@@ -11,10 +11,10 @@ from dulwich.objects import Blob, Commit, ObjectID, ShaFile, Tree
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reconciler.git.commit_tree_reader import TreeRejectedError, read_manifests
-from reconciler.git.reader_messages import CommitRejected, GitReadLimits
-from reconciler.git.remote_fetch import sanitize_first_line
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.commit_tree_reader import TreeRejectedError, read_manifests
+from reconciler.git.reader.reader_messages import CommitRejected, GitReadLimits
+from reconciler.git.reader.remote_fetch import sanitize_first_line
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from tests.git.git_fixtures import GitServer, GitWorkTree, poll_for_commit, poll_url
 
 WEB_MANIFEST = b'service "web" { image = "registry.example.com/web:v1" }\n'

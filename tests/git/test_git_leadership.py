@@ -9,7 +9,7 @@ import pytest
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, SourceDeployHold
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from tests.git.git_fixtures import GitWorkTree, git
 from tests.git.leader_harness import (
     WAIT_TIMEOUT_S,

@@ -6,9 +6,9 @@ import pytest
 from dulwich.client import HTTPUnauthorized
 from dulwich.errors import NotGitRepository
 
-from reconciler.git.http_ref_polling import HttpRefPoller
-from reconciler.git.reader_messages import GitQuery
-from reconciler.git.remote_fetch import create_http_client
+from reconciler.git.reader.http_ref_polling import HttpRefPoller
+from reconciler.git.reader.reader_messages import GitQuery
+from reconciler.git.reader.remote_fetch import create_http_client
 from reconciler.git.repository_url import GitCredentials, parse_location
 from tests.git.git_fixtures import GitWorkTree, git
 

@@ -11,14 +11,14 @@ import pytest
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, ServiceChange
-from reconciler.git.image_tag_updates import (
+from reconciler.git.reader.reader_messages import BranchHead, CommitRejected, RepositoryUnreachable
+from reconciler.git.reader.repository_poller import RepositoryPoller
+from reconciler.git.repository_url import GitCredentials, parse_location
+from reconciler.git.sources.image_tag_updates import (
     ImageTagUpdate,
     ImageUpdateController,
     apply_tag_updates,
 )
-from reconciler.git.reader_messages import BranchHead, CommitRejected, RepositoryUnreachable
-from reconciler.git.repository_poller import RepositoryPoller
-from reconciler.git.repository_url import GitCredentials, parse_location
 from reconciler.language.read import ManifestReadResult, read_manifest
 from reconciler.language.spec import HealthCheckSpec, ServiceSpec, encode_canonical_spec, spec_hash
 from tests.git.git_fixtures import GitServer, GitWorkTree, git

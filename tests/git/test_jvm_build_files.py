@@ -8,7 +8,7 @@ import pytest
 
 from reconciler.cli.commands.manifests import read_manifest_files
 from reconciler.errors import Malformed
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.oci.build_context import belongs_in_build_context
 from reconciler.util.jvm_build_files import is_jvm_build_file
 from tests.git.git_fixtures import WEB_MANIFEST, GitServer, GitWorkTree, poll_for_commit

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, ReleaseGates, SourceDeployHold
-from reconciler.git.commit_status_reporter import CommitStatusReporter
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.forges.commit_status_reporter import CommitStatusReporter
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
-from reconciler.git.sync_decisions import SyncOptions
+from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.ledger.replicated_state import Ledger, StateMachine
 from reconciler.util.clock import FakeClock
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
@@ -162,7 +162,7 @@ async def test_rolled_back_commit_does_not_overtake_its_fix_during_or_after_a_ho
     monkeypatch: pytest.MonkeyPatch,
     has_started: bool,
 ) -> None:
-    monkeypatch.setattr("reconciler.git.release_gate_evaluator.CI_START_DELAY_S", 0.0)
+    monkeypatch.setattr("reconciler.git.sources.release_gate_evaluator.CI_START_DELAY_S", 0.0)
     running = await start_gated(leader, repository, forge)
     forge.report_check(bad := repository.commit({"web.mill": "bad"}), "test", "success")
     await leader.wait_for_status("synced", bad)

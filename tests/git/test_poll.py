@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.git import repository_poller
-from reconciler.git.reader_fork_server import GitForkServer
-from reconciler.git.reader_messages import (
+from reconciler.git.reader import repository_poller
+from reconciler.git.reader.reader_fork_server import GitForkServer
+from reconciler.git.reader.reader_messages import (
     BranchOrPathMissing,
     BranchUnchanged,
     CommitManifests,
@@ -22,7 +22,7 @@ from reconciler.git.reader_messages import (
     GitReadLimits,
     RepositoryUnreachable,
 )
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import GitCredentials, parse_location
 from tests.git.git_fixtures import (
     WEB_MANIFEST,
@@ -56,7 +56,9 @@ def child_pids(process: int | str, cmdline_part: bytes = b"\0") -> set[int]:
 
 def reader_pids() -> set[int]:
     """Return the pids of the git readers, which are the children of this process's fork servers."""
-    return set().union(*map(child_pids, child_pids("self", b"reconciler.git.reader_fork_server")))
+    return set().union(
+        *map(child_pids, child_pids("self", b"reconciler.git.reader.reader_fork_server"))
+    )
 
 
 async def wait_for_reader_count(count: int) -> None:

@@ -12,11 +12,11 @@ import pytest
 from reconciler.errors import Conflict
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import PreviewSettings, Source
-from reconciler.git.preview_controller import PreviewController
-from reconciler.git.preview_decisions import make_commit_preview_command
-from reconciler.git.reader_messages import CommitManifests
-from reconciler.git.repository_poller import RepositoryPoller
-from reconciler.git.sync_decisions import SyncOptions
+from reconciler.git.reader.reader_messages import CommitManifests
+from reconciler.git.reader.repository_poller import RepositoryPoller
+from reconciler.git.sources.preview_controller import PreviewController
+from reconciler.git.sources.preview_decisions import make_commit_preview_command
+from reconciler.git.sources.sync_decisions import SyncOptions
 from tests.git.git_fixtures import GitWorkTree, git
 from tests.git.leader_harness import LeaderHarness
 

@@ -8,7 +8,15 @@ from msgspec.structs import replace
 
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Preview, PreviewApprovalDecision, PreviewSettings, Source
-from reconciler.git.preview_decisions import (
+from reconciler.git.reader.reader_messages import (
+    CommitManifests,
+    CommitRejected,
+    CommitTimestamps,
+    RefListing,
+)
+from reconciler.git.reader.repository_poller import RepositoryPoller
+from reconciler.git.repository_url import parse_location
+from reconciler.git.sources.preview_decisions import (
     PreviewChanges,
     RefWithHeadCommit,
     filter_preview_refs,
@@ -16,14 +24,6 @@ from reconciler.git.preview_decisions import (
     preview_ref_prefixes,
     reject_unapproved_commit,
 )
-from reconciler.git.reader_messages import (
-    CommitManifests,
-    CommitRejected,
-    CommitTimestamps,
-    RefListing,
-)
-from reconciler.git.repository_poller import RepositoryPoller
-from reconciler.git.repository_url import parse_location
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 
 DAY_MS = 86_400_000

@@ -17,8 +17,8 @@ import pytest
 from reconciler.executor.storage import git_repository_store as hook
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import PreviewSettings, Source
-from reconciler.git.preview_decisions import make_commit_preview_command
-from reconciler.git.reader_fork_server import GitForkServer
+from reconciler.git.reader.reader_fork_server import GitForkServer
+from reconciler.git.sources.preview_decisions import make_commit_preview_command
 from tests.api.cluster import TOKENS
 from tests.git.git_fixtures import GitWorkTree
 from tests.git.push_cluster import PushCluster, UserClone, init_clone

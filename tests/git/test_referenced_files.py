@@ -6,8 +6,8 @@ import os
 
 import pytest
 
-from reconciler.git.reader_messages import CommitManifests, CommitRejected
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.reader_messages import CommitManifests, CommitRejected
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from tests.git.git_fixtures import GitServer, GitWorkTree, poll_for_commit, poll_url
 
 WEB_MANIFEST = """service "web" {

@@ -15,11 +15,11 @@ from reconciler.fsm.backup_contents import (
 )
 from reconciler.fsm.deploy_receipts import query_receipts
 from reconciler.fsm.state_records import DeployTrigger, PreviewSettings, ReleaseGates, Source
-from reconciler.git.preview_decisions import RefWithHeadCommit, plan_previews
-from reconciler.git.reader_fork_server import GitForkServer
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.reader_fork_server import GitForkServer
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
-from reconciler.git.sync_decisions import SyncOptions
+from reconciler.git.sources.preview_decisions import RefWithHeadCommit, plan_previews
+from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError, StateMachine
 from reconciler.util.clock import FakeClock
 from tests.git.git_fixtures import GitServer, GitWorkTree, git

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source, UiSettings
-from reconciler.git.commit_log import read_commit_log
-from reconciler.git.commit_status_reporter import build_status_request, find_commit_status
-from reconciler.git.forge_links import find_forge_links
-from reconciler.git.reader_messages import GitQuery, GitReadLimits
+from reconciler.git.forges.commit_status_reporter import build_status_request, find_commit_status
+from reconciler.git.forges.forge_links import find_forge_links
+from reconciler.git.reader.commit_log import read_commit_log
+from reconciler.git.reader.reader_messages import GitQuery, GitReadLimits
 from reconciler.git.repository_url import GitLocation
 
 

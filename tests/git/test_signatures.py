@@ -10,8 +10,8 @@ import pytest
 
 from reconciler.errors import Unprocessable
 from reconciler.git.allowed_commit_signers import normalize_allowed_signers
-from reconciler.git.reader_messages import CommitManifests, CommitRejected
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.reader_messages import CommitManifests, CommitRejected
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from tests.git.git_fixtures import (
     GIT_ENV,
     WEB_MANIFEST,

@@ -9,9 +9,9 @@ import pytest_asyncio
 
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.fsm import commands as c
-from reconciler.git.reader_fork_server import GitForkServer
-from reconciler.git.repository_poller import RepositoryPoller
-from reconciler.git.sync_decisions import SyncOptions
+from reconciler.git.reader.reader_fork_server import GitForkServer
+from reconciler.git.reader.repository_poller import RepositoryPoller
+from reconciler.git.sources.sync_decisions import SyncOptions
 from tests.api.admission_cluster import (  # noqa: F401
     MODULE_EVENT_LOOP,
     AdmissionCluster,

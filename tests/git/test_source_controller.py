@@ -12,7 +12,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.codec import LogEntry, encode_log_entry
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state_records import Source
-from reconciler.git.sync_decisions import SyncOptions
+from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.ledger.replicated_state import ProposalRejectedError
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.git.leader_harness import SECRETS, WAIT_TIMEOUT_S, LeaderHarness, running_controller

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from reconciler.git.repository_poller import RepositoryPoller
-from reconciler.git.source_controller import SourceController
-from reconciler.git.sync_decisions import CommitDeployer
+from reconciler.git.reader.repository_poller import RepositoryPoller
+from reconciler.git.sources.source_controller import SourceController
+from reconciler.git.sources.sync_decisions import CommitDeployer
 from tests.git.git_fixtures import GitServer, GitWorkTree
 from tests.git.leader_harness import LeaderHarness, running_controller
 

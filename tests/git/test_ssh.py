@@ -13,15 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.git.reader_messages import (
+from reconciler.git.reader.reader_messages import (
     BranchUnchanged,
     CommitManifests,
     GitQuery,
     GitReadLimits,
     RepositoryUnreachable,
 )
-from reconciler.git.remote_fetch import fetch_pack
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.remote_fetch import fetch_pack
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import (
     GitCredentials,
     GitLocation,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from reconciler.git.cancel_outdated_builds import IMMEDIATE_REPLACEMENTS
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.repository_poller import RepositoryPoller
+from reconciler.git.sources.cancel_outdated_builds import IMMEDIATE_REPLACEMENTS
 from tests.git.git_fixtures import GitWorkTree
 from tests.git.leader_harness import LeaderHarness, create_leader, running_controller
 

@@ -12,13 +12,13 @@ from reconciler.errors import Unprocessable
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_source_tags import MAX_SEEN_TAGS
 from reconciler.fsm.state_records import GitTag, ReleaseGates, Source
-from reconciler.git.reader_fork_server import GitForkServer
-from reconciler.git.reader_messages import CommitManifests, RefListing
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.forges.webhooks import is_push_of_followed_tag
+from reconciler.git.reader.reader_fork_server import GitForkServer
+from reconciler.git.reader.reader_messages import CommitManifests, RefListing
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
-from reconciler.git.sync_decisions import SyncOptions
+from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.git.tag_selection import find_deployed_tag, validate_tag_pattern
-from reconciler.git.webhooks import is_push_of_followed_tag
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.git.leader_harness import LeaderHarness, create_leader, running_controller
 from tests.git.push_cluster import PushCluster, init_clone

@@ -9,7 +9,7 @@ from urllib.parse import quote, quote_plus
 
 import pytest
 
-from reconciler.git.webhooks import (
+from reconciler.git.forges.webhooks import (
     MAX_CLOCK_SKEW_S,
     is_webhook_authentic,
     make_webhook_secret,

@@ -5,8 +5,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from reconciler.git.reader_messages import BranchUnchanged, RepositoryUnreachable
-from reconciler.git.repository_poller import RepositoryPoller
+from reconciler.git.reader.reader_messages import BranchUnchanged, RepositoryUnreachable
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
 from reconciler.oci.registry import resolve_image_digest
 from reconciler.oci.registry_session import ImagePullError

@@ -12,8 +12,13 @@ import msgspec
 from dulwich.objects import Blob, Commit, Tree
 from dulwich.repo import Repo
 
-from reconciler.git.reader_messages import BranchHead, GitQuery, GitQueryResult, GitReadLimits
-from reconciler.git.reader_process import run_query
+from reconciler.git.reader.reader_messages import (
+    BranchHead,
+    GitQuery,
+    GitQueryResult,
+    GitReadLimits,
+)
+from reconciler.git.reader.reader_process import run_query
 from reconciler.git.repository_url import GitLocation
 from tests.releases.event_loop import EPOCH_S
 from tests.releases.runtime import FIRST_KEY, OTHER_KEY, WRONG_KEY

@@ -21,14 +21,18 @@ from reconciler.fsm.apply_sources import (
     secrets_generated_for_source,
 )
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Source
-from reconciler.git.preview_controller import PreviewController
-from reconciler.git.reader_messages import CommitHistory, CommitManifests, RepositoryUnreachable
-from reconciler.git.source_controller import (
+from reconciler.git.reader.reader_messages import (
+    CommitHistory,
+    CommitManifests,
+    RepositoryUnreachable,
+)
+from reconciler.git.sources.preview_controller import PreviewController
+from reconciler.git.sources.source_controller import (
     ListCommitsCallback,
     ReadCommitCallback,
     SourceController,
 )
-from reconciler.git.sync_decisions import SyncOptions
+from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.ledger.replicated_state import Ledger
 
 if TYPE_CHECKING:
@@ -146,8 +150,8 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
         if self.ledger.state.all_nodes_support_format(RELEASE_ORPHANS_FORMAT):
             await self.ledger.propose_command(c.RemoveSource(name, release=True))
             return
-        # An older node is in the cluster. `git/removed_source_cleanup.py` releases the rest after
-        # its upgrade.
+        # An older node is in the cluster. `git/sources/removed_source_cleanup.py` releases the
+        # rest after its upgrade.
         generated = secrets_generated_for_source(self.ledger.state, name)
         await self.ledger.propose_command(c.RemoveSource(name))
         for secret in generated:

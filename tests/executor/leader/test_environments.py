@@ -31,7 +31,7 @@ from reconciler.fsm.state_records import (
     Source,
     VolumeBackups,
 )
-from reconciler.git.preview_decisions import RefWithHeadCommit, plan_previews
+from reconciler.git.sources.preview_decisions import RefWithHeadCommit, plan_previews
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.plan.resource_reservations import is_preview_workload
 from reconciler.plan.restore_warnings import warn_about_migrations_newer_than_data

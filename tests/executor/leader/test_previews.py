@@ -24,7 +24,7 @@ from reconciler.fsm.state_records import (
     PreviewSettings,
     Source,
 )
-from reconciler.git.sync_decisions import RetryableFailure, sync_result_from_deploy
+from reconciler.git.sources.sync_decisions import RetryableFailure, sync_result_from_deploy
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import PINNED, decrypt_secret

@@ -16,7 +16,7 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger
-from reconciler.git.commit_status_reporter import find_commit_status
+from reconciler.git.forges.commit_status_reporter import find_commit_status
 from reconciler.plan.plan_json import SecretPlan
 from reconciler.plan.releases.changes import is_commit_on_source_branch
 from reconciler.plan.releases.history import find_release_history

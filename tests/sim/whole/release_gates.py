@@ -24,12 +24,12 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger, ReleaseGates, Source
-from reconciler.git.check_matching import CheckOutcome
-from reconciler.git.forge_checks import CheckResults, ChecksUnavailable
-from reconciler.git.reader_messages import BranchUnchanged, CommitManifests, PollResult
-from reconciler.git.release_gate_evaluator import ReleaseGateDependencies
-from reconciler.git.source_controller import SourceController
-from reconciler.git.sync_decisions import CommitDeployer, SyncOptions
+from reconciler.git.forges.check_matching import CheckOutcome
+from reconciler.git.forges.forge_checks import CheckResults, ChecksUnavailable
+from reconciler.git.reader.reader_messages import BranchUnchanged, CommitManifests, PollResult
+from reconciler.git.sources.release_gate_evaluator import ReleaseGateDependencies
+from reconciler.git.sources.source_controller import SourceController
+from reconciler.git.sources.sync_decisions import CommitDeployer, SyncOptions
 from reconciler.raft import pysyncobj_adapter
 from tests.sim.whole.process import SimProcess
 from tests.sim.whole.run import deferred_gc, fail_on_logged_errors

@@ -22,14 +22,14 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source
-from reconciler.git.reader_messages import (
+from reconciler.git.reader.reader_messages import (
     BranchOrPathMissing,
     BranchUnchanged,
     CommitManifests,
     PollResult,
 )
-from reconciler.git.source_controller import SourceController
-from reconciler.git.sync_decisions import CommitDeployer, SyncOptions
+from reconciler.git.sources.source_controller import SourceController
+from reconciler.git.sources.sync_decisions import CommitDeployer, SyncOptions
 from reconciler.raft import pysyncobj_adapter
 from tests.sim.whole.process import SimManifestReader, SimProcess
 from tests.sim.whole.run import deferred_gc, fail_on_logged_errors

@@ -68,16 +68,16 @@ from reconciler.fsm.state_records import (
     Token,
     sources_tracking_ref,
 )
-from reconciler.git.preview_decisions import filter_preview_refs
-from reconciler.git.reader_messages import (
+from reconciler.git.reader.reader_messages import (
     BranchOrPathMissing,
     CommitManifests,
     CommitRejected,
     RepositoryUnreachable,
 )
-from reconciler.git.release_gate_decisions import describe_wait_of_pushed_commit
 from reconciler.git.repository_url import TAG_REF_PREFIX, parse_location, validate_branch_name
-from reconciler.git.source_controller import ReadCommitCallback
+from reconciler.git.sources.preview_decisions import filter_preview_refs
+from reconciler.git.sources.release_gate_decisions import describe_wait_of_pushed_commit
+from reconciler.git.sources.source_controller import ReadCommitCallback
 from reconciler.git.tag_selection import (
     describe_followed_refs,
     describe_moved_tag,
@@ -189,8 +189,8 @@ class GitServer:
     def _warm_up_commit_reader(self, name: str) -> None:
         """Read the previous commit while the client packs its push.
 
-        The reader process stays alive briefly (`git/repository_poller.py`), so it is ready for the
-        new commit.
+        The reader process stays alive briefly (`git/reader/repository_poller.py`), so it is ready
+        for the new commit.
         """
         backend = self._server_context.backend
         source = next(

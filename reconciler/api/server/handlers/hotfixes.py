@@ -12,7 +12,7 @@ from reconciler.api.types.hotfixes import HotfixList, HotfixRow
 from reconciler.errors import Conflict, NotFound
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import FieldChange, Service, Task
-from reconciler.git.sync_decisions import SyncOptions
+from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.plan.diff import WorkloadSpec, changed_fields
 from reconciler.plan.git_commit_annotations import describe_hotfix_commit_difference
 from reconciler.plan.releases.running import find_service_difference

@@ -11,14 +11,14 @@ from reconciler.fsm.apply_release_gates import (
     find_stage_traffic,
 )
 from reconciler.fsm.state_records import Source
-from reconciler.git.forge_links import find_forge_links
-from reconciler.git.reader_messages import (
+from reconciler.git.forges.forge_links import find_forge_links
+from reconciler.git.reader.reader_messages import (
     CommitHistory,
     CommitManifests,
     CommitSummary,
     RepositoryUnreachable,
 )
-from reconciler.git.release_gate_decisions import describe_stage_traffic
+from reconciler.git.sources.release_gate_decisions import describe_stage_traffic
 from reconciler.plan.plan_json import PlanView, ServicePlan
 
 

@@ -42,7 +42,7 @@ from reconciler.fsm.service_handover_between_sources import list_pending_moves
 from reconciler.fsm.source_settings import copy_unconverted_settings
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import GateState, Source, hosted_repository_name
-from reconciler.git.release_gate_decisions import describe_stage_traffic
+from reconciler.git.sources.release_gate_decisions import describe_stage_traffic
 from reconciler.git.ssh_keys import format_public_key
 from reconciler.git.tag_selection import find_deployed_tag, find_followed_tag
 from reconciler.language.value_formatting import format_duration

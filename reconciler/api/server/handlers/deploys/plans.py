@@ -37,7 +37,7 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source
-from reconciler.git.commit_status_reporter import CommitStatus, send_status_once
+from reconciler.git.forges.commit_status_reporter import CommitStatus, send_status_once
 from reconciler.git.repository_url import validate_branch_name
 from reconciler.plan.git_commit_annotations import add_git_commits_to_plan
 from reconciler.plan.plan_json import (

@@ -32,9 +32,9 @@ from reconciler.fsm.source_settings import (
 )
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, Source
-from reconciler.git.cancel_outdated_builds import find_deploy_still_building_images
-from reconciler.git.preview_decisions import preview_secret_ref
 from reconciler.git.repository_url import HEAD, parse_location
+from reconciler.git.sources.cancel_outdated_builds import find_deploy_still_building_images
+from reconciler.git.sources.preview_decisions import preview_secret_ref
 from reconciler.language.value_formatting import format_duration
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.versioned_structs import DataFormatRequirement

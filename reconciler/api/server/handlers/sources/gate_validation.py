@@ -11,9 +11,9 @@ from reconciler.errors import Conflict, Unprocessable
 from reconciler.fsm.apply_sources import is_preview
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ReleaseGates, Source
-from reconciler.git.commit_status_reporter import OWN_STATUS_PREFIX
-from reconciler.git.deploy_windows import next_opening_ms
+from reconciler.git.forges.commit_status_reporter import OWN_STATUS_PREFIX
 from reconciler.git.repository_url import parse_location
+from reconciler.git.sources.deploy_windows import next_opening_ms
 from reconciler.language.cron import check_timezone, normalize_schedule
 from reconciler.language.source_text_and_errors import DiagnosticError
 from reconciler.plan.tasks import load_time_zone

@@ -26,7 +26,7 @@ from reconciler.fsm.commands import ApproveCommit, BypassReleaseGates, SetReleas
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state_records import ReleaseGates, Source
 from reconciler.fsm.successfully_deployed_commits import find_promotable_commits
-from reconciler.git.forge_checks import ChecksUnavailable, read_checks
+from reconciler.git.forges.forge_checks import ChecksUnavailable, read_checks
 from reconciler.plan.releases.next_step import hint_for_held_source
 from reconciler.plan.releases.rollback_targets import check_live_release
 

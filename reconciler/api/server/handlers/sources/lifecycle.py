@@ -24,7 +24,7 @@ from reconciler.api.types.sources import GitSourceResponse, SourceList
 from reconciler.executor.leader.admission.rebuild_decisions import check_nodes_support_no_cache
 from reconciler.fsm.apply_sources import workloads_owned_by_source
 from reconciler.git.repository_url import parse_location
-from reconciler.git.sync_decisions import SyncOptions
+from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.plan.releases.next_step import describe_resume
 
 

@@ -16,7 +16,7 @@ from reconciler.fsm.source_settings import copy_unconverted_settings
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ForgeKind, ObjectFormat, Source
 from reconciler.git.allowed_commit_signers import normalize_allowed_signers
-from reconciler.git.commit_status_reporter import detect_forge
+from reconciler.git.forges.commit_status_reporter import detect_forge
 from reconciler.git.repository_url import (
     HEAD,
     check_transport_safe_for_credentials,

@@ -15,7 +15,7 @@ from reconciler.fsm.secret_encryption import (
     encrypt_secret_value,
     webhook_secret_name,
 )
-from reconciler.git.webhooks import (
+from reconciler.git.forges.webhooks import (
     is_push_of_followed_tag,
     is_webhook_authentic,
     make_webhook_secret,

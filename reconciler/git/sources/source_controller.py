@@ -27,13 +27,7 @@ from reconciler.fsm.state_records import (
     Source,
     hosted_repository_name,
 )
-from reconciler.git.cancel_outdated_builds import (
-    delay_before_superseding_build_s,
-    find_deploy_still_building_images,
-    make_supersede_deploy_command,
-)
-from reconciler.git.preview_decisions import reject_unapproved_commit
-from reconciler.git.reader_messages import (
+from reconciler.git.reader.reader_messages import (
     NO_VARIABLES,
     BranchOrPathMissing,
     BranchUnchanged,
@@ -43,12 +37,6 @@ from reconciler.git.reader_messages import (
     PollResult,
     RepositoryUnreachable,
 )
-from reconciler.git.release_gate_decisions import describe_closed_gates
-from reconciler.git.release_gate_evaluator import (
-    ReleaseGateDependencies,
-    ReleaseGateEvaluator,
-    seconds_until_gates_may_open,
-)
 from reconciler.git.repository_url import (
     TAG_REF_PREFIX,
     GitCredentials,
@@ -56,9 +44,23 @@ from reconciler.git.repository_url import (
     parse_credentials,
     parse_location,
 )
-from reconciler.git.service_handover_between_sources import ParseManifests, WorkloadMoveCoordinator
-from reconciler.git.ssh_keys import normalize_private_key
-from reconciler.git.sync_decisions import (
+from reconciler.git.sources.cancel_outdated_builds import (
+    delay_before_superseding_build_s,
+    find_deploy_still_building_images,
+    make_supersede_deploy_command,
+)
+from reconciler.git.sources.preview_decisions import reject_unapproved_commit
+from reconciler.git.sources.release_gate_decisions import describe_closed_gates
+from reconciler.git.sources.release_gate_evaluator import (
+    ReleaseGateDependencies,
+    ReleaseGateEvaluator,
+    seconds_until_gates_may_open,
+)
+from reconciler.git.sources.service_handover_between_sources import (
+    ParseManifests,
+    WorkloadMoveCoordinator,
+)
+from reconciler.git.sources.sync_decisions import (
     CommitCannotDeployYet,
     CommitInvalid,
     DeployCommitDecision,
@@ -77,7 +79,8 @@ from reconciler.git.sync_decisions import (
     next_poll_delay_s,
     sync_result_from_error,
 )
-from reconciler.git.tag_poller import TagPoller
+from reconciler.git.sources.tag_poller import TagPoller
+from reconciler.git.ssh_keys import normalize_private_key
 from reconciler.git.tag_selection import resolve_followed_ref
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.next_step import hint_for_held_source

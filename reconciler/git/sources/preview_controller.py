@@ -22,7 +22,9 @@ from reconciler.fsm.apply_sources import (
 from reconciler.fsm.commands import BeginPreview
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
-from reconciler.git.preview_decisions import (
+from reconciler.git.reader.reader_messages import CommitManifests, RepositoryUnreachable
+from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
+from reconciler.git.sources.preview_decisions import (
     RefWithHeadCommit,
     filter_preview_refs,
     list_outdated_previews,
@@ -30,14 +32,16 @@ from reconciler.git.preview_decisions import (
     plan_previews,
     preview_ref_prefixes,
 )
-from reconciler.git.reader_messages import CommitManifests, RepositoryUnreachable
-from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
-from reconciler.git.source_controller import ReadSecret, SourceController, load_source_credentials
-from reconciler.git.sync_decisions import StartCommitDeploy, SyncOptions, next_poll_delay_s
+from reconciler.git.sources.source_controller import (
+    ReadSecret,
+    SourceController,
+    load_source_credentials,
+)
+from reconciler.git.sources.sync_decisions import StartCommitDeploy, SyncOptions, next_poll_delay_s
 from reconciler.ledger.replicated_state import Ledger
 
 if TYPE_CHECKING:
-    from reconciler.git.repository_poller import RepositoryPoller
+    from reconciler.git.reader.repository_poller import RepositoryPoller
 
 log = structlog.get_logger()
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from reconciler.fsm.commands import RecordSourceTag
 from reconciler.fsm.state_records import GitTag, Source
-from reconciler.git.reader_messages import (
+from reconciler.git.reader.reader_messages import (
     BranchOrPathMissing,
     BranchUnchanged,
     CommitRejected,
@@ -25,7 +25,7 @@ from reconciler.git.tag_selection import (
 from reconciler.ledger.replicated_state import Ledger
 
 if TYPE_CHECKING:
-    from reconciler.git.repository_poller import RepositoryPoller
+    from reconciler.git.reader.repository_poller import RepositoryPoller
 
 TAG_REDEPLOY_FORMAT = 8
 """The first format version with `RecordSourceTag.redeploy`."""

@@ -23,9 +23,9 @@ from dulwich.objects import Blob, Commit, ObjectID, ShaFile, Tree
 from urllib3.exceptions import HTTPError
 
 from reconciler.errors import MillError
-from reconciler.git.reader_messages import GitQuery, GitReadLimits
+from reconciler.git.reader.reader_messages import GitQuery, GitReadLimits
+from reconciler.git.reader.transport import GitHttpPool, GitRateLimitedError, IsolatedSshVendor
 from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
-from reconciler.git.transport import GitHttpPool, GitRateLimitedError, IsolatedSshVendor
 from reconciler.oci.build_context import LfsPointer, read_file_chunks
 from reconciler.util.jvm_build_files import is_jvm_build_file
 from reconciler.versioned_structs import DECODE_ERRORS
@@ -223,7 +223,7 @@ class CommitCheckout(NamedTuple):
         """Fetch the submodule at `path`. Raises TreeRejectedError or ContentUnavailableError on
         failure.
         """
-        from reconciler.git import remote_fetch
+        from reconciler.git.reader import remote_fetch
 
         if self.depth == MAX_SUBMODULE_DEPTH:
             raise TreeRejectedError(

@@ -8,18 +8,18 @@ from collections.abc import Sequence
 import msgspec
 
 from reconciler.fsm.state_records import Source
-from reconciler.git.check_matching import (
+from reconciler.git.forges.check_matching import (
     CheckOutcome,
     CheckReport,
     FollowedRef,
     decide_outcome,
     list_reported_names,
 )
-from reconciler.git.commit_status_reporter import OWN_STATUS_PREFIX
-from reconciler.git.forge_api import ForgeApi, ForgeRequestError, PageCache
-from reconciler.git.gitea_checks import read_gitea_checks
-from reconciler.git.github_checks import read_github_checks
-from reconciler.git.gitlab_checks import read_gitlab_checks
+from reconciler.git.forges.commit_status_reporter import OWN_STATUS_PREFIX
+from reconciler.git.forges.forge_api import ForgeApi, ForgeRequestError, PageCache
+from reconciler.git.forges.gitea_checks import read_gitea_checks
+from reconciler.git.forges.github_checks import read_github_checks
+from reconciler.git.forges.gitlab_checks import read_gitlab_checks
 from reconciler.git.repository_url import HEAD, TAG_REF_PREFIX
 from reconciler.git.tag_selection import find_followed_tag
 from reconciler.net.external_http import HttpRequestError, InvalidProxyError, InvalidUrlError

@@ -23,15 +23,15 @@ from reconciler.fsm.successfully_deployed_commits import (
     find_successfully_deployed_commits,
     list_workloads_with_hotfix,
 )
-from reconciler.git.check_matching import CheckOutcome
-from reconciler.git.deploy_windows import (
+from reconciler.git.forges.check_matching import CheckOutcome
+from reconciler.git.forges.forge_checks import CheckResults, ChecksUnavailable
+from reconciler.git.reader.reader_messages import CommitManifests
+from reconciler.git.sources.deploy_windows import (
     format_local_time,
     is_window_open,
     next_opening_ms,
     remaining_open_ms,
 )
-from reconciler.git.forge_checks import CheckResults, ChecksUnavailable
-from reconciler.git.reader_messages import CommitManifests
 
 VERDICT_LIFETIME_MS = 300_000
 """How long admission may take after the gates were found open. They are then checked again."""

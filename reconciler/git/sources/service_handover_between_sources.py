@@ -26,7 +26,7 @@ from reconciler.fsm.service_handover_between_sources import (
 )
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source, WorkloadMoveBetweenSources
-from reconciler.git.reader_messages import (
+from reconciler.git.reader.reader_messages import (
     BranchOrPathMissing,
     BranchUnchanged,
     CommitManifests,
@@ -34,7 +34,7 @@ from reconciler.git.reader_messages import (
     RepositoryUnreachable,
 )
 from reconciler.git.repository_url import TAG_REF_PREFIX, is_same_repository
-from reconciler.git.sync_decisions import CommitCannotDeployYet
+from reconciler.git.sources.sync_decisions import CommitCannotDeployYet
 from reconciler.git.tag_selection import find_followed_tag
 from reconciler.language.project_settings import ProjectSettings
 from reconciler.language.read import ManifestReadResult

@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from reconciler.fsm.state_records import Source
-from reconciler.git.commit_status_reporter import (
+from reconciler.git.forges.commit_status_reporter import (
     forge_auth_headers,
     forge_repository_url,
     format_forge_error,

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
-from reconciler.git.check_matching import list_calling_jobs, list_job_names
+from reconciler.git.forges.check_matching import list_calling_jobs, list_job_names
 
 MAX_WORKFLOW_BYTES = 64 * 1024
 """Parsing this much takes a fraction of a second."""

@@ -8,8 +8,8 @@ from functools import partial
 from typing import NamedTuple
 
 from reconciler.fsm.state_records import Source
-from reconciler.git.forge_api import PageCache
-from reconciler.git.forge_checks import (
+from reconciler.git.forges.forge_api import PageCache
+from reconciler.git.forges.forge_checks import (
     CheckResults,
     ChecksUnavailable,
     find_followed_ref,

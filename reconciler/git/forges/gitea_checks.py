@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from reconciler.git.check_matching import (
+from reconciler.git.forges.check_matching import (
     PUSH_RANK,
     CheckOutcome,
     CheckReport,
@@ -24,7 +24,7 @@ from reconciler.git.check_matching import (
     list_job_names,
     parse_outcome,
 )
-from reconciler.git.forge_api import ForgeApi
+from reconciler.git.forges.forge_api import ForgeApi
 
 _ACTIONS_CONTEXT_RE = re.compile(
     r"(?:(?P<workflow>.*?) )??/ (?P<job>.+) "

@@ -7,7 +7,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 from reconciler.errors import MillError
 from reconciler.fsm.state_records import Source
-from reconciler.git.commit_status_reporter import detect_forge
+from reconciler.git.forges.commit_status_reporter import detect_forge
 from reconciler.git.repository_url import parse_location
 
 

@@ -10,9 +10,14 @@ from collections.abc import Iterable
 
 from dulwich.refs import Ref
 
-from reconciler.git.reader_messages import GitQuery, RefListing
-from reconciler.git.reftable import read_refs
-from reconciler.git.remote_fetch import PEELED_SUFFIX, list_remote_refs, open_local_repo, peel_tag
+from reconciler.git.reader.reader_messages import GitQuery, RefListing
+from reconciler.git.reader.reftable import read_refs
+from reconciler.git.reader.remote_fetch import (
+    PEELED_SUFFIX,
+    list_remote_refs,
+    open_local_repo,
+    peel_tag,
+)
 from reconciler.git.repository_url import TAG_REF_PREFIX
 from reconciler.language.image_tags import newest_matching_tag
 

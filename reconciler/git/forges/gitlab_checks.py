@@ -6,7 +6,7 @@ import re
 
 import msgspec
 
-from reconciler.git.check_matching import (
+from reconciler.git.forges.check_matching import (
     SCHEDULE_RANK,
     CheckReport,
     FollowedRef,
@@ -14,8 +14,8 @@ from reconciler.git.check_matching import (
     UnlistedJobs,
     parse_outcome,
 )
-from reconciler.git.commit_status_reporter import OWN_STATUS_PREFIX
-from reconciler.git.forge_api import ForgeApi, ForgeRequestError
+from reconciler.git.forges.commit_status_reporter import OWN_STATUS_PREFIX
+from reconciler.git.forges.forge_api import ForgeApi, ForgeRequestError
 
 MAX_CHILD_PIPELINES = 50
 """Each one costs two requests."""

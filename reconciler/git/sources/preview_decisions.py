@@ -22,7 +22,7 @@ from reconciler.fsm.secret_encryption import deploy_key_secret_name
 from reconciler.fsm.source_settings import copy_inherited_settings
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Preview, PreviewSettings, Source
-from reconciler.git.reader_messages import CommitManifests, CommitRejected, PollResult
+from reconciler.git.reader.reader_messages import CommitManifests, CommitRejected, PollResult
 from reconciler.git.repository_url import parse_location
 from reconciler.language.suffixed_names import suffixed_name
 

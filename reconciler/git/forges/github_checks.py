@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from reconciler.git.check_matching import (
+from reconciler.git.forges.check_matching import (
     CheckOutcome,
     CheckReport,
     FollowedRef,
@@ -26,8 +26,12 @@ from reconciler.git.check_matching import (
     list_job_names,
     parse_outcome,
 )
-from reconciler.git.forge_api import ForgeApi, ForgeRequestError
-from reconciler.git.workflow_files import JobDefinition, find_unlisted_jobs, parse_job_definitions
+from reconciler.git.forges.forge_api import ForgeApi, ForgeRequestError
+from reconciler.git.forges.workflow_files import (
+    JobDefinition,
+    find_unlisted_jobs,
+    parse_job_definitions,
+)
 
 MAX_WORKFLOWS_WITH_JOBS = 50
 """Reading the jobs costs one request per workflow."""

@@ -17,8 +17,8 @@ import msgspec
 import structlog
 
 from reconciler.errors import MillError, Unavailable, Unprocessable
-from reconciler.git.reader_fork_server import GitForkServer, GitReaderProcess
-from reconciler.git.reader_messages import (
+from reconciler.git.reader.reader_fork_server import GitForkServer, GitReaderProcess
+from reconciler.git.reader.reader_messages import (
     LENGTH_PREFIX,
     MAX_CONCURRENT_POLLS,
     MIB,

@@ -25,7 +25,7 @@ from typing import BinaryIO
 import msgspec
 
 from reconciler import IMPORT_ROOT
-from reconciler.git.reader_messages import (
+from reconciler.git.reader.reader_messages import (
     LENGTH_PREFIX,
     GitReaderRequest,
     GitReaderResponse,
@@ -54,7 +54,7 @@ _READY_MESSAGE = b"ready"
 _INHERITED_ENV_VARS = ("PATH", *OUTBOUND_ENV_VARIABLES)
 _BOOTSTRAP_CODE = (
     "import gc, sys; gc.disable(); sys.path.insert(0, sys.argv[1]); "
-    "from reconciler.git.reader_fork_server import serve; serve(int(sys.argv[2]))"
+    "from reconciler.git.reader.reader_fork_server import serve; serve(int(sys.argv[2]))"
 )
 
 
@@ -188,7 +188,7 @@ def serve(control_fd: int) -> None:
         hide_modules(*TERMINAL_LIBRARIES),
     ):
         # A child reports import errors.
-        from reconciler.git import reader_process  # noqa: F401
+        from reconciler.git.reader import reader_process  # noqa: F401
         from reconciler.language.read import warm_parser_cache
 
         warm_parser_cache()
@@ -291,7 +291,7 @@ def _serve_commit_jobs(jobs: BinaryIO, replies: BinaryIO) -> None:
 
 def _send_build_context(job: GitReaderRequest, replies: BinaryIO) -> None:
     """Send a build context as length-prefixed chunks, then an empty chunk, then the reply."""
-    from reconciler.git.reader_process import send_build_context
+    from reconciler.git.reader.reader_process import send_build_context
 
     def send(chunk: bytes) -> None:
         if chunk:
@@ -325,7 +325,7 @@ def _run_job_and_reply(
 ) -> None:
     try:
         # Import here, so that a broken installation yields an error reply and not a silent exit.
-        from reconciler.git import reader_process
+        from reconciler.git.reader import reader_process
 
         result = reader_process.run_query(job.target, job.bounds, mode)
     except MemoryError:

@@ -9,8 +9,8 @@ from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS
 from reconciler.fsm.commands import RollBackDeploy
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployFailure
-from reconciler.git.reader_messages import CommitManifests
-from reconciler.git.sync_decisions import find_running_deploy
+from reconciler.git.reader.reader_messages import CommitManifests
+from reconciler.git.sources.sync_decisions import find_running_deploy
 
 IMMEDIATE_REPLACEMENTS = 3
 """The number of consecutive builds that are replaced as soon as there is a newer commit."""

@@ -21,7 +21,12 @@ from typing import NamedTuple
 from dulwich.objects import S_ISGITLINK, Blob, Commit, ObjectID, ShaFile, Tree
 
 from reconciler.errors import Unprocessable
-from reconciler.git.commit_tree_reader import (
+from reconciler.git.local_build_context import (
+    BuildContextListing,
+    LocalBuildContext,
+    check_context_inside_root,
+)
+from reconciler.git.reader.commit_tree_reader import (
     MANIFEST_SUFFIX,
     CommitCheckout,
     LfsClient,
@@ -31,12 +36,7 @@ from reconciler.git.commit_tree_reader import (
     read_blob,
     read_tree,
 )
-from reconciler.git.local_build_context import (
-    BuildContextListing,
-    LocalBuildContext,
-    check_context_inside_root,
-)
-from reconciler.git.reader_messages import NO_VARIABLES, GitQuery, GitReadLimits
+from reconciler.git.reader.reader_messages import NO_VARIABLES, GitQuery, GitReadLimits
 from reconciler.git.repository_url import GitLocation
 from reconciler.language.env_file import describe_missing_file
 from reconciler.language.source_text_and_errors import transcode_to_utf8

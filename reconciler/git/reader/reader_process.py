@@ -21,9 +21,12 @@ from dulwich.pack import UnpackedObject, pack_objects_to_data
 from dulwich.refs import Ref
 from dulwich.repo import Repo
 
-from reconciler.git.commit_build_contexts import CommitBuildContexts, LocalDirectoryAsGitCommit
-from reconciler.git.commit_log import read_commit_log
-from reconciler.git.commit_tree_reader import (
+from reconciler.git.reader.commit_build_contexts import (
+    CommitBuildContexts,
+    LocalDirectoryAsGitCommit,
+)
+from reconciler.git.reader.commit_log import read_commit_log
+from reconciler.git.reader.commit_tree_reader import (
     CommitCheckout,
     ContentUnavailableError,
     ObjectLookup,
@@ -32,7 +35,7 @@ from reconciler.git.commit_tree_reader import (
     read_manifests,
     read_tree,
 )
-from reconciler.git.reader_messages import (
+from reconciler.git.reader.reader_messages import (
     BranchHead,
     BranchOrPathMissing,
     CommitHistory,
@@ -45,8 +48,8 @@ from reconciler.git.reader_messages import (
     RefListing,
     RepositoryUnreachable,
 )
-from reconciler.git.reftable import read_refs, uses_reftable
-from reconciler.git.remote_fetch import (
+from reconciler.git.reader.reftable import read_refs, uses_reftable
+from reconciler.git.reader.remote_fetch import (
     FetchTooLargeError,
     check_ancestry,
     create_git_client,
@@ -60,9 +63,9 @@ from reconciler.git.remote_fetch import (
     sanitize_first_line,
     unreachable_result_from_error,
 )
-from reconciler.git.remote_tags import read_highest_tag
+from reconciler.git.reader.remote_tags import read_highest_tag
+from reconciler.git.reader.transport import first_error_line
 from reconciler.git.repository_url import split_manifest_path
-from reconciler.git.transport import first_error_line
 from reconciler.oci.build_context import BuildContextChangedError
 
 MAX_REFS = 5_000

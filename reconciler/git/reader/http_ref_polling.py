@@ -15,10 +15,10 @@ from typing import NamedTuple
 from dulwich.objects import ObjectID
 from dulwich.refs import Ref
 
-from reconciler.git.dulwich_clients import HttpClient
-from reconciler.git.reader_messages import GitQuery
+from reconciler.git.reader.dulwich_clients import HttpClient
+from reconciler.git.reader.reader_messages import GitQuery
+from reconciler.git.reader.transport import GitRateLimitedError
 from reconciler.git.repository_url import GitCredentials, GitLocation
-from reconciler.git.transport import GitRateLimitedError
 
 MAX_CONNECTION_AGE_S = 60.0
 """A changed DNS record or CA applies after this time. Firewalls keep idle connections longer."""

@@ -16,10 +16,9 @@ from reconciler.fsm.commands import RecordGateVerdict
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import GateVerdict, Source
 from reconciler.fsm.successfully_deployed_commits import find_promotable_commits
-from reconciler.git.check_poller import CheckPoller, ReadChecks
-from reconciler.git.deploy_windows import MINUTE_MS
-from reconciler.git.forge_checks import CheckResults, ChecksUnavailable
-from reconciler.git.reader_messages import (
+from reconciler.git.forges.check_poller import CheckPoller, ReadChecks
+from reconciler.git.forges.forge_checks import CheckResults, ChecksUnavailable
+from reconciler.git.reader.reader_messages import (
     BranchOrPathMissing,
     BranchUnchanged,
     CommitManifests,
@@ -27,7 +26,9 @@ from reconciler.git.reader_messages import (
     PollResult,
     RepositoryUnreachable,
 )
-from reconciler.git.release_gate_decisions import (
+from reconciler.git.repository_url import GitCredentials, GitLocation
+from reconciler.git.sources.deploy_windows import MINUTE_MS
+from reconciler.git.sources.release_gate_decisions import (
     MAX_EARLIER_COMMITS,
     MAX_PROMOTION_CANDIDATES,
     CommitPromotionCandidate,
@@ -38,8 +39,7 @@ from reconciler.git.release_gate_decisions import (
     take_commits_after_rollback,
     take_undeployed_commits,
 )
-from reconciler.git.repository_url import GitCredentials, GitLocation
-from reconciler.git.sync_decisions import SyncOptions, format_error_with_hint
+from reconciler.git.sources.sync_decisions import SyncOptions, format_error_with_hint
 from reconciler.ledger.replicated_state import Ledger
 
 MAX_CACHED_ANCESTRIES = 64

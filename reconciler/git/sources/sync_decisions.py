@@ -19,8 +19,7 @@ from reconciler.fsm.service_handover_between_sources import list_moving_workload
 from reconciler.fsm.source_deploy_holds import source_status_including_deploy_hold
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Source, SourceStatus, hosted_repository_name
-from reconciler.git.preview_decisions import reject_unapproved_commit
-from reconciler.git.reader_messages import (
+from reconciler.git.reader.reader_messages import (
     BranchOrPathMissing,
     BranchUnchanged,
     CommitManifests,
@@ -28,6 +27,7 @@ from reconciler.git.reader_messages import (
     PollResult,
     RepositoryUnreachable,
 )
+from reconciler.git.sources.preview_decisions import reject_unapproved_commit
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.ledger.replicated_state import Ledger
 

@@ -21,7 +21,7 @@ from reconciler.fsm.commands import RecordImageUpdates
 from reconciler.fsm.environment_names import stored_secret_name, stored_workload_name
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
-from reconciler.git.reader_messages import (
+from reconciler.git.reader.reader_messages import (
     BranchHead,
     BranchOrPathMissing,
     CommitManifests,
@@ -29,7 +29,7 @@ from reconciler.git.reader_messages import (
     RepositoryUnreachable,
 )
 from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
-from reconciler.git.source_controller import (
+from reconciler.git.sources.source_controller import (
     ReadCommitCallback,
     ReadSecret,
     SourceController,

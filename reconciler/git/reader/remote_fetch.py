@@ -29,10 +29,13 @@ from dulwich.pack import PackData, PackInflater
 from dulwich.refs import Ref
 from dulwich.repo import MemoryRepo, Repo
 
-from reconciler.git import reader_messages
 from reconciler.git.allowed_commit_signers import PGP_PUBLIC_KEY_RE
-from reconciler.git.commit_build_contexts import LocalDirectoryAsGitCommit, add_referenced_files
-from reconciler.git.commit_tree_reader import (
+from reconciler.git.reader import reader_messages
+from reconciler.git.reader.commit_build_contexts import (
+    LocalDirectoryAsGitCommit,
+    add_referenced_files,
+)
+from reconciler.git.reader.commit_tree_reader import (
     CommitCheckout,
     ContentUnavailableError,
     ObjectLookup,
@@ -40,9 +43,9 @@ from reconciler.git.commit_tree_reader import (
     TreeRejectedError,
     read_manifests,
 )
-from reconciler.git.dulwich_clients import HttpClient, SshClient
-from reconciler.git.http_ref_polling import HttpRefPoller
-from reconciler.git.reader_messages import (
+from reconciler.git.reader.dulwich_clients import HttpClient, SshClient
+from reconciler.git.reader.http_ref_polling import HttpRefPoller
+from reconciler.git.reader.reader_messages import (
     BranchHead,
     BranchOrPathMissing,
     CommitRejected,
@@ -51,9 +54,8 @@ from reconciler.git.reader_messages import (
     GitReadLimits,
     RepositoryUnreachable,
 )
-from reconciler.git.reftable import read_refs
-from reconciler.git.repository_url import HEAD, TAG_REF_PREFIX, GitCredentials, split_manifest_path
-from reconciler.git.transport import (
+from reconciler.git.reader.reftable import read_refs
+from reconciler.git.reader.transport import (
     GitHttpPool,
     GitRateLimitedError,
     IsolatedSshVendor,
@@ -61,6 +63,7 @@ from reconciler.git.transport import (
     describe_ssh_error,
     first_error_line,
 )
+from reconciler.git.repository_url import HEAD, TAG_REF_PREFIX, GitCredentials, split_manifest_path
 from reconciler.net.external_http import InvalidProxyError
 
 SOCKET_READ_TIMEOUT_S = 10.0

@@ -8,8 +8,13 @@ from collections.abc import Container
 from dulwich.object_store import BaseObjectStore
 from dulwich.objects import Commit, ObjectID, ShaFile
 
-from reconciler.git.reader_messages import CommitHistory, CommitSummary, GitQuery, GitReadLimits
-from reconciler.git.remote_fetch import (
+from reconciler.git.reader.reader_messages import (
+    CommitHistory,
+    CommitSummary,
+    GitQuery,
+    GitReadLimits,
+)
+from reconciler.git.reader.remote_fetch import (
     MAX_HISTORY_COMMITS,
     FetchTooLargeError,
     fetch_pack,

@@ -1,0 +1,1 @@
+"""Talk to GitHub, GitLab, Gitea and Forgejo: CI checks, commit statuses, webhooks and links."""
