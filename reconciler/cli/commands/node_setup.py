@@ -306,9 +306,7 @@ def join_existing_cluster(
 )
 @click.option("--unit", is_flag=True, help="Print the agent's systemd unit and exit")
 @trusted_proxies_option(envvar="MILL_TRUSTED_PROXIES")
-@pass_settings
 def run_node_agent(
-    settings: CliSettings,
     data: Path,
     recover: bool,
     rejoin: bool,
