@@ -58,7 +58,7 @@ class ActionButton(msgspec.Struct, frozen=True, kw_only=True):
     can_rehearse: bool = False
     holdable_source: str = ""
     """The source that the form offers to hold."""
-    expected: str = ""
+    expected: str | None = None
     """The revision or release that the form shows, so that the server can reject a stale form."""
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any, TypeVar
 from urllib.parse import quote
 
 import msgspec
@@ -47,20 +47,59 @@ class Rehearsal(msgspec.Struct, frozen=True):
     replicas: int | None
 
 
-def build_form_call(path: str, form: dict[str, str]) -> FormCall | None:
-    """Return the call for a form posted to `path`, or None if the path or a value is invalid."""
-    confirmed_name, expected = form.get("typed"), form.get("expected", "")
+# The fields of the forms. A field that guards against a stale page or a slip has no default, so a
+# form that loses it is rejected.
+
+_Digits = Annotated[str, msgspec.Meta(pattern=r"\A\d+\Z")]
+
+
+class _RollbackForm(msgspec.Struct):
+    expected: _Digits
+    """The target revision that the page showed."""
+    hold: bool = False
+
+
+class _ScaleForm(msgspec.Struct):
+    replicas: _Digits
+
+
+class _ApprovalForm(msgspec.Struct):
+    expected: str
+    """The live release according to the page's plan; "" if there is none, or no plan."""
+
+
+class _ConfirmedForm(msgspec.Struct):
+    typed: str
+    """The name that the user typed to confirm a destructive action."""
+
+
+Form = TypeVar("Form")
+
+
+def build_form_call(path: str, fields: dict[str, str]) -> FormCall | None:
+    """Return the call for a form posted to `path`, or None if the path or a field is invalid."""
+    try:
+        return _build_call(path, fields)
+    except msgspec.ValidationError:
+        return None
+
+
+def _build_call(path: str, fields: dict[str, str]) -> FormCall | None:
+    def decode(form_type: type[Form]) -> Form:
+        return msgspec.convert(fields, form_type, strict=False)
+
     match path.strip("/").split("/"):
         case ["services", name, "restart"]:
             return RestartServices(name, detach=True)
         case ["services", name, "rollback"]:
+            form = decode(_RollbackForm)
             rollback = RollbackServiceRequest(
-                hold=True if form.get("hold") else UNSET,
-                expected_to=int(expected[:18]) if expected.isdecimal() else UNSET,
+                hold=form.hold or UNSET, expected_to=int(form.expected[:18])
             )
             return RollbackServices(name, rollback, detach=True)
-        case ["services", name, "scale"] if form.get("replicas", "").isdecimal():
-            return ScaleService(name, ScaleServiceRequest(int(form["replicas"][:6])), detach=True)
+        case ["services", name, "scale"]:
+            replicas = int(decode(_ScaleForm).replicas[:6])
+            return ScaleService(name, ScaleServiceRequest(replicas), detach=True)
         case ["deploys", ident, "cancel"]:
             return CancelDeploy(ident)
         case ["nodes", name, "drain"]:
@@ -71,9 +110,9 @@ def build_form_call(path: str, form: dict[str, str]) -> FormCall | None:
             return BackUpVolume(name)
         case ["volumes", name, "verify"]:
             return VerifyVolumeBackup(name)
-        case ["volumes", name, "restore"] if confirmed_name == name:
+        case ["volumes", name, "restore"] if decode(_ConfirmedForm).typed == name:
             return RestoreVolume(name)
-        case ["volumes", name, "forget"] if confirmed_name == name:
+        case ["volumes", name, "forget"] if decode(_ConfirmedForm).typed == name:
             return DeleteVolume(name, lost=True)
         case ["sources", name, "rollback", to, live] if to and live:
             request = RollbackSourceRequest(to=to, expected_release=live)
@@ -87,8 +126,8 @@ def build_form_call(path: str, form: dict[str, str]) -> FormCall | None:
         case ["sources", name, "resume"]:
             return ResumeSource(name)
         case ["sources", name, "approve", commit]:
-            return ApproveCommit(name, commit=commit, release=expected)
-        case ["settings", "tokens", ident, "revoke"] if confirmed_name == ident:
+            return ApproveCommit(name, commit=commit, release=decode(_ApprovalForm).expected)
+        case ["settings", "tokens", ident, "revoke"] if decode(_ConfirmedForm).typed == ident:
             return RevokeToken(ident)
         case ["settings", "notifications", alarm, "silence"]:
             return SilenceAlarm(alarm, SilenceAlarmRequest(SILENCE_DURATION))

@@ -79,7 +79,7 @@ class User:
             if "name" in field.attributes
             and (field.attributes.get("type") != "checkbox" or "checked" in field.attributes)
         }
-        data = {name: value for name, value in (fields | changes).items() if value}
+        data = {name: value for name, value in (fields | changes).items() if changes.get(name, 1)}
         return self._send("POST", form.attributes["action"], {"cookie": self._sign_in()}, data)
 
     def _sign_in(self) -> str:

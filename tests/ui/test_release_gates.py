@@ -73,11 +73,12 @@ async def test_approve_button_needs_permission_and_approves_only_the_commit_show
     await hold_at_gates(cluster, SECOND)
     reader, deployer = await sign_in_as(cluster, "read"), await sign_in_as(cluster, "deploy")
     headers, path = same_origin_headers(deployer), f"/sources/prod/approve/{SECOND}"
-    assert (await reader.post(path, headers=headers)).status_code == 403
-    assert (await deployer.post(path)).status_code == 403  # not sent by one of the UI's pages
-    outdated = await deployer.post(f"/sources/prod/approve/{FIRST}", headers=headers)
+    form = {"expected": ""}
+    assert (await reader.post(path, headers=headers, data=form)).status_code == 403
+    assert (await deployer.post(path, data=form)).status_code == 403  # not sent by a page of the UI
+    outdated = await deployer.post(f"/sources/prod/approve/{FIRST}", headers=headers, data=form)
     assert (outdated.status_code, approved_commits(cluster)) == (409, [])
-    assert (await deployer.post(path, headers=headers)).status_code == 303
+    assert (await deployer.post(path, headers=headers, data=form)).status_code == 303
     assert approved_commits(cluster) == [SECOND]
     assert "/approve/" not in (await deployer.get("/sources")).text
 

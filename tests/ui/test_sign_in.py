@@ -297,7 +297,9 @@ async def test_only_a_verified_email_address_identifies_an_approver(
     oidc.claims = {**claims, "groups": ["ops"]}
     browser = await client_from_sign_in(cluster, await complete_oidc_flow(cluster, oidc))
     response = await browser.post(
-        f"/sources/prod/approve/{source.head}", headers=same_origin_headers(browser)
+        f"/sources/prod/approve/{source.head}",
+        headers=same_origin_headers(browser),
+        data={"expected": ""},
     )
     assert response.status_code == (303 if may_approve else 403)
     assert bool(cluster.nodes[0].state.sources["prod"].gate_progress.approvals) == may_approve

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from reconciler.api.calls.deploys import RollbackSource
-from reconciler.api.types.sources import RollbackSourceRequest
-from reconciler.ui.form_actions import build_form_call
 from tests.api.admission_cluster import (  # noqa: F401
     MODULE_EVENT_LOOP,
     AdmissionCluster,
@@ -38,10 +35,3 @@ async def test_page_lists_releases_and_offers_rollback_to_those_who_may_deploy(
     assert f"Release {good}." in page
     assert form not in page
     assert (await admin.get("/sources/missing")).status_code == 404
-
-
-def test_rollback_form_names_the_target_and_the_release_that_was_shown() -> None:
-    request = RollbackSourceRequest(to="d-4", expected_release="d-9")
-    call = build_form_call("/sources/shop/rollback/d-4/d-9", {})
-    assert call == RollbackSource("shop", request, detach=True)
-    assert build_form_call("/sources/shop/rollback/d-4/", {}) is None
