@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator
 from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.util.containment import contain
 
 
 def evaluate_http_error_alarms(state: State, services: Collection[Alarm]) -> Iterator[Alarm]:
@@ -21,22 +22,25 @@ def evaluate_http_error_alarms(state: State, services: Collection[Alarm]) -> Ite
         if alarm.kind == AlarmKind.SERVICE and alarm.severity == "now"
     }
     for name, episode in sorted(state.http_errors.items()):
-        spec = state.live_spec(name)
-        if spec is None or not spec.routes:
-            continue
-        hosts = list(dict.fromkeys(route.host for route in spec.routes))
-        share = f"{episode.errors / episode.requests:.0%}"
-        paths = f", mostly {format_name_list(list(episode.paths))}" if episode.paths else ""
-        yield make_alarm(
-            AlarmKind.ERRORS,
-            name,
-            "now",
-            f"{name} is failing requests: {episode.errors} of {episode.requests} "
-            f"({share}) ended in an HTTP error{paths}",
-            since_ms=episode.since_ms,
-            cause=next((down[other] for other in (name, *spec.depends_on) if other in down), ""),
-            who=f"clients of {format_name_list(hosts)}",
-            hint="check its logs; if the last change caused the errors, roll it back",
-            line=f"mill logs {name}",
-            headline=f"{name} is failing {share} of its requests",
-        )
+        with contain("service", name):
+            spec = state.live_spec(name)
+            if spec is None or not spec.routes:
+                continue
+            hosts = list(dict.fromkeys(route.host for route in spec.routes))
+            share = f"{episode.errors / episode.requests:.0%}"
+            paths = f", mostly {format_name_list(list(episode.paths))}" if episode.paths else ""
+            yield make_alarm(
+                AlarmKind.ERRORS,
+                name,
+                "now",
+                f"{name} is failing requests: {episode.errors} of {episode.requests} "
+                f"({share}) ended in an HTTP error{paths}",
+                since_ms=episode.since_ms,
+                cause=next(
+                    (down[other] for other in (name, *spec.depends_on) if other in down), ""
+                ),
+                who=f"clients of {format_name_list(hosts)}",
+                hint="check its logs; if the last change caused the errors, roll it back",
+                line=f"mill logs {name}",
+                headline=f"{name} is failing {share} of its requests",
+            )

@@ -5,12 +5,23 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
+from reconciler.alarms.inputs import AlarmEvaluationInputs, collect_log_export_reports
 from reconciler.executor.rpc.messages import LogExportReport
+from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import LogExportSpec
+from reconciler.util.containment import contain
 
 
-def evaluate_log_export_alarms(
+def evaluate_log_export_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alarm]:
+    for name, export in sorted(state.log_exports.items()):
+        with contain("log export", name):
+            yield from evaluate_export_reports(
+                export.spec, collect_log_export_reports(observed.nodes, name)
+            )
+
+
+def evaluate_export_reports(
     spec: LogExportSpec, reports: Mapping[str, LogExportReport]
 ) -> Iterator[Alarm]:
     """Yield an alarm if the export fails, and one if it has lost lines. `reports` is by node."""

@@ -11,6 +11,7 @@ import contextlib
 import secrets
 import traceback
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -40,6 +41,7 @@ from reconciler.language.alarm_block import NOTIFICATION_CHANNELS
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import AlarmSpec
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.util.containment import call_contained, contain, retry_contained
 
 log = structlog.get_logger()
 
@@ -111,15 +113,16 @@ class AlarmNotifier(msgspec.Struct):
                     if channel in target.spec.secret_names_by_attribute
                 }
                 if receivers:
-                    self._observe_alarms(state)
+                    with contain("", ""):
+                        self._observe_alarms(state)
                 for removed in tasks.keys() - receivers:
                     tasks.pop(removed).cancel()
                     self.delivery_errors.pop(str(removed), None)
                 for receiver in sorted(receivers - tasks.keys()):
+                    is_heartbeat = receiver.channel == "heartbeat"
+                    send = self._send_heartbeats if is_heartbeat else self._run_receiver
                     tasks[receiver] = group.create_task(
-                        self._send_heartbeats(receiver)
-                        if receiver.channel == "heartbeat"
-                        else self._run_receiver(receiver)
+                        retry_contained("receiver", str(receiver), partial(send, receiver))
                     )
                 await asyncio.sleep(self.timings.poll_interval_s)
 
@@ -247,7 +250,10 @@ class AlarmNotifier(msgspec.Struct):
             self.timings.notify_delay_s,
             self.timings.resolve_delay_s,
         )
-        return add_last_changes_to_notification(state, message) if message else None
+        if message is None:
+            return None
+        annotate = partial(add_last_changes_to_notification, state, message)
+        return call_contained("last change for", str(receiver), annotate, message)
 
     async def _commit_sent_records(self, receiver: NotificationTarget) -> None:
         """Record in the Raft log which notifications were sent to a receiver, retrying until that

@@ -15,6 +15,7 @@ from reconciler.fsm.state_records import Source, hosted_repository_name
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.plan.releases.next_step import find_next_step_for_source
 from reconciler.util.clock import format_rfc3339
+from reconciler.util.containment import contain
 
 BLOCKED_GRACE_MS = 90_000
 """How long a commit may be blocked, as by a lack of capacity or an unavailable registry."""
@@ -57,49 +58,54 @@ def evaluate_git_source_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
     raise none.
     """
     for name, source in sorted(state.sources.items()):
-        if source.status == "gated":
-            yield from _forge_alarms(source, now_ms)
-            yield from _approval_alarms(source)
-        step = find_next_step_for_source(state, source)
-        if step is not None and source.hold is not None and source.status != "unreachable":
-            yield make_alarm(
-                AlarmKind.SOURCE,
-                name,
-                "soon",
-                step.situation,
-                since_ms=source.hold.at_ms,
-                line=step.command,
-                hint=step.advice,
+        with contain("source", name):
+            if source.status == "gated":
+                yield from _forge_alarms(source, now_ms)
+                yield from _approval_alarms(source)
+            step = find_next_step_for_source(state, source)
+            if step is not None and source.hold is not None and source.status != "unreachable":
+                yield make_alarm(
+                    AlarmKind.SOURCE,
+                    name,
+                    "soon",
+                    step.situation,
+                    since_ms=source.hold.at_ms,
+                    line=step.command,
+                    hint=step.advice,
+                )
+                continue
+            if (
+                name in state.previewed
+                or source.status not in _HINTS_BY_STATUS
+                or _has_no_push(source)
+            ):
+                continue
+            since_ms = _problem_since_ms(state, source, now_ms)
+            if since_ms is None:
+                continue
+            summary = f"source {name} is {source.status}"
+            reason = (
+                format_stored_reason_for_display(source.reason)
+                or "its latest commit is not deployed yet"
             )
-            continue
-        if name in state.previewed or source.status not in _HINTS_BY_STATUS or _has_no_push(source):
-            continue
-        since_ms = _problem_since_ms(state, source, now_ms)
-        if since_ms is None:
-            continue
-        summary = f"source {name} is {source.status}"
-        reason = (
-            format_stored_reason_for_display(source.reason)
-            or "its latest commit is not deployed yet"
-        )
-        if source.status == "deploying":
-            reason = f"{reason} is retrying after an earlier problem"
-        yield Alarm(
-            kind=AlarmKind.SOURCE,
-            subject=name,
-            severity="failed",
-            since_ms=since_ms,
-            what=f"{summary}: {reason}",
-            told=(f"{summary} since {format_rfc3339(since_ms)}: {reason}",),
-            who="none: the previous version is still running",
-            headline=f"new commits of {name} are not being deployed",
-            line=step.command if step and source.hold is None else f"mill git show {name}",
-            hint=step.advice
-            if step and source.hold is None
-            else _HINTS_BY_STATUS[source.status].format(
-                target="a higher tag" if source.tags else f"to {source.branch}"
-            ),
-        )
+            if source.status == "deploying":
+                reason = f"{reason} is retrying after an earlier problem"
+            yield Alarm(
+                kind=AlarmKind.SOURCE,
+                subject=name,
+                severity="failed",
+                since_ms=since_ms,
+                what=f"{summary}: {reason}",
+                told=(f"{summary} since {format_rfc3339(since_ms)}: {reason}",),
+                who="none: the previous version is still running",
+                headline=f"new commits of {name} are not being deployed",
+                line=step.command if step and source.hold is None else f"mill git show {name}",
+                hint=step.advice
+                if step and source.hold is None
+                else _HINTS_BY_STATUS[source.status].format(
+                    target="a higher tag" if source.tags else f"to {source.branch}"
+                ),
+            )
 
 
 def _forge_alarms(source: Source, now_ms: int) -> Iterator[Alarm]:

@@ -10,6 +10,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Task, TaskRun
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.util.clock import format_rfc3339
+from reconciler.util.containment import contain
 
 _OVERLAP_SUFFIXES = (" was still running", " still ran")
 """Stored reasons for a run that was skipped because of overlap; 0.5.0 wrote the second."""
@@ -24,42 +25,45 @@ def evaluate_task_alarms(state: State, failed_deploys: Collection[str]) -> Itera
     for run in sorted(state.runs.values(), key=lambda run: (run.scheduled_ms, run.id)):
         runs.setdefault(run.name, []).append(run)
     for name, task in sorted(state.tasks.items()):
-        if task.owner in state.previewed:
-            continue
-        if failed := _find_failure(state, task, runs.get(name, []), failed_deploys):
-            yield Alarm(
-                kind=AlarmKind.TASK,
-                subject=name,
-                severity="failed",
-                since_ms=failed.ended_ms,
-                what=f"task {name} failed: {failed.reason}",
-                told=(f"task {name} failed at {format_rfc3339(failed.ended_ms)}: {failed.reason}",),
-                hint="check its logs, then run it again",
-                line=f"mill logs {failed.id}",
-            )
-        elif suspect := _find_survived_oom(task, runs.get(name, [])):
-            spec = state.task_specs.get(suspect.spec_hash)
-            task_limit = spec.memory_limit_attribute if spec else "memory"
-            yield make_alarm(
-                AlarmKind.TASK,
-                name,
-                "failed",
-                f"task {name} {suspect.reason}",
-                since_ms=suspect.ended_ms,
-                line=f"mill logs {suspect.id}",
-                hint=f"check its result, raise its `{task_limit}`, and run it again",
-            )
-        if _has_missed_schedule(state, task, runs.get(name, [])):
-            yield make_alarm(
-                AlarmKind.SCHEDULE,
-                name,
-                "failed",
-                f"task {name} was not started when it was due: "
-                f"{format_stored_reason_for_display(task.missed_reason)}",
-                since_ms=task.missed_ms,
-                hint="run it manually if it is still needed",
-                line=f"mill run {name}",
-            )
+        with contain("task", name):
+            if task.owner in state.previewed:
+                continue
+            if failed := _find_failure(state, task, runs.get(name, []), failed_deploys):
+                yield Alarm(
+                    kind=AlarmKind.TASK,
+                    subject=name,
+                    severity="failed",
+                    since_ms=failed.ended_ms,
+                    what=f"task {name} failed: {failed.reason}",
+                    told=(
+                        f"task {name} failed at {format_rfc3339(failed.ended_ms)}: {failed.reason}",
+                    ),
+                    hint="check its logs, then run it again",
+                    line=f"mill logs {failed.id}",
+                )
+            elif suspect := _find_survived_oom(task, runs.get(name, [])):
+                spec = state.task_specs.get(suspect.spec_hash)
+                task_limit = spec.memory_limit_attribute if spec else "memory"
+                yield make_alarm(
+                    AlarmKind.TASK,
+                    name,
+                    "failed",
+                    f"task {name} {suspect.reason}",
+                    since_ms=suspect.ended_ms,
+                    line=f"mill logs {suspect.id}",
+                    hint=f"check its result, raise its `{task_limit}`, and run it again",
+                )
+            if _has_missed_schedule(state, task, runs.get(name, [])):
+                yield make_alarm(
+                    AlarmKind.SCHEDULE,
+                    name,
+                    "failed",
+                    f"task {name} was not started when it was due: "
+                    f"{format_stored_reason_for_display(task.missed_reason)}",
+                    since_ms=task.missed_ms,
+                    hint="run it manually if it is still needed",
+                    line=f"mill run {name}",
+                )
 
 
 def _find_failure(

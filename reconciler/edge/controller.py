@@ -179,6 +179,10 @@ class EdgeController:
         """Return the IDs of the Envoy processes that hold this node's ports."""
         return self._supervisor.pids()
 
+    def record_crash(self, reason: str) -> None:
+        """Report that `run` has failed, until it has published the state again."""
+        self._set_error(f"it still serves its last configuration: {reason}")
+
     def rotate_certificate(self, certificate: TlsIdentity) -> None:
         """Serve a new certificate from now on. Open connections keep the old one."""
         self._builder.certificate = certificate

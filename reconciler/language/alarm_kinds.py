@@ -146,6 +146,13 @@ class AlarmKind(StrEnum):
     EXPORT = "export", AlarmTraits(
         "a `log_export` block cannot deliver logs, or has lost lines", "/nodes"
     )
+    INTERNAL = "internal", AlarmTraits(
+        "mill keeps failing to process one item, such as a volume, or one of its loops keeps "
+        "failing",
+        "/nodes",
+        names_change=True,
+        in_doctor=True,
+    )
     APPROVAL = "approval", AlarmTraits(
         "a commit is waiting for approval",
         "/sources#{}",

@@ -18,6 +18,7 @@ from reconciler.log_export.otlp import ExportResult
 from reconciler.log_export.receiver import ReceiverClient
 from reconciler.util.aligned_timers import TICK_S, sleep_until_next_tick
 from reconciler.util.clock import Clock
+from reconciler.util.containment import contain
 
 log = structlog.get_logger()
 
@@ -63,20 +64,24 @@ class LogExportSupervisor:
         """Make the exporters match the state, and let each of them look for new lines."""
         state = self._get_state()
         for name in sorted({*self._saved_indexes, *state.log_exports}):
-            if state.index < self._saved_indexes.get(name, 0):
-                continue  # the node is still replaying its Raft log
-            export = state.log_exports.get(name)
-            if name in self._running and (not export or self._running[name][0].spec != export.spec):
-                await self._stop_exporter(name)
-            if export is None:
-                (self._directory / f"{name}.json").unlink(missing_ok=True)
-                del self._saved_indexes[name]
-            elif name not in self._running:
-                self._start_exporter(export.spec)
-                self._saved_indexes[name] = state.index
+            with contain("log export", name):
+                if state.index < self._saved_indexes.get(name, 0):
+                    continue  # the node is still replaying its Raft log
+                export = state.log_exports.get(name)
+                if name in self._running and (
+                    not export or self._running[name][0].spec != export.spec
+                ):
+                    await self._stop_exporter(name)
+                if export is None:
+                    (self._directory / f"{name}.json").unlink(missing_ok=True)
+                    del self._saved_indexes[name]
+                elif name not in self._running:
+                    self._start_exporter(export.spec)
+                    self._saved_indexes[name] = state.index
         log_names = self._logs.list_log_directories()
-        for exporter, _ in self._running.values():
-            exporter.scan(log_names)
+        for name, (exporter, _) in self._running.items():
+            with contain("logs of export", name):
+                exporter.scan(log_names)
 
     async def stop(self) -> None:
         for name in list(self._running):

@@ -41,6 +41,7 @@ from reconciler.ledger.last_known_state import AppliedPosition, ReadLogFile, rep
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.util.aligned_timers import TICK_S, sleep_until_next_tick
 from reconciler.util.asyncio_helpers import completes_within
+from reconciler.util.containment import contain, report_failure
 
 log = structlog.get_logger()
 
@@ -190,8 +191,9 @@ class LocalRestartController(msgspec.Struct):
                     self._reconcile(can_restart=now() >= restart_from)
                 elif await self._recover_state():
                     continue  # at once: the edge must not see this state without local statuses
-            except Exception:
+            except Exception as error:
                 log.exception("local_restarts_failed")
+                report_failure("", "", error)
             if has_leader and not self.view.statuses:
                 await sleep_until_next_tick(TICK_S)
             else:
@@ -269,14 +271,15 @@ class LocalRestartController(msgspec.Struct):
         }
         self.view.set_statuses(self._observe_statuses())
         for alloc, report in allocs:
-            series = self._failures[alloc.id]
-            reason = self._find_restart_reason(alloc, report, series)
-            if not reason:
-                series.restart_at = None
-            elif can_restart and (
-                report is None or reason == PLANNED_EXIT_REASON or self._is_backoff_over(series)
-            ):
-                self._restart(alloc, reason, series)
+            with contain("allocation", alloc.id):
+                series = self._failures[alloc.id]
+                reason = self._find_restart_reason(alloc, report, series)
+                if not reason:
+                    series.restart_at = None
+                elif can_restart and (
+                    report is None or reason == PLANNED_EXIT_REASON or self._is_backoff_over(series)
+                ):
+                    self._restart(alloc, reason, series)
 
     def _find_restart_reason(
         self, alloc: Allocation, report: AllocReport | None, series: _FailureSeries

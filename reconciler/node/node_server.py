@@ -10,7 +10,7 @@ import math
 import os
 import socket
 import time
-from collections.abc import Coroutine, Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -79,7 +79,7 @@ from reconciler.executor.leader.nodes.ca import NodeCertificateIssuer
 from reconciler.executor.leader.nodes.join import NodeJoinOperations
 from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
-from reconciler.executor.rpc.messages import INGRESS_LOG, AgentReport, Heartbeat
+from reconciler.executor.rpc.messages import INGRESS_LOG, AgentReport, FailureReport, Heartbeat
 from reconciler.executor.rpc.peer_client import (
     BACKUP_JOB_RPC,
     LocalRpcDispatcher,
@@ -139,6 +139,7 @@ from reconciler.raft.async_replica import RaftReplica
 from reconciler.raft.settings_and_members import RaftMember, RaftSettings
 from reconciler.ui.app import WebUiApp
 from reconciler.util.clock import RealClock
+from reconciler.util.containment import FailureTracker, SupervisedLoop, describe_error, supervise
 
 log = structlog.get_logger()
 
@@ -147,6 +148,8 @@ API_SOCKET_NAME = "api.sock"
 
 CLEANUP_INTERVAL_S = 60.0
 MAX_ENVOY_WORKERS = 16
+MAX_REPORTED_FAILURES = 50
+"""Keeps heartbeats small. More failures than this share one cause anyway."""
 LOOPBACK = "127.0.0.1"
 
 
@@ -178,6 +181,7 @@ class NodeServer:
         self.shutdown = shutdown
         self.data = Path(config.data)
         self.clock = RealClock()
+        self.failures = FailureTracker(self.clock)
         self.identity_store = NodeIdentity(config.name, self.data / "identity")
         self.cluster_key = (self.data / "cluster.key").read_bytes()
         self.certificates = HostCertificateCache(self.cluster_key)
@@ -216,6 +220,7 @@ class NodeServer:
             self.cluster_key,
             self.image_catalog.list_tags,
             lambda: self.images,
+            self.failures,
         )
         self.layout = config.network_layout
         self.logs = LogStore(self.data / "logs", self.layout.node_netns)
@@ -337,45 +342,18 @@ class NodeServer:
         )
         try:
             async with asyncio.TaskGroup() as group:
-                tasks = [
-                    group.create_task(loop)
-                    for loop in (
-                        runtime.watch_oom_events(),
-                        self._collect_metrics(),
-                        self.network_policy.run(self.ledger),
-                        self.containerd_supervisor.run(),
-                    )
-                ]
-                supervisor = await self._start_agent(runtime, group)
-                assert self.cleanup is not None, "created with the agent"
-                tasks.append(group.create_task(self.cleanup.run()))
-                self.drift = DriftCorrector(
-                    supervisor, runtime, self.clock, self._send_heartbeat_now
-                )
-                tasks += map(
-                    group.create_task,
-                    (
-                        self.drift.run(),
-                        self._run_local_restarts(supervisor),
-                        self.restart_records.run(),
-                        self._run_edge_with_restarts(self.edge),
-                        self.leadership.run(),
-                        self._run_periodic_cleanup(runtime),
-                        self.volumes.measure_and_clean_up_periodically(),
-                        renewal.run(),
-                        watch_peer_reachability(
-                            self.ledger, self.layout, self.edge, self._missed_pings
-                        ),
-                        persist_node_addresses(self.ledger, self.config),
-                        self.port_monitor.run(),
-                        self.logs.keep_log_writer_running(),
-                        self.log_exports.run(),
-                        *self._network_loops(),
-                    ),
+                tasks = self._start_loops(group, self._list_runtime_loops(runtime))
+                with self.failures.track("the agent"):
+                    supervisor = await self._start_agent(runtime, group)
+                tasks += self._start_loops(
+                    group, self._list_agent_loops(runtime, supervisor, renewal)
                 )
                 await self._start_api(api)
                 if self.shutdown is not None:
-                    tasks.append(group.create_task(self.shutdown.undo_shutdown_drain()))
+                    undo = self.shutdown.undo_shutdown_drain
+                    tasks += self._start_loops(
+                        group, [SupervisedLoop("undrain", undo, in_drill=True)]
+                    )
                 failed_start_tracking.clear_start_attempts(Path(self.config.run))
                 log.info("serving", node=self.config.name, api=self.config.local_peer.api_port)
                 try:
@@ -396,15 +374,76 @@ class NodeServer:
         finally:
             await self.parser.close()
 
-    def _network_loops(self) -> tuple[Coroutine[None, None, None], ...]:
+    def _start_loops(
+        self, group: asyncio.TaskGroup, loops: Iterable[SupervisedLoop]
+    ) -> list[asyncio.Task[None]]:
+        return [group.create_task(supervise(loop, self.failures)) for loop in loops]
+
+    def _list_runtime_loops(self, runtime: NodeContainerRuntime) -> list[SupervisedLoop]:
+        """Return the loops that must run before the agent adopts its containers."""
+        return [
+            SupervisedLoop("oom events", runtime.watch_oom_events, in_drill=True),
+            SupervisedLoop("metrics", self._collect_metrics, in_drill=True),
+            SupervisedLoop(
+                "network policy", partial(self.network_policy.run, self.ledger), in_drill=True
+            ),
+            SupervisedLoop("containerd", self.containerd_supervisor.run, in_drill=True),
+        ]
+
+    def _list_agent_loops(
+        self,
+        runtime: NodeContainerRuntime,
+        supervisor: AllocSupervisor,
+        renewal: NodeCertificateRenewer,
+    ) -> list[SupervisedLoop]:
+        """Return the loops that start once the agent has adopted its containers."""
+        assert self.cleanup is not None, "created with the agent"
+        assert self.edge is not None, "created first"
+        ledger, edge = self.ledger, self.edge
+        self.drift = DriftCorrector(supervisor, runtime, self.clock, self._send_heartbeat_now)
+        watch_peers = partial(
+            watch_peer_reachability, ledger, self.layout, edge, self._missed_pings
+        )
+        return [
+            SupervisedLoop("disk cleanup", self.cleanup.run, in_drill=True),
+            SupervisedLoop("drift correction", self.drift.run, in_drill=True),
+            SupervisedLoop(
+                "local restarts", partial(self._run_local_restarts, supervisor), in_drill=True
+            ),
+            SupervisedLoop("restart records", self.restart_records.run, in_drill=True),
+            SupervisedLoop("edge", partial(self._run_edge, edge), in_drill=True),
+            SupervisedLoop("leadership", self.leadership.run, in_drill=True),
+            SupervisedLoop("pruning", partial(self._run_periodic_cleanup, runtime), in_drill=True),
+            SupervisedLoop(
+                "volume sizes", self.volumes.measure_and_clean_up_periodically, in_drill=True
+            ),
+            SupervisedLoop("node certificate", renewal.run, in_drill=True),
+            SupervisedLoop("peer pings", watch_peers, in_drill=True),
+            SupervisedLoop(
+                "node addresses",
+                partial(persist_node_addresses, ledger, self.config),
+                in_drill=True,
+            ),
+            SupervisedLoop("ports", self.port_monitor.run, in_drill=True),
+            SupervisedLoop("log process", self.logs.keep_log_writer_running, in_drill=True),
+            SupervisedLoop("log exports", self.log_exports.run, in_drill=False),
+            *self._list_network_loops(),
+        ]
+
+    def _list_network_loops(self) -> list[SupervisedLoop]:
         if self.config.overlay == "vxlan":
-            return (
-                self.overlap_monitor.run(),
-                self.tunnels.run(),
-                self.host_monitor.run(),
-                self.firewall_monitor.run(),
-            )
-        return sync_peer_routes(self.ledger, self.layout), self.uplink.supervise()
+            return [
+                SupervisedLoop("network overlaps", self.overlap_monitor.run, in_drill=True),
+                SupervisedLoop("tunnels", self.tunnels.run, in_drill=True),
+                SupervisedLoop("host checks", self.host_monitor.run, in_drill=True),
+                SupervisedLoop("firewall", self.firewall_monitor.run, in_drill=True),
+            ]
+        return [
+            SupervisedLoop(
+                "peer routes", partial(sync_peer_routes, self.ledger, self.layout), in_drill=True
+            ),
+            SupervisedLoop("uplink", self.uplink.supervise, in_drill=True),
+        ]
 
     async def _stop_agent(self) -> None:
         if self.backup_jobs is not None:
@@ -646,7 +685,12 @@ class NodeServer:
             cdi_devices=list_device_names(),
             log_exports=self.log_exports.list_reports(),
             ipv6_addresses=edge.list_ingress_ipv6_addresses() if edge else (),
+            failures=self._list_failure_reports(),
         )
+
+    def _list_failure_reports(self) -> tuple[FailureReport, ...]:
+        failures = self.failures.list_failures()[:MAX_REPORTED_FAILURES]
+        return tuple(FailureReport(*failure) for failure in failures)
 
     def _outdated_companion_warnings(self) -> Iterator[str]:
         """Yield a warning, with the reason, for each companion process (log process, DNS, Envoy or
@@ -807,14 +851,15 @@ class NodeServer:
             create_backup, state, self.cluster_key, password, os.urandom, packs
         )
 
-    async def _run_edge_with_restarts(self, edge: EdgeController) -> None:
-        while True:
-            try:
-                await edge.run(self.local_view)
-            except* MillError as group:
-                for error in group.exceptions:
-                    log.error("edge_failed", reason=str(error))
-            await asyncio.sleep(1.0)
+    async def _run_edge(self, edge: EdgeController) -> None:
+        try:
+            await edge.run(self.local_view)
+        except Exception as error:
+            reason = describe_error(error)
+            if reason not in edge.last_error:
+                log.error("edge_failed", reason=reason)
+            edge.record_crash(reason)
+            raise
 
     def _create_api_backend(self, ca_pem: bytes) -> ApiServerDependencies:
         peers = PeerClient(self.ledger, self.credentials)
@@ -837,6 +882,7 @@ class NodeServer:
                 self.config.name,
                 lambda: self.replica.disk_failure_reason,
                 self.members.is_voter,
+                self._list_failure_reports,
             ),
             nodes=NodeOperations(
                 self.ledger,
@@ -871,6 +917,7 @@ class NodeServer:
             notifier=lambda: self.leadership.notifier,
             peers=peers,
             audit=self.audit,
+            failures=self.failures,
         )
 
     # -- housekeeping ----------------------------------------------------------------------

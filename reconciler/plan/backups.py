@@ -23,6 +23,7 @@ from reconciler.fsm.state_records import (
 from reconciler.language.backups import RestoreMethod, infer_restore_method
 from reconciler.language.spec import ServiceSpec, Volume, VolumeBackupSpec
 from reconciler.plan.tasks import latest_due_time_ms
+from reconciler.util.containment import contain
 
 BACKUP_GRACE_PERIOD_MS = 2 * 3600 * 1000
 """How long after its due time a backup may take before it counts as overdue."""
@@ -160,40 +161,41 @@ def find_backup_problems(state: State, now_ms: int) -> Iterator[BackupProblem]:
             impact=_describe_image_loss(workloads_whose_image_has_no_backup(state)),
         )
     for name, policy in scheduled_backup_policies(state).items():
-        backups = state.backups.get(name, VolumeBackups())
-        newest_ms = backups.newest_snapshot.at_ms if backups.newest_snapshot else 0
-        impact = (
-            f"data written to {name} since {_format_time(newest_ms)}, if its disk fails"
-            if newest_ms
-            else f"all data in {name}, if its disk fails"
-        )
-        if state.store is None:
-            yield BackupProblem(
-                name,
-                f"volume {name} is not backed up: {NO_STORE_MESSAGE}; {NO_STORE_HINT}",
-                impact=impact,
-            )
-        elif backups.failure:
-            yield BackupProblem(
-                name,
-                f"the backup of volume {name} failed at {_format_time(backups.failed_ms)}: "
-                f"{backups.failure}",
-                backups.failed_ms,
-                failed=True,
-                impact=impact,
-            )
-        elif due_ms := _missed_due_ms(state, name, policy, backups, now_ms):
-            last = (
-                f"the last backup is from {_format_time(newest_ms)}"
+        with contain("volume", name):
+            backups = state.backups.get(name, VolumeBackups())
+            newest_ms = backups.newest_snapshot.at_ms if backups.newest_snapshot else 0
+            impact = (
+                f"data written to {name} since {_format_time(newest_ms)}, if its disk fails"
                 if newest_ms
-                else ("it has never been backed up")
+                else f"all data in {name}, if its disk fails"
             )
-            yield BackupProblem(
-                name,
-                f"the backup of volume {name} was due at {_format_time(due_ms)}; {last}",
-                due_ms,
-                impact=impact,
-            )
+            if state.store is None:
+                yield BackupProblem(
+                    name,
+                    f"volume {name} is not backed up: {NO_STORE_MESSAGE}; {NO_STORE_HINT}",
+                    impact=impact,
+                )
+            elif backups.failure:
+                yield BackupProblem(
+                    name,
+                    f"the backup of volume {name} failed at {_format_time(backups.failed_ms)}: "
+                    f"{backups.failure}",
+                    backups.failed_ms,
+                    failed=True,
+                    impact=impact,
+                )
+            elif due_ms := _missed_due_ms(state, name, policy, backups, now_ms):
+                last = (
+                    f"the last backup is from {_format_time(newest_ms)}"
+                    if newest_ms
+                    else ("it has never been backed up")
+                )
+                yield BackupProblem(
+                    name,
+                    f"the backup of volume {name} was due at {_format_time(due_ms)}; {last}",
+                    due_ms,
+                    impact=impact,
+                )
 
 
 def _missed_due_ms(

@@ -8,6 +8,8 @@ from functools import lru_cache
 from typing import Protocol
 
 EPOCH_ORDINAL = date(1970, 1, 1).toordinal()
+MIN_DATE_MS, MAX_DATE_MS = -62_135_596_800_000, 253_402_300_799_999
+"""The years 1 and 9999. A stored time beyond them is shown as the limit."""
 
 
 def format_rfc3339(ms: int) -> str:
@@ -16,7 +18,7 @@ def format_rfc3339(ms: int) -> str:
     A response may contain thousands of timestamps, mostly in the same few minutes. Caching the
     minute is three times as fast as using `datetime`.
     """
-    minute, ms = divmod(ms, 60_000)
+    minute, ms = divmod(min(max(ms, MIN_DATE_MS), MAX_DATE_MS), 60_000)
     return f"{_format_minute(minute)}{ms // 1000:02}.{ms % 1000:03}Z"
 
 

@@ -7,13 +7,9 @@ import re
 from msgspec.structs import replace
 
 from reconciler.alarms.alarm import Alarm, group_by_root_cause
-from reconciler.alarms.rules import (
-    CLOCK_SKEW_THRESHOLD_MS,
-    MAX_DISK_RESERVE_BYTES,
-    AlarmEvaluationInputs,
-    ReportedNodeHealth,
-    evaluate_alarms,
-)
+from reconciler.alarms.inputs import AlarmEvaluationInputs, ReportedNodeHealth
+from reconciler.alarms.machine_rules import CLOCK_SKEW_THRESHOLD_MS, MAX_DISK_RESERVE_BYTES
+from reconciler.alarms.rules import evaluate_alarms
 from reconciler.executor.rpc.messages import MachineFault, MachineUsage
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, Source

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from reconciler.alarms.rules import ReportedNodeHealth
+from reconciler.alarms.inputs import ReportedNodeHealth
 from reconciler.errors import Unavailable
 from reconciler.executor.agent.metrics import ContainerUsageSample, NodeMetrics
 from reconciler.executor.rpc.messages import MachineFault

@@ -19,7 +19,7 @@ PHASES = {
 }
 SILENT_PHASES = {"started", "pulled", "starting", "routed", "rolling_back"}
 """Phases without a transcript line, because the next phase or the final result covers them."""
-_LOOP_NAME_RE = re.compile(r'^ {12}(?:\(\s*)?"([\w ]+)"[:,]\s|loops\["(\w+)"\] = ', re.MULTILINE)
+_LOOP_NAME_RE = re.compile(r'SupervisedLoop\(\s*"([\w ]+)"')
 _EVENT_KIND_RE = re.compile(r'ClusterEventData\(\s*kind=(f?)"([^"]+)"')
 
 
@@ -96,9 +96,7 @@ def test_manual_lists_every_leader_loop() -> None:
         (ROOT / "reconciler" / file).read_text()
         for file in ("executor/leader/control_loops.py", "node/leadership.py")
     ]
-    loops = {
-        name for text in code for match in _LOOP_NAME_RE.findall(text) for name in match if name
-    }
+    loops = {name for text in code for name in _LOOP_NAME_RE.findall(text)}
     page = (ROOT / "docs/internals/architecture.md").read_text()
     table = page.partition("## The leader's loops")[2].partition("\n### ")[0]
     assert set(re.findall(r"^\| ([\w ]+) \|", table, re.MULTILINE)) - {"loop"} == loops, (

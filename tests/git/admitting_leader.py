@@ -55,7 +55,7 @@ class AdmittingLeader:
         unused: Any = None
         deploys = self.admission.cluster.nodes[0].server.api.server_context.backend.deploys
         supervisor = LeaderLoopSupervisor(
-            unused, unused, self.ledger, unused, unused, deploys, self.parser, *[unused] * 5
+            unused, unused, self.ledger, unused, unused, deploys, self.parser, *[unused] * 6
         )
         self.controller = SourceController(
             self.ledger,

@@ -14,7 +14,7 @@ import pytest
 import pytest_asyncio
 from msgspec.structs import replace
 
-from reconciler.alarms.log_export_rules import evaluate_log_export_alarms
+from reconciler.alarms.log_export_rules import evaluate_export_reports
 from reconciler.executor.agent.logfile import MAX_LINE_BYTES, LogFile, read_last_lines
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.rpc.messages import INGRESS_LOG
@@ -94,7 +94,7 @@ class Node:
 
     def list_alarms(self) -> list[str]:
         reports = {"node-1": self.exporter.build_report()}
-        return [alarm.what for alarm in evaluate_log_export_alarms(self.exporter.spec, reports)]
+        return [alarm.what for alarm in evaluate_export_reports(self.exporter.spec, reports)]
 
 
 @pytest_asyncio.fixture(loop_scope="session")

@@ -402,8 +402,12 @@ class ApiApp:
             assert token is not None, "on the leader, the token is found or rejected"
             check_token_may_call_endpoint(endpoint, token)
             ctx = msgspec.structs.replace(ctx, token=token)
+        failures = self.server_context.backend.failures
         try:
-            return await endpoint.handler(ctx)
+            if failures is None or endpoint.method != "GET":  # a write must not be half done
+                return await endpoint.handler(ctx)
+            with failures.track(f"GET {endpoint.path}"):
+                return await endpoint.handler(ctx)
         except ForwardToLeaderError:
             return await self._forward(ctx, endpoint)
         except MillError as error:

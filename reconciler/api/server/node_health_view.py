@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import msgspec
 
-from reconciler.alarms.rules import ReportedNodeHealth
+from reconciler.alarms.inputs import ReportedNodeHealth
 from reconciler.executor.leader.agent_connections import AgentPool
-
-if TYPE_CHECKING:
-    pass
+from reconciler.executor.rpc.messages import FailureReport
 
 
 class NodeHealthView(msgspec.Struct, frozen=True):
@@ -23,6 +20,8 @@ class NodeHealthView(msgspec.Struct, frozen=True):
     local_node: str
     local_log_error: Callable[[], str]
     has_vote: Callable[[str], bool]
+    local_failures: Callable[[], tuple[FailureReport, ...]] = tuple
+    """Read directly, because the loop that receives heartbeats may be the one that fails."""
 
     def last_seen(self, node: str) -> int | None:
         """Return the time of a node's last heartbeat, in ms since the epoch."""
@@ -51,8 +50,10 @@ class NodeHealthView(msgspec.Struct, frozen=True):
         """
         agents = self.get_agents()
         agent = agents.get(node) if agents else None
+        local_failures = self.local_failures() if node == self.local_node else ()
         if agent is None or not agent.connected:
             return ReportedNodeHealth(
+                failures=local_failures,
                 voter=self.has_vote(node),
                 log_error=self.raft_log_error(node),
                 connection_error=f"{agent.address}: {agent.connection_error}"
@@ -62,6 +63,7 @@ class NodeHealthView(msgspec.Struct, frozen=True):
         return ReportedNodeHealth(
             voter=self.has_vote(node),
             log_error=self.raft_log_error(node),
+            failures=local_failures if node == self.local_node else agent.heartbeat.failures,
             runtime_error=agent.heartbeat.runtime_error,
             faults=agent.heartbeat.warnings,
             usage=agent.heartbeat.use,

@@ -30,6 +30,7 @@ from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
 from reconciler.ledger.certificate_cache import HostCertificateCache
 from reconciler.ledger.replicated_state import Ledger, StateHistory
 from reconciler.util.clock import Clock
+from reconciler.util.containment import FailureTracker
 
 
 class ApiServerDependencies(msgspec.Struct, frozen=True):
@@ -44,6 +45,7 @@ class ApiServerDependencies(msgspec.Struct, frozen=True):
     `images`, `repositories`: the images and git repositories that the cluster stores; `read_commit`
     reads a commit from the latter.
     `peers`: RPC access to the nodes, for their metrics. `audit`: this node's audit log.
+    `failures`: receives the failures of rows that a response has to leave out.
     """
 
     node: str
@@ -74,3 +76,4 @@ class ApiServerDependencies(msgspec.Struct, frozen=True):
     notifier: Callable[[], AlarmNotifier | None] = lambda: None
     peers: PeerClient | None = None
     audit: AuditLog | None = None
+    failures: FailureTracker | None = None

@@ -334,7 +334,7 @@ def _diagnose_unjoined_machine(installation: NodeInstallation) -> list[Diagnosed
 
 async def _check_host(installation: NodeInstallation) -> list[MachineFault]:
     """Return the problems that this machine would have as a node."""
-    from reconciler.alarms.rules import evaluate_resource_usage_alarms
+    from reconciler.alarms.machine_rules import evaluate_resource_usage_alarms
     from reconciler.executor.agent.metrics import read_machine_usage
     from reconciler.executor.rpc.messages import MachineFault
     from reconciler.machine.installation import AGENT_PORT, API_PORT, LOG_PORT, find_agent_pid

@@ -42,6 +42,7 @@ from reconciler.util.aligned_timers import (
     sleep_until_next_tick,
 )
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
+from reconciler.util.containment import contain, report_failure
 from reconciler.util.files import sync_directory
 
 log = structlog.get_logger()
@@ -108,7 +109,8 @@ class AllocSupervisor:
             elif path.name not in existing:
                 path.unlink(missing_ok=True)
         for alloc in sorted(existing):
-            self._adopt(alloc, requests.get(alloc), existing[alloc])
+            with contain("allocation", alloc):
+                self._adopt(alloc, requests.get(alloc), existing[alloc])
 
     def start(self, request: StartRequest) -> None:
         """Ensure that an allocation's container runs in the incarnation (numbered start) that the
@@ -368,9 +370,10 @@ class AllocSupervisor:
             try:
                 await actor.run(lambda: self._grace_s_by_alloc.get(alloc, 10.0))
                 break
-            except Exception:
+            except Exception as error:
                 # One actor's failure must not take down the node and all other actors.
                 log.exception("actor_failed", alloc=alloc)
+                report_failure("allocation", alloc, error)
                 await asyncio.sleep(ACTOR_RETRY_DELAY_S)
         if alloc not in self._missing:
             self._restartable.discard(alloc)

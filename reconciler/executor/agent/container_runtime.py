@@ -83,6 +83,7 @@ from reconciler.net import network_namespace_setup
 from reconciler.net.netns import NodeNetworkLayout
 from reconciler.net.probe_sockets import open_probe_socket
 from reconciler.oci.registry_session import ImagePullError
+from reconciler.util.containment import contain
 from reconciler.util.processes import process_age_s
 from reconciler.versioned_structs import copy_shared_fields
 
@@ -566,14 +567,16 @@ class NodeContainerRuntime:
         for alloc in self._unused_logs.filter_unused_for_long_enough(
             set(self._logs.list_allocs()) - keep_logs
         ):
-            await self._logs.remove(alloc)
+            with contain("log", alloc):
+                await self._logs.remove(alloc)
         images = await list_images(self._client)
         unused = self._unused_images.filter_unused_for_long_enough(
             {i.digest for i in images} - keep_images
         )
         for image in images:
             if image.digest in unused:
-                await remove_image(self._client, image.image, image.digest)
+                with contain("image", image.image):
+                    await remove_image(self._client, image.image, image.digest)
 
     # -- secrets -----------------------------------------------------------------------------------
 

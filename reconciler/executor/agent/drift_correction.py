@@ -18,6 +18,7 @@ from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.rpc.messages import DriftCorrectionReport
 from reconciler.util.aligned_timers import sleep_until_next_tick
 from reconciler.util.clock import Clock
+from reconciler.util.containment import contain
 
 if TYPE_CHECKING:
     from reconciler.executor.agent.container_runtime import NodeContainerRuntime
@@ -82,8 +83,9 @@ class DriftCorrector:
                 )
                 self._supervisor.remove_unmanaged_container(container)
         for container in sorted(paused):
-            self._record_correction(container, "resumed a container that was paused manually")
-            await self._runtime.resume(container)
+            with contain("container", container):
+                self._record_correction(container, "resumed a container that was paused manually")
+                await self._runtime.resume(container)
 
     async def _find_drift(self) -> tuple[set[str], set[str]]:
         present = await self._runtime.list_containers()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
+from functools import partial
 from statistics import median_low
 from typing import assert_never
 from weakref import WeakValueDictionary
@@ -36,6 +37,7 @@ from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.util.asyncio_helpers import completes_within, wait_for_first_completed
 from reconciler.util.clock import Clock
+from reconciler.util.containment import report_failure, retry_contained
 
 log = structlog.get_logger()
 
@@ -365,7 +367,10 @@ class AgentPool:
                         seen_at=self._clock.monotonic(),
                     )
                     self._agents[node.name] = agent
-                    tasks[node.name] = group.create_task(self._maintain_connection(agent, term))
+                    connect = partial(self._maintain_connection, agent, term)
+                    tasks[node.name] = group.create_task(
+                        retry_contained("node", node.name, connect)
+                    )
 
     async def _maintain_connection(self, agent: AgentConnection, term: int) -> None:
         channel, serial = None, -1
@@ -398,9 +403,10 @@ class AgentPool:
                         raise
                     # The call was cancelled, not this task.
                     log.warning("session_cut", node=agent.node)
-                except Exception:
+                except Exception as error:
                     # One undecodable message must not close the connections to all nodes.
                     log.exception("session_failed", node=agent.node)
+                    report_failure("node", agent.node, error)
                 finally:
                     agent.connected = agent.is_expected = False
                     agent.reset_session()

@@ -7,12 +7,12 @@ resumes unfinished work from the log.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 import msgspec
 import structlog
 
-from reconciler.errors import MillError
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.deploy.forward_auth_probe import (
     ProbeForwardAuth,
@@ -40,6 +40,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.retention import list_deploys_to_keep
+from reconciler.util.containment import FailureTracker, SupervisedLoop, contain, supervise
 
 log = structlog.get_logger()
 
@@ -49,73 +50,67 @@ HISTORY_RETENTION_MS = 24 * 3600 * 1000
 KEEP_REFERENCED_DEPLOYS_FORMAT = 5
 """The first format version in which trimming keeps the deploys that live workloads refer to."""
 
-LeaderLoop = Callable[[int], Awaitable[None]]
-
 
 class LeaderLoops(msgspec.Struct):
     """All control loops of a leader.
 
     `extra_loops` are additional loops, such as the source controller. `transfer` transfers
     leadership if this node is drained. `build` builds a deploy's images. `query_responses` fetches
-    a node's response counts for `watch_errors` and the `errors` alarm.
+    a node's response counts for `watch_errors` and the `errors` alarm. `failures` receives the
+    failures of the loops and of their items.
     """
 
     ledger: Ledger
     agents: AgentPool
     new_id: Callable[[str], str]
-    extra_loops: Mapping[str, LeaderLoop] = msgspec.field(default_factory=dict)
+    extra_loops: Sequence[SupervisedLoop] = ()
     confirm: ConfirmHealth = skip_leader_health_probe
     transfer: TransferLeadership = fail_as_leadership_transfer_unsupported
     build: Callable[[DeployContext, int], Awaitable[None]] | None = None
     query_responses: QueryNode | None = None
     probe_forward_auth: ProbeForwardAuth = skip_forward_auth_probe
+    failures: FailureTracker | None = None
 
     async def run(self, term: int) -> None:
         """Run all loops for `term` until cancelled."""
         log.info("leading", term=term)
-        loops: list[tuple[str, LeaderLoop]] = [
-            ("links", self.agents.run),
-            ("deploys", self._run_deploys),
-            ("retire", lambda _: OldAllocShutdownController(self.ledger, self.agents).run()),
-            ("heal", lambda _: AllocHealingController(self.ledger, self.agents, self.new_id).run()),
-            ("schedules", lambda _: TaskScheduleController(self.ledger, self.agents).run()),
-            ("runs", lambda _: TaskRunController(self.ledger, self.agents).run()),
-            (
-                "drain",
-                lambda _: DrainController(
-                    self.ledger, self.agents, self.new_id, self.transfer
-                ).run(),
-            ),
-            (
-                "watch",
-                lambda _: PostDeployWatchController(
-                    self.ledger, self.agents, self.query_responses
-                ).run(),
-            ),
-            ("errors", self._record_http_errors),
-            ("trim", self._trim_history),
-            *self.extra_loops.items(),
-        ]
+        failures = self.failures or FailureTracker(self.ledger.clock)
         try:
             async with asyncio.TaskGroup() as group:
-                for name, loop in loops:
-                    group.create_task(self._supervise(name, loop, term))
+                for loop in (*self._list_core_loops(term), *self.extra_loops):
+                    group.create_task(supervise(loop, failures, self.agents.timings.retry_delay_s))
         finally:
             log.info("leading_no_more", term=term)
 
-    async def _supervise(self, name: str, loop: LeaderLoop, term: int) -> None:
-        """Run a loop and restart it whenever it fails. Each loop resumes from the current state."""
-        while True:
-            await self._run_and_log_errors(name, loop, term)
-            await asyncio.sleep(self.agents.timings.retry_delay_s)
-
-    async def _run_and_log_errors(self, name: str, loop: LeaderLoop, term: int) -> None:
-        try:
-            await loop(term)
-        except MillError as error:
-            log.warning("loop_stumbled", loop=name, reason=error.what)
-        except Exception:
-            log.exception("loop_failed", loop=name)
+    def _list_core_loops(self, term: int) -> list[SupervisedLoop]:
+        """Return the loops that every leader runs. A restart gets a new controller."""
+        ledger, agents, new_id = self.ledger, self.agents, self.new_id
+        return [
+            SupervisedLoop("links", partial(agents.run, term), in_drill=True),
+            SupervisedLoop("deploys", partial(self._run_deploys, term), in_drill=True),
+            SupervisedLoop(
+                "retire", lambda: OldAllocShutdownController(ledger, agents).run(), in_drill=True
+            ),
+            SupervisedLoop(
+                "heal", lambda: AllocHealingController(ledger, agents, new_id).run(), in_drill=True
+            ),
+            SupervisedLoop(
+                "schedules", lambda: TaskScheduleController(ledger, agents).run(), in_drill=False
+            ),
+            SupervisedLoop("runs", lambda: TaskRunController(ledger, agents).run(), in_drill=True),
+            SupervisedLoop(
+                "drain",
+                lambda: DrainController(ledger, agents, new_id, self.transfer).run(),
+                in_drill=True,
+            ),
+            SupervisedLoop(
+                "watch",
+                lambda: PostDeployWatchController(ledger, agents, self.query_responses).run(),
+                in_drill=True,
+            ),
+            SupervisedLoop("errors", self._record_http_errors, in_drill=True),
+            SupervisedLoop("trim", self._trim_history, in_drill=True),
+        ]
 
     async def _run_deploys(self, term: int) -> None:
         async def build(ctx: DeployContext) -> None:
@@ -133,7 +128,8 @@ class LeaderLoops(msgspec.Struct):
                 self.probe_forward_auth,
             )
             while not self._is_deploy_finished(deploy):
-                await self._run_and_log_errors("deploys", lambda _: DeployPipeline(ctx).run(), term)
+                with contain("deploy", deploy):
+                    await DeployPipeline(ctx).run()
                 if not self._is_deploy_finished(deploy):
                     await asyncio.sleep(self.agents.timings.retry_delay_s)
 
@@ -143,13 +139,11 @@ class LeaderLoops(msgspec.Struct):
         record = self.ledger.state.deploys.get(deploy)
         return record is None or record.is_finished
 
-    async def _record_http_errors(self, _term: int) -> None:
-        if self.query_responses is None:
-            await asyncio.Event().wait()
-        else:
+    async def _record_http_errors(self) -> None:
+        if self.query_responses is not None:
             await HttpErrorRecorder(self.ledger, self.query_responses).run()
 
-    async def _trim_history(self, _term: int) -> None:
+    async def _trim_history(self) -> None:
         while True:
             await asyncio.sleep(TRIM_INTERVAL_S)
             await self.ledger.propose_command(

@@ -292,6 +292,16 @@ class MachineFault(VersionedStruct, frozen=True):
     line: str = ""
 
 
+class FailureReport(VersionedStruct, frozen=True):
+    """A failure that a node has contained, with the fields of `ContainedFailure`."""
+
+    activity: str
+    kind: str
+    name: str
+    reason: str
+    since_ms: int
+
+
 class DriftCorrectionReport(VersionedStruct, frozen=True, kw_only=True):
     """A record that an agent corrected drift (a deviation from the desired state), usually in a
     container.
@@ -389,6 +399,7 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     `advisories`: optional parts that the machine lacks, which raise no alarm.
     `cdi_devices`: the CDI names of its devices, such as GPUs.
     `ipv6_addresses`: the IPv6 addresses of its ingress.
+    `failures`: its loops, and items of loops, that are failing.
     """
 
     at_ms: int
@@ -409,6 +420,7 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     cdi_devices: tuple[str, ...] = added_in_format(1, ())
     log_exports: tuple[LogExportReport, ...] = added_in_format(1, ())
     ipv6_addresses: tuple[str, ...] = added_in_format(1, ())
+    failures: tuple[FailureReport, ...] = added_in_format(1, ())
 
 
 class NodeInventory(VersionedStruct, frozen=True, tag="inventory", kw_only=True):

@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing, suppress
 from pathlib import Path
+from typing import ClassVar
 
 import msgspec
 import structlog
@@ -456,6 +457,7 @@ class RepositoryReplicator(ReplicationLoopBase, kw_only=True):
     source uses.
     """
 
+    item_kind: ClassVar[str] = "repository"
     rpc_client: RepositoryRpcClient
 
     def names_to_replicate(self, state: State) -> Collection[str]:

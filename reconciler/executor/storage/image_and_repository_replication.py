@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Sequence
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 import structlog
@@ -21,6 +21,7 @@ from reconciler.executor.storage.image_rpc_messages import ReplicaLocation
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
+from reconciler.util.containment import contain
 
 REPLICA_COUNT = 2
 RECONCILE_INTERVAL_S = 10.0
@@ -203,6 +204,7 @@ class ReplicationLoopBase(msgspec.Struct):
     push may have happened since.
     """
 
+    item_kind: ClassVar[str] = "image"
     ledger: Ledger
     _retry_after: dict[tuple[str, str], float] = msgspec.field(default_factory=dict)
     _verified_until: dict[tuple[str, str], float] = msgspec.field(default_factory=dict)
@@ -241,13 +243,16 @@ class ReplicationLoopBase(msgspec.Struct):
             for name in sorted(self.names_to_replicate(state)):
                 current = self.ledger.state
                 if current is state or name in self.names_to_replicate(current):
-                    item = self.get_replication_status(current, name)
-                    if previous_names is not None and name not in previous_names:
-                        # New, so its replicas are fresh.
-                        self._verified_until |= {
-                            (name, node): started_at + VERIFY_INTERVAL_S for node in item.nodes
-                        }
-                    await self._run_logging_errors(name, self._reconcile_item(current, name, item))
+                    with contain(self.item_kind, name.partition(" ")[0]):
+                        item = self.get_replication_status(current, name)
+                        if previous_names is not None and name not in previous_names:
+                            # New, so its replicas are fresh.
+                            self._verified_until |= {
+                                (name, node): started_at + VERIFY_INTERVAL_S for node in item.nodes
+                            }
+                        await self._run_logging_errors(
+                            name, self._reconcile_item(current, name, item)
+                        )
             previous_names = frozenset(self.names_to_replicate(state))
             await self._wait_for_change(state)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable
+from functools import partial
 from typing import Literal, NamedTuple
 from urllib.parse import quote, urlsplit
 
@@ -31,6 +32,7 @@ from reconciler.net.external_http import (
 )
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.next_step import describe_source_status, is_head_rolled_back
+from reconciler.util.containment import await_contained, retry_contained
 
 log = structlog.get_logger()
 
@@ -313,14 +315,16 @@ class CommitStatusReporter:
                     self._selections.pop(name, None)
                     unfinished = self._unfinished.pop(name)
                     if name not in state.sources:
-                        group.create_task(self._report_removal(previous.sources[name], unfinished))
+                        removal = self._report_removal(previous.sources[name], unfinished)
+                        group.create_task(await_contained("source", name, removal))
                 previous = state
                 for name in desired:
                     self._find_passed_over_head(state.sources[name])
                 for name in sorted(desired - tasks.keys()):
                     self._unfinished[name] = dict.fromkeys(_list_waiting_commits(state, name), "")
                     tasks[name] = group.create_task(
-                        self._report_changes(name), name=f"forge-{name}"
+                        retry_contained("source", name, partial(self._report_changes, name)),
+                        name=f"forge-{name}",
                     )
 
     async def _report_changes(self, name: str) -> None:

@@ -40,6 +40,7 @@ from reconciler.language.project_rewriting import rewrite_for_project
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.spec import Workload
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.util.containment import report_failure
 
 log = structlog.get_logger()
 
@@ -177,8 +178,9 @@ class ImageUpdateController:
             summary = await self._update_images(source)
         except MillError as error:
             summary = error.what
-        except Exception:
+        except Exception as error:
             log.exception("image_update_broke", source=source.name)
+            report_failure("source", source.name, error)
             return
         if summary:
             log.info("images_followed", source=source.name, said=summary)

@@ -39,6 +39,7 @@ from reconciler.git.sources.source_controller import (
 )
 from reconciler.git.sources.sync_decisions import StartCommitDeploy, SyncOptions, next_poll_delay_s
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.util.containment import report_failure
 
 if TYPE_CHECKING:
     from reconciler.git.reader.repository_poller import RepositoryPoller
@@ -220,9 +221,10 @@ class PreviewController:
         except MillError as error:
             poll_state.failed_polls, poll_state.last_error = poll_state.failed_polls + 1, str(error)
             log.warning("previews_not_followed", source=name, reason=str(error))
-        except Exception:
+        except Exception as error:
             poll_state.failed_polls += 1
             log.exception("previews_broke", source=name)
+            report_failure("source", name, error)
         poll_state.next_poll_at = asyncio.get_running_loop().time() + next_poll_delay_s(
             source.poll_ms if source else 10_000,
             poll_state.failed_polls,
@@ -313,5 +315,6 @@ class PreviewController:
             await self._remove_preview(name)
         except MillError as error:  # the next poll retries
             log.info("preview_not_ended", preview=name, reason=str(error))
-        except Exception:
+        except Exception as error:
             log.exception("preview_end_broke", preview=name)
+            report_failure("preview", name, error)

@@ -84,6 +84,7 @@ from reconciler.git.ssh_keys import normalize_private_key
 from reconciler.git.tag_selection import resolve_followed_ref
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.next_step import hint_for_held_source
+from reconciler.util.containment import retry_contained
 
 log = structlog.get_logger()
 
@@ -236,7 +237,9 @@ class SourceController:
                         self._poll_states.pop(name, None)
                     for name in sorted(desired.keys() - tasks.keys()):
                         poll_state = self._poll_states[name] = self._create_poll_state()
-                        work = self._run_source_loop(name, poll_state)
+                        work = retry_contained(
+                            "source", name, partial(self._run_source_loop, name, poll_state)
+                        )
                         url = state.sources[name].url
                         if url.startswith(DIRECTORY_URL_PREFIX):
                             work = self._run_with_directory_watch(

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.alarms.rules import AlarmEvaluationInputs, ReportedNodeHealth, evaluate_alarms
+from reconciler.alarms.inputs import AlarmEvaluationInputs, ReportedNodeHealth
+from reconciler.alarms.rules import evaluate_alarms
 from reconciler.executor.leader.volumes.backup_scheduler import (
     ImageRestorePendingError,
     build_backup_job_request,

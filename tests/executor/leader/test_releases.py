@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.alarms.rules import evaluate_service_alarms
+from reconciler.alarms.service_rules import evaluate_service_alarms
 from reconciler.alarms.source_rules import evaluate_git_source_alarms
 from reconciler.errors import Conflict
 from reconciler.executor.leader.admission.git_commit_safety_checks import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 
-from reconciler.alarms.rules import version_skew_warnings
+from reconciler.alarms.machine_rules import version_skew_warnings
 from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
 from reconciler.executor.leader.nodes.control_loops import NodeVersionRecorder
 from reconciler.executor.rpc.grpc_channels import PeerCredentials

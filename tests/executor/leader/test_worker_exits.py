@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from reconciler.alarms.rules import evaluate_service_alarms
+from reconciler.alarms.service_rules import evaluate_service_alarms
 from reconciler.alarms.task_rules import evaluate_task_alarms
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.executor.agent.health_probes import ProbeTarget, ResourceLimitViolationCounts

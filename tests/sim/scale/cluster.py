@@ -68,6 +68,7 @@ from reconciler.raft.pysyncobj_adapter import RaftPeer
 from reconciler.raft.settings_and_members import RaftMember, RaftSettings
 from reconciler.raft.snapshot import SnapshotStore
 from reconciler.util.clock import FakeClock
+from reconciler.util.containment import SupervisedLoop
 from tests.sim.scale.meter import CostMeter
 from tests.sim.whole.process import SimManifestReader, digest_of, registration_of
 from tests.sim.whole.replica import SimReplica
@@ -363,16 +364,20 @@ class LargeSimCluster(SimRaftCluster):
 
     async def _run_leader_loops(self) -> None:
         ledger, agents, numbers = self.leader.ledger, self._agents, count(1)
+        loops = {
+            "members": MembershipController(ledger, self.leader.replica, self.leader.name).run,
+            "versions": NodeVersionRecorder(ledger, agents).run,
+            "devices": NodeDeviceRecorder(ledger, agents).run,
+            "drift": DriftCorrectionRecorder(ledger, agents).run,
+        }
         await LeaderLoops(
             ledger,
             agents,
             lambda service: f"{service}-{next(numbers):06d}",
-            extra_loops={
-                "members": MembershipController(ledger, self.leader.replica, self.leader.name).run,
-                "versions": NodeVersionRecorder(ledger, agents).run,
-                "devices": NodeDeviceRecorder(ledger, agents).run,
-                "drift": DriftCorrectionRecorder(ledger, agents).run,
-            },
+            extra_loops=[
+                SupervisedLoop(name, partial(run, ledger.raft_term), in_drill=True)
+                for name, run in loops.items()
+            ],
         ).run(ledger.raft_term)
 
     def _open_session(self, name: str) -> SimulatedGrpcCall:

@@ -8,7 +8,8 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from reconciler.alarms.alarm import Alarm
-from reconciler.alarms.rules import AlarmEvaluationInputs, evaluate_alarms
+from reconciler.alarms.inputs import AlarmEvaluationInputs
+from reconciler.alarms.rules import evaluate_alarms
 from reconciler.api.calls import cluster as calls
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
@@ -36,6 +37,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.plan.placement_constraints import misplaced_service_warnings
 from reconciler.plan.unprotected_volumes import find_unprotected_volumes
+from reconciler.util.containment import call_contained, map_contained
 
 
 async def show_status(ctx: RequestContext, call: calls.ShowStatus) -> ClusterStatusResponse:
@@ -87,16 +89,25 @@ def _build_status(
         term=0,
         nodes=build_node_rows(state, backend),
         services=build_service_rows(state),
-        sources=tuple(
-            build_source_row(state.sources[name], state, backend) for name in sorted(state.sources)
+        sources=map_contained(
+            "source",
+            sorted(state.sources),
+            lambda name: build_source_row(state.sources[name], state, backend),
         ),
         deploy=deploys[0] if deploys else None,
         beside=tuple(deploys[1:]),
-        warnings=(*format_alarm_lines(active_alarms), *misplaced_service_warnings(state)),
+        warnings=(
+            *format_alarm_lines(active_alarms),
+            *call_contained(
+                "section", "placement", lambda: tuple(misplaced_service_warnings(state)), ()
+            ),
+        ),
         encryption=build_node_encryption_status(state),
         unprotected_volumes=tuple(
             UnprotectedVolumeRow(volume.name, volume.hint, volume.has_alarm)
-            for volume in find_unprotected_volumes(state)
+            for volume in call_contained(
+                "section", "backups", lambda: tuple(find_unprotected_volumes(state)), ()
+            )
         )
         or UNSET,
     )

@@ -23,6 +23,7 @@ from reconciler.fsm.state_records import HostFolder
 from reconciler.language.host_paths import folder_path_error, is_within_directory, path_syntax_error
 from reconciler.language.placement_settings import LABEL_RE
 from reconciler.language.shared_limits_and_parsers import NAME_RE
+from reconciler.util.containment import map_contained
 
 MAX_NAMES_PER_FOLDER = 256
 
@@ -30,7 +31,9 @@ MAX_NAMES_PER_FOLDER = 256
 async def list_host_folders(ctx: RequestContext, _call: calls.ListHostFolders) -> HostFolderList:
     """List the host directories that are registered for containers to mount, sorted by name."""
     state = await ctx.read_cluster_state()
-    rows = tuple(_build_folder_row(state, state.folders[name]) for name in sorted(state.folders))
+    rows = map_contained(
+        "folder", sorted(state.folders), lambda name: _build_folder_row(state, state.folders[name])
+    )
     return HostFolderList(
         index=state.index, folders=rows, stale=responses.stale_read_response_field(ctx)
     )

@@ -16,20 +16,19 @@ from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.plan.diff import WorkloadSpec, changed_fields
 from reconciler.plan.git_commit_annotations import describe_hotfix_commit_difference
 from reconciler.plan.releases.running import find_service_difference
+from reconciler.util.containment import map_contained
 
 
 async def list_hotfixes(ctx: RequestContext, _call: calls.ListHotfixes) -> HotfixList:
     """List the hotfixes (manual changes that override a git source), services before tasks."""
     state = await ctx.read_cluster_state()
-    rows = tuple(
-        _build_service_hotfix_row(state, service)
-        for _, service in sorted(state.services.items())
-        if service.diverged
+    services = sorted(name for name, service in state.services.items() if service.diverged)
+    tasks = sorted(name for name, task in state.tasks.items() if task.diverged)
+    rows = map_contained(
+        "service", services, lambda name: _build_service_hotfix_row(state, state.services[name])
     )
-    rows += tuple(
-        _build_task_hotfix_row(state, task)
-        for _, task in sorted(state.tasks.items())
-        if task.diverged
+    rows += map_contained(
+        "task", tasks, lambda name: _build_task_hotfix_row(state, state.tasks[name])
     )
     return HotfixList(
         index=state.index, hotfixes=rows, stale=responses.stale_read_response_field(ctx)

@@ -42,6 +42,7 @@ from reconciler.fsm.certificate_hosts import live_service_specs
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups
 from reconciler.plan.volumes import requested_volume_size
+from reconciler.util.containment import contain
 
 PROMETHEUS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 """Prometheus 3 rejects a scrape without a content type that it knows."""
@@ -78,19 +79,20 @@ def _format_metric_family(name: str, kind: str, help_text: str, samples: Samples
     """Yield the lines of a metric family in the Prometheus text format, or nothing if it has no
     samples.
     """
-    for number, (labels, value) in enumerate(samples):
-        if number == 0:
-            yield f"# HELP mill_{name} {help_text}"
-            yield f"# TYPE mill_{name} {kind}"
-        suffix = labels.get("", "")
-        label_text = ",".join(
-            f'{key}="{_escape_label_value(text)}"' for key, text in labels.items() if key
-        )
-        yield (
-            f"mill_{name}{suffix}{{{label_text}}} {value:.15g}"
-            if label_text
-            else f"mill_{name}{suffix} {value:.15g}"
-        )
+    with contain("metric", f"mill_{name}"):
+        for number, (labels, value) in enumerate(samples):
+            if number == 0:
+                yield f"# HELP mill_{name} {help_text}"
+                yield f"# TYPE mill_{name} {kind}"
+            suffix = labels.get("", "")
+            label_text = ",".join(
+                f'{key}="{_escape_label_value(text)}"' for key, text in labels.items() if key
+            )
+            yield (
+                f"mill_{name}{suffix}{{{label_text}}} {value:.15g}"
+                if label_text
+                else f"mill_{name}{suffix} {value:.15g}"
+            )
 
 
 def _format_gauge(name: str, help_text: str, samples: Samples) -> Iterator[str]:

@@ -57,6 +57,7 @@ from reconciler.fsm.state_records import Secret, Source, Token
 from reconciler.language.shared_limits_and_parsers import SECRET_NAME_RE
 from reconciler.oci.image import ImageRef
 from reconciler.pki.age_keys import age_public_key, generate_age_private_key
+from reconciler.util.containment import map_contained
 from reconciler.versioned_structs import DataFormatRequirement, min_data_format_version_for
 
 
@@ -67,10 +68,10 @@ async def list_secrets(ctx: RequestContext, call: calls.ListSecrets) -> SecretLi
     names = sorted(listed - generated_secret_names(state))
     return SecretList(
         index=state.index,
-        secrets=tuple(
-            _secret_row(state, state.secrets[name])
-            for name in names
-            if not is_age_key_secret_name(name)
+        secrets=map_contained(
+            "secret",
+            (name for name in names if not is_age_key_secret_name(name)),
+            lambda name: _secret_row(state, state.secrets[name]),
         ),
         stale=responses.stale_read_response_field(ctx),
     )

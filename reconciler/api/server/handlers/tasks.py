@@ -30,6 +30,7 @@ from reconciler.fsm.apply_tasks import latest_run_per_workload
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Task, TaskRun
+from reconciler.util.containment import map_contained
 
 MAX_LISTED_RUNS = 200
 """How many of the newest runs a list contains."""
@@ -49,10 +50,10 @@ async def list_tasks(ctx: RequestContext, call: calls.ListTasks) -> TaskList:
     return TaskList(
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
-        tasks=tuple(
-            build_task_row(state, state.tasks[name], last.get(name))
-            for name in sorted(state.tasks)
-            if is_listed(name)
+        tasks=map_contained(
+            "task",
+            (name for name in sorted(state.tasks) if is_listed(name)),
+            lambda name: build_task_row(state, state.tasks[name], last.get(name)),
         ),
         runs=tuple(build_task_run_row(run) for run in runs[:MAX_LISTED_RUNS]),
     )

@@ -49,6 +49,7 @@ from reconciler.fsm.commands import CreateToken, RevokeToken
 from reconciler.fsm.project_membership import project_scope_marker
 from reconciler.fsm.state_records import Token, TokenPermission
 from reconciler.language.shared_limits_and_parsers import MAX_DURATION_MS, NAME_RE
+from reconciler.util.containment import map_contained
 
 SECRET_BYTES = 32
 ID_BYTES = 5
@@ -213,7 +214,9 @@ async def list_tokens(ctx: RequestContext, _call: calls.ListTokens) -> TokenList
     rows = sorted(state.tokens.values(), key=lambda token: (token.at_ms, token.id))
     return TokenList(
         index=state.index,
-        tokens=tuple(map(_build_token_row, rows)),
+        tokens=map_contained(
+            "token", (token.id for token in rows), lambda key: _build_token_row(state.tokens[key])
+        ),
         stale=responses.stale_read_response_field(ctx),
     )
 

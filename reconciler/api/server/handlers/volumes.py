@@ -37,6 +37,7 @@ from reconciler.plan.restore_warnings import (
 )
 from reconciler.plan.unprotected_volumes import mounts_by_volume, needs_backup
 from reconciler.plan.volumes import requested_volume_size, volume_not_found_error
+from reconciler.util.containment import map_contained
 
 
 async def list_volumes(ctx: RequestContext, call: calls.ListVolumes) -> VolumeList:
@@ -46,10 +47,14 @@ async def list_volumes(ctx: RequestContext, call: calls.ListVolumes) -> VolumeLi
     return VolumeList(
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
-        volumes=tuple(
-            _build_volume_row(state, state.volumes[name], operations)
-            for name in sorted(state.volumes)
-            if call.project in ("", state.volumes[name].project)
+        volumes=map_contained(
+            "volume",
+            (
+                name
+                for name in sorted(state.volumes)
+                if call.project in ("", state.volumes[name].project)
+            ),
+            lambda name: _build_volume_row(state, state.volumes[name], operations),
         ),
         left=tuple(
             OrphanedVolumeDataRow(

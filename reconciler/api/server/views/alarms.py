@@ -8,8 +8,9 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from reconciler.alarms.alarm import Alarm
+from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.last_change_before_alarm import find_last_change_before_each_alarm
-from reconciler.alarms.rules import AlarmEvaluationInputs, evaluate_alarms
+from reconciler.alarms.rules import evaluate_alarms
 from reconciler.alarms.user_impact import UserImpact, rank_alarm_groups
 from reconciler.api.address import is_loopback, parse_host
 from reconciler.api.server import responses
@@ -18,6 +19,7 @@ from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.views.changes import build_change_row
 from reconciler.api.types.alarms import AlarmRow
 from reconciler.fsm.state import State
+from reconciler.util.containment import call_contained
 
 
 def nodes_run_on_separate_machines(state: State) -> bool:
@@ -55,10 +57,16 @@ def format_alarm_lines(active_alarms: Iterable[Alarm]) -> tuple[str, ...]:
 
 
 def build_alarm_rows(active_alarms: tuple[Alarm, ...], ctx: RequestContext) -> tuple[AlarmRow, ...]:
-    groups = rank_alarm_groups(ctx.local_cluster_state, active_alarms)
-    alarms = [alarm for _, group in groups for alarm in group]
+    """Build the alarms' rows. If the ranking or the last changes fail, the rows lack only those."""
+    state = ctx.local_cluster_state
+    groups = call_contained(
+        "section", "impacts", lambda: rank_alarm_groups(state, active_alarms), []
+    )
+    alarms = [alarm for _, group in groups for alarm in group] or list(active_alarms)
     impacts = {group[0].id: impact for impact, group in groups}
-    changes = find_last_change_before_each_alarm(ctx.local_cluster_state, alarms)
+    changes = call_contained(
+        "section", "changes", lambda: find_last_change_before_each_alarm(state, alarms), {}
+    )
     rows = (
         AlarmRow(
             id=active.id,

@@ -20,6 +20,7 @@ from reconciler.fsm.node_versions import node_mill_version
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import Allocation, Node
 from reconciler.plan.resource_reservations import guaranteed_cpu_milli_of
+from reconciler.util.containment import map_contained
 
 
 def build_node_encryption_status(state: State) -> NodeTrafficEncryptionStatus | UnsetType:
@@ -36,9 +37,12 @@ def build_node_rows(state: State, backend: ApiServerDependencies) -> tuple[NodeR
     containers_by_node: dict[str, list[AllocOrRun]] = {}
     for container in state.active_allocs_and_runs():
         containers_by_node.setdefault(container.node, []).append(container)
-    return tuple(
-        _build_row(state, state.nodes[name], containers_by_node.get(name, []), backend)
-        for name in sorted(state.nodes)
+    return map_contained(
+        "node",
+        sorted(state.nodes),
+        lambda name: _build_row(
+            state, state.nodes[name], containers_by_node.get(name, []), backend
+        ),
     )
 
 

@@ -15,6 +15,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import CertificateRecord
 from reconciler.language.spec import Route, ServiceSpec
 from reconciler.ledger.certificate_cache import CertificateWithHosts
+from reconciler.util.containment import contain
 
 HTTP_PORT, HTTPS_PORT = 80, 443
 
@@ -69,16 +70,12 @@ def build_route_rows(
             split={share.service: share.percent for share in route.split} or UNSET,
         )
 
-    return tuple(
-        sorted(
-            (
-                row(name, route)
-                for name, spec in _live_specs(state, service)
-                for route in spec.routes
-            ),
-            key=lambda row: (row.host, row.path),
-        )
-    )
+    rows = []
+    for name, spec in _live_specs(state, service):
+        for route in spec.routes:
+            with contain("route", route.host + route.path):
+                rows.append(row(name, route))
+    return tuple(sorted(rows, key=lambda row: (row.host, row.path)))
 
 
 def build_listen_port_rows(

@@ -13,6 +13,7 @@ from reconciler.fsm.state import State, sort_allocations_by_id
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, Service
 from reconciler.plan.releases.running import find_release_of_revision
 from reconciler.plan.resource_reservations import guaranteed_cpu_milli_of
+from reconciler.util.containment import map_contained
 
 
 def build_service_rows(
@@ -23,9 +24,12 @@ def build_service_rows(
     Scans the allocations, possibly thousands, only once.
     """
     allocations = group_active_allocations_by_service(state)
-    return tuple(
-        build_service_row(state, state.services[name], allocations.get(name, []), unhealthy_reasons)
-        for name in sorted(state.services)
+    return map_contained(
+        "service",
+        sorted(state.services),
+        lambda name: build_service_row(
+            state, state.services[name], allocations.get(name, []), unhealthy_reasons
+        ),
     )
 
 

@@ -48,6 +48,7 @@ from reconciler.fsm.state_records import (
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.pki.pem import parse_host_certificate
 from reconciler.util.asyncio_helpers import wait_for_first_completed
+from reconciler.util.containment import contain, report_failure, retry_contained
 
 if TYPE_CHECKING:
     from reconciler.executor.leader.certificates.acme import AcmeClient
@@ -171,7 +172,8 @@ class CertificateRenewalLoop(msgspec.Struct):
             self._order_tasks.pop(host, None)
             self._order_finished.set()
 
-        self._order_tasks[host] = group.create_task(self._attempt_order(host))
+        attempt = retry_contained("host", host, lambda: self._attempt_order(host))
+        self._order_tasks[host] = group.create_task(attempt)
         self._order_tasks[host].add_done_callback(on_done)
 
     def _start_cooldown(self, host: str, seconds: float) -> None:
@@ -416,8 +418,9 @@ class CertificateRenewalLoop(msgspec.Struct):
                 continue
             except MillError as error:
                 log.info("no_advice", reason=error.what)
-            except Exception:
+            except Exception as error:
                 log.exception("advice_stumbled")
+                report_failure("", "", error)
             await asyncio.sleep(min(self.renewal_info_interval_s, RENEWAL_INFO_RETRY_DELAY_S))
 
     async def _refresh_renewal_info(self) -> None:
@@ -488,16 +491,17 @@ def hosts_due_for_order(state: State, now_ms: int, suggested: Mapping[bytes, int
         return []
     due_hosts = []
     for host in hosts_needing_acme_certificate(state):
-        record = state.certificates.get(host, CertificateRecord())
-        if record.order is not None or is_order_backing_off(record, now_ms):
-            continue
-        if (
-            record.pair is None
-            or record.wanted
-            or record.directory != account.directory
-            or now_ms >= renewal_time_ms(record, suggested.get(record.pair.nonce))
-        ):
-            due_hosts.append((record.ends_ms if record.pair else 1 << 62, host))
+        with contain("certificate", host):
+            record = state.certificates.get(host, CertificateRecord())
+            if record.order is not None or is_order_backing_off(record, now_ms):
+                continue
+            if (
+                record.pair is None
+                or record.wanted
+                or record.directory != account.directory
+                or now_ms >= renewal_time_ms(record, suggested.get(record.pair.nonce))
+            ):
+                due_hosts.append((record.ends_ms if record.pair else 1 << 62, host))
     return [host for _, host in sorted(due_hosts)]
 
 

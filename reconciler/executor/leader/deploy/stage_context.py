@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 
 import msgspec
 import structlog
@@ -25,6 +26,7 @@ from reconciler.fsm.state_records import (
 from reconciler.language.spec import ServiceSpec
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.capacity import find_other_node_for_replica
+from reconciler.util.containment import retry_contained
 
 log = structlog.get_logger()
 
@@ -155,7 +157,7 @@ async def run_for_each_deploy(
 ) -> None:
     """Run `work` concurrently for each deploy that `select` returns, until cancelled.
 
-    `work` must return once its deploy is no longer selected, and must not raise.
+    `work` must return once its deploy is no longer selected. It is restarted if it raises.
     """
     started: set[str] = set()
     async with asyncio.TaskGroup() as group:
@@ -165,6 +167,6 @@ async def run_for_each_deploy(
             )
             selected = {deploy.id for deploy in select(state)}
             for deploy_id in sorted(selected - started):
-                group.create_task(work(deploy_id))
+                group.create_task(retry_contained("deploy", deploy_id, partial(work, deploy_id)))
             started.clear()
             started.update(selected)

@@ -30,6 +30,7 @@ from reconciler.plan.drain import (
     next_allocs_to_move,
     services_being_deployed,
 )
+from reconciler.util.containment import contain
 
 log = structlog.get_logger()
 
@@ -119,12 +120,14 @@ class DrainController(msgspec.Struct):
         replacement_ids = {pair.survivor.id for pair in moves}
         self._healthy_since = {k: v for k, v in self._healthy_since.items() if k in replacement_ids}
         for pair in moves:
-            if pair.retiring.service not in services_being_deployed(state) and self._can_retire(
-                state, pair
-            ):
-                await self._retire(pair)
+            with contain("allocation", pair.retiring.id):
+                if pair.retiring.service not in services_being_deployed(state) and self._can_retire(
+                    state, pair
+                ):
+                    await self._retire(pair)
         for alloc in next_allocs_to_move(state)[: max(0, MAX_CONCURRENT_MOVES - len(moves))]:
-            await self._schedule_replacement(alloc)
+            with contain("allocation", alloc.id):
+                await self._schedule_replacement(alloc)
 
     # -- leadership ------------------------------------------------------------------------
 

@@ -53,6 +53,7 @@ from reconciler.plan.capacity import find_node_for_replica_or_none
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert
 from reconciler.plan.volumes import is_volume_used_by_rolling_back_deploy
 from reconciler.util.asyncio_helpers import completes_within
+from reconciler.util.containment import contain
 
 log = structlog.get_logger()
 
@@ -181,12 +182,13 @@ class AllocHealingController(msgspec.Struct):
                 and alloc.status not in ENDED_STATUSES
                 and alloc.status != "stopping"
             ):
-                try:
-                    await self._reconcile_alloc(alloc)
-                except ProposalRejectedError as rejection:
-                    log.info("command_refused", alloc=alloc_id, reason=rejection.what)
-                else:
-                    worklist.remove_alloc_if_healthy(alloc)
+                with contain("allocation", alloc_id):
+                    try:
+                        await self._reconcile_alloc(alloc)
+                    except ProposalRejectedError as rejection:
+                        log.info("command_refused", alloc=alloc_id, reason=rejection.what)
+                    else:
+                        worklist.remove_alloc_if_healthy(alloc)
             else:
                 worklist.allocs.discard(alloc_id)
         await self._fill_vacant_slots()
@@ -218,20 +220,21 @@ class AllocHealingController(msgspec.Struct):
         self._nodes_checked_at = now
         timeout_s = self.agents.timings.node_down_timeout_s
         for node in list(self.ledger.state.nodes.values()):
-            agent = self.agents.get(node.name)
-            if agent is None:
-                continue
-            unresponsive_s = now - agent.seen_at
-            if node.status != "down" and unresponsive_s > timeout_s:
-                reason = f"no heartbeat for {unresponsive_s:.0f} s"
-                await self.ledger.propose_command(c.SetNodeStatus(node.name, "down", reason))
-                self.agents.wake_report_waiters()  # stop waiting for reports from this node
-            elif node.status == "down" and agent.connected and unresponsive_s < timeout_s:
-                await self.ledger.propose_command(
-                    c.SetNodeStatus(node.name, "ready", "heartbeats resumed")
-                )
-            elif node.status != "down" and agent.connected:
-                await self._record_runtime_fault(node, agent.heartbeat.runtime_error, now)
+            with contain("node", node.name):
+                agent = self.agents.get(node.name)
+                if agent is None:
+                    continue
+                unresponsive_s = now - agent.seen_at
+                if node.status != "down" and unresponsive_s > timeout_s:
+                    reason = f"no heartbeat for {unresponsive_s:.0f} s"
+                    await self.ledger.propose_command(c.SetNodeStatus(node.name, "down", reason))
+                    self.agents.wake_report_waiters()  # stop waiting for reports from this node
+                elif node.status == "down" and agent.connected and unresponsive_s < timeout_s:
+                    await self.ledger.propose_command(
+                        c.SetNodeStatus(node.name, "ready", "heartbeats resumed")
+                    )
+                elif node.status != "down" and agent.connected:
+                    await self._record_runtime_fault(node, agent.heartbeat.runtime_error, now)
 
     async def _record_runtime_fault(self, node: Node, error: str, now: float) -> None:
         """Record a lasting containerd outage, which blocks placement on the node, or
@@ -376,55 +379,62 @@ class AllocHealingController(msgspec.Struct):
         for alloc in find_allocs_of_services(state.allocations, names):
             if alloc.live and alloc.status not in ENDED_STATUSES:
                 occupied_by_service.setdefault(alloc.service, {})[alloc.slot] = alloc.node
-        ready = _ready_nodes(state)
         for name in sorted(names):
-            spec, revision = state.live_spec(name), state.live_revision(name)
-            if spec is None or revision is None:
-                names.discard(name)
-                continue  # a command earlier in this pass may have removed it
-            vacant = _vacant_slots(ready, spec, occupied_by_service.get(name, {}))
-            if not vacant:
-                names.discard(name)
-            if not vacant or is_image_awaiting_restore(state, revision.digest):
+            with contain("service", name):
+                if not await self._fill_slots_of_service(name, occupied_by_service.get(name, {})):
+                    return
+
+    async def _fill_slots_of_service(self, name: str, occupied: Mapping[int, str]) -> bool:
+        """Fill a service's vacant slots. Return False if the pass must end, because capacity is
+        being freed.
+        """
+        state = self.ledger.state
+        ready = _ready_nodes(state)
+        spec, revision = state.live_spec(name), state.live_revision(name)
+        if spec is None or revision is None:
+            self._worklist.services.discard(name)
+            return True  # a command earlier in this pass may have removed it
+        vacant = _vacant_slots(ready, spec, occupied)
+        if not vacant:
+            self._worklist.services.discard(name)
+        if not vacant or is_image_awaiting_restore(state, revision.digest):
+            return True
+        for slot, allowed in vacant:
+            if healing_blocked_reason(state, name, slot) or is_volume_used_by_rolling_back_deploy(
+                state, spec
+            ):
                 continue
-            for slot, allowed in vacant:
-                if healing_blocked_reason(
-                    state, name, slot
-                ) or is_volume_used_by_rolling_back_deploy(state, spec):
-                    continue
-                requirements = name, spec.cpu_milli, spec.memory_bytes, revision.digest, allowed
-                node = find_node_for_replica_or_none(state, *requirements)
-                if node is None:
-                    node_without_standbys = (
-                        find_node_for_replica_or_none(state, *requirements, count_standbys=False)
-                        if state.watched
-                        else None
-                    )
-                    for deploy in (
-                        state.deploys_in_post_deploy_watch() if node_without_standbys else ()
-                    ):
-                        if any(
-                            standby.node == node_without_standbys
-                            for standby in old_allocs_kept_for_revert(state, deploy)
-                        ):
-                            await self.ledger.propose_command(
-                                c.EndDeployWatch(
-                                    deploy.id, "the capacity of the old containers is needed"
-                                )
-                            )
-                            return
-                    continue
-                await self.ledger.propose_command(
-                    c.ScheduleAlloc(
-                        alloc=self.new_id(name),
-                        service=name,
-                        node=node,
-                        slot=slot,
-                        revision=revision.number,
-                    )
+            requirements = name, spec.cpu_milli, spec.memory_bytes, revision.digest, allowed
+            node = find_node_for_replica_or_none(state, *requirements)
+            if node is None:
+                node_without_standbys = (
+                    find_node_for_replica_or_none(state, *requirements, count_standbys=False)
+                    if state.watched
+                    else None
                 )
-                state = self.ledger.state
-                ready = _ready_nodes(state)
+                for deploy in state.deploys_in_post_deploy_watch() if node_without_standbys else ():
+                    if any(
+                        standby.node == node_without_standbys
+                        for standby in old_allocs_kept_for_revert(state, deploy)
+                    ):
+                        await self.ledger.propose_command(
+                            c.EndDeployWatch(
+                                deploy.id, "the capacity of the old containers is needed"
+                            )
+                        )
+                        return False
+                continue
+            await self.ledger.propose_command(
+                c.ScheduleAlloc(
+                    alloc=self.new_id(name),
+                    service=name,
+                    node=node,
+                    slot=slot,
+                    revision=revision.number,
+                )
+            )
+            state = self.ledger.state
+        return True
 
     async def _stop_temporary_replacements(self) -> None:
         """Stop the new-version allocations that kept serving traffic while a failed deploy rolled
@@ -433,17 +443,20 @@ class AllocHealingController(msgspec.Struct):
         They are stopped once the old allocations serve again, or if they fail.
         """
         for alloc in list(filter(attrgetter("ahead"), self.ledger.state.allocations.values())):
-            agent = self.agents.get_if_connected(alloc.node)
-            report = agent.allocs.get(alloc.id) if agent else None
-            is_unhealthy = report is not None and alloc_condition_from_report(alloc, report) in (
-                "sick",
-                "ended",
-            )
-            if is_uncommitted_alloc_needed_for_traffic(
-                self.ledger.state, alloc, is_unhealthy=is_unhealthy
-            ):
-                continue
-            with contextlib.suppress(ProposalRejectedError):
-                await self.ledger.propose_command(
-                    c.SetAllocStatus(alloc=alloc.id, status="stopping", was=alloc.status)
+            with contain("replacement", alloc.id):
+                agent = self.agents.get_if_connected(alloc.node)
+                report = agent.allocs.get(alloc.id) if agent else None
+                is_unhealthy = report is not None and alloc_condition_from_report(
+                    alloc, report
+                ) in (
+                    "sick",
+                    "ended",
                 )
+                if is_uncommitted_alloc_needed_for_traffic(
+                    self.ledger.state, alloc, is_unhealthy=is_unhealthy
+                ):
+                    continue
+                with contextlib.suppress(ProposalRejectedError):
+                    await self.ledger.propose_command(
+                        c.SetAllocStatus(alloc=alloc.id, status="stopping", was=alloc.status)
+                    )

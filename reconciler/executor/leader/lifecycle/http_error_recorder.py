@@ -26,6 +26,7 @@ from reconciler.plan.http_error_episodes import (
     get_error_limit_percent,
 )
 from reconciler.util.aligned_timers import sleep_until_next_tick
+from reconciler.util.containment import contain
 
 log = structlog.get_logger()
 
@@ -61,18 +62,18 @@ class HttpErrorRecorder:
         )
         state, now_ms = self._ledger.state, self._ledger.clock.wall_ms()
         specs = _find_monitored_services(state)
-        self._histories = {
-            name: self._extend_history(state, name, reports, now_ms) for name in specs
-        }
+        self._histories = {name: old for name, old in self._histories.items() if name in specs}
         for name in sorted(specs.keys() | state.http_errors.keys()):
-            before, after = state.http_errors.get(name), None
-            if name in specs:
-                limit_percent = get_error_limit_percent(specs[name])
-                after = decide_episode(before, self._histories[name], limit_percent, now_ms)
-            if after != before:
-                await self._ledger.propose_command(RecordHttpErrors(name, after))
-                if after is None:  # The errors of this episode must not start the next one.
-                    self._histories.pop(name, None)
+            with contain("service", name):
+                before, after = state.http_errors.get(name), None
+                if name in specs:
+                    self._histories[name] = self._extend_history(state, name, reports, now_ms)
+                    limit_percent = get_error_limit_percent(specs[name])
+                    after = decide_episode(before, self._histories[name], limit_percent, now_ms)
+                if after != before:
+                    await self._ledger.propose_command(RecordHttpErrors(name, after))
+                    if after is None:  # The errors of this episode must not start the next one.
+                        self._histories.pop(name, None)
 
     def _extend_history(
         self, state: State, service: str, reports: list[dict[str, ResponseCounts]], now_ms: int

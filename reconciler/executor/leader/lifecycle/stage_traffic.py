@@ -23,6 +23,7 @@ from reconciler.fsm.state_records import Allocation, Source, StageTraffic
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.history import Release, deploy_number, find_release_history
 from reconciler.plan.releases.running import list_differences_from_git
+from reconciler.util.containment import contain
 
 log = structlog.get_logger()
 
@@ -78,7 +79,8 @@ class StageTrafficRecorder:
             for name in self._counters.keys() - staged.keys():
                 del self._counters[name]
             for name, release in staged.items():
-                await self._count(name, release)
+                with contain("source", name):
+                    await self._count(name, release)
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _count(self, name: str, release: Release) -> None:

@@ -23,6 +23,7 @@ from reconciler.fsm.allocation_index import find_active_alloc_ids_on_node, selec
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
+from reconciler.util.containment import contain
 
 log = structlog.get_logger()
 
@@ -92,35 +93,32 @@ class OldAllocShutdownController(msgspec.Struct):
         busy_addresses = set[str]().union(*(agent.heartbeat.busy for agent in edges))
         removed: list[tuple[AllocOrRun, AgentConnection]] = []
         for holder in stopping:
-            until, index = self._drain_deadlines[holder.id]
-            agent = self.agents.get_if_connected(holder.node)
-            if agent is None:
-                continue  # an unreachable node becomes `down`, and its allocations `lost`
-            if holder.id in agent.removed_allocs:
-                removed.append((holder, agent))
-            elif (
-                not (isinstance(holder, Allocation) and holder.routed)
-                or (served_index >= index and holder.address not in busy_addresses)
-                or now >= until
-            ):
-                self._send_stop(holder.id, agent)
+            with contain("allocation", holder.id):
+                until, index = self._drain_deadlines[holder.id]
+                agent = self.agents.get_if_connected(holder.node)
+                if agent is None:
+                    continue  # an unreachable node becomes `down`, and its allocations `lost`
+                if holder.id in agent.removed_allocs:
+                    removed.append((holder, agent))
+                elif (
+                    not (isinstance(holder, Allocation) and holder.routed)
+                    or (served_index >= index and holder.address not in busy_addresses)
+                    or now >= until
+                ):
+                    self._send_stop(holder.id, agent)
         for first in range(0, len(removed), MAX_CONCURRENT_PROPOSALS):
             batch = removed[first : first + MAX_CONCURRENT_PROPOSALS]
-            results = await asyncio.gather(
-                *starmap(self._record_removal, batch), return_exceptions=True
-            )
-            for result in results:
-                if result is not None:
-                    raise result
+            await asyncio.gather(*starmap(self._record_removal, batch))
 
     async def _record_removal(self, holder: AllocOrRun, agent: AgentConnection) -> None:
-        agent.removed_allocs.discard(holder.id)
-        if holder.id in agent.killed_allocs and isinstance(holder, Allocation):
-            await record_container_incident(
-                self.ledger, c.RecordIncident(holder.id, holder.restarts, "stop_killed")
-            )
-        agent.killed_allocs.discard(holder.id)
-        await self._mark_stopped(holder)
+        with contain("stopped allocation", holder.id):
+            agent.removed_allocs.discard(holder.id)
+            if holder.id in agent.killed_allocs and isinstance(holder, Allocation):
+                await record_container_incident(
+                    self.ledger, c.RecordIncident(holder.id, holder.restarts, "stop_killed")
+                )
+            agent.killed_allocs.discard(holder.id)
+            await self._mark_stopped(holder)
 
     def _send_stop(self, alloc: str, agent: AgentConnection) -> None:
         now = self.ledger.clock.monotonic()

@@ -35,6 +35,7 @@ from reconciler.plan.drain import (
     services_being_deployed,
 )
 from reconciler.util.asyncio_helpers import completes_within
+from reconciler.util.containment import contain
 from reconciler.versioned_structs import copy_shared_fields
 
 log = structlog.get_logger()
@@ -295,33 +296,36 @@ class NodeVersionRecorder(msgspec.Struct, frozen=True):
 
     async def run(self, _term: int) -> None:
         while True:
-            await wait_until_reported(self.agents, lambda: self._find_changed_agent() is not None)
-            agent = self._find_changed_agent()
-            node = self.ledger.state.nodes.get(agent.node) if agent else None
-            if agent is None or node is None:
-                continue
-            log.info("node_version", node=node.name, version=agent.version, before=node.version)
-            await self.ledger.propose_command(
-                c.RegisterNode(
-                    format=agent.format,
-                    version=agent.version,
-                    **copy_shared_fields(node, c.RegisterNode, "format", "version"),
-                )
-            )
+            await wait_until_reported(self.agents, lambda: bool(self._list_changed_agents()))
+            for agent in self._list_changed_agents():
+                with contain("node", agent.node) as attempt:
+                    await self._record_version(agent)
+                if attempt.has_failed:
+                    await asyncio.sleep(self.agents.timings.retry_delay_s)
 
-    def _find_changed_agent(self) -> AgentConnection | None:
-        """Return a connected agent whose version differs from its node's record, or None."""
-        nodes = self.ledger.state.nodes
-        return next(
-            (
-                agent
-                for agent in self.agents.all_connections()
-                if agent.connected
-                and (node := nodes.get(agent.node)) is not None
-                and (node.format, node.version) != (agent.format, agent.version)
-            ),
-            None,
+    async def _record_version(self, agent: AgentConnection) -> None:
+        node = self.ledger.state.nodes.get(agent.node)
+        if node is None:
+            return
+        log.info("node_version", node=node.name, version=agent.version, before=node.version)
+        await self.ledger.propose_command(
+            c.RegisterNode(
+                format=agent.format,
+                version=agent.version,
+                **copy_shared_fields(node, c.RegisterNode, "format", "version"),
+            )
         )
+
+    def _list_changed_agents(self) -> list[AgentConnection]:
+        """Return the connected agents whose version differs from their node's record."""
+        nodes = self.ledger.state.nodes
+        return [
+            agent
+            for agent in self.agents.all_connections()
+            if agent.connected
+            and (node := nodes.get(agent.node)) is not None
+            and (node.format, node.version) != (agent.format, agent.version)
+        ]
 
 
 # Tunnel keys encrypt the traffic between nodes. The leader records the keys that agents report, and

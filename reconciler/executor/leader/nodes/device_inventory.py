@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Iterator
+
 import msgspec
 
 from reconciler.executor.leader.agent_connections import AgentPool
@@ -9,6 +12,7 @@ from reconciler.executor.leader.nodes.report_polling import wait_until_reported
 from reconciler.fsm.commands import SetNodeDevices
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.util.asyncio_helpers import completes_within
+from reconciler.util.containment import contain
 
 POLL_INTERVAL_S = 5.0
 """Polling detects changes that no agent reports, such as the upgrade of the last older node."""
@@ -22,15 +26,17 @@ class NodeDeviceRecorder(msgspec.Struct, frozen=True):
 
     async def run(self, _term: int) -> None:
         while True:
-            if command := self._next_command():
-                await self.ledger.propose_command(command)
-            else:
-                await completes_within(
-                    POLL_INTERVAL_S,
-                    wait_until_reported(self.agents, lambda: bool(self._next_command())),
-                )
+            await completes_within(
+                POLL_INTERVAL_S,
+                wait_until_reported(self.agents, lambda: any(self._list_commands())),
+            )
+            for command in list(self._list_commands()):
+                with contain("node", command.node) as attempt:
+                    await self.ledger.propose_command(command)
+                if attempt.has_failed:
+                    await asyncio.sleep(self.agents.timings.retry_delay_s)
 
-    def _next_command(self) -> SetNodeDevices | None:
+    def _list_commands(self) -> Iterator[SetNodeDevices]:
         state = self.ledger.state
         for agent in self.agents.all_connections():
             node, heartbeat = state.nodes.get(agent.node), agent.heartbeat
@@ -41,5 +47,4 @@ class NodeDeviceRecorder(msgspec.Struct, frozen=True):
                 and heartbeat.cdi_devices != node.cdi_devices
                 and state.all_nodes_support_format(SetNodeDevices.__since__)
             ):
-                return SetNodeDevices(node.name, heartbeat.cdi_devices)
-        return None
+                yield SetNodeDevices(node.name, heartbeat.cdi_devices)

@@ -50,6 +50,7 @@ from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.capacity import find_node_for_task_run
 from reconciler.plan.diff import latest_secret_versions
 from reconciler.plan.tasks import count_due_times, latest_due_time_ms, next_due_time_ms
+from reconciler.util.containment import await_contained
 
 log = structlog.get_logger()
 
@@ -87,7 +88,9 @@ class TaskRunController(msgspec.Struct):
             active = [
                 run for run in state.runs.values() if not run.has_ended and run.status != "stopping"
             ]
-            await asyncio.gather(*(self._reconcile_run(run) for run in active))
+            await asyncio.gather(
+                *(await_contained("run", run.id, self._reconcile_run(run)) for run in active)
+            )
             self._pulls = {run.id: self._pulls[run.id] for run in active if run.id in self._pulls}
             if not active:
                 await self._wait_for_runs_change(state)
@@ -298,7 +301,12 @@ class TaskScheduleController(msgspec.Struct):
             ]
             for offset in range(0, len(ready), SCHEDULE_BATCH_SIZE):
                 batch = ready[offset : offset + SCHEDULE_BATCH_SIZE]
-                await asyncio.gather(*(self._reconcile_task(task, now_ms) for task in batch))
+                await asyncio.gather(
+                    *(
+                        await_contained("task", task.name, self._reconcile_task(task, now_ms))
+                        for task in batch
+                    )
+                )
             self._blocked_reasons = {
                 task.name: self._blocked_reasons[task.name]
                 for task in ready

@@ -69,6 +69,7 @@ from reconciler.plan.backups import (
     unhealthy_services_using_volume,
 )
 from reconciler.plan.tasks import latest_due_time_ms
+from reconciler.util.containment import contain, report_failure
 
 log = structlog.get_logger()
 
@@ -136,40 +137,43 @@ class BackupLoop(msgspec.Struct):
         if state.store is None:
             return
         for name, config in scheduled_backup_policies(state).items():
-            record = state.volumes.get(name)
-            backups = state.backups.get(name, VolumeBackups())
-            if record is None or not record.filled or backups.job is not None:
-                continue
-            due_ms = latest_due_time_ms(
-                config.backup.schedule,
-                config.backup.timezone,
-                backup_schedule_start_ms(state, name),
-                now_ms,
-            )
-            if due_ms:
+            with contain("volume", name):
+                record = state.volumes.get(name)
+                backups = state.backups.get(name, VolumeBackups())
+                if record is None or not record.filled or backups.job is not None:
+                    continue
+                due_ms = latest_due_time_ms(
+                    config.backup.schedule,
+                    config.backup.timezone,
+                    backup_schedule_start_ms(state, name),
+                    now_ms,
+                )
+                if due_ms:
+                    await self._propose_job(
+                        c.BeginBackupJob(
+                            job=self.new_id(),
+                            kind="backup",
+                            volume=name,
+                            node=record.node,
+                            due_ms=due_ms,
+                            location=config.backup.to,
+                            secret=config.backup.secret,
+                        )
+                    )
+        with contain("backup", "cluster"):
+            if self._is_cluster_backup_due(state, now_ms):
                 await self._propose_job(
                     c.BeginBackupJob(
                         job=self.new_id(),
                         kind="backup",
-                        volume=name,
-                        node=record.node,
-                        due_ms=due_ms,
-                        location=config.backup.to,
-                        secret=config.backup.secret,
+                        volume=CLUSTER_BACKUP_KEY,
+                        node=self.local_node,
                     )
                 )
-        if self._is_cluster_backup_due(state, now_ms):
-            await self._propose_job(
-                c.BeginBackupJob(
-                    job=self.new_id(),
-                    kind="backup",
-                    volume=CLUSTER_BACKUP_KEY,
-                    node=self.local_node,
-                )
-            )
-        image_job = next_image_backup_or_restore(state, now_ms, self.local_node, self.new_id())
-        if image_job is not None:
-            await self._propose_job(image_job)
+        with contain("backup", "images"):
+            image_job = next_image_backup_or_restore(state, now_ms, self.local_node, self.new_id())
+            if image_job is not None:
+                await self._propose_job(image_job)
 
     async def _propose_job(self, command: c.BeginBackupJob) -> None:
         try:
@@ -209,8 +213,9 @@ class BackupLoop(msgspec.Struct):
                 return
             except MillError as error:
                 log.warning("job_waits", volume=volume, job=job.id, reason=error.what)
-            except Exception:
+            except Exception as error:
                 log.exception("job_stumbled", volume=volume, job=job.id)
+                report_failure("backup", volume, error)
             await asyncio.sleep(RETRY_DELAY_S)
 
     async def _run_job(self, volume: str, job: BackupJob) -> None:

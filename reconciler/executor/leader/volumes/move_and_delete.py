@@ -44,6 +44,7 @@ from reconciler.plan.volumes import (
     volumes_moving_together,
 )
 from reconciler.util.asyncio_helpers import completes_within
+from reconciler.util.containment import await_contained, contain
 from reconciler.versioned_structs import min_data_format_version_for
 
 log = structlog.get_logger()
@@ -370,7 +371,8 @@ class VolumeMoveLoop(msgspec.Struct):
                     volume.move.names for volume in state.volumes.values() if volume.move
                 }:
                     if names not in self._moves:
-                        self._moves[names] = group.create_task(self._run_move(names))
+                        move = await_contained("volume move", names[0], self._run_move(names))
+                        self._moves[names] = group.create_task(move)
                 try:
                     await self._move_off_draining_nodes(state)
                     await self._prune_copies(state)
@@ -478,29 +480,30 @@ class VolumeMoveLoop(msgspec.Struct):
             return
         now = self.ledger.clock.monotonic()
         for record in volumes_to_move:
-            names = volumes_moving_together(state, record.name)
-            retry_delay_s = (
-                DRAIN_RETRY_DELAY_S
-                if containers_using_volumes(state, names)
-                else UNUSED_VOLUME_RETRY_DELAY_S
-            )
-            if now - self._failed_at.get(names, -retry_delay_s) < retry_delay_s:
-                self.blocked_reasons[record.name] = record.fault
-                continue
-            needed_bytes = sum(self.volume_used_bytes(state.volumes[name]) for name in names)
-            destination = find_volume_move_target(
-                state, names, needed_bytes, self.free_bytes_by_node()
-            )
-            if not isinstance(destination, str):
-                self.blocked_reasons[record.name] = destination.text
-                continue
-            self.blocked_reasons.pop(record.name, None)
-            try:
-                await self.ledger.propose_command(c.MoveVolumes(names, destination))
-            except ProposalRejectedError as rejection:
-                self.blocked_reasons[record.name] = rejection.what
-                continue
-            return
+            with contain("volume", record.name):
+                names = volumes_moving_together(state, record.name)
+                retry_delay_s = (
+                    DRAIN_RETRY_DELAY_S
+                    if containers_using_volumes(state, names)
+                    else UNUSED_VOLUME_RETRY_DELAY_S
+                )
+                if now - self._failed_at.get(names, -retry_delay_s) < retry_delay_s:
+                    self.blocked_reasons[record.name] = record.fault
+                    continue
+                needed_bytes = sum(self.volume_used_bytes(state.volumes[name]) for name in names)
+                destination = find_volume_move_target(
+                    state, names, needed_bytes, self.free_bytes_by_node()
+                )
+                if not isinstance(destination, str):
+                    self.blocked_reasons[record.name] = destination.text
+                    continue
+                self.blocked_reasons.pop(record.name, None)
+                try:
+                    await self.ledger.propose_command(c.MoveVolumes(names, destination))
+                except ProposalRejectedError as rejection:
+                    self.blocked_reasons[record.name] = rejection.what
+                    continue
+                return
 
     async def _prune_copies(self, state: State) -> None:
         """Delete the copies that are no longer needed, and the records of copies that no longer
@@ -508,33 +511,34 @@ class VolumeMoveLoop(msgspec.Struct):
         """
         for record in state.volumes.values():
             for copy in record.copies:
-                directories = self.reported_volume_directories(copy.node)
-                if copy.node not in state.nodes and can_remove_volume_copy(
-                    state, record, copy, self.ledger.clock.wall_ms()
-                ):
+                with contain("volume copy", copy.folder):
+                    directories = self.reported_volume_directories(copy.node)
+                    if copy.node not in state.nodes and can_remove_volume_copy(
+                        state, record, copy, self.ledger.clock.wall_ms()
+                    ):
+                        await self.ledger.propose_command(
+                            c.RecordVolumeCopyRemoved(record.name, copy.folder)
+                        )
+                        continue  # the node was removed, so its disk is out of reach
+                    if directories is None:
+                        continue
+                    is_unneeded = can_remove_volume_copy(
+                        state, record, copy, self.ledger.clock.wall_ms()
+                    ) and (copy.why != "moved" or self._is_on_its_node(record))
+                    if not is_unneeded and copy.folder in directories:
+                        continue
+                    try:
+                        if is_unneeded:
+                            await self.client.delete_copy(copy.node, copy.folder)
+                    except MillError as error:
+                        log.info(
+                            "copy_stays", volume=record.name, folder=copy.folder, reason=error.what
+                        )
+                        continue
                     await self.ledger.propose_command(
                         c.RecordVolumeCopyRemoved(record.name, copy.folder)
                     )
-                    continue  # the node was removed, so its disk is out of reach
-                if directories is None:
-                    continue
-                is_unneeded = can_remove_volume_copy(
-                    state, record, copy, self.ledger.clock.wall_ms()
-                ) and (copy.why != "moved" or self._is_on_its_node(record))
-                if not is_unneeded and copy.folder in directories:
-                    continue
-                try:
-                    if is_unneeded:
-                        await self.client.delete_copy(copy.node, copy.folder)
-                except MillError as error:
-                    log.info(
-                        "copy_stays", volume=record.name, folder=copy.folder, reason=error.what
-                    )
-                    continue
-                await self.ledger.propose_command(
-                    c.RecordVolumeCopyRemoved(record.name, copy.folder)
-                )
-                log.info("copy_dropped", volume=record.name, node=copy.node, folder=copy.folder)
+                    log.info("copy_dropped", volume=record.name, node=copy.node, folder=copy.folder)
 
     # -- agent reports -----------------------------------------------------------------------------
 

@@ -32,6 +32,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.language.spec import LOG_EXPORT_PREFIX
 from reconciler.plan.releases.history import find_release_history, find_release_of_deploy
+from reconciler.util.containment import map_contained
 
 DEFAULT_DEPLOY_LIMIT = 100
 
@@ -52,9 +53,13 @@ async def list_deploys(ctx: RequestContext, call: calls.ListDeploys) -> DeployLi
         if not call.project or any(map(is_listed, _changed_names(deploy)))
     ]
     build_ids = builds.build_ids_by_deploy()
-    rows = tuple(
-        replace(_build_record(state, deploy, now_ms), build=build_ids.get(deploy.id, UNSET))
-        for deploy in listed[: call.limit or DEFAULT_DEPLOY_LIMIT]
+    shown = {deploy.id: deploy for deploy in listed[: call.limit or DEFAULT_DEPLOY_LIMIT]}
+    rows = map_contained(
+        "deploy",
+        shown,
+        lambda key: replace(
+            _build_record(state, shown[key], now_ms), build=build_ids.get(key, UNSET)
+        ),
     )
     return DeployList(
         index=state.index, deploys=rows, stale=responses.stale_read_response_field(ctx)

@@ -26,17 +26,22 @@ from reconciler.fsm.apply_sources import workloads_owned_by_source
 from reconciler.git.repository_url import parse_location
 from reconciler.git.sources.sync_decisions import SyncOptions
 from reconciler.plan.releases.next_step import describe_resume
+from reconciler.util.containment import map_contained
 
 
 async def list_sources(ctx: RequestContext, call: calls.ListSources) -> SourceList:
     """List all sources, sorted by name."""
     state = await ctx.read_cluster_state()
     is_listed = make_project_filter(state, call.project)
-    rows = tuple(
-        build_source_row(state.sources[name], state, ctx.server_dependencies)
-        for name in sorted(state.sources)
-        if not call.project
-        or any(is_listed(record.name) for record in workloads_owned_by_source(state, name))
+    rows = map_contained(
+        "source",
+        (
+            name
+            for name in sorted(state.sources)
+            if not call.project
+            or any(is_listed(record.name) for record in workloads_owned_by_source(state, name))
+        ),
+        lambda name: build_source_row(state.sources[name], state, ctx.server_dependencies),
     )
     return SourceList(
         index=state.index, sources=rows, stale=responses.stale_read_response_field(ctx)

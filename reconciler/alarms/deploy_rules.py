@@ -1,0 +1,94 @@
+"""Alarms about deploys that were rolled back or reverted. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from reconciler.alarms.alarm import Alarm, make_alarm
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy
+from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.language.spec import LOG_EXPORT_PREFIX
+from reconciler.util.containment import contain
+
+ROLLBACK_ALARM_DURATION_MS = 24 * 3_600_000
+"""How long a rolled-back manual deploy raises an alarm. The user already saw it fail."""
+
+
+def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
+    """Yield an alarm for the newest rolled-back or reverted deploy of each service.
+
+    The rollback of a git commit is reported by its source's alarm instead.
+    """
+    superseded: set[str] = set()
+    newest_first = sorted(
+        state.deploys.values(), key=lambda deploy: (len(deploy.id), deploy.id), reverse=True
+    )
+    for index, deploy in enumerate(newest_first):
+        with contain("deploy", deploy.id):
+            changed_names = {
+                change.service for change in deploy.changes if change.action != "unchanged"
+            }
+            changed_names |= {
+                change.task for change in deploy.tasks if change.action != "unchanged"
+            }
+            changed_names |= {change.alarm for change in deploy.alarms}
+            changed_names |= {LOG_EXPORT_PREFIX + change.name for change in deploy.log_exports}
+            if (
+                deploy.reverts
+                and (index == 0 or (changed_names and not changed_names & superseded))
+                and _is_revert_open(state, deploy, now_ms)
+            ):
+                reason = deploy.failure.reason if deploy.failure else ""
+                text = f"{deploy.id} reverted {deploy.reverts} after the traffic switch: {reason}"
+                yield make_alarm(
+                    AlarmKind.DEPLOY,
+                    deploy.reverts,
+                    "failed",
+                    text,
+                    since_ms=deploy.started_ms,
+                    hint="fix the cause and deploy again",
+                    line=f"mill deploy-show {deploy.id}",
+                )
+            elif not changed_names & superseded and _is_recent_rollback(deploy, now_ms):
+                reason = deploy.failure.reason if deploy.failure else "it did not become healthy"
+                yield make_alarm(
+                    AlarmKind.DEPLOY,
+                    deploy.id,
+                    "failed",
+                    f"{deploy.id} was rolled back: {reason}",
+                    since_ms=deploy.ended_ms,
+                    who="none: the previous version is still running"
+                    if deploy.outcome == "rolled_back"
+                    else "",
+                    hint="fix the cause and deploy again",
+                    line=f"mill deploy-show {deploy.id}",
+                )
+            if deploy.is_finished and deploy.outcome != "cancelled":
+                superseded |= changed_names
+
+
+def _is_revert_open(state: State, revert: Deploy, now_ms: int) -> bool:
+    """Return whether an automatically reverted deploy should still raise an alarm.
+
+    Going back to the previous manifest changes nothing, so no later deploy records the fix.
+    """
+    reverted = state.deploys.get(revert.reverts)
+    if reverted is None or reverted.origin.kind != "git":
+        return now_ms - revert.started_ms < ROLLBACK_ALARM_DURATION_MS
+    source = state.sources.get(reverted.origin.source)
+    return (
+        source is not None
+        and source.name not in state.previewed
+        and source.head == reverted.origin.commit
+        and source.status != "synced"
+    )
+
+
+def _is_recent_rollback(deploy: Deploy, now_ms: int) -> bool:
+    return (
+        deploy.outcome in ("rolled_back", "rollback_failed")
+        and deploy.origin.kind != "git"
+        and not (deploy.failure and deploy.failure.cancelled)
+        and now_ms - deploy.ended_ms < ROLLBACK_ALARM_DURATION_MS
+    )

@@ -1,0 +1,250 @@
+"""Alarms about machines and nodes. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from reconciler.alarms.alarm import Alarm, make_alarm
+from reconciler.alarms.inputs import AlarmEvaluationInputs
+from reconciler.executor.rpc.messages import MachineFault, MachineUsage
+from reconciler.fsm.apply_nodes import all_nodes_support_encryption
+from reconciler.fsm.node_versions import node_mill_version
+from reconciler.fsm.state import State
+from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.language.value_formatting import (
+    format_approximate_duration,
+    format_approximate_size,
+)
+from reconciler.util.clock import format_rfc3339
+from reconciler.util.containment import contain
+
+DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES = 10, 10 << 30
+"""A tenth of a disk must be free, or 10 GiB of a large disk. With less, the node accepts no images.
+"""
+MIN_DISK_FREE_BYTES = 1 << 30
+"""The minimum for a disk of any size: enough for an image or two, and the log with its archive."""
+MEMORY_RESERVE_DIVISOR = 20
+CLOCK_SKEW_THRESHOLD_MS = 10_000
+"""The clock skew that raises an alarm. A smaller difference may only be a delayed heartbeat."""
+
+
+def evaluate_machine_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alarm]:
+    """Yield alarms about hosts, notification delivery, version skew and encryption.
+
+    Nodes come from the reports, because the state is empty until a node has read its log.
+    """
+    for name in sorted(observed.nodes):
+        with contain("node", name):
+            report = observed.nodes[name]
+            if report.log_error:
+                yield make_alarm(
+                    AlarmKind.LOG,
+                    name,
+                    "failed",
+                    f"{name}: cannot write its Raft log: {report.log_error}",
+                    hint="repair the disk or free up space; the node then recovers automatically",
+                )
+            if report.runtime_error:
+                yield make_alarm(
+                    AlarmKind.RUNTIME,
+                    name,
+                    "failed",
+                    f"{name}: containerd is down, so no container can start: "
+                    f"{report.runtime_error}",
+                    since_ms=_fault_since_ms(state, name),
+                    hint="check containerd on that node",
+                )
+            if report.faults:
+                lines = tuple(f"{name}: {fault}" for fault in report.faults)
+                yield Alarm(
+                    kind=AlarmKind.MACHINE,
+                    subject=name,
+                    severity="failed",
+                    what=lines[0],
+                    told=lines,
+                )
+            yield from (
+                _host_check_alarm(name, fault)
+                for fault in report.failed_checks
+                if _is_fault_relevant(state, observed, fault)
+            )
+            if abs(report.clock_skew_ms) >= CLOCK_SKEW_THRESHOLD_MS:
+                skew = (
+                    f"{format_approximate_duration(abs(report.clock_skew_ms) / 1000)} "
+                    f"{'ahead of' if report.clock_skew_ms > 0 else 'behind'}"
+                )
+                yield _host_check_alarm(
+                    name,
+                    MachineFault(
+                        "clock",
+                        f"its clock is {skew} the other nodes"
+                        if len(observed.nodes) > 2
+                        else f"its clock is {skew} the other node's; one of the two is wrong",
+                        "timedatectl set-ntp true",
+                    ),
+                )
+            if report.usage is not None:
+                yield from evaluate_resource_usage_alarms(name, report.usage)
+    for receiver, reason in sorted(observed.delivery_errors.items()):
+        yield make_alarm(
+            AlarmKind.MESSAGE,
+            receiver,
+            "failed",
+            f"cannot send alarm notifications to {receiver}: {reason}",
+            line=f"mill alarms test {receiver.partition(' ')[0]}",
+        )
+    for text in version_skew_warnings(state):
+        yield make_alarm(AlarmKind.VERSIONS, state.cluster, "soon", text)
+    if (
+        observed.separate_machines
+        and len(state.nodes) > 1
+        and all_nodes_support_encryption(state)
+        and not (state.keys or state.next_keys or state.clear)
+    ):
+        yield make_alarm(
+            AlarmKind.ENCRYPTION,
+            state.cluster,
+            "soon",
+            "container traffic between nodes is not encrypted: encryption starts a day after the "
+            "last node was upgraded, or start it now with: mill encrypt",
+            line="mill encrypt",
+        )
+
+
+def _is_fault_relevant(state: State, observed: AlarmEvaluationInputs, fault: MachineFault) -> bool:
+    """Return whether a failed host check deserves an alarm.
+
+    A closed port may not matter: client traffic can be directed to other nodes on purpose.
+    """
+    if fault.name == "peers":
+        return len(state.nodes) > 1
+    return fault.name != "visitors" or (
+        all(
+            any(check.name == fault.name for check in report.failed_checks)
+            for report in observed.nodes.values()
+        )
+        and any(spec is not None and spec.routes for spec in map(state.live_spec, state.services))
+    )
+
+
+def _host_check_alarm(name: str, fault: MachineFault) -> Alarm:
+    """Create the alarm for a failed host check, with the command to run on that machine."""
+    summary = f"{name}: {fault.what}"
+    return Alarm(
+        kind=AlarmKind.MACHINE,
+        subject=name,
+        part=fault.name,
+        severity="failed",
+        what=summary,
+        told=(f"{summary}: {fault.line}" if fault.line else summary,),
+        line=fault.line,
+    )
+
+
+def evaluate_resource_usage_alarms(name: str, usage: MachineUsage) -> Iterator[Alarm]:
+    """Yield alarms if a node is low on disk space or memory."""
+    full = usage.disk_free_bytes < min(
+        usage.disk_bytes // DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
+    )
+    if full or usage.disk_free_bytes < MIN_DISK_FREE_BYTES:
+        yield make_alarm(
+            AlarmKind.DISK,
+            name,
+            "soon",
+            f"{name}: its disk is {'nearly full' if full else 'small'}: "
+            f"{format_approximate_size(usage.disk_free_bytes)} of "
+            f"{format_approximate_size(usage.disk_bytes)} are free",
+            hint="free up space or enlarge the disk; "
+            "a node with a full disk cannot write its Raft log or pull images",
+        )
+    if usage.memory_free_bytes < usage.memory_bytes // MEMORY_RESERVE_DIVISOR:
+        available = (
+            f"{format_approximate_size(usage.memory_free_bytes)} of "
+            f"{format_approximate_size(usage.memory_bytes)}"
+        )
+        yield make_alarm(
+            AlarmKind.MEMORY,
+            name,
+            "soon",
+            f"{name}: memory is low: {available} available",
+            hint="check `mill top`; a service may use up to its `memory_max`, or else its `memory`",
+        )
+
+
+def version_skew_warnings(state: State) -> Iterator[str]:
+    """Yield a warning that lists the versions if the nodes run different versions of mill."""
+    by_version: dict[tuple[int, str], list[str]] = {}
+    for name in sorted(state.nodes):
+        node = state.nodes[name]
+        by_version.setdefault((node.format, node_mill_version(node)), []).append(name)
+    if len(by_version) > 1:
+        summary = "; ".join(
+            f"{version} on {', '.join(names)}" for (_, version), names in sorted(by_version.items())
+        )
+        yield (
+            f"the nodes run different versions of mill: {summary}. New features are unavailable "
+            "until all nodes are upgraded"
+        )
+
+
+def evaluate_node_alarms(state: State, observed: AlarmEvaluationInputs) -> Iterator[Alarm]:
+    for name in sorted(state.nodes):
+        with contain("node", name):
+            node = state.nodes[name]
+            if node.status == "down":
+                connection_error = (
+                    observed.nodes[name].connection_error if name in observed.nodes else ""
+                )
+                status_line = f"{name} is down since {format_rfc3339(node.since_ms)}"
+                yield Alarm(
+                    kind=AlarmKind.NODE,
+                    subject=name,
+                    severity="failed",
+                    since_ms=node.since_ms,
+                    what=f"{name} is down{': ' * bool(connection_error)}{connection_error}",
+                    told=(f"{status_line}{': ' * bool(connection_error)}{connection_error}",),
+                    hint=f"start the node{_UNREACHABLE_AGENT_HINT if connection_error else ''}; "
+                    "if it is permanently lost, remove it",
+                    line=f"mill remove {name}",
+                )
+            error = observed.nodes[name].edge_error if name in observed.nodes else ""
+            if error:
+                ports = [
+                    fault.name
+                    for fault in observed.nodes[name].failed_checks
+                    if fault.name.startswith("port-")
+                ]
+                yield make_alarm(
+                    AlarmKind.EDGE,
+                    name,
+                    "failed",
+                    f"the edge of {name} cannot apply the routes: {error}",
+                    cause=f"machine:{name}:{ports[0]}" if ports else "",
+                )
+    voters = [
+        node
+        for name, node in state.nodes.items()
+        if name in observed.nodes and observed.nodes[name].voter
+    ]
+    lost = sorted(node.name for node in voters if node.status == "down")
+    if lost and len(voters) - len(lost) == len(voters) // 2 + 1:
+        yield make_alarm(
+            AlarmKind.MAJORITY,
+            state.cluster,
+            "soon",
+            f"only {len(voters) - len(lost)} of {len(voters)} voting nodes are up: if one "
+            "more fails, the cluster loses quorum and accepts no changes",
+            since_ms=state.nodes[lost[0]].since_ms,
+            cause=f"node:{lost[0]}",
+            hint="restore the nodes that are down, or add a node",
+        )
+
+
+_UNREACHABLE_AGENT_HINT = (
+    "; if it is running, run mill doctor on it to find out why its agent is unreachable"
+)
+
+
+def _fault_since_ms(state: State, node: str) -> int:
+    record = state.nodes.get(node)
+    return record.since_ms if record and record.fault else 0

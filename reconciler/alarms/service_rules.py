@@ -1,0 +1,386 @@
+"""Alarms about services: missing replicas, restarts, limits, capacity and old secrets. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+import msgspec
+
+from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
+from reconciler.fsm.events import ClusterEventData
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import ENDED_STATUSES, PLANNED_EXIT_REASON, Allocation, Service
+from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.language.spec import ServiceSpec
+from reconciler.language.value_formatting import format_approximate_size
+from reconciler.plan.backups import missing_image_hints, services_awaiting_image_restore
+from reconciler.plan.capacity import find_node_for_replica
+from reconciler.plan.diff import outdated_secret_warnings
+from reconciler.plan.placement import CapacityShortage
+from reconciler.plan.releases.next_step import find_next_step_for_service
+from reconciler.plan.volumes import start_blocked_reason
+from reconciler.util.containment import contain
+
+CRASH_LOOP_RESTARTS, CRASH_LOOP_WINDOW_MS = 3, 600_000
+"""This many restarts within this window count as a crash loop."""
+OOM_WINDOW_MS = 3_600_000
+OUT_OF_MEMORY = "out of memory"
+MAX_PLACEMENT_CHECKS = 20
+"""Limits the placement attempts in one evaluation. More unplaceable services than this share one
+cause anyway.
+"""
+
+
+class _FailureHistory(msgspec.Struct):
+    """The recent restarts, OOM kills and process limit events of a service's allocations."""
+
+    restarts: int = 0
+    oom_kills: int = 0
+    since_ms: int = 0
+    oom_killed_ms: int = 0
+    oom_survivor: str = ""
+    """The newest allocation that kept running after one of its processes was killed."""
+    process_limit_alloc: str = ""
+    """The newest allocation that reached its process limit."""
+    process_limit_ms: int = 0
+    alloc: str = ""
+    restart_reason: str = ""
+
+
+def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
+    """Yield the alarms of each service, sorted by name, with each cause before its symptoms."""
+    by_service: dict[str, list[Allocation]] = {}
+    for alloc in state.allocations.values():
+        by_service.setdefault(alloc.service, []).append(alloc)
+    histories, placement_checks = _collect_failure_histories(state, now_ms), 0
+    imageless, restoring = missing_image_hints(state), services_awaiting_image_restore(state)
+    down = {name for name, node in state.nodes.items() if node.status == "down"}
+    for name in sorted(state.services):
+        with contain("service", name):
+            service, spec = state.services[name], state.live_spec(name)
+            if service.owner in state.previewed:
+                continue  # Previews raise no alarms.
+            if step := find_next_step_for_service(state, service):
+                yield make_alarm(
+                    AlarmKind.HOTFIX,
+                    name,
+                    "soon",
+                    step.situation,
+                    hint=step.advice,
+                    line=step.command,
+                )
+            if spec is None:
+                continue
+            allocs = by_service.get(name, [])
+            live = [
+                replica
+                for replica in allocs
+                if replica.live and replica.status not in ENDED_STATUSES
+            ]
+            desired, healthy = (
+                state.desired_replicas(spec),
+                sum(replica.status == "healthy" for replica in live),
+            )
+            history = histories.get(name, _FailureHistory())
+            cause = _find_failed_dependency(spec, state, by_service)
+            if history.oom_kills:
+                victim = f"a process of {name}" if history.oom_survivor else name
+                yield make_alarm(
+                    AlarmKind.OOM,
+                    name,
+                    "failed",
+                    f"{victim} was killed: {OUT_OF_MEMORY}",
+                    since_ms=history.oom_killed_ms,
+                    line=f"mill logs {history.oom_survivor}"
+                    if history.oom_survivor
+                    else f"mill logs {history.alloc} --previous",
+                    hint=_oom_hint(spec),
+                )
+                cause = f"oom:{name}"
+            if history.process_limit_alloc:
+                yield make_alarm(
+                    AlarmKind.PROCESSES,
+                    name,
+                    "failed",
+                    f"{name} reached its limit of processes and threads",
+                    since_ms=history.process_limit_ms,
+                    line=f"mill logs {history.process_limit_alloc}",
+                    hint="look for leaked threads or processes; `init = true` reaps zombies",
+                )
+                cause = cause or f"processes:{name}"
+            if history.restarts >= CRASH_LOOP_RESTARTS:
+                yield make_alarm(
+                    AlarmKind.RESTARTS,
+                    name,
+                    "failed",
+                    f"{name} keeps restarting: {history.restart_reason}",
+                    since_ms=history.since_ms,
+                    cause=cause,
+                    hint="check its logs",
+                    line=f"mill logs {history.alloc} --previous",
+                )
+                cause = f"restarts:{name}"
+            available = healthy + sum(
+                alloc.is_restarting_after_planned_exit
+                and now_ms - alloc.started_ms < spec.health.deadline_ms
+                for alloc in live
+            )
+            if (
+                available >= desired
+                or available + _count_planned_gaps(state, spec, allocs, now_ms) >= desired
+            ):
+                continue
+            down_nodes = sorted(
+                {
+                    replica.node
+                    for replica in allocs
+                    if replica.node in down and (replica in live or replica.status == "lost")
+                }
+            )
+            cause = f"node:{down_nodes[0]}" if down_nodes else cause
+            reason, hint = start_blocked_reason(state, spec) if not live else ("", "")
+            if name in imageless and not healthy:
+                reason, hint = "its image is not in any backup", imageless[name]
+            if name in restoring:
+                reason = "its image is being restored from the backup store"
+                hint = (
+                    f"last error: {restoring[name]}"
+                    if restoring[name]
+                    else "it then starts automatically"
+                )
+            if not reason and len(live) < desired and placement_checks < MAX_PLACEMENT_CHECKS:
+                placement_checks += 1
+                shortage = _find_capacity_shortage(state, service, spec)
+                if shortage is not None:
+                    yield make_alarm(
+                        AlarmKind.ROOM,
+                        name,
+                        "failed",
+                        f"cannot place another replica of {name}: "
+                        f"{shortage.text.partition(': ')[2] or shortage.text}",
+                        cause=cause,
+                        hint="add a node, or request less CPU or memory",
+                    )
+                    cause = f"room:{name}"
+            unhealthy_reason = next(
+                (
+                    replica.reason
+                    for replica in live
+                    if replica.status != "healthy" and replica.reason
+                ),
+                "",
+            )
+            yield _missing_replicas_alarm(
+                name,
+                spec,
+                state,
+                healthy,
+                desired,
+                cause=cause,
+                reason=reason,
+                hint=hint,
+                unhealthy_reason=unhealthy_reason,
+                since_ms=_degraded_since_ms(state, live, allocs),
+            )
+
+
+def _count_planned_gaps(
+    state: State, spec: ServiceSpec, allocs: list[Allocation], now_ms: int
+) -> int:
+    """Count the service's replicas that are missing for an expected, temporary reason and need no
+    alarm.
+
+    A deploy may stop old replicas before its commit, and a per-node service takes time to start on
+    a new node. A deadline limits both.
+    """
+    deploy = state.running_deploy_for_workload(spec.name)
+    if deploy is not None and not deploy.committed:
+        if deploy.outcome == "running":
+            return sum(service == spec.name for service, _ in deploy.vacated)
+        return sum(alloc.ahead and not alloc.live and alloc.status == "healthy" for alloc in allocs)
+    if not spec.per_node or not any(alloc.live and alloc.status == "healthy" for alloc in allocs):
+        return 0
+    started = {
+        alloc.node
+        for alloc in allocs
+        if alloc.restarts
+        or alloc.status == "failed"
+        or (alloc.healthy_ms and alloc.status not in ENDED_STATUSES)
+    }
+    eligible = state.eligible_nodes(spec)
+    return sum(
+        node.status == "ready"
+        and node.name not in started
+        and (eligible is None or node.name in eligible)
+        and now_ms - node.since_ms < spec.health.deadline_ms
+        for node in state.nodes.values()
+    )
+
+
+def _missing_replicas_alarm(
+    name: str,
+    spec: ServiceSpec,
+    state: State,
+    healthy: int,
+    desired: int,
+    *,
+    cause: str,
+    reason: str,
+    hint: str,
+    unhealthy_reason: str,
+    since_ms: int,
+) -> Alarm:
+    """Create the alarm for a service that has too few healthy replicas.
+
+    `reason` explains why a replica cannot start; `unhealthy_reason` why a started one is unhealthy.
+    """
+    unhealthy_reason = unhealthy_reason.removeprefix("unhealthy: ")
+    count_line = (
+        f"{name}: {healthy} of {desired} replicas "
+        f"healthy{': ' * bool(unhealthy_reason)}{unhealthy_reason}"
+    )
+    waiting_line = f"{name} is waiting: {reason}. {hint[:1].upper()}{hint[1:]}" if reason else ""
+    summary = f"{name} is down" if not healthy else f"{name} has {healthy} of {desired} replicas"
+    detail = reason or unhealthy_reason
+    return Alarm(
+        kind=AlarmKind.SERVICE,
+        subject=name,
+        severity="failed" if healthy else "now",
+        what=f"{summary}: {detail}" if detail else summary,
+        told=(count_line, waiting_line) if waiting_line else (count_line,),
+        since_ms=since_ms,
+        cause=cause,
+        who="" if healthy else _describe_outage_impact(name, spec, state),
+        hint=hint or "check its logs",
+        line="" if reason else f"mill logs {name}",
+    )
+
+
+def _describe_outage_impact(name: str, spec: ServiceSpec, state: State) -> str:
+    """Name the clients or dependent services that an outage of the service affects."""
+    hosts = list(dict.fromkeys(route.host for route in spec.routes))
+    if hosts:
+        return f"clients of {format_name_list(hosts)}"
+    dependents = [
+        other
+        for other in sorted(state.services)
+        if (other_spec := state.live_spec(other)) is not None and name in other_spec.depends_on
+    ]
+    return (
+        f"{format_name_list(dependents)}, which depend{'s' if len(dependents) == 1 else ''} on it"
+        if dependents
+        else ""
+    )
+
+
+def _oom_hint(spec: ServiceSpec) -> str:
+    hint = (
+        f"raise its `{spec.memory_limit_attribute}` above "
+        f"{format_approximate_size(spec.memory_limit_bytes)}, or reduce its memory usage"
+    )
+    if spec.memory_limit_bytes > spec.memory_bytes:
+        return f"{hint}; if it stayed below that, its node was full: raise `memory` to reserve more"
+    return hint
+
+
+def _find_failed_dependency(
+    spec: ServiceSpec, state: State, by_service: Mapping[str, list[Allocation]]
+) -> str:
+    """Return the alarm id of the first dependency without a healthy replica, or ""."""
+    for name in spec.depends_on:
+        dependency = state.live_spec(name)
+        if (
+            dependency is not None
+            and state.desired_replicas(dependency)
+            and not any(
+                alloc.live and alloc.status == "healthy" for alloc in by_service.get(name, ())
+            )
+        ):
+            return f"service:{name}"
+    return ""
+
+
+def _find_capacity_shortage(
+    state: State, service: Service, spec: ServiceSpec
+) -> CapacityShortage | None:
+    revision = service.find_revision(service.live)
+    ready = {node.name for node in state.nodes.values() if node.is_schedulable}
+    if revision is None or spec.per_node:
+        return None
+    placement = find_node_for_replica(
+        state, service.name, spec.cpu_milli, spec.memory_bytes, revision.digest, ready, spec
+    )
+    return placement if isinstance(placement, CapacityShortage) else None
+
+
+def _collect_failure_histories(state: State, now_ms: int) -> dict[str, _FailureHistory]:
+    """Collect the recent restarts and kills of live allocations by service, newest event first."""
+    histories: dict[str, _FailureHistory] = {}
+    for at_ms, note in list_recent_notes(state, now_ms - OOM_WINDOW_MS):
+        alloc = state.allocations.get(note.subject)
+        if (
+            note.kind not in ("restarting", "oom_killed", "process_limit")
+            or alloc is None
+            or not alloc.live
+            or note.message == PLANNED_EXIT_REASON
+        ):
+            continue
+        history = histories.setdefault(alloc.service, _FailureHistory())
+        if OUT_OF_MEMORY in note.message:
+            if note.kind == "oom_killed" and not history.oom_kills:
+                history.oom_survivor = alloc.id
+            history.oom_kills, history.oom_killed_ms = history.oom_kills + 1, at_ms
+        if note.kind == "process_limit":
+            history.process_limit_alloc, history.process_limit_ms = (
+                history.process_limit_alloc or alloc.id,
+                at_ms,
+            )
+        if note.kind != "restarting":
+            continue
+        if not history.alloc:
+            history.alloc, history.restart_reason = alloc.id, note.message
+        if at_ms > now_ms - CRASH_LOOP_WINDOW_MS:
+            history.restarts, history.since_ms = history.restarts + 1, at_ms
+    return histories
+
+
+def list_recent_notes(state: State, from_ms: int) -> Iterator[tuple[int, ClusterEventData]]:
+    """Yield the cluster events about allocations and nodes since `from_ms`, with their times,
+    newest first.
+    """
+    for chunk in reversed(state.events):
+        notes = [
+            (event.at_ms, event.data) for event in chunk if isinstance(event.data, ClusterEventData)
+        ]
+        for at_ms, note in reversed(notes):
+            if at_ms < from_ms:
+                return
+            yield at_ms, note
+        if chunk[0].at_ms < from_ms:
+            return
+
+
+def _degraded_since_ms(state: State, live: list[Allocation], allocs: list[Allocation]) -> int:
+    """Return when the service became degraded: the earliest failure of a replica that has not
+    recovered.
+    """
+    last_healthy_ms = {alloc.id: alloc.healthy_ms for alloc in live if alloc.status != "healthy"}
+    end_times_ms = [alloc.ended_ms for alloc in allocs if alloc.status in ("lost", "failed")]
+    failed_at_ms = {
+        alloc.id: max(
+            (at for at in end_times_ms if at <= alloc.scheduled_ms), default=alloc.scheduled_ms
+        )
+        for alloc in live
+        if alloc.id in last_healthy_ms and not alloc.healthy_ms
+    }
+    for at_ms, note in list_recent_notes(
+        state, min((at for at in last_healthy_ms.values() if at), default=1 << 62)
+    ):
+        if note.subject in last_healthy_ms and 0 < last_healthy_ms[note.subject] <= at_ms:
+            failed_at_ms[note.subject] = at_ms
+    return min(failed_at_ms.values(), default=max(end_times_ms, default=0))
+
+
+def evaluate_secret_alarms(state: State) -> Iterator[Alarm]:
+    for name, text in outdated_secret_warnings(state):
+        yield make_alarm(AlarmKind.SECRET, name, "soon", text, line=f"mill restart {name}")

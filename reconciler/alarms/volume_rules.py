@@ -1,0 +1,140 @@
+"""Alarms about volumes, their backups, and data outside any volume. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
+from reconciler.alarms.deploy_rules import ROLLBACK_ALARM_DURATION_MS
+from reconciler.alarms.inputs import AlarmEvaluationInputs
+from reconciler.alarms.service_rules import list_recent_notes
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY
+from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.language.value_formatting import format_approximate_size
+from reconciler.plan import backups
+from reconciler.plan.volumes import requested_volume_size, unpersisted_data_warnings
+from reconciler.util.containment import contain
+
+VOLUME_FULL_RATIO = 0.8
+
+
+def evaluate_backup_alarms(
+    state: State, observed: AlarmEvaluationInputs, now_ms: int
+) -> Iterator[Alarm]:
+    subjects = {CLUSTER_BACKUP_KEY: "cluster", IMAGES_BACKUP_KEY: "images"}
+    for overdue in backups.find_backup_problems(state, now_ms):
+        command = (
+            ""
+            if state.store is None or overdue.volume == CLUSTER_BACKUP_KEY
+            else f"mill volume store {state.store.location}"
+            if overdue.volume == IMAGES_BACKUP_KEY
+            else f"mill volume backup {overdue.volume}"
+        )
+        yield make_alarm(
+            AlarmKind.BACKUP,
+            subjects.get(overdue.volume, overdue.volume),
+            "failed" if overdue.failed else "soon",
+            overdue.text,
+            since_ms=overdue.since_ms,
+            who=overdue.impact,
+            headline=_describe_backup_problem(overdue),
+            line=command,
+        )
+    images_without_backup = (
+        backups.workloads_whose_image_has_no_backup(state)
+        if observed.separate_machines and state.store is None
+        else []
+    )
+    if images_without_backup:
+        yield make_alarm(
+            AlarmKind.BACKUP,
+            "images",
+            "soon",
+            f"the images of {format_name_list(images_without_backup)} exist only in "
+            f"this cluster and have no backup: {backups.NO_STORE_MESSAGE}; {backups.NO_STORE_HINT}",
+            who="these images are lost if all nodes are lost",
+            headline="some images have no backup",
+        )
+
+
+def _describe_backup_problem(problem: backups.BackupProblem) -> str:
+    subject = {CLUSTER_BACKUP_KEY: "the cluster state", IMAGES_BACKUP_KEY: "the images"}.get(
+        problem.volume, f"volume {problem.volume}"
+    )
+    if problem.failed:
+        return f"the backup of {subject} failed"
+    return f"the backup of {subject} is overdue" if problem.since_ms else ""
+
+
+def evaluate_volume_alarms(
+    state: State, observed: AlarmEvaluationInputs, now_ms: int
+) -> Iterator[Alarm]:
+    """Yield alarms for volumes that are nearly full or could not be moved.
+
+    A volume whose size is not enforced can go on to fill the disk.
+    """
+    for name, record in sorted(state.volumes.items()):
+        with contain("volume", name):
+            size = requested_volume_size(state, record)
+            volume_sizes = (
+                observed.nodes[record.node].volume_sizes if record.node in observed.nodes else {}
+            )
+            used, warnings = volume_sizes.get(record.folder, -1), []
+            is_nearly_full = bool(size) and used >= VOLUME_FULL_RATIO * size
+            if is_nearly_full:
+                warnings.append(
+                    f"volume {name} on {record.node} uses {format_approximate_size(used)} of "
+                    f"{format_approximate_size(size)} "
+                    f"({100 * used // size} %): free up space or increase its size"
+                )
+            if record.fault and _is_move_still_needed(state, name, now_ms):
+                warnings.append(f"volume {name} could not be moved: {record.fault}")
+            if warnings:
+                yield Alarm(
+                    kind=AlarmKind.VOLUME,
+                    subject=name,
+                    severity="soon",
+                    what=warnings[0],
+                    told=tuple(warnings),
+                    line=f"mill volume show {name}",
+                    headline=f"volume {name} is nearly full" if is_nearly_full else "",
+                )
+
+
+def _is_move_still_needed(state: State, volume: str, now_ms: int) -> bool:
+    """Return whether a failed volume move should raise an alarm: while its node drains, and for a
+    day after.
+    """
+    node = state.nodes.get(state.volumes[volume].node)
+    return node is not None and (
+        node.draining
+        or any(
+            note.kind == "volume_stays" and volume in note.subject.split(", ")
+            for _, note in list_recent_notes(state, now_ms - ROLLBACK_ALARM_DURATION_MS)
+        )
+    )
+
+
+def evaluate_ephemeral_data_alarms(
+    state: State, observed: AlarmEvaluationInputs
+) -> Iterator[Alarm]:
+    """Yield alarms for `VOLUME` directories of images whose data is lost with the container."""
+    declared: dict[str, set[str]] = {}
+    for report in observed.nodes.values():
+        for alloc_id, directories in report.image_volumes.items():
+            allocation = state.allocations.get(alloc_id)
+            if allocation is not None and allocation.live:
+                declared.setdefault(allocation.service, set()).update(directories)
+    for name, service_dirs in sorted(declared.items()):
+        with contain("service", name):
+            spec = state.live_spec(name)
+            warnings = tuple(unpersisted_data_warnings(spec, service_dirs, state)) if spec else ()
+            if warnings:
+                yield Alarm(
+                    kind=AlarmKind.DATA,
+                    subject=name,
+                    severity="soon",
+                    what=warnings[0],
+                    told=warnings,
+                )
