@@ -9,9 +9,7 @@ import pytest
 from msgspec.structs import force_setattr, replace
 
 from reconciler.api.server.audit_log import AuditLog
-from reconciler.executor.leader.admission.release_gate_validation import (
-    find_image_updates_conflicting_with_check_gates,
-)
+from reconciler.executor.leader.admission.manifest_checks import find_unusable_follow_attributes
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, GateState, GateVerdict, ReleaseGates, Source
 from reconciler.language.read import read_manifest
@@ -195,9 +193,9 @@ async def test_follow_is_rejected_in_a_source_with_checks(cluster: ApiTestCluste
     text = b'service "web" {\n  image = "nginx:1.2"\n  follow = "1.*"\n}\n'
     reading = read_manifest({"web.mill": text}, {})
     reading.require_valid()
-    assert find_image_updates_conflicting_with_check_gates(reading, ledger.state, "prod") == []
+    assert not list(find_unusable_follow_attributes(reading, ledger.state, "prod"))
     await ledger.propose_command(c.SetReleaseGates("prod", ReleaseGates(checks=("test",))))
-    (problem,) = find_image_updates_conflicting_with_check_gates(reading, ledger.state, "prod")
+    (problem,) = find_unusable_follow_attributes(reading, ledger.state, "prod")
     assert (problem.line, "[skip ci]" in problem.message) == (3, True)
 
 

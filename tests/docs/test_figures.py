@@ -30,11 +30,7 @@ from reconciler.edge.envoy import process
 from reconciler.executor.agent import exec, health_probes, logfile
 from reconciler.executor.builds import builder, sandbox
 from reconciler.executor.containerd import oci_runtime_spec
-from reconciler.executor.leader.admission import (
-    deploy_admission,
-    deploy_operations,
-    manifest_parser_pool,
-)
+from reconciler.executor.leader.admission import deploy_operations, manifest_parser_pool, read_stage
 from reconciler.executor.leader.agent_connections import LeaderTimings
 from reconciler.executor.leader.deploy import pipeline
 from reconciler.executor.leader.nodes import membership
@@ -75,7 +71,7 @@ FIGURES = [
         LIMITS,
         f"| containers on a node | {resource_reservations.ADDRESSES_PER_NODE} addresses |",
     ),
-    (LIMITS, f"| replicas of a service | {deploy_admission.MAX_REPLICAS:,} |"),
+    (LIMITS, f"| replicas of a service | {read_stage.MAX_REPLICAS:,} |"),
     (LIMITS, f"| processes and threads of a container | {oci_runtime_spec.MAX_PIDS:,} |"),
     (LIMITS, f"commands in the containers of a node | {exec.MAX_EXEC_SESSIONS} at once |"),
     (LIMITS, f"| layers of an image | {image.MAX_IMAGE_LAYERS} |"),

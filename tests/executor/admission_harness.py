@@ -7,7 +7,13 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy, DeployAdmission
+from reconciler.executor.leader.admission.change_requests import (
+    RestartRequest,
+    RollbackRequest,
+    ScaleRequest,
+)
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.leader.admission.image_resolver import ImageVolumeCache
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.executor.requests import DeployRequest
@@ -80,13 +86,13 @@ class AdmissionHarness:
         return await self.admission.admit(self.cluster.state, request)
 
     async def scale(self, name: str, replicas: int, origin: DeployTrigger) -> AdmittedDeploy:
-        return await self.admission.admit_scale(self.cluster.state, name, replicas, origin)
+        return await self.admission.admit(self.cluster.state, ScaleRequest(name, replicas, origin))
 
     async def restart(self, *names: str, origin: DeployTrigger) -> AdmittedDeploy:
-        return await self.admission.admit_restart(self.cluster.state, names, origin)
+        return await self.admission.admit(self.cluster.state, RestartRequest(names, origin))
 
     async def rollback(self, name: str, to: int | None, origin: DeployTrigger) -> AdmittedDeploy:
-        return await self.admission.admit_rollback(self.cluster.state, name, to, origin)
+        return await self.admission.admit(self.cluster.state, RollbackRequest(name, to, origin))
 
     async def deploy(self, text: str, **fields: object) -> AdmittedDeploy:
         admitted = await self.admit(text, **fields)

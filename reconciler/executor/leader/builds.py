@@ -29,7 +29,7 @@ from reconciler.executor.leader.admission.authorization import (
     SECRET_REGISTRIES_FORMAT,
     base_image_registries_for_secret,
 )
-from reconciler.executor.leader.admission.deploy_admission import set_rollback_target_revision
+from reconciler.executor.leader.admission.deploy_commands import set_rollback_target_revision
 from reconciler.executor.leader.container_start_request import encrypted_registry_credentials
 from reconciler.executor.leader.deploy.stage_context import DeployContext, DeployFailedError
 from reconciler.executor.requests import PreDeployBuildFailedError

@@ -7,7 +7,13 @@ from msgspec.structs import replace
 from msgspec.structs import replace as with_fields
 
 from reconciler.errors import Conflict, NotFound, Unprocessable
-from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.change_requests import (
+    RemovalRequest,
+    RestartRequest,
+    RollbackRequest,
+    ScaleRequest,
+)
+from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.leader.admission.deploy_operations import (
     ConflictingDeployRunningError,
     check_no_conflicting_deploy,
@@ -398,9 +404,9 @@ async def test_rollback_to_pruned_revision_lists_available_revisions(harness: Ad
 async def test_unknown_service_is_not_found(harness: AdmissionHarness):
     admission = harness.admission
     for operation in (
-        admission.admit_scale(harness.cluster.state, "ghost", 1, DeployTrigger()),
-        admission.admit_restart(harness.cluster.state, ["ghost"], DeployTrigger()),
-        admission.admit_rollback(harness.cluster.state, "ghost", None, DeployTrigger()),
+        admission.admit(harness.cluster.state, ScaleRequest("ghost", 1, DeployTrigger())),
+        admission.admit(harness.cluster.state, RestartRequest(["ghost"], DeployTrigger())),
+        admission.admit(harness.cluster.state, RollbackRequest("ghost", None, DeployTrigger())),
     ):
         with pytest.raises(NotFound, match="service ghost not found"):
             await operation
@@ -487,13 +493,17 @@ async def test_services_are_removed_atomically(harness: AdmissionHarness):
     await harness.deploy(service_manifest("db"))
     await harness.deploy(service_manifest("web", extra='  env { DB = "${service.db.address}" }'))
     with pytest.raises(Conflict, match="web depends on db"):
-        await harness.admission.admit_removal(harness.cluster.state, ["db"], DeployTrigger())
+        await harness.admission.admit(
+            harness.cluster.state, RemovalRequest(["db"], DeployTrigger())
+        )
     with pytest.raises(NotFound, match="service nosuch not found"):
-        await harness.admission.admit_removal(
-            harness.cluster.state, ["web", "nosuch"], DeployTrigger()
+        await harness.admission.admit(
+            harness.cluster.state, RemovalRequest(["web", "nosuch"], DeployTrigger())
         )
     harness.execute(
-        await harness.admission.admit_removal(harness.cluster.state, ["db", "web"], DeployTrigger())
+        await harness.admission.admit(
+            harness.cluster.state, RemovalRequest(["db", "web"], DeployTrigger())
+        )
     )
     assert harness.cluster.state.services == {}
 
@@ -503,5 +513,7 @@ async def test_removing_source_managed_service_is_rejected(harness: AdmissionHar
         service_manifest("web"), owner="repo", origin=DeployTrigger(kind="git", source="repo")
     )
     with pytest.raises(Conflict, match="is managed by source repo") as caught:
-        await harness.admission.admit_removal(harness.cluster.state, ["web"], DeployTrigger())
+        await harness.admission.admit(
+            harness.cluster.state, RemovalRequest(["web"], DeployTrigger())
+        )
     assert "mill scale web=0" in caught.value.hint

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.errors import NotFound
-from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.leader.admission.image_resolver import (
     MAX_CONCURRENT_LOOKUPS,
     ResolvedImages,

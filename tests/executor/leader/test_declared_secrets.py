@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from reconciler.errors import MillError, Unprocessable
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
-from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.change_requests import SourceRollbackRequest
+from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.leader.admission.git_commit_safety_checks import (
     VersionAlreadyRolledBackError,
 )
@@ -119,7 +120,9 @@ class SourceUnderTest:
     async def roll_back(self, commit: str = "") -> None:
         state = self.harness.cluster.state
         self.harness.execute(
-            await self.harness.admission.admit_source_rollback(state, self.name, commit, ROLLBACK)
+            await self.harness.admission.admit(
+                state, SourceRollbackRequest(self.name, commit, ROLLBACK)
+            )
         )
 
 

@@ -9,7 +9,8 @@ from reconciler.edge.dns.zone_builder import build_dns_zone
 from reconciler.edge.dns.zone_resolver import zone_with_preview_aliases
 from reconciler.edge.routing_table import private_network_members
 from reconciler.errors import MillError, NotFound, Unprocessable
-from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.change_requests import SourceRollbackRequest
+from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.leader.admission.environments import find_environment_source
 from reconciler.executor.leader.admission.production_host_warnings import (
     running_production_host_warnings,
@@ -173,8 +174,9 @@ async def test_hotfix_changes_only_the_environment_and_needs_all_routes(
 async def test_source_rollback_changes_only_the_environment(harness: AdmissionHarness) -> None:
     await deploy_both(harness)
     await deploy_commit(harness, STAGING.name, WEB.replace("0.1", "0.2") + DB, "2" * 40)
-    rollback = await harness.admission.admit_source_rollback(
-        harness.cluster.state, STAGING.name, "1111", DeployTrigger(kind="rollback")
+    rollback = await harness.admission.admit(
+        harness.cluster.state,
+        SourceRollbackRequest(STAGING.name, "1111", DeployTrigger(kind="rollback")),
     )
     assert [change.service for change in rollback.start.changes] == ["web-staging"]
 

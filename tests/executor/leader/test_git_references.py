@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.change_requests import SourceRollbackRequest
+from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, GitTag, Source
@@ -54,7 +55,7 @@ async def test_hotfix_keeps_the_values_of_the_running_commit_also_after_a_rollba
     assert (await harness.admit(WEB)).start.changes == ()
 
     state, origin = harness.cluster.state, DeployTrigger(kind="rollback")
-    harness.execute(await harness.admission.admit_source_rollback(state, "shop", "", origin))
+    harness.execute(await harness.admission.admit(state, SourceRollbackRequest("shop", "", origin)))
     assert live_value(harness) == "api/v1.0 1.0 1111111"
     hotfix = await harness.deploy(WEB, variables={"git.tag": "v9"})
     assert live_value(harness) == "v9 9 1111111"

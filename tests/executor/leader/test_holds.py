@@ -7,7 +7,11 @@ from msgspec.structs import replace
 
 from reconciler.alarms.source_rules import evaluate_git_source_alarms
 from reconciler.errors import Conflict, NotFound, Unprocessable
-from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.change_requests import (
+    RollbackRequest,
+    SourceRollbackRequest,
+)
+from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
@@ -49,8 +53,8 @@ async def push(
 
 
 async def roll_back(harness: AdmissionHarness, commit: str = "") -> AdmittedDeploy:
-    admitted = await harness.admission.admit_source_rollback(
-        harness.cluster.state, "shop", commit, ADA, "500s"
+    admitted = await harness.admission.admit(
+        harness.cluster.state, SourceRollbackRequest("shop", commit, ADA, "", "500s")
     )
     harness.execute(admitted)
     return admitted
@@ -101,7 +105,7 @@ async def test_source_rollback_names_migrations_and_lost_services(harness: Admis
     last = replace(last, tasks=(migration,), removed=())  # as an older version recorded it
     state = replace(state, deploys={**state.deploys, last.id: last})
     warnings = (
-        await harness.admission.admit_source_rollback(state, "shop", "", ADA)
+        await harness.admission.admit(state, SourceRollbackRequest("shop", "", ADA))
     ).start.warnings
     assert "the migration migrate ran for bbbbbbb and is not undone" in warnings
     assert any(warning.startswith("old was removed") for warning in warnings)
@@ -111,11 +115,13 @@ async def test_rollback_of_several_services_holds_only_if_requested(harness: Adm
     await push(harness, "a", manifest(1))
     await push(harness, "b", manifest(2))
     state = harness.cluster.state
-    plain = await harness.admission.admit_rollback(state, "web", None, ADA, also=["worker"])
+    plain = await harness.admission.admit(state, RollbackRequest("web", None, ADA, also=["worker"]))
     assert plain.start.hold is None
     assert any("will replace this rollback" in warning for warning in plain.start.warnings)
     harness.execute(
-        await harness.admission.admit_rollback(state, "web", None, ADA, also=["worker"], hold=True)
+        await harness.admission.admit(
+            state, RollbackRequest("web", None, ADA, also=["worker"], hold=True)
+        )
     )
     assert users(harness) == {"web": "1", "worker": "1"}
     state = harness.cluster.submit(

@@ -7,12 +7,10 @@ from msgspec.structs import replace
 
 from reconciler.errors import Conflict
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
-from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.change_requests import RemovalRequest
+from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.leader.admission.log_exports import LogExportForbiddenError
-from reconciler.executor.leader.admission.source_protection import (
-    SourceProtectedError,
-    check_source_protection,
-)
+from reconciler.executor.leader.admission.source_protection import SourceProtectedError
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_secrets import non_container_secret_users
@@ -40,7 +38,9 @@ async def deploy_commit(harness: AdmissionHarness, source: Source, text: str) ->
 
 async def delete(harness: AdmissionHarness, name: str, token: str = "") -> None:
     origin = DeployTrigger(token=token)
-    harness.execute(await harness.admission.admit_removal(harness.cluster.state, [name], origin))
+    harness.execute(
+        await harness.admission.admit(harness.cluster.state, RemovalRequest([name], origin))
+    )
 
 
 async def test_export_may_share_its_name_with_its_receiver(harness: AdmissionHarness) -> None:
@@ -127,10 +127,12 @@ async def test_export_of_a_source_changes_only_through_it_until_it_is_removed(
     await deploy_commit(harness, Source(name="other", url="/other"), EXPORT)
     await harness.deploy("", prune=True)
     assert harness.cluster.state.log_exports["loki"].owner == "ops"
-    removal = await harness.admit("", owner="ops", prune=True)
+    state = harness.cluster.state
     protected = {"ops": replace(source, gates=ReleaseGates(protected=True))}
+    harness.cluster.state = replace(state, sources=protected)
     with pytest.raises(SourceProtectedError, match="log export loki"):
-        check_source_protection(replace(harness.cluster.state, sources=protected), removal)
+        await harness.admit("", owner="ops", prune=True)
+    harness.cluster.state = state
     harness.cluster.submit(c.RemoveSource("ops", release=True))
     assert harness.cluster.state.log_exports["loki"].owner == "manual"
 

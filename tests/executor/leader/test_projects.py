@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from reconciler.edge.dns.zone_builder import build_dns_zone
 from reconciler.edge.dns.zone_resolver import zone_with_preview_aliases
-from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.change_requests import RemovalRequest
+from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
@@ -59,7 +60,7 @@ async def refusal(harness: AdmissionHarness, text: str, **fields: object) -> str
 
 async def delete(harness: AdmissionHarness, *names: str) -> None:
     state = harness.cluster.state
-    harness.execute(await harness.admission.admit_removal(state, names, DeployTrigger()))
+    harness.execute(await harness.admission.admit(state, RemovalRequest(names, DeployTrigger())))
 
 
 def resolve(state: State, client: str, name: str) -> str:

@@ -17,7 +17,8 @@ import pytest
 import pytest_asyncio
 from msgspec.structs import replace
 
-from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy, DeployAdmission
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.executor.leader.rehearsal import simulation_process as rehearsing
 from reconciler.executor.leader.rehearsal import simulation_runner
@@ -89,7 +90,7 @@ class RehearsalHarness:
 
         return await DeployAdmission(
             state, self.reader, resolve_unexpected, decrypt_secret
-        ).admit_for_rehearsal(self.state, DeployRequest(files={"a.mill": text.encode()}))
+        ).admit_dry_run(self.state, DeployRequest(files={"a.mill": text.encode()}))
 
     async def copy(self, text: str) -> DeployRehearsalInput:
         admitted = await self.admit(text)

@@ -8,6 +8,12 @@ from msgspec.structs import replace
 from reconciler.alarms.service_rules import evaluate_service_alarms
 from reconciler.alarms.source_rules import evaluate_git_source_alarms
 from reconciler.errors import Conflict
+from reconciler.executor.leader.admission.change_requests import (
+    RestartRequest,
+    RollbackRequest,
+    ScaleRequest,
+    SourceRollbackRequest,
+)
 from reconciler.executor.leader.admission.git_commit_safety_checks import (
     VersionAlreadyRolledBackError,
 )
@@ -181,8 +187,10 @@ async def test_secret_that_one_service_left_returns_with_no_restart_or_commit(sh
     admission = shop.harness.admission
     good = await shop.release(1)
     await shop.release(1, SECOND)
-    shop.harness.execute(await admission.admit_rollback(shop.state, "web", None, ADA))
-    restart = await admission.admit_restart(shop.state, ["web"], DeployTrigger(kind="restart"))
+    shop.harness.execute(await admission.admit(shop.state, RollbackRequest("web", None, ADA)))
+    restart = await admission.admit(
+        shop.state, RestartRequest(["web"], DeployTrigger(kind="restart"))
+    )
     shop.harness.execute(restart)
     assert (live_value(shop.harness), shop.label()) == (FIRST, good)
     assert shop.differences() == {"web": "rolled back by ada"}
@@ -192,7 +200,7 @@ async def test_secret_that_one_service_left_returns_with_no_restart_or_commit(sh
     hotfix = await shop.harness.admit(service_manifest("web", extra=USES_KEY))
     assert hotfix.start.changes[0].secrets == shop.state.live_revision("web").secrets
     with pytest.raises(Conflict, match="were rolled back"):
-        await admission.admit_rollback(shop.state, "web", None, ADA)
+        await admission.admit(shop.state, RollbackRequest("web", None, ADA))
     with pytest.raises(VersionAlreadyRolledBackError):
         await shop.release(2, SECOND)
     await shop.release(2, THIRD)
@@ -210,9 +218,9 @@ async def test_change_of_variables_is_a_release_that_can_be_rolled_back(shop: Sh
         )
     first, second = find_release_history(shop.state, "shop").releases
     with pytest.raises(Conflict, match=f"no longer runs release {first}"):
-        await admission.admit_source_rollback(shop.state, "shop", first, ADA, "", first)
+        await admission.admit(shop.state, SourceRollbackRequest("shop", first, ADA, "", "", first))
     shop.harness.execute(
-        await admission.admit_source_rollback(shop.state, "shop", "", ADA, "", second)
+        await admission.admit(shop.state, SourceRollbackRequest("shop", "", ADA, "", "", second))
     )
     assert shop.state.live_spec("web").user == "1"
     assert find_release_history(shop.state, "shop").live.variables == {"user": "1"}
@@ -251,16 +259,16 @@ async def test_differences_name_the_user_who_acted(shop: Shop):
     harness = shop.harness
     good = await shop.release(1)
     by_bob = DeployTrigger(kind="scale", author="bob")
-    harness.execute(await harness.admission.admit_scale(shop.state, "web", 2, by_bob))
+    harness.execute(await harness.admission.admit(shop.state, ScaleRequest("web", 2, by_bob)))
     await shop.release(2)
     shop.revert()
     assert (shop.differences(), shop.label()) == ({"web": "scaled by bob"}, good)
     hotfix = service_manifest("worker", extra='user = "9"')
     await harness.deploy(hotfix, origin=DeployTrigger(author="eve"))
-    harness.execute(await harness.admission.admit_scale(shop.state, "worker", 2, by_bob))
+    harness.execute(await harness.admission.admit(shop.state, ScaleRequest("worker", 2, by_bob)))
     assert (shop.differences()["worker"], shop.label("worker")) == ("hotfix by eve", "")
     assert list_workloads_running_release(shop.state, shop.state.sources["shop"]) == ["web"]
-    harness.execute(await harness.admission.admit_scale(shop.state, "worker", 1, by_bob))
+    harness.execute(await harness.admission.admit(shop.state, ScaleRequest("worker", 1, by_bob)))
     merged = await shop.release(1, worker=9)
     assert shop.label("worker") == merged
 
@@ -269,7 +277,9 @@ async def test_rollback_of_a_service_is_rejected_if_its_target_has_changed(shop:
     for user in (1, 2, 3):
         await shop.release(user)
     with pytest.raises(Conflict, match="now goes to revision 2"):
-        await shop.harness.admission.admit_rollback(shop.state, "web", None, ADA, expected_to=1)
+        await shop.harness.admission.admit(
+            shop.state, RollbackRequest("web", None, ADA, expected_to=1)
+        )
 
 
 async def test_only_the_head_of_a_source_may_be_decrypted_for_a_plan(shop: Shop):
@@ -283,7 +293,9 @@ async def test_commands_stay_readable_for_older_nodes(shop: Shop):
     set_format(shop.harness, 7)
     for user in range(7):
         await shop.release(user)
-    rollback = await shop.harness.admission.admit_source_rollback(shop.state, "shop", "", ADA)
+    rollback = await shop.harness.admission.admit(
+        shop.state, SourceRollbackRequest("shop", "", ADA)
+    )
     shop.revert()
     await shop.forget_old_history()
     assert min_data_format_version_for(rollback.start).format <= 7

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from reconciler.errors import MillError, Unavailable, Unprocessable
+from reconciler.executor.leader.admission.change_requests import SourceRollbackRequest
 from reconciler.executor.leader.admission.deploy_operations import ignore_progress
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
@@ -79,8 +80,9 @@ def run_scenario(recorder: StoryRecorder, entries: int) -> None:
     assert (
         send(
             recorder,
-            lambda process: process.deploys.rollback_source(
-                "shop", "", DeployTrigger(kind="rollback"), ""
+            lambda process: process.deploys.start(
+                SourceRollbackRequest("shop", "", DeployTrigger(kind="rollback"), ""),
+                ignore_progress,
             ),
         )
         is None
@@ -99,8 +101,9 @@ def run_scenario(recorder: StoryRecorder, entries: int) -> None:
         assert (
             send(
                 recorder,
-                lambda process: process.deploys.rollback_source(
-                    "shop", "", DeployTrigger(kind="rollback"), ""
+                lambda process: process.deploys.start(
+                    SourceRollbackRequest("shop", "", DeployTrigger(kind="rollback"), ""),
+                    ignore_progress,
                 ),
             )
             is None

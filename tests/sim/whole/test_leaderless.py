@@ -13,6 +13,8 @@ from msgspec.structs import replace
 
 from reconciler.executor.agent import alloc_supervisor
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
+from reconciler.executor.leader.admission.change_requests import ScaleRequest
+from reconciler.executor.leader.admission.deploy_operations import ignore_progress
 from reconciler.executor.leader.rehearsal.simulation_fakes import SimulatedContainer
 from reconciler.executor.requests import DeployTrigger
 from reconciler.fsm import commands as c
@@ -170,7 +172,9 @@ def stop_unknown_to_the_local_log(scene: DeployedService) -> None:
     world = scene.recorder.world
     _lose_raft_traffic(scene)
     process = scene.recorder.wait_for_leader().process
-    process.loop.create_task(process.deploys.scale("web", 0, DeployTrigger(), "scale"))
+    process.loop.create_task(
+        process.deploys.start(ScaleRequest("web", 0, DeployTrigger(), "scale"), ignore_progress)
+    )
     scene.recorder.until(lambda: world.leaderless_invariants.has_stop_begun(scene.alloc))
     scene.lose_quorum()
     reboot(world, scene.node)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
+from reconciler.executor.leader.admission.change_requests import SourceRollbackRequest
 from reconciler.executor.leader.admission.deploy_operations import ignore_progress
 from reconciler.executor.requests import DeployRequest
 from reconciler.executor.rpc.messages import StartRequest
@@ -115,7 +116,15 @@ def test_rotation_and_git_rollback_survive_the_leader(entries: int, strategy: st
         shop.finish()
         assert shop.current_value == SECOND
         origin = DeployTrigger(kind="rollback")
-        assert send(recorder, lambda p: p.deploys.rollback_source("shop", "0", origin, "")) is None
+        assert (
+            send(
+                recorder,
+                lambda p: p.deploys.start(
+                    SourceRollbackRequest("shop", "0", origin, ""), ignore_progress
+                ),
+            )
+            is None
+        )
         shop.replace_leader_after(entries)
         shop.finish()
         assert shop.current_value == FIRST

@@ -12,6 +12,11 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import MillError
+from reconciler.executor.leader.admission.change_requests import (
+    RestartRequest,
+    RollbackRequest,
+    ScaleRequest,
+)
 from reconciler.executor.leader.admission.deploy_operations import ignore_progress
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
@@ -165,15 +170,27 @@ class SimUsers:
             case 1:
                 replicas = rng.randrange(4)
                 return UserOperation(
-                    "scale", key, lambda p: p.deploys.scale(name, replicas, DeployTrigger(), key)
+                    "scale",
+                    key,
+                    lambda p: p.deploys.start(
+                        ScaleRequest(name, replicas, DeployTrigger(), key), ignore_progress
+                    ),
                 )
             case 2:
                 return UserOperation(
-                    "restart", key, lambda p: p.deploys.restart([name], DeployTrigger(), key)
+                    "restart",
+                    key,
+                    lambda p: p.deploys.start(
+                        RestartRequest([name], DeployTrigger(), key), ignore_progress
+                    ),
                 )
             case 3:
                 return UserOperation(
-                    "rollback", key, lambda p: p.deploys.rollback(name, None, DeployTrigger(), key)
+                    "rollback",
+                    key,
+                    lambda p: p.deploys.start(
+                        RollbackRequest(name, None, DeployTrigger(), key), ignore_progress
+                    ),
                 )
             case 4:
                 return UserOperation("cancel", "", _cancel_latest_deploy)

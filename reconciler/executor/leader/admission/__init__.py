@@ -1,4 +1,4 @@
 """Validate, authorize and queue a deploy before anything is written to the Raft log.
 
-Runs on the leader. Start with `deploy_operations.py` and `deploy_admission.py`.
+Runs on the leader. Start with `DeployAdmission._run_stages` in `deploy_admission.py`.
 """

@@ -12,9 +12,10 @@ import structlog
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable
-from reconciler.executor.leader.admission.deploy_admission import (
+from reconciler.executor.leader.admission.change_requests import AnyDeployRequest
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.admission.deploy_commands import (
     AdmittedDeploy,
-    DeployAdmission,
     supports_concurrent_deploys,
 )
 from reconciler.executor.leader.admission.predeploy_builds import (
@@ -23,11 +24,7 @@ from reconciler.executor.leader.admission.predeploy_builds import (
     PreDeployBuildRegistry,
     ProgressCallback,
 )
-from reconciler.executor.leader.admission.source_protection import (
-    check_source_protection,
-    list_bypass_warnings,
-    record_bypass,
-)
+from reconciler.executor.leader.admission.read_stage import parse_manifest
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 from reconciler.executor.leader.rehearsal.simulation_runner import run_rehearsal
@@ -43,7 +40,7 @@ from reconciler.fsm.apply_images import images_still_to_build
 from reconciler.fsm.apply_sources import is_preview
 from reconciler.fsm.events import DeployWarningEvent, ImagePullProgressEvent
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, DeployFailure, DeployTrigger
+from reconciler.fsm.state_records import Deploy, DeployFailure
 from reconciler.language.read import ManifestReadResult
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.deploy_plan import InsufficientCapacityError
@@ -199,25 +196,15 @@ class DeployOperations(msgspec.Struct, frozen=True):
 
     async def plan(self, request: DeployRequest) -> PlanView:
         """Return the plan for a request without starting a deploy."""
-        view = await self.admission.plan(request)
-        warnings = list_bypass_warnings(self.ledger.state, request.origin, view)
-        return replace(view, warnings=(*warnings, *view.warnings))
+        return await self.admission.plan(request)
 
-    def rehearse(self, request: DeployRequest) -> AsyncGenerator[RehearsalReport, None]:
+    async def rehearse(self, request: AnyDeployRequest) -> AsyncGenerator[RehearsalReport, None]:
         """Simulate the requested deploy, yielding a report after each scenario.
 
         An invalid request raises the same errors as in `start`.
         """
-        return self.rehearse_change(
-            lambda state: self.admission.admit_for_rehearsal(state, request)
-        )
-
-    async def rehearse_change(
-        self, admit: Callable[[State], Awaitable[AdmittedDeploy]]
-    ) -> AsyncGenerator[RehearsalReport, None]:
-        """Simulate the deploy that `admit` returns, yielding the results after each scenario."""
         state = await self.ledger.read_linearizable()
-        admitted = await admit(state)
+        admitted = await self.admission.admit_dry_run(state, request)
         check_no_conflicting_deploy(state, admitted.claims)
         async with self.rehearsal_lock:
             agents, clock = self.agents(), self.ledger.clock
@@ -243,11 +230,11 @@ class DeployOperations(msgspec.Struct, frozen=True):
         safe to cancel.
         """
         if not deploy_id_for_idempotency_key(await self.ledger.read_linearizable(), request.key):
-            await self.admission.warm_manifest_parse_cache(request)
+            await parse_manifest(request, self.admission)
 
     async def start(
         self,
-        request: DeployRequest,
+        request: AnyDeployRequest,
         on_progress: ProgressCallback | None = None,
         *,
         build_first: bool = False,
@@ -262,112 +249,10 @@ class DeployOperations(msgspec.Struct, frozen=True):
         they retry whenever a deploy finishes, and may have a newer commit by then. A preview's
         deploy is preempted by any deploy that is not a preview.
         """
-        is_preemptible = is_preview(self.ledger.state, request.owner)
         if self.build is None or on_progress is None or not build_first:
-            return await self._start(
-                request.key,
-                lambda state: self.admission.admit(state, request),
-                on_progress,
-                is_preemptible=is_preemptible,
-            )
+            return await self._start(request, on_progress)
         build = PreDeployBuild(self.builds, self.build, on_progress, self.ledger.clock.wall_ms)
-        return await build.run(
-            self._start(
-                request.key,
-                lambda state: self.admission.admit(state, request, build.digests),
-                build.report_progress,
-                is_preemptible=is_preemptible,
-                build=build,
-            )
-        )
-
-    async def scale(
-        self,
-        name: str,
-        replicas: int,
-        origin: DeployTrigger,
-        key: str,
-        on_progress: ProgressCallback = ignore_progress,
-    ) -> str:
-        """Queue a deploy that changes a service's replica count, and return its id."""
-        return await self._start(
-            key,
-            lambda state: self.admission.admit_scale(state, name, replicas, origin),
-            on_progress,
-        )
-
-    async def restart(
-        self,
-        names: Sequence[str],
-        origin: DeployTrigger,
-        key: str,
-        on_progress: ProgressCallback = ignore_progress,
-    ) -> str:
-        """Queue a deploy that replaces the services' containers, and return its id."""
-        return await self._start(
-            key, lambda state: self.admission.admit_restart(state, names, origin), on_progress
-        )
-
-    async def rollback(
-        self,
-        name: str,
-        to: int | None,
-        origin: DeployTrigger,
-        key: str,
-        on_progress: ProgressCallback = ignore_progress,
-        *,
-        also: Sequence[str] = (),
-        hold: bool = False,
-        reason: str = "",
-        expected_to: int | None = None,
-    ) -> str:
-        """Queue a deploy of an earlier revision, and return its id."""
-        return await self._start(
-            key,
-            lambda state: self.admission.admit_rollback(
-                state,
-                name,
-                to,
-                origin,
-                also=also,
-                hold=hold,
-                reason=reason,
-                expected_to=expected_to,
-            ),
-            on_progress,
-        )
-
-    async def rollback_source(
-        self,
-        name: str,
-        commit: str,
-        origin: DeployTrigger,
-        key: str,
-        on_progress: ProgressCallback = ignore_progress,
-        *,
-        reason: str = "",
-        expected_release: str = "",
-    ) -> str:
-        """Queue a deploy that rolls a git source back to an earlier commit, and return its id."""
-        return await self._start(
-            key,
-            lambda state: self.admission.admit_source_rollback(
-                state, name, commit, origin, reason, expected_release
-            ),
-            on_progress,
-        )
-
-    async def remove_services(
-        self,
-        names: Sequence[str],
-        origin: DeployTrigger,
-        key: str,
-        on_progress: ProgressCallback = ignore_progress,
-    ) -> str:
-        """Queue a deploy that removes the services, and return its id."""
-        return await self._start(
-            key, lambda state: self.admission.admit_removal(state, names, origin), on_progress
-        )
+        return await build.run(self._start(request, build.report_progress, build))
 
     async def cancel(self, deploy_id: str) -> None:
         """Roll a running deploy back, or stop a build. Raises Conflict if that is too late."""
@@ -420,17 +305,21 @@ class DeployOperations(msgspec.Struct, frozen=True):
 
     async def _start(
         self,
-        key: str,
-        admit: Callable[[State], Awaitable[AdmittedDeploy]],
+        request: AnyDeployRequest,
         on_progress: ProgressCallback | None,
-        *,
-        is_preemptible: bool = False,
         build: PreDeployBuild | None = None,
     ) -> str:
         """Admit and propose a deploy, queueing while it is blocked, and return its id.
 
         Cancellation is safe: the request leaves the queue and nothing is partly written.
         """
+
+        async def admit(state: State) -> AdmittedDeploy:
+            return await self.admission.admit(state, request, build.digests if build else {})
+
+        is_preemptible = isinstance(request, DeployRequest) and is_preview(
+            self.ledger.state, request.owner
+        )
         deadline = asyncio.get_running_loop().time() + QUEUE_TIMEOUT_S
         ticket, last_reported = object(), None
         blocker: (
@@ -441,7 +330,7 @@ class DeployOperations(msgspec.Struct, frozen=True):
                 running_ids = [deploy.id for deploy in self.ledger.state.running_deploys()]
                 try:
                     return await self._admit_and_propose(
-                        key, admit, ticket if on_progress else None, build
+                        request.key, admit, ticket if on_progress else None, build
                     )
                 except (ConflictingDeployRunningError, EarlierDeployQueuedError) as error:
                     blocker, waiting = error, error.waiting
@@ -561,11 +450,6 @@ class DeployOperations(msgspec.Struct, frozen=True):
             if existing_id:
                 return existing_id
             admitted = await admit(state)
-            # Admission takes time, so use the gates and tokens of the present state.
-            check_source_protection(self.ledger.state, admitted)
-            admitted = replace(
-                admitted, start=record_bypass(self.ledger.state, admitted.start, admitted.view)
-            )
             # A generated secret exists only once its deploy does, and a build may read it.
             if build is not None and admitted.unbuilt_specs and not admitted.start.secrets:
                 await build.build_images(admitted)

@@ -17,10 +17,9 @@ from reconciler.fsm.certificate_hosts import (
     live_service_specs,
     wildcard_name_covering_host,
 )
-from reconciler.fsm.commands import StartDeploy
 from reconciler.fsm.images import find_build_context
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Secret
+from reconciler.fsm.state_records import DeployTrigger, Secret
 from reconciler.language.container_settings import attribute_granting_host_access
 from reconciler.language.read import ManifestReadResult, SourcePosition
 from reconciler.language.source_text_and_errors import MAX_PROBLEMS, InvalidManifestError, Problem
@@ -127,24 +126,36 @@ def missing_build_context_problems(reading: ManifestReadResult) -> list[Problem]
     ]
 
 
+def find_unusable_follow_attributes(
+    reading: ManifestReadResult, state: State, owner: str
+) -> Iterator[Problem]:
+    """Yield a problem for each `follow` if the source `owner` requires checks or follows tags."""
+    source = state.sources.get(owner)
+    for spec in (spec for spec in reading.specs_in_source_order() if spec.follow):
+        position = reading.field_position(spec.name, "follow")
+        if source and source.gates and source.gates.checks:
+            yield position.to_problem(
+                f"{spec.name} cannot use `follow`: source {owner} requires checks, and the commits "
+                "of `follow` are marked [skip ci]",
+                f"remove `follow`, or run: mill git gate {owner} --no-checks",
+            )
+        if source and source.tags:
+            yield position.to_problem(
+                f"`follow` commits to a branch, but source {owner} follows tags "
+                f"(--tags {source.tags})",
+                "remove `follow`, or deploy this manifest from a source that follows a branch",
+            )
+
+
 def check_build_contexts_uploaded(
-    start: StartDeploy, specs: Iterable[Workload], state: State
+    unbuilt: Iterable[Workload], origin: DeployTrigger, state: State
 ) -> None:
     """Raise Unprocessable if a required build context has not been uploaded.
 
     Git deploys are exempt, because they fetch the context from the repository at build time.
     """
-    if start.origin.kind == "git":
-        return
-    unbuilt = {change.service for change in start.changes if not change.digest} | {
-        change.task for change in start.tasks if not change.digest
-    }
-    for spec in specs:
-        if (
-            spec.name in unbuilt
-            and spec.build is not None
-            and find_build_context(state.images, spec.build.content) is None
-        ):
+    for spec in () if origin.kind == "git" else unbuilt:
+        if spec.build and find_build_context(state.images, spec.build.content) is None:
             raise Unprocessable(
                 f"the build context of {spec.name} has not been uploaded",
                 hint="upload it by deploying again with: mill deploy",

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError
-from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.requests import PreDeployBuildFailedError, PreDeployMessage
 from reconciler.fsm.events import BuildOutputEvent
 from reconciler.fsm.state_records import Deploy, DeployFailure, DeployTrigger

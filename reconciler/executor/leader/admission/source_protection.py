@@ -7,13 +7,12 @@ deploy gets a warning, and is recorded as a bypass.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 
 from msgspec.structs import replace
 
 from reconciler.errors import MillError
-from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
-from reconciler.fsm.commands import StartDeploy, StoreSpec
+from reconciler.executor.leader.admission.stage_types import PlannedDeploy
 from reconciler.fsm.service_handover_between_sources import find_workload_owner
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -24,13 +23,9 @@ from reconciler.fsm.state_records import (
     ServiceChange,
     Source,
 )
-from reconciler.language.spec import (
-    ServiceSpec,
-    Workload,
-    decode_service_spec,
-    decode_task_spec,
-    referenced_resources,
-)
+from reconciler.language.spec import Workload, referenced_resources
+from reconciler.plan.deploy_plan import DeployPlan
+from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.plan_json import PlanView
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.next_step import describe_hold
@@ -65,19 +60,18 @@ def is_started_by_admin(state: State, origin: DeployTrigger) -> bool:
     return token.role == "admin" if token else origin.token == ROOT_TOKEN_ID
 
 
-def check_source_protection(state: State, admitted: AdmittedDeploy) -> None:
+def check_source_protection(state: State, planned: PlannedDeploy) -> None:
     """Raise SourceProtectedError if a deploy changes a protected source in a way that needs an
     admin.
     """
-    start, origin = admitted.start, admitted.start.origin
+    plan, origin = planned.plan, planned.intent.origin
     protected = {name for name, source in state.sources.items() if is_protected(source)}
     if not protected or origin.kind in ("git", "watch") or is_started_by_admin(state, origin):
         return
-    specs = _find_deployed_specs(state, admitted)
     if origin.kind == "rollback":
-        _check_rollback(state, start, specs, protected)
+        _check_rollback(state, planned, protected)
         return
-    for change in start.changes:
+    for change in plan.changes:
         owner = find_workload_owner(state, change.service)
         if owner in protected and not _is_plain_restart(state, change, origin):
             operation = {
@@ -85,25 +79,11 @@ def check_source_protection(state: State, admitted: AdmittedDeploy) -> None:
                 "restart": f"restart {change.service} with newer secrets",
             }.get(origin.kind, f"deploy {change.service} manually")
             raise SourceProtectedError(operation, owner)
-    for name, owner in _list_other_changed_objects(state, start):
+    for name, owner in _list_other_changed_objects(state, plan):
         if owner in protected:
             raise SourceProtectedError(f"change {name} manually", owner)
-    _check_shared_resources(state, specs.values(), protected)
-
-
-def _find_deployed_specs(state: State, admitted: AdmittedDeploy) -> dict[str, Workload]:
-    """Return the specs that a deploy's commands refer to, by hash."""
-
-    def join_parts(key: str) -> bytes:
-        parts = (item for item in admitted.store_commands if isinstance(item, StoreSpec))
-        return b"".join(part.data for part in parts if part.spec_hash == key)
-
-    specs: dict[str, Workload] = {}
-    for key in filter(None, (change.spec_hash for change in admitted.start.changes)):
-        specs[key] = state.specs.get(key) or decode_service_spec(join_parts(key))
-    for key in filter(None, (change.spec_hash for change in admitted.start.tasks)):
-        specs[key] = state.task_specs.get(key) or decode_task_spec(join_parts(key))
-    return specs
+    changed = [*(diff.spec for diff in plan.diffs), *(diff.spec for diff in plan.task_diffs)]
+    _check_shared_resources(state, filter(None, changed), protected)
 
 
 def _is_plain_restart(state: State, change: ServiceChange, origin: DeployTrigger) -> bool:
@@ -111,17 +91,17 @@ def _is_plain_restart(state: State, change: ServiceChange, origin: DeployTrigger
     return origin.kind == "restart" and live is not None and live.secrets == change.secrets
 
 
-def _list_other_changed_objects(state: State, start: StartDeploy) -> Iterator[tuple[str, str]]:
+def _list_other_changed_objects(state: State, plan: DeployPlan) -> Iterator[tuple[str, str]]:
     """Yield each task, alarm, log export and secret that a deploy changes, with its owner."""
-    for task in start.tasks:
+    for task in plan.tasks:
         yield f"task {task.task}", find_workload_owner(state, task.task)
-    for alarm_change in start.alarms:
+    for alarm_change in plan.alarms:
         if alarm := state.alarms.get(alarm_change.alarm):
             yield f"alarm {alarm_change.alarm}", alarm.owner
-    for export_change in start.log_exports:
+    for export_change in plan.log_exports:
         if export := state.log_exports.get(export_change.name):
             yield f"log export {export_change.name}", export.owner
-    for secret_change in start.secrets:
+    for secret_change in plan.secrets:
         if secret := state.secrets.get(secret_change.name):
             yield f"secret {secret.name}", secret.source
 
@@ -166,11 +146,9 @@ def _list_hosts_and_volumes(spec: Workload | None) -> set[tuple[str, str, str]]:
     }
 
 
-def _check_rollback(
-    state: State, start: StartDeploy, specs: Mapping[str, Workload], protected: Collection[str]
-) -> None:
+def _check_rollback(state: State, planned: PlannedDeploy, protected: Collection[str]) -> None:
     """Reject a rollback to a version that was rolled back, or that no gate or admin let through."""
-    hold = start.hold
+    hold = planned.intent.hold
     if hold is not None and hold.commit and hold.source in protected:
         release = find_release_history(state, hold.source).releases.get(hold.release)
         if release is None or release.state == "rolled_back":
@@ -179,12 +157,11 @@ def _check_rollback(
                 hold.source,
                 "choose another commit with --to, or push a fix",
             )
-    for change in start.changes:
-        service, spec = state.services.get(change.service), specs.get(change.spec_hash)
-        if service is None or service.owner not in protected or change.action != "update":
+    for diff in planned.plan.diffs:
+        service = state.services.get(diff.service)
+        if service is None or service.owner not in protected or diff.action != "update":
             continue
-        assert isinstance(spec, ServiceSpec)
-        if problem := _find_rollback_problem(state, service, change, spec):
+        if problem := _find_rollback_problem(state, service, diff):
             raise SourceProtectedError(
                 f"return {service.name} to {problem}",
                 service.owner,
@@ -192,11 +169,10 @@ def _check_rollback(
             )
 
 
-def _find_rollback_problem(
-    state: State, service: Service, change: ServiceChange, spec: ServiceSpec
-) -> str:
+def _find_rollback_problem(state: State, service: Service, change: ServiceDiff) -> str:
     """Describe the target of a service's rollback if it needs an admin, or return ""."""
-    version = change.digest, normalize_for_comparison(spec)
+    assert change.spec is not None
+    version = change.digest, normalize_for_comparison(change.spec)
 
     def is_target(revision: Revision) -> bool:
         other = normalize_for_comparison(state.spec_of_revision(revision))
@@ -221,7 +197,7 @@ def _find_rollback_problem(
     return ""
 
 
-def list_bypass_warnings(state: State, origin: DeployTrigger, view: PlanView) -> tuple[str, ...]:
+def _list_bypass_warnings(state: State, origin: DeployTrigger, view: PlanView) -> tuple[str, ...]:
     """Return a warning for each source whose gates or hold a manual deploy goes past."""
     if origin.kind != "manual":
         return ()
@@ -243,10 +219,12 @@ def list_bypass_warnings(state: State, origin: DeployTrigger, view: PlanView) ->
     return tuple(warnings)
 
 
-def record_bypass(state: State, start: StartDeploy, view: PlanView) -> StartDeploy:
+def record_bypass(state: State, planned: PlannedDeploy) -> PlannedDeploy:
     """Return a deploy with its warnings about gates and holds, and the user who bypassed them."""
-    origin = start.origin
-    warnings = list_bypass_warnings(state, origin, view)
-    if warnings and state.all_nodes_support_format(GATES_FORMAT):
+    plan, origin = planned.plan, planned.intent.origin
+    bypasses = _list_bypass_warnings(state, origin, plan.view)
+    if bypasses and state.all_nodes_support_format(GATES_FORMAT):
         origin = replace(origin, gates_bypassed_by=origin.author or origin.token)
-    return replace(start, origin=origin, warnings=(*warnings, *start.warnings))
+    warnings = (*bypasses, *plan.warnings)
+    plan = replace(plan, warnings=warnings, view=replace(plan.view, warnings=warnings))
+    return replace(planned, intent=replace(planned.intent, origin=origin), plan=plan)

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from reconciler import IMPORT_ROOT
 from reconciler.errors import Unavailable
-from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
 from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 from reconciler.fsm.codec import LogEntry, encode_log_entry, encode_state_snapshot

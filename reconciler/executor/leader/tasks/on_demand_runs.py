@@ -11,11 +11,9 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError, NotFound, Unprocessable
-from reconciler.executor.leader.admission.deploy_admission import (
-    TASKS_FORMAT,
-    DeployAdmission,
-    build_store_spec_commands,
-)
+from reconciler.executor.leader.admission.authorize_stage import TASKS_FORMAT
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.admission.deploy_commands import build_store_spec_commands
 from reconciler.executor.leader.admission.image_resolver import resolve_images
 from reconciler.executor.leader.tasks.controller import deterministic_run_id
 from reconciler.executor.requests import StartTaskRunRequest

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import AsyncGenerator, Awaitable
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
 
@@ -31,11 +31,16 @@ from reconciler.api.server.views.releases import build_release_row
 from reconciler.api.sse import encode_sse_event
 from reconciler.api.types.plans import DeployPlanResponse, SourceRollbackPlanResponse
 from reconciler.errors import MillError, Unavailable, Unprocessable
-from reconciler.executor.leader.admission.deploy_admission import AdmittedDeploy
+from reconciler.executor.leader.admission.change_requests import (
+    ChangeRequest,
+    RestartRequest,
+    RollbackRequest,
+    ScaleRequest,
+    SourceRollbackRequest,
+)
 from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
-from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.git.forges.commit_status_reporter import CommitStatus, send_status_once
 from reconciler.git.repository_url import validate_branch_name
@@ -72,27 +77,18 @@ async def rehearse_deploy(ctx: RequestContext, call: rehearsal_calls.RehearseDep
 
 async def rehearse_service(ctx: RequestContext, call: rehearsal_calls.RehearseService) -> Response:
     """Simulate a restart, rollback or scale of a service, and stream the results."""
-    deploys, name = ctx.server_dependencies.deploys, call.name
-
-    def admit(state: State) -> Awaitable[AdmittedDeploy]:
-        match call.change:
-            case "scale":
-                return deploys.admission.admit_scale(
-                    state,
-                    name,
-                    (1 if call.replicas is None else call.replicas),
-                    ctx.build_deploy_trigger("scale"),
-                )
-            case "rollback":
-                return deploys.admission.admit_rollback(
-                    state, name, None, ctx.build_deploy_trigger("rollback")
-                )
-            case _:
-                return deploys.admission.admit_restart(
-                    state, (name,), ctx.build_deploy_trigger("restart")
-                )
-
-    return await _stream_rehearsal(ctx, deploys.rehearse_change(admit))
+    name, origin = call.name, ctx.build_deploy_trigger
+    request: ChangeRequest
+    match call.change:
+        case "scale":
+            request = ScaleRequest(
+                name, 1 if call.replicas is None else call.replicas, origin("scale")
+            )
+        case "rollback":
+            request = RollbackRequest(name, None, origin("rollback"))
+        case _:
+            request = RestartRequest((name,), origin("restart"))
+    return await _stream_rehearsal(ctx, ctx.server_dependencies.deploys.rehearse(request))
 
 
 async def _stream_rehearsal(
@@ -194,8 +190,8 @@ async def plan_source_rollback(
     """Return the target and the changes of a source's rollback, without starting it."""
     state, to = await ctx.read_cluster_state(), validate_rollback_target(call.to)
     name = require_source(state, call.name).name
-    admitted = await ctx.server_dependencies.deploys.admission.admit_source_rollback(
-        state, name, to, ctx.build_deploy_trigger("rollback")
+    admitted = await ctx.server_dependencies.deploys.admission.admit_dry_run(
+        state, SourceRollbackRequest(name, to, ctx.build_deploy_trigger("rollback"))
     )
     target, live = (
         find_source_rollback_target(state, name, to),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 
 from msgspec import UNSET
 from starlette.responses import Response
@@ -25,6 +26,14 @@ from reconciler.api.server.scope import (
     services_allowed_for_token,
 )
 from reconciler.errors import Unprocessable
+from reconciler.executor.leader.admission.change_requests import (
+    ChangeRequest,
+    RemovalRequest,
+    RestartRequest,
+    RollbackRequest,
+    ScaleRequest,
+    SourceRollbackRequest,
+)
 from reconciler.executor.leader.admission.deploy_operations import find_deploy_by_idempotency_key
 from reconciler.executor.requests import DeployRequest
 from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
@@ -75,6 +84,14 @@ async def _check_deploy_scope(ctx: RequestContext, request: DeployRequest) -> No
     )
 
 
+async def _start_change(
+    ctx: RequestContext, call: calls.DeployCall, request: ChangeRequest
+) -> Response:
+    return await start_and_respond(
+        ctx, call, partial(ctx.server_dependencies.deploys.start, request)
+    )
+
+
 async def restart_services(
     ctx: RequestContext, call: calls.RestartServices | calls.RestartServicesAlias
 ) -> Response:
@@ -84,13 +101,8 @@ async def restart_services(
         [require_accessible_service(ctx, name) for name in names],
         deploy_idempotency_key(ctx),
     )
-    return await start_and_respond(
-        ctx,
-        call,
-        lambda notify: ctx.server_dependencies.deploys.restart(
-            services, ctx.build_deploy_trigger("restart"), key, notify
-        ),
-    )
+    request = RestartRequest(services, ctx.build_deploy_trigger("restart"), key)
+    return await _start_change(ctx, call, request)
 
 
 async def rollback_services(ctx: RequestContext, call: calls.RollbackServices) -> Response:
@@ -108,21 +120,17 @@ async def rollback_services(ctx: RequestContext, call: calls.RollbackServices) -
     if to is not None and to < 1:
         raise Unprocessable(f"invalid revision {to}", hint="revisions are numbered from 1")
     key = deploy_idempotency_key(ctx)
-    return await start_and_respond(
-        ctx,
-        call,
-        lambda notify: ctx.server_dependencies.deploys.rollback(
-            name,
-            to,
-            ctx.build_deploy_trigger("rollback"),
-            key,
-            notify,
-            also=also,
-            hold=bool(body.hold),
-            reason=reason,
-            expected_to=None if body.expected_to is UNSET else body.expected_to,
-        ),
+    request = RollbackRequest(
+        name,
+        to,
+        ctx.build_deploy_trigger("rollback"),
+        key,
+        also=also,
+        hold=bool(body.hold),
+        reason=reason,
+        expected_to=None if body.expected_to is UNSET else body.expected_to,
     )
+    return await _start_change(ctx, call, request)
 
 
 async def rollback_source(ctx: RequestContext, call: calls.RollbackSource) -> Response:
@@ -133,19 +141,15 @@ async def rollback_source(ctx: RequestContext, call: calls.RollbackSource) -> Re
     name = require_source(ctx.local_cluster_state, call.name).name
     body, key = call.body, deploy_idempotency_key(ctx)
     to, reason = validate_rollback_target(body.to), _validate_hold_reason(body.reason)
-    return await start_and_respond(
-        ctx,
-        call,
-        lambda notify: ctx.server_dependencies.deploys.rollback_source(
-            name,
-            to,
-            ctx.build_deploy_trigger("rollback"),
-            key,
-            notify,
-            reason=reason,
-            expected_release=body.expected_release or "",
-        ),
+    request = SourceRollbackRequest(
+        name,
+        to,
+        ctx.build_deploy_trigger("rollback"),
+        key,
+        reason=reason,
+        expected_release=body.expected_release or "",
     )
+    return await _start_change(ctx, call, request)
 
 
 def validate_rollback_target(to: str) -> str:
@@ -177,13 +181,8 @@ async def scale_service(ctx: RequestContext, call: calls.ScaleService) -> Respon
             f"invalid number of replicas: {replicas}", hint=f"use a number from 0 to {MAX_REPLICAS}"
         )
     key = deploy_idempotency_key(ctx)
-    return await start_and_respond(
-        ctx,
-        call,
-        lambda notify: ctx.server_dependencies.deploys.scale(
-            name, replicas, ctx.build_deploy_trigger("scale"), key, notify
-        ),
-    )
+    request = ScaleRequest(name, replicas, ctx.build_deploy_trigger("scale"), key)
+    return await _start_change(ctx, call, request)
 
 
 async def remove_services(ctx: RequestContext, call: calls.RemoveServices) -> Response:
@@ -191,13 +190,8 @@ async def remove_services(ctx: RequestContext, call: calls.RemoveServices) -> Re
     names = sorted({call.name, *call.also})
     check_services_in_token_scope(ctx, names)  # existence is checked later: a retry finds them gone
     key = deploy_idempotency_key(ctx)
-    return await start_and_respond(
-        ctx,
-        call,
-        lambda notify: ctx.server_dependencies.deploys.remove_services(
-            names, ctx.build_deploy_trigger("manual"), key, notify
-        ),
-    )
+    request = RemovalRequest(names, ctx.build_deploy_trigger("manual"), key)
+    return await _start_change(ctx, call, request)
 
 
 CALLS = bind(

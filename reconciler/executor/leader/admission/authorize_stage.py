@@ -1,0 +1,134 @@
+"""Stage 2 of admission: decide whether the caller may make a deploy. Pure.
+
+`authorize` checks what a deploy refers to, before any registry receives a login. An unchanged
+workload needs fewer rights, so `authorize_changes` checks the rest once the plan exists.
+"""
+
+from __future__ import annotations
+
+from reconciler.errors import Unprocessable
+from reconciler.executor.leader.admission.authorization import (
+    check_manifest_within_caller_scope,
+    find_unauthorized_alarm_blocks,
+    find_uses_of_internal_secrets,
+    find_violations_of_source_limits,
+)
+from reconciler.executor.leader.admission.environment_adoption import check_adopted_resources
+from reconciler.executor.leader.admission.environments import (
+    environment_collision_problems,
+    foreign_secret_problems,
+)
+from reconciler.executor.leader.admission.git_commit_safety_checks import (
+    check_git_commit_is_deployable,
+)
+from reconciler.executor.leader.admission.log_exports import (
+    check_log_export_changes,
+    find_invalid_log_exports,
+)
+from reconciler.executor.leader.admission.manifest_checks import (
+    check_privileged_host_access_allowed,
+    find_unusable_follow_attributes,
+    manifest_reference_problems,
+    missing_build_context_problems,
+    raise_if_problems,
+)
+from reconciler.executor.leader.admission.rebuild_decisions import check_nodes_support_build_options
+from reconciler.executor.leader.admission.source_protection import (
+    check_source_protection,
+    record_bypass,
+)
+from reconciler.executor.leader.admission.stage_types import (
+    AuthorizedDeploy,
+    DeployIntent,
+    PlannedDeploy,
+    SubmittedManifest,
+)
+from reconciler.fsm.declared_secrets import state_with_secret_changes
+from reconciler.fsm.node_versions import check_all_nodes_support_format
+from reconciler.fsm.state import State
+from reconciler.language.read import required_data_format
+from reconciler.language.spec import TaskSpec
+from reconciler.plan.capacity import check_preview_limits
+from reconciler.plan.deploy_plan import find_dangling_references
+from reconciler.plan.diff import services_to_prune
+from reconciler.versioned_structs import DataFormatRequirement
+
+TASKS_FORMAT, ALARMS_FORMAT, LOG_EXPORTS_FORMAT = 3, 5, 9
+"""The first format versions with tasks, with alarms and with log exports."""
+
+
+def authorize(intent: DeployIntent, state: State, now_ms: int) -> AuthorizedDeploy:
+    """Raise a MillError (4xx) unless everything that a deploy refers to exists, is allowed for the
+    caller, and is supported by all nodes.
+    """
+    state = state_with_secret_changes(state, intent.secrets.changes, now_ms)
+    warnings = intent.warnings
+    if intent.manifest is not None:
+        warnings += _authorize_manifest(intent.manifest, state)
+    elif missing := find_dangling_references(intent.specs, state):
+        raise Unprocessable("; ".join(item.message for item in missing), hint=missing[0].hint)
+    _check_nodes_support(intent, state)
+    return AuthorizedDeploy(intent, state, warnings)
+
+
+def authorize_changes(planned: PlannedDeploy, before: State, *, is_dry_run: bool) -> PlannedDeploy:
+    """Raise a MillError (4xx) unless the caller may make the planned changes. Return the deploy
+    with a record of the release gates that it bypasses.
+    """
+    plan, state = planned.plan, planned.state
+    if manifest := planned.intent.manifest:
+        request, reading = manifest.request, manifest.reading
+        check_log_export_changes(plan.log_exports, reading, state, request)
+        if not request.privileged:
+            check_privileged_host_access_allowed(reading, plan, request.owner)
+        if request.origin.kind == "git" and not request.is_untrusted:
+            check_git_commit_is_deployable(plan, state, request)
+        if request.preview is not None:
+            check_preview_limits(plan, state, request.preview)
+    if not is_dry_run:
+        check_source_protection(before, planned)
+    return record_bypass(before, planned)
+
+
+def _authorize_manifest(manifest: SubmittedManifest, state: State) -> tuple[str, ...]:
+    request, reading, stack = manifest.request, manifest.reading, manifest.stack
+    removed = (
+        services_to_prune({*stack.workloads}, state, request.owner, reading.project.name)
+        if request.prune
+        else ()
+    )
+    adoption_problems, adoption_warnings = check_adopted_resources(reading, state, request)
+    raise_if_problems(
+        [
+            *missing_build_context_problems(reading),
+            *find_violations_of_source_limits(reading, state, request.owner),
+            *find_unusable_follow_attributes(reading, state, request.owner),
+            *environment_collision_problems(reading, state, request),
+            *foreign_secret_problems(reading, state, request),
+            *find_uses_of_internal_secrets(reading, state),
+            *manifest_reference_problems(reading, state, removed),
+            *find_unauthorized_alarm_blocks(reading, state, request),
+            *find_invalid_log_exports(reading, state, request),
+        ]
+    )
+    raise_if_problems(adoption_problems)
+    check_manifest_within_caller_scope(reading, state, request)
+    return tuple(adoption_warnings)
+
+
+def _check_nodes_support(intent: DeployIntent, state: State) -> None:
+    """Reject a deploy that uses features the oldest node does not support."""
+
+    def require(data_format: int, feature: str) -> None:
+        check_all_nodes_support_format(DataFormatRequirement(data_format, feature), state)
+
+    for spec in intent.specs:
+        if isinstance(spec, TaskSpec):
+            require(TASKS_FORMAT, f"the task {spec.name}")
+        check_all_nodes_support_format(required_data_format(spec), state, spec.name)
+    if intent.manifest is not None:
+        for alarm in intent.manifest.reading.manifest.alarms:
+            require(ALARMS_FORMAT, f"the alarm {alarm.name}")
+        for export in intent.manifest.reading.manifest.log_exports:
+            require(LOG_EXPORTS_FORMAT, f"the log export {export.name}")
+        check_nodes_support_build_options(intent.specs, state, intent.origin)

@@ -1,0 +1,70 @@
+"""The requests that deploy without a manifest. Each `key` is an idempotency key."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.state_records import DeployTrigger
+
+
+class ScaleRequest(msgspec.Struct, frozen=True):
+    """A request to change a service's replica count without moving replicas."""
+
+    name: str
+    replicas: int
+    origin: DeployTrigger
+    key: str = ""
+
+
+class RestartRequest(msgspec.Struct, frozen=True):
+    """A request to run the live specs and images in new containers, with the newest secrets."""
+
+    names: Sequence[str]
+    origin: DeployTrigger
+    key: str = ""
+
+
+class RollbackRequest(msgspec.Struct, frozen=True):
+    """A request to roll services back to earlier revisions.
+
+    `hold` also pauses their git source. `expected_to` is the target that the user has reviewed.
+    """
+
+    name: str
+    to: int | None
+    origin: DeployTrigger
+    key: str = ""
+    also: Sequence[str] = ()
+    hold: bool = False
+    reason: str = ""
+    expected_to: int | None = None
+
+
+class SourceRollbackRequest(msgspec.Struct, frozen=True):
+    """A request to roll a git source back to a commit or a release ("" is the previous one), and to
+    pause its deploys. `expected_release` is the live release that the user has reviewed.
+    """
+
+    name: str
+    commit: str
+    origin: DeployTrigger
+    key: str = ""
+    reason: str = ""
+    expected_release: str = ""
+
+
+class RemovalRequest(msgspec.Struct, frozen=True):
+    """A request to remove services, tasks, alarms and log exports."""
+
+    names: Sequence[str]
+    origin: DeployTrigger
+    key: str = ""
+
+
+ChangeRequest = (
+    ScaleRequest | RestartRequest | RollbackRequest | SourceRollbackRequest | RemovalRequest
+)
+AnyDeployRequest = DeployRequest | ChangeRequest

@@ -1,0 +1,272 @@
+"""Encode a planned deploy as the Raft commands that start it. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from reconciler.errors import Unprocessable
+from reconciler.executor.leader.admission.authorization import (
+    SECRET_REGISTRIES_FORMAT,
+    registry_host,
+)
+from reconciler.executor.leader.admission.git_commit_safety_checks import record_spec_hash_from_git
+from reconciler.executor.leader.admission.stage_types import PlannedDeploy
+from reconciler.executor.requests import DEFAULT_PULL_BUDGET_MS, MAX_KEY_CHARS
+from reconciler.fsm.apply_deploys import CONCURRENT_DEPLOYS_FORMAT, RETAINED_REVISIONS
+from reconciler.fsm.apply_helpers import add_running_deploy
+from reconciler.fsm.codec import MAX_COMMAND_BYTES, LogEntry, encode_log_entry
+from reconciler.fsm.commands import BindSecretToRegistries, SpecKind, StartDeploy, StoreSpec
+from reconciler.fsm.node_versions import check_all_nodes_support_format
+from reconciler.fsm.source_deploy_holds import HOLDS_FORMAT
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy, ServiceChange
+from reconciler.language.spec import ServiceSpec, TaskSpec, Workload, encode_canonical_spec
+from reconciler.plan.diff import ServiceDiff
+from reconciler.plan.plan_json import PlanView
+from reconciler.plan.releases.retention import with_retained_revisions
+from reconciler.plan.releases.rollback_targets import normalize_for_comparison
+from reconciler.plan.resource_reservations import (
+    DeployResourceClaims,
+    compute_deploy_resource_claims,
+    is_preview_workload,
+    overcommitted_nodes,
+    resource_claims_for_reverting_deploy,
+)
+from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert
+from reconciler.plan.tasks import TaskDiff
+from reconciler.versioned_structs import DataFormatRequirement
+
+ROLLBACK_TARGET_FORMAT = 2
+"""The first format version with `Change.way_back`."""
+BATCHES_FORMAT = 3
+"""The first format version in which old allocations can stop before a deploy commits."""
+
+SPEC_PART_BYTES = 240 * 1024
+"""The chunk size of a spec in the log. It stays under 256 KiB including the command's overhead."""
+BUILD_BUDGET_MS, MAX_BUDGETED_BUILDS = 16 * 60_000, 4
+"""A build times out after 15 minutes. A deploy's time budget covers only a few builds."""
+_MAX_TIMESTAMP_MS = 2**53
+"""A timestamp with the longest possible encoding, for measuring an entry's worst-case size."""
+_LONGEST_IDEMPOTENCY_KEY = "k" * (2 * MAX_KEY_CHARS + 256)
+"""The longest stored key: the idempotency key plus the caller and the request's fingerprint."""
+
+
+class AdmittedDeploy(msgspec.Struct, frozen=True):
+    """A validated deploy, as the Raft commands that start it. Propose `store_commands` in order,
+    then `start`.
+
+    `store_commands` store new specs and bind secrets to registries. If `start` has no changes, the
+    deploy only reports that and finishes.
+    """
+
+    start: StartDeploy
+    store_commands: tuple[StoreSpec | BindSecretToRegistries, ...]
+    view: PlanView
+    claims: DeployResourceClaims = DeployResourceClaims()
+    unbuilt_specs: tuple[Workload, ...] = ()
+
+
+def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeploy:
+    """Return a deploy's commands. Raises Unprocessable if they are too large for the log."""
+    plan, origin, manifest = planned.plan, planned.intent.origin, planned.intent.manifest
+    specs = {diff.service: diff.spec for diff in plan.diffs}
+    diffs: tuple[ServiceDiff | TaskDiff, ...] = (*plan.diffs, *plan.task_diffs)
+    specs_by_hash: dict[str, Workload] = {
+        diff.spec_hash: diff.spec for diff in diffs if diff.spec is not None
+    }
+    unbuilt = tuple(
+        diff.spec for diff in diffs if diff.spec and diff.spec.build and not diff.digest
+    )
+    for change in plan.changes:
+        if change.batch:
+            check_all_nodes_support_format(
+                DataFormatRequirement(BATCHES_FORMAT, f"the strategy {change.strategy}"),
+                state,
+                change.service,
+            )
+    changes = tuple(
+        record_spec_hash_from_git(
+            set_rollback_target_revision(change, specs[change.service], state), origin, state
+        )
+        for change in with_retained_revisions(plan.changes, state)
+    )
+    # Images are built first, sequentially in the worst case.
+    budget_ms = (
+        plan.time_limit_ms(manifest.request.pull_budget_ms if manifest else DEFAULT_PULL_BUDGET_MS)
+        + min(len({spec.image for spec in unbuilt}), MAX_BUDGETED_BUILDS) * BUILD_BUDGET_MS
+    )
+    start = StartDeploy(
+        changes=changes,
+        origin=origin,
+        budget_ms=budget_ms,
+        warnings=plan.warnings,
+        tasks=plan.tasks,
+        alarms=plan.alarms,
+        log_exports=plan.log_exports,
+        secrets=plan.secrets,
+        secret_versions=plan.secret_versions,
+        stack=plan.stack,
+        inputs=manifest.inputs if manifest else None,
+        hold=planned.intent.hold,
+        seen=state.index if state.active_deploy and supports_concurrent_deploys(state) else 0,
+    )
+    source = state.sources.get(origin.source) if origin.kind == "git" and origin.commit else None
+    # A held source's commit gets this far only if it has passed `check_git_commit_is_deployable`.
+    start = replace(start, ends_hold=source is not None and source.hold is not None)
+    if (
+        source is not None
+        and source.name not in state.previewed
+        and state.all_nodes_support_format(HOLDS_FORMAT)
+    ):
+        start = replace(start, keeps_removed=any(change.action == "remove" for change in changes))
+    deploy_claims = replace(
+        compute_deploy_resource_claims(changes, plan.tasks, specs_by_hash, state, plan.secrets),
+        assumed_unchanged=frozenset(
+            [f"service {diff.service}" for diff in plan.diffs if not diff.is_recorded]
+            + [f"task {diff.task}" for diff in plan.task_diffs if not diff.is_recorded]
+            + [f"secret {pin.name}" for pin in plan.secret_versions]
+        ),
+    )
+    start = replace(
+        start, spares=_unaffected_watched_deploys(state, start, deploy_claims, specs_by_hash)
+    )
+    size_bytes = len(
+        encode_log_entry(LogEntry(_MAX_TIMESTAMP_MS, replace(start, key=_LONGEST_IDEMPOTENCY_KEY)))
+    )
+    if size_bytes > MAX_COMMAND_BYTES:
+        raise Unprocessable(
+            f"the deploy is too large: {size_bytes // 1024} KiB exceeds the limit of "
+            f"{MAX_COMMAND_BYTES // 1024} KiB",
+            hint="change fewer large secrets in one commit"
+            if plan.secrets
+            else "deploy the services in several manifests, or with fewer replicas",
+        )
+    stores: tuple[StoreSpec | BindSecretToRegistries, ...] = (
+        *_store_new_spec_commands(specs_by_hash, state),
+        *_bind_secret_commands(specs_by_hash.values(), state),
+    )
+    return AdmittedDeploy(start, stores, plan.view, deploy_claims, unbuilt)
+
+
+def _unaffected_watched_deploys(
+    state: State,
+    start: StartDeploy,
+    deploy_claims: DeployResourceClaims,
+    specs: Mapping[str, Workload],
+) -> tuple[str, ...]:
+    """Return the ids of the deploys whose post-deploy watch can continue during this deploy.
+
+    This deploy must need neither anything that their rollback needs, nor the capacity of their
+    standby allocations.
+    """
+    if not supports_concurrent_deploys(state):
+        return ()
+    watched = {
+        other.id: other
+        for other in (*state.deploys_in_post_deploy_watch(), *state.running_deploys())
+        if any(change.watch_ms for change in other.changes)
+        and not deploy_claims.first_conflict(resource_claims_for_reverting_deploy(other, state))
+    }
+    if not watched:
+        return ()
+    deploy = Deploy(
+        id=f"d-{state.index + 1}",
+        changes=start.changes,
+        tasks=start.tasks,
+        origin=start.origin,
+        started_ms=state.time_ms,
+        deadline_ms=state.time_ms,
+    )
+    started_state = add_running_deploy(
+        replace(
+            state,
+            specs={
+                **state.specs,
+                **{key: spec for key, spec in specs.items() if isinstance(spec, ServiceSpec)},
+            },
+            task_specs={
+                **state.task_specs,
+                **{key: spec for key, spec in specs.items() if isinstance(spec, TaskSpec)},
+            },
+        ),
+        deploy,
+    )
+    full_nodes = overcommitted_nodes(
+        started_state, count_previews=is_preview_workload(*specs.values())
+    )
+    return tuple(
+        name
+        for name, other in watched.items()
+        if not any(alloc.node in full_nodes for alloc in old_allocs_kept_for_revert(state, other))
+    )
+
+
+def supports_concurrent_deploys(state: State) -> bool:
+    """Return True if all nodes support running several deploys at once."""
+    return state.all_nodes_support_format(CONCURRENT_DEPLOYS_FORMAT)
+
+
+def _store_new_spec_commands(specs: Mapping[str, Workload], state: State) -> Iterator[StoreSpec]:
+    """Yield the commands that store the specs which are not in the state yet."""
+    for key, spec in sorted(specs.items()):
+        if key not in (state.task_specs if isinstance(spec, TaskSpec) else state.specs):
+            yield from build_store_spec_commands(key, spec)
+
+
+def _bind_secret_commands(
+    specs: Iterable[Workload], state: State
+) -> Iterator[BindSecretToRegistries]:
+    """Yield commands that bind secrets to the registries this deploy first sends them to.
+
+    The binding outlives the service, so deploying it again later needs no new approval.
+    """
+    if not state.all_nodes_support_format(SECRET_REGISTRIES_FORMAT):
+        return
+    registries_by_secret: dict[str, set[str]] = {}
+    for spec in specs:
+        if spec.registry_auth in state.secrets and registry_host(spec):
+            registries_by_secret.setdefault(spec.registry_auth, set()).add(registry_host(spec))
+    for name, hosts in sorted(registries_by_secret.items()):
+        if new := hosts - {*state.secrets[name].registries}:
+            yield BindSecretToRegistries(name, tuple(sorted(new)))
+
+
+def build_store_spec_commands(key: str, spec: Workload) -> list[StoreSpec]:
+    """Split the spec with the hash `key` into StoreSpec commands that each fit a log entry."""
+    data = encode_canonical_spec(spec)
+    chunks = [
+        data[offset : offset + SPEC_PART_BYTES] for offset in range(0, len(data), SPEC_PART_BYTES)
+    ]
+    kind: SpecKind = "task" if isinstance(spec, TaskSpec) else "service"
+    return [
+        StoreSpec(key, part, len(chunks), chunk, kind=kind) for part, chunk in enumerate(chunks)
+    ]
+
+
+def set_rollback_target_revision(
+    change: ServiceChange, spec: ServiceSpec | None, state: State
+) -> ServiceChange:
+    """Return the service change with the revision that a rollback should restore, if repeated
+    scales and restarts would otherwise prune that revision.
+    """
+    service = state.services.get(change.service)
+    if (
+        change.action != "update"
+        or service is None
+        or spec is None
+        or not state.all_nodes_support_format(ROLLBACK_TARGET_FORMAT)
+    ):
+        return change  # an older node would reject the field, which must not fail a scale
+    normalized = normalize_for_comparison(spec)
+    others = [
+        r
+        for r in service.revisions
+        if (r.digest, r.secrets) != (change.digest, change.secrets)
+        or normalize_for_comparison(state.spec_of_revision(r)) != normalized
+    ]
+    if not others or others[-1] in service.revisions[1 - RETAINED_REVISIONS :]:
+        return change
+    return replace(change, way_back=others[-1].number)

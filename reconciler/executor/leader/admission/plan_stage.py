@@ -1,0 +1,63 @@
+"""Stage 4 of admission: compute what changes, and where it runs. Pure."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from reconciler.executor.leader.admission.stack_identity import stack_record_to_store
+from reconciler.executor.leader.admission.stage_types import (
+    PlannedDeploy,
+    ResolvedDeploy,
+    SubmittedManifest,
+)
+from reconciler.plan.declared_secrets import add_secrets_to_plan
+from reconciler.plan.deploy_plan import DeployPlan, dependents_of_removed_services, make_deploy_plan
+
+
+def plan(deploy: ResolvedDeploy) -> PlannedDeploy:
+    """Plan a deploy. Raises Conflict (409) if a name, a route or the capacity is taken."""
+    intent, state = deploy.intent, deploy.state
+    planned = _plan_manifest(deploy, intent.manifest) if intent.manifest else _plan_change(deploy)
+    planned = add_secrets_to_plan(planned, intent.secrets, state)
+    changed = [diff for diff in planned.diffs if diff.action != "unchanged"]
+    if intent.error_if_unchanged is not None and not (changed or planned.secrets):
+        raise intent.error_if_unchanged
+    if hold := intent.hold:
+        services = tuple(diff.service for diff in changed if diff.owner == hold.source)
+        intent = replace(intent, hold=replace(hold, services=services))
+    return PlannedDeploy(intent, state, planned)
+
+
+def _plan_manifest(deploy: ResolvedDeploy, manifest: SubmittedManifest) -> DeployPlan:
+    request, reading = manifest.request, manifest.reading
+    planned = make_deploy_plan(
+        deploy.services,
+        deploy.state,
+        owner=request.owner,
+        prune=request.prune,
+        project=reading.project.name,
+        warnings=deploy.warnings,
+        discard_hotfix=request.discard_hotfix,
+        discard_hotfixes_of=request.discards,
+        strategy=request.strategy,
+        tasks=deploy.tasks,
+        alarms=reading.manifest.alarms,
+        log_exports=reading.manifest.log_exports,
+    )
+    return replace(
+        planned,
+        stack=None if request.preview else stack_record_to_store(manifest.stack, deploy.state),
+        view=replace(planned.view, takeovers=manifest.takeovers or msgspec.UNSET),
+    )
+
+
+def _plan_change(deploy: ResolvedDeploy) -> DeployPlan:
+    state, remove, warnings = deploy.state, deploy.intent.remove, deploy.warnings
+    replaced = {desired.spec.name for desired in deploy.services}
+    for name, needed in dependents_of_removed_services(set(remove), state) if remove else ():
+        if name not in replaced:
+            warnings += (f"{name} still needs {needed}, which this rollback removes",)
+    return make_deploy_plan(
+        deploy.services, state, tasks=deploy.tasks, remove=remove, warnings=warnings
+    )

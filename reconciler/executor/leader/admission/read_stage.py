@@ -1,0 +1,225 @@
+"""Stage 1 of admission: turn a request of any kind into a DeployIntent."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import assert_never
+
+from msgspec.structs import replace
+
+from reconciler.errors import Conflict, Unprocessable
+from reconciler.executor.leader.admission.authorization import check_manifest_in_caller_project
+from reconciler.executor.leader.admission.change_requests import (
+    AnyDeployRequest,
+    RemovalRequest,
+    RestartRequest,
+    RollbackRequest,
+    ScaleRequest,
+    SourceRollbackRequest,
+)
+from reconciler.executor.leader.admission.declared_secrets import (
+    describe_release_inputs,
+    plan_declared_secrets,
+)
+from reconciler.executor.leader.admission.environments import (
+    check_manual_deploy_includes_all_routed_services,
+    environment_of_request,
+)
+from reconciler.executor.leader.admission.git_reference_values import resolve_git_references
+from reconciler.executor.leader.admission.log_exports import (
+    check_log_export_removable,
+    qualify_log_export_name,
+)
+from reconciler.executor.leader.admission.manifest_checks import raise_if_problems
+from reconciler.executor.leader.admission.projects import check_project
+from reconciler.executor.leader.admission.rollbacks import (
+    read_service_rollback,
+    read_source_rollback,
+    require_live_service,
+)
+from reconciler.executor.leader.admission.shared_forward_auth import share_production_auth_services
+from reconciler.executor.leader.admission.stack_identity import (
+    build_stack_record,
+    takeover_warnings,
+)
+from reconciler.executor.leader.admission.stage_types import (
+    AdmissionDependencies,
+    DeployIntent,
+    SubmittedManifest,
+)
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Service, Task
+from reconciler.language.environment import rewrite_for_environment
+from reconciler.language.preview_rewriting import rewrite_for_preview
+from reconciler.language.project_rewriting import project_build_secret_problems, rewrite_for_project
+from reconciler.language.read import ManifestReadResult
+from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
+from reconciler.language.spec import LOG_EXPORT_PREFIX
+from reconciler.plan.deploy_plan import dependents_of_removed_services
+from reconciler.plan.diff import MANUAL_OWNER, DesiredService, latest_secret_versions
+from reconciler.plan.releases.rolled_back import keep_rolled_back_secrets_out
+
+MAX_DEPENDENCIES_IN_ERROR = 5
+"""The maximum number of blocking dependencies listed in an error."""
+
+
+async def read(
+    request: AnyDeployRequest, state: State, dependencies: AdmissionDependencies
+) -> DeployIntent:
+    """Return what a request wants to run. Raises a MillError (4xx) if the request is invalid."""
+    match request:
+        case DeployRequest():
+            return await _read_manifest(request, state, dependencies)
+        case ScaleRequest():
+            return _read_scale(request, state)
+        case RestartRequest():
+            return _read_restart(request, state)
+        case RollbackRequest():
+            return read_service_rollback(request, state)
+        case SourceRollbackRequest():
+            return read_source_rollback(request, state)
+        case RemovalRequest():
+            return _read_removal(request, state)
+        case _:
+            assert_never(request)
+
+
+async def parse_manifest(
+    request: DeployRequest, dependencies: AdmissionDependencies
+) -> ManifestReadResult:
+    """Parse a request's manifest, valid or not. The result is cached."""
+    return await dependencies.parser_pool.parse_manifest(
+        request.files, request.variables, request.origin.source or request.origin.token
+    )
+
+
+async def _read_manifest(
+    sent: DeployRequest, state: State, dependencies: AdmissionDependencies
+) -> DeployIntent:
+    original = await parse_manifest(sent, dependencies)
+    request, warnings = resolve_git_references(original, state, sent)
+    if original.git_references:
+        original = await parse_manifest(request, dependencies)
+    original.require_valid()
+    check_manifest_in_caller_project(original, request)
+    production = await _rename_for_project(original, state, request)
+    reading = await _rename_for_environment_or_preview(production, state, request)
+    stack = build_stack_record(reading, request)
+    takeovers = takeover_warnings(stack, state) if request.preview is None else ()
+    # This must precede the secrets, which would be generated under their new names.
+    project_warnings = check_project(original, reading, stack, state, request)
+    unseal = dependencies.unseal
+    secrets = plan_declared_secrets(reading, state, request, unseal, dependencies.sealer)
+    inputs = describe_release_inputs(reading, state, sent, unseal)
+    return DeployIntent(
+        request.origin,
+        SubmittedManifest(request, reading, production.manifest, stack, takeovers, inputs),
+        secrets=secrets,
+        warnings=(*takeovers, *project_warnings, *warnings),
+    )
+
+
+async def _rename_for_project(
+    original: ManifestReadResult, state: State, request: DeployRequest
+) -> ManifestReadResult:
+    project = original.project.name
+    if not project:
+        return original
+    raise_if_problems(project_build_secret_problems(original))
+    # Rewrites run in a thread: in unusual text, replacing hosts takes seconds.
+    rewritten = await asyncio.to_thread(rewrite_for_project, original)
+    return share_production_auth_services(original.manifest, rewritten, state, request, project)
+
+
+async def _rename_for_environment_or_preview(
+    reading: ManifestReadResult, state: State, request: DeployRequest
+) -> ManifestReadResult:
+    if environment := environment_of_request(state, request):
+        rewritten, problems = await asyncio.to_thread(rewrite_for_environment, reading, environment)
+        raise_if_problems(problems)
+        reading = share_production_auth_services(
+            reading.manifest, rewritten, state, request, environment.name
+        )
+        if request.environment_source:
+            check_manual_deploy_includes_all_routed_services(reading.manifest, state, environment)
+    if request.preview is not None:
+        reading, problems, _ = await asyncio.to_thread(
+            rewrite_for_preview, reading, request.preview
+        )
+        raise_if_problems(problems)
+    return reading
+
+
+def _read_scale(request: ScaleRequest, state: State) -> DeployIntent:
+    replicas = request.replicas
+    if not 0 <= replicas <= MAX_REPLICAS:
+        raise Unprocessable(
+            f"cannot scale {request.name} to {replicas} replicas",
+            hint=f"use a replica count from 0 to {MAX_REPLICAS}",
+        )
+    _, live, spec = require_live_service(state, request.name)
+    if spec.per_node:
+        raise Unprocessable(
+            f"cannot scale {spec.name}: it runs one replica on every node",
+            hint="replace `per_node` with `replicas` in the manifest and deploy it",
+        )
+    if spec.forbids_concurrent_containers and replicas > 1:
+        why = "is a singleton" if spec.singleton else "stores data in a volume"
+        raise Unprocessable(
+            f"{spec.name} {why}, so it cannot have more than one replica",
+            hint=f"run: mill scale {spec.name}=1, or {spec.name}=0 to stop it",
+        )
+    if spec.hostname and replicas > 1:
+        raise Unprocessable(
+            f"{spec.name} has the fixed hostname {spec.hostname}, so it cannot "
+            "have more than one replica",
+            hint="remove `hostname` from the manifest, so that each replica gets its own",
+        )
+    desired = DesiredService(replace(spec, replicas=replicas), live.digest)
+    return DeployIntent(request.origin, services=[desired])
+
+
+def _read_restart(request: RestartRequest, state: State) -> DeployIntent:
+    services = []
+    for name in request.names:
+        _, live, spec = require_live_service(state, name)
+        pins = keep_rolled_back_secrets_out(state, name, latest_secret_versions(spec, state))
+        services.append(DesiredService(spec, live.digest, pins, restart=True))
+    return DeployIntent(request.origin, services=services)
+
+
+def _read_removal(request: RemovalRequest, state: State) -> DeployIntent:
+    """Raise Conflict if another workload depends on a name, or a source would recreate it."""
+    names = [qualify_log_export_name(name, state) for name in request.names]
+    for name in names:
+        alarm = state.alarms.get(name)
+        if name.startswith(LOG_EXPORT_PREFIX):
+            check_log_export_removable(name, state, request.origin)
+        elif alarm is None:
+            _check_removable(state.tasks.get(name) or require_live_service(state, name)[0])
+        elif alarm.owner != MANUAL_OWNER:
+            raise Conflict(
+                f"cannot delete alarm {name}: it is managed by source {alarm.owner}",
+                hint="remove it from the repository",
+            )
+    dependencies = dependents_of_removed_services(set(names), state)
+    if dependencies:
+        raise Conflict(
+            "; ".join(
+                f"{name} depends on {other}"
+                for name, other in dependencies[:MAX_DEPENDENCIES_IN_ERROR]
+            ),
+            hint="delete both, or remove the dependency and deploy that change first",
+        )
+    return DeployIntent(request.origin, remove=names)
+
+
+def _check_removable(service: Service | Task) -> None:
+    if service.owner != MANUAL_OWNER:
+        raise Conflict(
+            f"cannot delete {service.name}: it is managed by source {service.owner}, "
+            "which would recreate it",
+            hint="remove it from the repository; to stop it until then: "
+            f"mill scale {service.name}=0",
+        )

@@ -1,0 +1,174 @@
+"""Stage 3 of admission: look up images, ports and certificates, which are outside the state."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeVar
+
+from reconciler.executor.leader.admission.declared_secrets import changed_route_secret_problems
+from reconciler.executor.leader.admission.environments import (
+    environment_of_request,
+    omitted_from_environment_warnings,
+)
+from reconciler.executor.leader.admission.image_promotion import find_promoted_images
+from reconciler.executor.leader.admission.image_resolver import (
+    UnsealSecret,
+    live_revision_image_digest,
+    moved_tag_warnings,
+    resolve_images,
+)
+from reconciler.executor.leader.admission.log_exports import list_log_export_warnings
+from reconciler.executor.leader.admission.manifest_checks import (
+    missing_certificate_warnings,
+    raise_if_problems,
+    route_auth_secret_problems,
+    route_certificate_problems,
+    unresolved_image_problems,
+)
+from reconciler.executor.leader.admission.production_host_warnings import production_host_warnings
+from reconciler.executor.leader.admission.rebuild_decisions import (
+    choose_images_to_rebuild_or_reuse,
+    outdated_image_reuse_warnings,
+)
+from reconciler.executor.leader.admission.shared_forward_auth import shared_auth_service_warnings
+from reconciler.executor.leader.admission.stage_types import (
+    AdmissionDependencies,
+    AuthorizedDeploy,
+    ResolvedDeploy,
+    SubmittedManifest,
+)
+from reconciler.fsm.state import State
+from reconciler.language.spec import Workload
+from reconciler.plan.cpu_origin import with_cpu_origin
+from reconciler.plan.declared_secrets import (
+    images_to_rebuild_for_changed_secrets,
+    with_declared_secret_versions,
+)
+from reconciler.plan.diff import (
+    DesiredService,
+    new_seccomp_profile_warning,
+    with_default_seccomp_profile,
+)
+from reconciler.plan.tasks import DesiredTask
+from reconciler.plan.volumes import data_hidden_by_new_volume_warnings, unpersisted_data_warnings
+
+_Spec = TypeVar("_Spec", bound=Workload)
+
+
+async def resolve(
+    deploy: AuthorizedDeploy,
+    dependencies: AdmissionDependencies,
+    built_digests: Mapping[str, str],
+    *,
+    inspect_images: bool,
+) -> ResolvedDeploy:
+    """Choose each workload's image. Raises a MillError (4xx) for an unusable image, port or route.
+
+    With `inspect_images`, also read the `VOLUME` declarations of images that do not run yet.
+    """
+    intent, state, warnings = deploy.intent, deploy.state, list(deploy.warnings)
+    if intent.manifest is None:
+        restarted = [desired.spec for desired in intent.services if desired.restart]
+        warnings += await moved_tag_warnings(
+            restarted, state, dependencies.resolve, dependencies.unseal
+        )
+        return ResolvedDeploy(intent, state, tuple(warnings), intent.services, intent.tasks)
+    manifest, declared = intent.manifest, intent.manifest.reading.manifest
+    unseal = None if manifest.request.is_untrusted else dependencies.unseal
+    ingress_warnings = _check_ingress(manifest, deploy, dependencies)
+    digests, image_warnings = await _choose_images(manifest, deploy, dependencies, built_digests)
+    images = dependencies.image_volumes
+    volumes = await images.volumes_by_service(
+        declared.services, digests, state, unseal, read=inspect_images
+    )
+    warnings += _list_rewriting_warnings(manifest, state, dependencies.unseal)
+    warnings += image_warnings + ingress_warnings
+    for spec in declared.services:
+        warnings += unpersisted_data_warnings(spec, volumes.get(spec.name, ()), state)
+    running = images.running_image_volumes(state)
+    for spec in declared.services:
+        directories = running.get(live_revision_image_digest(state, spec.name), ())
+        warnings += data_hidden_by_new_volume_warnings(spec, directories, state)
+    services = [
+        DesiredService(_with_defaults(spec, digests, state), digests[spec.name])
+        for spec in declared.services
+    ]
+    services = with_declared_secret_versions(services, intent.secrets, state)
+    tasks = [
+        DesiredTask(_with_defaults(task, digests, state), digests[task.name])
+        for task in declared.tasks
+    ]
+    for workload in (*(item.spec for item in services), *(item.spec for item in tasks)):
+        warnings += filter(None, [new_seccomp_profile_warning(workload, state)])
+    warnings += list_log_export_warnings(declared, state)
+    return ResolvedDeploy(intent, state, tuple(warnings), services, tasks)
+
+
+def _with_defaults(spec: _Spec, digests: Mapping[str, str], state: State) -> _Spec:
+    return with_cpu_origin(with_default_seccomp_profile(spec, digests[spec.name], state), state)
+
+
+def _check_ingress(
+    manifest: SubmittedManifest, deploy: AuthorizedDeploy, dependencies: AdmissionDependencies
+) -> list[str]:
+    """Raise for a port in use, or an unusable certificate or password list. Return warnings."""
+    reading, state = manifest.reading, deploy.state
+    unseal, now_ms = dependencies.unseal, dependencies.now_ms()
+    warnings = list(dependencies.port_checker.check(reading.manifest.services, state))
+    warnings += missing_certificate_warnings(reading, state)
+    if manifest.request.is_untrusted:
+        return warnings
+    cert_problems, cert_warnings = route_certificate_problems(reading, state, unseal, now_ms)
+    auth_problems, auth_warnings = route_auth_secret_problems(reading, state, unseal)
+    raise_if_problems(
+        changed_route_secret_problems(reading, deploy.intent.secrets, state, unseal, now_ms)
+        or [*cert_problems, *auth_problems]
+    )
+    return [*warnings, *cert_warnings, *auth_warnings]
+
+
+async def _choose_images(
+    manifest: SubmittedManifest,
+    deploy: AuthorizedDeploy,
+    dependencies: AdmissionDependencies,
+    built_digests: Mapping[str, str],
+) -> tuple[dict[str, str], list[str]]:
+    """Return the image digest of each workload, and warnings."""
+    specs, state, request = deploy.intent.specs, deploy.state, manifest.request
+    lookup, unseal, origin = dependencies.resolve, dependencies.unseal, request.origin
+    promoted = find_promoted_images(specs, state, origin)
+    unpromoted = [spec for spec in specs if spec.name not in promoted.digests]
+    resolved = await resolve_images(
+        unpromoted, state, lookup, None if request.is_untrusted else unseal
+    )
+    digests = (
+        resolved.digests
+        | promoted.digests
+        | choose_images_to_rebuild_or_reuse(unpromoted, state, origin)
+        | images_to_rebuild_for_changed_secrets(unpromoted, deploy.intent.secrets)
+        | {spec.name: built_digests[spec.image] for spec in specs if spec.image in built_digests}
+    )
+    warnings = [*promoted.warnings, *resolved.warnings]
+    if request.is_untrusted:
+        for failure in resolved.unresolved:
+            digests.setdefault(failure.service, "")
+            warnings.append(f"cannot resolve image {failure.image}: {failure.reason}")
+        return digests, warnings
+    raise_if_problems(unresolved_image_problems(manifest.reading, resolved.unresolved))
+    if origin.kind == "manual":
+        warnings += await moved_tag_warnings(specs, state, lookup, unseal)
+    reused = [spec for spec in unpromoted if spec.image not in built_digests]
+    warnings += await outdated_image_reuse_warnings(reused, digests, state, origin, lookup, unseal)
+    return digests, warnings
+
+
+def _list_rewriting_warnings(
+    manifest: SubmittedManifest, state: State, unseal: UnsealSecret
+) -> list[str]:
+    """Return what the rewrite for a preview or an environment has omitted or left as it was."""
+    request, original, rewritten = manifest.request, manifest.production, manifest.reading.manifest
+    warnings = production_host_warnings(original, rewritten, state, request, unseal)
+    if environment := environment_of_request(state, request):
+        warnings += omitted_from_environment_warnings(original, state, environment)
+        warnings += shared_auth_service_warnings(rewritten, state, environment.name)
+    return warnings

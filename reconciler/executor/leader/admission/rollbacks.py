@@ -1,0 +1,242 @@
+"""Read a rollback request: choose the version to deploy again, and describe it."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from reconciler.errors import Conflict, NotFound, Unprocessable
+from reconciler.executor.leader.admission.change_requests import (
+    RollbackRequest,
+    SourceRollbackRequest,
+)
+from reconciler.executor.leader.admission.stage_types import DeployIntent
+from reconciler.fsm.declared_secrets import state_with_secret_changes
+from reconciler.fsm.node_versions import check_all_nodes_support_format
+from reconciler.fsm.source_deploy_holds import HOLDS_FORMAT, describe_commit
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger, Revision, Service, SourceDeployHold
+from reconciler.language.spec import ServiceSpec
+from reconciler.plan.declared_secrets import (
+    plan_secret_rollback,
+    secret_versions_for_service_rollback,
+    with_declared_secret_versions,
+)
+from reconciler.plan.diff import DesiredService
+from reconciler.plan.releases.history import RELEASES_FORMAT, find_release_history
+from reconciler.plan.releases.rollback_targets import (
+    check_live_release,
+    find_service_rollback_target,
+)
+from reconciler.plan.releases.running import find_commit_of_revision
+from reconciler.plan.rollback import plan_commit_rollback
+from reconciler.versioned_structs import DataFormatRequirement
+
+_SHORT_DIGEST_CHARS = 12
+"""The length of a digest as shown to users."""
+
+
+def read_service_rollback(request: RollbackRequest, state: State) -> DeployIntent:
+    """Choose the revisions to roll services back to.
+
+    Raises NotFound for an unknown service, and Conflict if a revision is no longer available or is
+    not the expected one.
+    """
+    name, to, expected_to, hold = request.name, request.to, request.expected_to, request.hold
+    if expected_to is not None:
+        target, _ = find_service_rollback_target(state, require_live_service(state, name)[0], to)
+        if target.number != expected_to:
+            raise Conflict(
+                f"cannot roll back {name} to revision {expected_to}: the service has changed, "
+                f"and a rollback now goes to revision {target.number}",
+                hint="review the service again",
+            )
+    names = sorted({name, *request.also})
+    if to is not None and len(names) > 1:
+        raise Unprocessable(
+            "cannot roll back: a revision number applies to one service only",
+            hint="for a commit, run: mill git rollback SOURCE --to COMMIT",
+        )
+    desired_services, subjects, warnings = zip(
+        *(_rollback_desired_state(state, service_name, to) for service_name in names),
+        strict=True,
+    )
+    origin = replace(
+        request.origin,
+        subject=subjects[0]
+        if len(names) == 1
+        else "; ".join(
+            f"{service_name}: {subject}"
+            for service_name, subject in zip(names, subjects, strict=True)
+        ),
+    )
+    sources = sorted(
+        {state.services[service_name].owner for service_name in names} & state.sources.keys()
+    )
+    if hold and len(sources) != 1:
+        raise Unprocessable(
+            f"cannot use --hold: the services belong to {' and '.join(sources) or 'no source'}",
+            hint="omit --hold, or name the services of one source",
+        )
+    notes = [
+        _format_hold_notice(source)
+        if hold or state.sources[source].hold
+        else f"the next commit to {source} that changes a rolled-back service will replace "
+        f"this rollback; use --hold to prevent that, or run: mill git suspend {source}"
+        for source in sources
+    ]
+    return DeployIntent(
+        origin,
+        services=desired_services,
+        hold=_build_hold(state, sources[0], origin, request.reason) if hold else None,
+        warnings=(*filter(None, warnings), *notes),
+    )
+
+
+def read_source_rollback(request: SourceRollbackRequest, state: State) -> DeployIntent:
+    """Choose the release to roll a git source back to.
+
+    Raises Conflict if the expected release is no longer the live one.
+    """
+    name = request.name
+    source = state.sources.get(name)
+    if source is None:
+        raise NotFound(f"source {name} not found", hint="list them with: mill git list")
+    check_live_release(state, name, request.expected_release, f"cannot roll back {name}")
+    rollback_plan = plan_commit_rollback(state, source, request.commit)
+    release, history = rollback_plan.target, find_release_history(state, name)
+    is_newest = release.id == next(reversed(history.releases))
+    if source.hold is not None and release.commit == source.head and is_newest:
+        raise Conflict(
+            f"cannot roll back to the newest commit: {source.head[:7]} is the head of "
+            f"{source.branch}",
+            hint=f"to deploy it again, run: mill git resume {name}",
+        )
+    for service, revision in rollback_plan.revisions.items():
+        _check_pinned_secrets_exist(service, revision, state, versions=False)
+    target = describe_commit(release.deploy.origin)
+    if history.live and history.live.commit == release.commit and history.live != release:
+        target += f" with its earlier settings (release {release.id})"
+    secrets = plan_secret_rollback(state, name, release.secrets)
+    restored_state = state_with_secret_changes(state, secrets.changes)
+    origin = replace(request.origin, subject=f"{name} back to {target}")
+    return DeployIntent(
+        origin,
+        services=with_declared_secret_versions(
+            rollback_plan.desired_services, secrets, restored_state
+        ),
+        remove=rollback_plan.remove,
+        secrets=secrets,
+        hold=replace(
+            _build_hold(state, name, origin, request.reason),
+            commit=release.commit,
+            release=release.id if state.all_nodes_support_format(RELEASES_FORMAT) else "",
+        ),
+        error_if_unchanged=Conflict(
+            f"nothing to roll back: the services of {name} already match {target}",
+            hint="; ".join(rollback_plan.warnings) or "choose another commit with --to",
+        ),
+        warnings=(
+            f"rolling {name} back to {target}",
+            *rollback_plan.warnings,
+            _format_hold_notice(name),
+        ),
+    )
+
+
+def require_live_service(state: State, name: str) -> tuple[Service, Revision, ServiceSpec]:
+    revision = state.live_revision(name)
+    if revision is None:
+        raise NotFound(f"service {name} not found", hint="list services with: mill services")
+    return state.services[name], revision, state.specs[revision.spec_hash]
+
+
+def _check_pinned_secrets_exist(
+    name: str, target: Revision, state: State, *, versions: bool
+) -> None:
+    """Raise Conflict if a secret that a revision uses has been deleted or, with `versions`, if the
+    version that it used is gone.
+    """
+    for pin in target.secrets:
+        secret = state.secrets.get(pin.name)
+        if secret is None or (versions and all(v.version != pin.version for v in secret.versions)):
+            raise Conflict(
+                f"revision {target.number} of {name} used version {pin.version} of "
+                f"secret {pin.name}, which no longer exists",
+                hint="deploy the manifest instead, which uses the latest secrets",
+            )
+
+
+def _rollback_desired_state(
+    state: State, name: str, to: int | None
+) -> tuple[DesiredService, str, str]:
+    """Return an earlier revision to deploy, a description of the step, and a warning or "".
+
+    It gets the newest secrets, because other systems no longer accept older ones, unless the
+    secrets are the only difference.
+    """
+    service, live, running = require_live_service(state, name)
+    target, spec = find_service_rollback_target(state, service, to)
+    only_secrets_differ = (
+        target.digest == live.digest and replace(spec, replicas=running.replicas) == running
+    )
+    _check_pinned_secrets_exist(name, target, state, versions=only_secrets_differ)
+    pins = (
+        target.secrets
+        if only_secrets_differ
+        else secret_versions_for_service_rollback(spec, target, state)
+    )
+    newer = [pin.name for pin in pins if pin not in target.secrets]
+    warning = (
+        (
+            f"{name} will use the latest version of secret {' and '.join(newer)}, not the "
+            f"version from revision {target.number}"
+        )
+        if newer
+        else ""
+    )
+    subject = describe_rollback(state, live, target)
+    if commit := find_commit_of_revision(state, service, target):
+        subject = f"back to {describe_commit(commit)}, {subject}"
+    return DesiredService(spec, target.digest, secrets=pins), subject, warning
+
+
+def _build_hold(state: State, source: str, origin: DeployTrigger, reason: str) -> SourceDeployHold:
+    check_all_nodes_support_format(DataFormatRequirement(HOLDS_FORMAT, "holding a source"), state)
+    if source in state.previewed:
+        raise Unprocessable(
+            f"cannot pause (hold) the deploys of {source}: it is a preview",
+            hint="push a fix to its branch, or roll back without --hold",
+        )
+    return SourceDeployHold(
+        source=source,
+        by=origin.author or origin.token,
+        reason=reason,
+        replaced=state.sources[source].applied,
+    )
+
+
+def _format_hold_notice(source: str) -> str:
+    return (
+        f"after this rollback, source {source} is held: revert the commit, or push a fix and "
+        "resume the source"
+    )
+
+
+def describe_rollback(state: State, live: Revision, target: Revision) -> str:
+    """Describe a rollback for the deploy's record, such as `v2 → v1 (revision 2 → 1)`."""
+    old = _tag_or_short_digest(state.spec_of_revision(live).image, live.digest)
+    new = _tag_or_short_digest(state.spec_of_revision(target).image, target.digest)
+    if old == new:
+        old, new = _short_digest(live.digest), _short_digest(target.digest)
+    numbers = f"revision {live.number} → {target.number}"
+    return f"{old} → {new} ({numbers})" if old != new else f"{numbers}, the same image"
+
+
+def _tag_or_short_digest(image: str, digest: str) -> str:
+    """Return the image's tag, or its short digest if it has no tag."""
+    name_and_tag = image.partition("@")[0].rpartition("/")[2]
+    return name_and_tag.partition(":")[2] or _short_digest(digest)
+
+
+def _short_digest(digest: str) -> str:
+    return digest.partition(":")[2][:_SHORT_DIGEST_CHARS]

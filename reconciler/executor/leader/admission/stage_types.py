@@ -1,0 +1,106 @@
+"""The structs that the stages of admission take and return, in the order of the stages."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from reconciler.errors import Conflict
+from reconciler.executor.leader.admission.image_resolver import (
+    ImageVolumeCache,
+    ResolveDigest,
+    UnsealSecret,
+)
+from reconciler.executor.leader.admission.manifest_checks import HostPortChecker
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.secret_encryption import SecretEncryptor
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger, ReleaseInputs, SourceDeployHold, StackRecord
+from reconciler.language.read import ManifestReadResult
+from reconciler.language.spec import Manifest, ServiceSpec, TaskSpec
+from reconciler.plan.declared_secrets import DeclaredSecretsPlan
+from reconciler.plan.deploy_plan import DeployPlan
+from reconciler.plan.diff import DesiredService
+from reconciler.plan.tasks import DesiredTask
+from reconciler.util.clock import RealClock
+
+if TYPE_CHECKING:
+    from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
+
+
+class AdmissionDependencies(msgspec.Struct, frozen=True):
+    """Everything outside the state that the stages use. `read_state` is a linearizable read."""
+
+    read_state: Callable[[], Awaitable[State]]
+    parser_pool: ParserPool
+    resolve: ResolveDigest
+    unseal: UnsealSecret
+    port_checker: HostPortChecker = msgspec.field(default_factory=HostPortChecker)
+    now_ms: Callable[[], int] = RealClock().wall_ms
+    image_volumes: ImageVolumeCache = msgspec.field(default_factory=ImageVolumeCache)
+    sealer: SecretEncryptor | None = None
+
+
+class SubmittedManifest(msgspec.Struct, frozen=True):
+    """A valid manifest with the cluster's names, and its request with the git references set.
+
+    `production` has the names of its project, before a preview or an environment renamed them.
+    """
+
+    request: DeployRequest
+    reading: ManifestReadResult
+    production: Manifest
+    stack: StackRecord
+    takeovers: tuple[str, ...]
+    inputs: ReleaseInputs | None
+
+
+class DeployIntent(msgspec.Struct, frozen=True):
+    """The result of `read`: what a request of any kind wants to run.
+
+    A request has either a `manifest`, or `services` and `tasks` whose images are known. With
+    `error_if_unchanged`, a deploy that changes nothing fails. The plan sets `hold.services`.
+    """
+
+    origin: DeployTrigger
+    manifest: SubmittedManifest | None = None
+    services: Sequence[DesiredService] = ()
+    tasks: Sequence[DesiredTask] = ()
+    remove: Sequence[str] = ()
+    secrets: DeclaredSecretsPlan = DeclaredSecretsPlan()
+    hold: SourceDeployHold | None = None
+    error_if_unchanged: Conflict | None = None
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def specs(self) -> list[ServiceSpec | TaskSpec]:
+        """The services and then the tasks, with or without a manifest."""
+        if self.manifest is not None:
+            declared = self.manifest.reading.manifest
+            return [*declared.services, *declared.tasks]
+        return [*(item.spec for item in self.services), *(item.spec for item in self.tasks)]
+
+
+class AuthorizedDeploy(msgspec.Struct, frozen=True):
+    """The result of `authorize`. `state` includes the deploy's changes to secrets."""
+
+    intent: DeployIntent
+    state: State
+    warnings: tuple[str, ...]
+
+
+class ResolvedDeploy(AuthorizedDeploy, frozen=True):
+    """The result of `resolve`. The digest of an image that must be built first is ""."""
+
+    services: Sequence[DesiredService]
+    tasks: Sequence[DesiredTask]
+
+
+class PlannedDeploy(msgspec.Struct, frozen=True):
+    """The result of `plan`. `state` includes the deploy's changes to secrets."""
+
+    intent: DeployIntent
+    state: State
+    plan: DeployPlan
