@@ -34,6 +34,7 @@ from reconciler.alarms.notifications import (
     is_alarm_silenced,
 )
 from reconciler.errors import MillError, NotFound
+from reconciler.fsm.cluster_restore import is_paused_by_restore
 from reconciler.fsm.commands import RecordSentNotifications
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import SentNotification
@@ -111,6 +112,7 @@ class AlarmNotifier(msgspec.Struct):
                     for name, target in state.alarms.items()
                     for channel in (*NOTIFICATION_CHANNELS, "heartbeat")
                     if channel in target.spec.secret_names_by_attribute
+                    and not is_paused_by_restore(state)
                 }
                 if receivers:
                     with contain("", ""):

@@ -18,6 +18,7 @@ from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.internal_rules import evaluate_internal_alarms
 from reconciler.alarms.log_export_rules import evaluate_log_export_alarms
 from reconciler.alarms.machine_rules import evaluate_machine_alarms, evaluate_node_alarms
+from reconciler.alarms.restore_rules import evaluate_restore_alarms
 from reconciler.alarms.service_rules import evaluate_secret_alarms, evaluate_service_alarms
 from reconciler.alarms.source_rules import evaluate_git_source_alarms
 from reconciler.alarms.stalled_operation_rules import evaluate_stalled_operation_alarms
@@ -55,6 +56,7 @@ RULES: Mapping[str, Callable[[RuleContext], Iterable[Alarm]]] = {
     "secrets": lambda c: evaluate_secret_alarms(c.state),
     "sources": lambda c: evaluate_git_source_alarms(c.state, c.now_ms),
     "stalls": lambda c: evaluate_stalled_operation_alarms(c.state, c.now_ms),
+    "restore": lambda c: evaluate_restore_alarms(c.state),
     "backups": lambda c: evaluate_backup_alarms(c.state, c.observed, c.now_ms),
     "volumes": lambda c: evaluate_volume_alarms(c.state, c.observed, c.now_ms),
     "data": lambda c: evaluate_ephemeral_data_alarms(c.state, c.observed),

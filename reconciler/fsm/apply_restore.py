@@ -1,4 +1,4 @@
-"""Apply the command that restores a cluster backup."""
+"""Apply the commands that restore a cluster backup."""
 
 from __future__ import annotations
 
@@ -7,11 +7,16 @@ from msgspec.structs import replace
 from reconciler.errors import Unprocessable
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_helpers import CommandRejectedError, copy_mapping_without_keys, emit_event
-from reconciler.fsm.apply_images import _without_tag
-from reconciler.fsm.backup_contents import backup_digest, decode_backup_contents
-from reconciler.fsm.deploy_receipts import merge_restored_receipts
+from reconciler.fsm.apply_sources import record_source_poll
+from reconciler.fsm.backup_contents import (
+    BackupContents,
+    backup_digest,
+    decode_backup_contents,
+    is_suspended_only_by_restore,
+    merge_backup_contents,
+)
+from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.events import ClusterEventData
-from reconciler.fsm.images import PushedImage
 from reconciler.fsm.images_by_commit import record_images_of_applied_commit
 from reconciler.fsm.secret_encryption import is_age_key_secret_name
 from reconciler.fsm.state import State
@@ -21,6 +26,7 @@ MAX_BACKUP_CHUNKS = 4096
 """The maximum number of chunks, each one log entry. It limits what an unfinished restore adds to
 every snapshot.
 """
+FIRST_FORMAT_WITH_ALARMS_IN_BACKUPS = 10
 
 
 def restore_conflict_reason(state: State) -> str:
@@ -36,18 +42,6 @@ def restore_conflict_reason(state: State) -> str:
             return f"the cluster already has {kind} {min(records)}"
     running = state.oldest_running_deploy()
     return f"deploy {running.id} is running" if running else ""
-
-
-def _merge_restored_images(
-    state: State, restored: dict[str, PushedImage]
-) -> dict[str, PushedImage]:
-    """Merge a backup's images, which no node has yet, with the cluster's. A tag that was pushed to
-    this cluster wins.
-    """
-    images = {digest: image for digest, image in restored.items() if digest not in state.images}
-    for name in (name for image in state.images.values() for name in image.names if name.tag):
-        images = {digest: _without_tag(image, name) for digest, image in images.items()}
-    return images | state.images
 
 
 def restore_state(state: State, command: c.RestoreState) -> State:
@@ -88,28 +82,12 @@ def restore_state(state: State, command: c.RestoreState) -> State:
         raise  # as for any entry that a newer version wrote
     except Unprocessable as error:
         raise CommandRejectedError(error.what, error.hint) from None
-    # A store that a user configured for this cluster takes precedence over the backup's.
-    store = state.store or backup.store
-    state = replace(
-        state,
-        spec_parts=copy_mapping_without_keys(state.spec_parts, command.sha256),
-        services=backup.services,
-        specs=backup.specs,
-        secrets=backup.secrets,
-        next_vip=backup.next_vip,
-        store=store,
-        images=_merge_restored_images(state, backup.images) if store else state.images,
-        backups=backup.backups | state.backups,
-        tasks=backup.tasks,
-        task_specs=backup.task_specs,
-        certificates=backup.certificates | state.certificates,
-        previews=backup.previews,
-        repositories=backup.repositories | state.repositories,
-        receipts=merge_restored_receipts(backup.receipts, state.receipts),
-        sources={
-            name: replace(source, since_ms=state.time_ms) for name, source in backup.sources.items()
-        },
-    )
+    state = replace(state, spec_parts=copy_mapping_without_keys(state.spec_parts, command.sha256))
+    if command.restore is not None and command.restore.is_rebuild:
+        state = replace(state, store=None)  # the store that supplied the backup has the volumes
+    state = merge_backup_contents(state, backup)
+    if command.restore is not None:
+        state = _pause_restored_cluster(state, backup, command.restore)
     for name in sorted(state.sources):  # a backup has no records for image promotion
         state = record_images_of_applied_commit(state, name)
     return emit_event(
@@ -120,4 +98,42 @@ def restore_state(state: State, command: c.RestoreState) -> State:
             subject=backup.cluster,
             message=f"as it was at index {backup.index}",
         ),
+    )
+
+
+def _pause_restored_cluster(state: State, backup: BackupContents, restore: ClusterRestore) -> State:
+    state = replace(state, restore=replace(restore, loaded_ms=state.time_ms))
+    if backup.format >= FIRST_FORMAT_WITH_ALARMS_IN_BACKUPS:
+        return state
+    # Deploying the applied commit again, once the source is resumed, brings back its alarms and
+    # log exports. That commit has already passed the gates.
+    sources = {
+        name: replace(source, redeploy_index=state.index) if source.applied else source
+        for name, source in state.sources.items()
+    }
+    return replace(state, sources=sources)
+
+
+def finish_restore(state: State, command: c.FinishRestore) -> State:
+    """End the pause of a restored cluster, and resume the sources that the original ran.
+
+    A drill only records its end, and stays paused.
+    """
+    restore = state.restore
+    if restore is None or restore.finished_ms:
+        raise CommandRejectedError("cannot finish the restore: no restore is in progress")
+    finished = replace(
+        restore, finished_ms=state.time_ms, recovered_ms=restore.recovered_ms or state.time_ms
+    )
+    if state.drill:
+        return replace(state, restore=finished)
+    for _, source in sorted(state.sources.items()):
+        if is_suspended_only_by_restore(state, source):
+            state = record_source_poll(
+                state, c.RecordSourcePoll(name=source.name, status="waiting")
+            )
+    return emit_event(
+        replace(state, restore=finished),
+        "",
+        ClusterEventData(kind="restore_finished", subject=restore.cluster, by=command.by),
     )

@@ -250,6 +250,8 @@ NOTES: dict[str, str] = {
     "certificate_issued": "a certificate was issued for a host, and every node serves it",
     "certificate_failed": "a certificate order failed and will be retried; `message`: the reason",
     "cluster_restored": "a backup was restored into an empty cluster",
+    "restore_finished": "a restored cluster resumed its alarms, log exports, certificate renewal "
+    "and sources",
 }
 """Every kind of `Note` and its meaning; a public contract, listed in docs/reference/api.md.
 The log stores a kind as a string, so that an older node can read the kinds of a newer one.

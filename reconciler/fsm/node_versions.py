@@ -121,9 +121,9 @@ def required_format_of_command(command: AnyCommand, state: State) -> DataFormatR
             )
         case RestoreState() if command.part == command.parts - 1:
             return min_data_format_version_for(
-                decode_backup_contents(_join_chunks(command.sha256, command, state))
+                (command, decode_backup_contents(_join_chunks(command.sha256, command, state)))
             )
-        case StoreSpec() | RestoreState():
+        case StoreSpec():
             return BASE_REQUIREMENT
         case _:
             return min_data_format_version_for(command)

@@ -130,6 +130,11 @@ class AlarmKind(StrEnum):
     BACKUP = "backup", AlarmTraits(
         "a backup failed or is overdue, or no backup location is set", "/volumes#{}"
     )
+    RESTORE = "restore", AlarmTraits(
+        "the cluster was restored from a backup, and is paused until that restore is finished",
+        "/volumes",
+        names_change=True,
+    )
     VOLUME = "volume", AlarmTraits("a volume is nearly full, or could not be moved", "/volumes#{}")
     DATA = "data", AlarmTraits(
         "an image stores data outside any volume, so a new container starts without that data",

@@ -10,6 +10,7 @@ import structlog
 
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.rpc.messages import LogExportReport
+from reconciler.fsm.cluster_restore import is_paused_by_restore
 from reconciler.fsm.state import State
 from reconciler.language.spec import LogExportSpec
 from reconciler.log_export.cursors import load_progress
@@ -63,6 +64,8 @@ class LogExportSupervisor:
     async def reconcile(self) -> None:
         """Make the exporters match the state, and let each of them look for new lines."""
         state = self._get_state()
+        if is_paused_by_restore(state):
+            return
         for name in sorted({*self._saved_indexes, *state.log_exports}):
             with contain("log export", name):
                 if state.index < self._saved_indexes.get(name, 0):

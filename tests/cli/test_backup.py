@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.api.cluster import ApiTestCluster, complete_deploy, upgrade_node_format
+from tests.api.cluster import ApiTestCluster, complete_deploy
 from tests.api.conftest import empty_cluster, fast_key_derivation
 from tests.cli.conftest import CliRunner
 
@@ -35,9 +35,6 @@ async def test_backup_is_written_and_restores_only_into_an_empty_cluster(
     )
     assert nonempty_restore.code == 6
     assert "service web" in nonempty_restore.err
-    await upgrade_node_format(
-        empty_cluster.nodes[0].ledger
-    )  # a node with the first data format cannot read receipts
     mill.address = empty_cluster.nodes[0].url
     mill.write("pass", PASSPHRASE.decode())
     restored = await mill.run_async("restore", str(file), "--passphrase-file", "pass")
@@ -47,6 +44,13 @@ async def test_backup_is_written_and_restores_only_into_an_empty_cluster(
         "1 service, 1 secret, 0 sources\n"
     )
     assert (await mill.run_async("secret", "get", "db")).out == "hunter2\n"
+    assert "mill restore --finish" in restored.err
+    assert "mill restore --finish" in (await mill.run_async("status")).out
+    for _ in range(2):
+        assert (await mill.run_async("restore", "--finish")).code == 0
+    assert "restore" not in (await mill.run_async("status")).out
+    mill.address = cluster.nodes[0].url
+    assert (await mill.run_async("restore", "--finish")).code == 6, "it was never restored"
 
 
 async def test_backup_without_a_terminal_uses_the_users_key_file(

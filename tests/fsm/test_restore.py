@@ -83,7 +83,7 @@ def test_restored_state_matches_original_field_by_field() -> None:
 def test_restore_keeps_new_clusters_nodes_tokens_and_ca() -> None:
     before = make_populated_state(
         c.SetClusterCa(EncryptedClusterCa(b"theirs", b"n" * 12, b"sealed")),
-        c.CreateToken(Token(id="t-theirs", sha256="9" * 64)),
+        c.CreateToken(Token(id="t-theirs", sha256="9" * 64, issuer="id", expires_ms=1 << 60)),
         c.DrainNode("node-2"),
     )
     empty = make_cluster(nodes=2).state

@@ -16,6 +16,7 @@ from reconciler.executor.leader.cluster_backup import decrypt_backup, restore_ba
 from reconciler.executor.rpc.messages import StartRequest, decode_request
 from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.executor.storage.git_repository_store import RepositoryStore
+from reconciler.fsm.commands import FinishRestore
 from reconciler.fsm.secret_encryption import KEY_BYTES, decrypt_secret_value
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Secret
@@ -166,6 +167,11 @@ async def test_released_backup_is_restored_completely(
         for name, s in released_state.sources.items()
         if name not in released_state.previewed
     }
+    assert state.restore is not None
+    assert {"tokens", "alarms", "log exports"} <= set(state.restore.lacks)
+    assert all(s.redeploy_index for s in state.sources.values() if s.applied), "for their alarms"
+    await ledger.propose_command(FinishRestore())
+    assert ledger.state.sources == state.sources, "nobody knows whether they were suspended"
     assert state.previews == released_state.previews
     assert {repository.refs for repository in state.repositories.values()} == {
         repository.refs for repository in released_state.repositories.values()

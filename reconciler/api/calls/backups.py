@@ -11,6 +11,7 @@ from reconciler.api.types.volumes import (
     BackupPasswordResponse,
     BackupStoreResponse,
     ClusterRestoreResponse,
+    FinishRestoreResponse,
     SetBackupStoreRequest,
     SetBackupStoreResponse,
 )
@@ -97,6 +98,13 @@ class RestoreClusterFromStore(Call[ClusterRestoreResponse], frozen=True):
     cluster: Annotated[
         str, Query("Name of the cluster to restore; optional if the store has only one")
     ] = ""
+    no_tokens: Annotated[bool, Query("Omit the backup's tokens", is_audited=True)] = False
+
+
+class FinishRestore(Call[FinishRestoreResponse], frozen=True):
+    """Resume the alarms, log exports, certificate renewal and sources of a restored cluster."""
+
+    route = Route("POST", "/v1/restore/finish", role="admin")
 
 
 class BackUpVolume(Stream[ProgressEventData], frozen=True):

@@ -80,6 +80,17 @@ class ClusterRestoreResponse(ApiResponse, frozen=True, kw_only=True):
     sources: tuple[str, ...]
     warnings: tuple[str, ...] = ()
     images_of: tuple[str, ...] = ()
+    tokens: tuple[str, ...] | UnsetType = UNSET
+    """The names of the restored tokens, if there are any."""
+
+
+class FinishRestoreResponse(ApiResponse, frozen=True, kw_only=True):
+    """The API response after finishing the restore of `cluster`, with the sources that stay
+    suspended.
+    """
+
+    cluster: str
+    suspended_sources: tuple[str, ...] = ()
 
 
 # Volumes.

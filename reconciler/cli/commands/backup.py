@@ -1,4 +1,4 @@
-"""`mill backup` and `mill restore`: save a cluster to a passphrase-encrypted file, and load it.
+"""`mill backup`: save a cluster to a passphrase-encrypted file, and read such a file.
 
 If no user can be prompted, as under cron, a key file in the user's config directory replaces the
 passphrase.
@@ -12,23 +12,15 @@ import os
 import secrets
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
-from reconciler.api.calls.backups import (
-    DownloadClusterBackup,
-    RestoreClusterFromFile,
-    RestoreClusterFromStore,
-)
+from reconciler.api.calls.backups import DownloadClusterBackup
 from reconciler.cli import contexts
-from reconciler.cli.api_requests import Reply, run_with_client, send_call
+from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.options import CliSettings, MillCommand, pass_settings
-from reconciler.cli.output import format_bytes, format_count, print_success, sanitize_line, warn
+from reconciler.cli.output import format_bytes, print_success, sanitize_line, warn
 from reconciler.errors import Conflict, Malformed, NotFound
-
-if TYPE_CHECKING:
-    from reconciler.api.types.volumes import ClusterRestoreResponse
 
 BACKUP_FILE_MAGIC = b"mill backup 1\n"
 MAX_BACKUP_BYTES = 64 << 20
@@ -36,7 +28,7 @@ MAX_BACKUP_BYTES = 64 << 20
 MAX_PASSPHRASE_BYTES = 4096
 _HEADER_LENGTH_BYTES = 4
 
-_passphrase_file_option = click.option(
+passphrase_file_option = click.option(
     "--passphrase-file",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
@@ -47,7 +39,7 @@ _passphrase_file_option = click.option(
 
 @click.command("backup", cls=MillCommand)
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@_passphrase_file_option
+@passphrase_file_option
 @click.option(
     "--stale", is_flag=True, help="Back up one node's possibly outdated state, if quorum is lost"
 )
@@ -57,9 +49,9 @@ def back_up_cluster(
 ) -> None:
     """Save the cluster's configuration to an encrypted file.
 
-    The file holds services, secrets, sources and hosted git repositories. With its passphrase,
-    `mill restore` can load it into a new cluster. It holds no tokens, images or volume data; see
-    `mill volume store` for backups of volumes and images.
+    The file holds services, secrets, sources, hosted git repositories and all settings. With its
+    passphrase, `mill restore` can load it into a new cluster. It holds no images or volume data;
+    see `mill volume store` for backups of those.
 
     Arguments:
       FILE: File to write
@@ -97,95 +89,13 @@ def back_up_cluster(
         warn("this backup is from one node's local state and may lack recent changes", settings)
 
 
-@click.command("restore", cls=MillCommand)
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False), required=False)
-@click.option(
-    "--store",
-    is_flag=True,
-    help="Use the newest cluster backup in the location set by `mill volume store`",
-)
-@click.option(
-    "--cluster",
-    default="",
-    metavar="NAME",
-    help="With --store: the cluster to restore, if several share the location",
-)
-@click.option(
-    "--at",
-    "snapshot",
-    default="",
-    metavar="ID",
-    help="With --store: the backup to use instead of the newest",
-)
-@_passphrase_file_option
-@pass_settings
-def restore_cluster(
-    settings: CliSettings,
-    file: Path | None,
-    store: bool,
-    cluster: str,
-    snapshot: str,
-    passphrase_file: Path | None,
-) -> None:
-    """Restore a cluster backup into an empty cluster.
-
-    Services start immediately on the available nodes. Sources are restored suspended, so that
-    nothing is deployed from git before you have checked them. Volumes start empty: run `mill volume
-    restore --all` to restore their data.
-
-    Arguments:
-      FILE: File written by `mill backup`; omit it with --store
-
-    Examples:
-      mill restore cluster.backup
-      mill restore --store
-    """
-    if store or snapshot or cluster:
-        if file is not None or passphrase_file is not None:
-            raise Malformed(
-                "FILE and --passphrase-file cannot be used when restoring from the backup store",
-                hint="restore either from a file or with --store",
-            )
-        _print_restore_result(
-            settings,
-            send_call(settings, RestoreClusterFromStore(at=snapshot, cluster=cluster)),
-        )
-        return
-    if file is None:
-        raise Malformed(
-            "cannot restore the cluster: a backup file or --store is required",
-            hint="pass --store to restore the newest backup from the backup store",
-        )
+def read_backup_file(
+    settings: CliSettings, file: Path, passphrase_file: Path | None
+) -> tuple[bytes, str]:
+    """Return the contents of a backup file, and its passphrase."""
     data = _read_limited_file(file, MAX_BACKUP_BYTES)
     _parse_backup_header(data)
-    passphrase = _read_passphrase(passphrase_file, settings, new=False)
-    _print_restore_result(settings, send_call(settings, RestoreClusterFromFile(data, passphrase)))
-
-
-def _print_restore_result(settings: CliSettings, reply: Reply[ClusterRestoreResponse]) -> None:
-    response, raw = reply
-    counts = ", ".join(
-        format_count(len(names), noun)
-        for names, noun in (
-            (response.services, "service"),
-            (response.secrets, "secret"),
-            (response.sources, "source"),
-        )
-    )
-    messages = [
-        f"  {sanitize_line(response.cluster)} restored as of index {response.backup_index}, "
-        f"{response.taken_at}: {counts}",
-        *(f"  source {sanitize_line(name)} is suspended" for name in response.sources),
-    ]
-    if response.images_of:
-        messages.append(
-            f"  restoring images from the backup store for {', '.join(response.images_of)}; "
-            "check progress with: mill status"
-        )
-    print_success(settings, raw, lambda: messages)
-    if not settings.json:
-        for warning in response.warnings:
-            warn(warning, settings)
+    return data, _read_passphrase(passphrase_file, settings, new=False)
 
 
 def _parse_backup_header(data: bytes) -> tuple[str, int, tuple[str, ...], tuple[str, ...]]:

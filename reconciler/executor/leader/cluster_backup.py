@@ -16,6 +16,8 @@ import hashlib
 import struct
 import zlib
 from collections.abc import Callable, Mapping
+from ipaddress import IPv4Address, IPv4Network
+from itertools import count
 
 import msgspec
 from msgspec.structs import replace
@@ -28,7 +30,10 @@ from reconciler.fsm.backup_contents import (
     decode_backup_contents,
     encode_backup_contents,
     extract_backup_contents,
+    list_settings_missing_from,
+    reencrypt_backup_contents,
 )
+from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.commands import RestoreState
 from reconciler.fsm.deploy_receipts import latest_receipt_chain_hash
 from reconciler.fsm.node_versions import check_all_nodes_support_format
@@ -43,14 +48,9 @@ from reconciler.fsm.secret_encryption import (
     encrypt_with_new_nonce,
 )
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import (
-    STORE_KEY_LABEL,
-    STORE_PASSWORD_LABEL,
-    EncryptedText,
-    HostedRepository,
-    Secret,
-)
+from reconciler.fsm.state_records import EncryptedText, HostedRepository, Service, Token
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.net.addresses import ClusterAddressPlan
 from reconciler.plan.backups import workloads_whose_image_has_no_backup
 from reconciler.versioned_structs import (
     DECODE_ERRORS,
@@ -80,6 +80,8 @@ _SHA256_BYTES = 32
 _DAMAGED_HINT = "use another copy of the backup"
 
 RandomBytes = Callable[[int], bytes]
+
+FROM_FILE = ClusterRestore(tokens_omitted="a file may hold tokens that were revoked since")
 
 
 class ClusterBackupHeader(VersionedStruct, frozen=True, kw_only=True):
@@ -258,25 +260,47 @@ def assign_nodes_to_restored_repositories(
     )
 
 
-async def restore_backup(
-    ledger: Ledger, backup: DecryptedBackup, cluster_key: bytes, random: RandomBytes
-) -> tuple[int, BackupContents]:
-    """Restore a backup, and return the log index at which it is complete and the restored contents.
-
-    Runs only on the leader. Raises Conflict, without changing anything, if the cluster is not
-    empty.
-    """
-    occupied = restore_conflict_reason(ledger.state)
-    if occupied:
+def check_cluster_is_empty(state: State) -> None:
+    """Raise Conflict if the cluster has anything that a restore would replace."""
+    if occupied := restore_conflict_reason(state):
         raise Conflict(
             f"{occupied}: a backup can only be restored into an empty cluster",
             hint="create a new cluster, and restore before deploying anything",
         )
-    check_all_nodes_support_format(
-        min_data_format_version_for(backup.contents), ledger.state, "the backup"
+
+
+async def restore_backup(
+    ledger: Ledger,
+    backup: DecryptedBackup,
+    cluster_key: bytes,
+    random: RandomBytes,
+    origin: ClusterRestore = FROM_FILE,
+) -> tuple[int, BackupContents]:
+    """Restore a backup, and return the log index at which it is complete and the restored contents.
+    `origin` says where the backup came from, and whether its tokens may return.
+
+    Runs only on the leader. Raises Conflict, without changing anything, if the cluster is not
+    empty.
+    """
+    state = ledger.state
+    check_cluster_is_empty(state)
+    contents = replace(
+        _reencrypt_secrets(backup.contents, backup.key, cluster_key, random),
+        services=_renumber_services(backup.contents.services, ClusterAddressPlan(state.prefix)),
+        tokens={} if origin.tokens_omitted else _rename_tokens(backup.contents.tokens, state),
     )
-    backup_contents = _reencrypt_secrets(backup.contents, backup.key, cluster_key, random)
-    data = encode_backup_contents(backup_contents)
+    restore = replace(
+        origin,
+        cluster=contents.cluster,
+        taken_ms=contents.time_ms,
+        running_sources=contents.running_sources,
+        tokens=tuple(contents.tokens),
+        lacks=list_settings_missing_from(contents),
+    )
+    check_all_nodes_support_format(
+        min_data_format_version_for((contents, restore)), state, "the backup"
+    )
+    data = encode_backup_contents(contents)
     name = backup_digest(data)
     chunks = [
         data[offset : offset + RESTORE_CHUNK_BYTES]
@@ -284,8 +308,38 @@ async def restore_backup(
     ]
     index = 0
     for number, chunk in enumerate(chunks):
-        index = await ledger.propose_command(RestoreState(name, number, len(chunks), chunk))
-    return index, backup_contents
+        is_last = number == len(chunks) - 1
+        index = await ledger.propose_command(
+            RestoreState(name, number, len(chunks), chunk, restore if is_last else None)
+        )
+    return index, contents
+
+
+def _renumber_services(
+    services: dict[str, Service], addresses: ClusterAddressPlan
+) -> dict[str, Service]:
+    """Give the services new virtual addresses if this cluster has another `--cidr`."""
+    network = IPv4Network(addresses.service_network)
+    if all(not s.vip or IPv4Address(s.vip) in network for s in services.values()):
+        return services
+    numbers = (number for number in count(1) if number & 255 not in (0, 255))
+    return {
+        name: replace(service, vip=addresses.service_address(next(numbers)))
+        for name, service in services.items()
+    }
+
+
+def _rename_tokens(tokens: Mapping[str, Token], state: State) -> dict[str, Token]:
+    """Return the tokens that this cluster lacks, under unused ids. The first token of every cluster
+    has the same id.
+    """
+    known = {token.sha256 for token in state.tokens.values()}
+    renamed = (
+        replace(token, id=f"{token.id}-{token.sha256[:6]}") if token.id in state.tokens else token
+        for token in tokens.values()
+        if token.sha256 not in known
+    )
+    return {token.id: token for token in renamed}
 
 
 def _verify_and_parse_header(data: bytes) -> tuple[ClusterBackupHeader, int]:
@@ -341,29 +395,4 @@ def _reencrypt_secrets(
             new_key, random, name, decrypt_secret_value(old_key, name, encrypted)
         )
 
-    def reencrypt_secret(secret: Secret) -> Secret:
-        reencrypted = [(entry, reencrypt(secret.name, entry)) for entry in secret.versions]
-        return replace(
-            secret,
-            versions=tuple(
-                replace(entry, nonce=text.nonce, sealed=text.sealed) for entry, text in reencrypted
-            ),
-        )
-
-    store = backup_contents.store
-    if store is not None:
-        store = replace(
-            store,
-            password=reencrypt(STORE_PASSWORD_LABEL, store.password),
-            key=reencrypt(STORE_KEY_LABEL, store.key) if store.key else None,
-        )
-    certificates = {
-        host: replace(entry, pair=reencrypt(host, entry.pair)) if entry.pair else entry
-        for host, entry in backup_contents.certificates.items()
-    }
-    return replace(
-        backup_contents,
-        store=store,
-        certificates=certificates,
-        secrets={n: reencrypt_secret(s) for n, s in backup_contents.secrets.items()},
-    )
+    return reencrypt_backup_contents(backup_contents, reencrypt)

@@ -594,6 +594,7 @@ class ClusterBackupRequest(VersionedStruct, frozen=True, tag="cluster", since=3,
     """A request to save a cluster backup, as created by `mill backup`, in the store.
 
     Its passphrase is the store's password. `images`: the digests of the images that it needs.
+    `replaces`: the lineage of the cluster from which this one took over at `replaced_ms`.
     """
 
     term: int
@@ -601,6 +602,8 @@ class ClusterBackupRequest(VersionedStruct, frozen=True, tag="cluster", since=3,
     place: ResticRepositoryConfig
     line: str
     images: tuple[str, ...] = added_in_format(5, ())
+    replaces: str = added_in_format(10, "")
+    replaced_ms: int = added_in_format(10, 0)
 
 
 class FetchClusterBackupRequest(VersionedStruct, frozen=True, tag="fetch", since=3, kw_only=True):
@@ -697,3 +700,7 @@ class BackupJobReport(VersionedStruct, frozen=True, kw_only=True):
     snapshot: str = ""
     line: str = ""
     data: bytes = b""
+    is_latest: bool = added_in_format(1, False)
+    """The fetched backup is the newest of a cluster that no other has replaced."""
+    problem_type: str = added_in_format(1, "")
+    """The kind of `error`, if it is known."""

@@ -317,7 +317,7 @@ class SourceController:
         # From here on, the result of a poll in progress cannot change the status back.
         poll_state.suspended = True
         try:
-            if source.status != "suspended":
+            if source.status != "suspended" or source.reason:  # the end of a restore may resume it
                 await self._ledger.propose_command(RecordSourcePoll(name=name, status="suspended"))
         finally:
             poll_state.suspended = False
@@ -428,6 +428,8 @@ class SourceController:
                 and poll_state.gatekeeper.have_inputs_changed(state, state.sources[name])
             ):
                 poll_state.retry_at = 0.0
+                poll_state.wake.set()
+            if state.restore is not previous.restore:  # its end resumes the sources
                 poll_state.wake.set()
             if pushed and name in state.sources and hosted_repository_name(state.sources[name].url):
                 poll_state.wake.set()

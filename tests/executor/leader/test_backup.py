@@ -20,9 +20,20 @@ from reconciler.executor.leader.cluster_backup import (
 )
 from reconciler.fsm import commands as c
 from reconciler.fsm.backup_contents import extract_backup_contents
-from reconciler.fsm.secret_encryption import decrypt_secret_value, encrypt_secret_value
+from reconciler.fsm.cluster_restore import is_paused_by_restore
+from reconciler.fsm.secret_encryption import (
+    decrypt_secret_value,
+    encrypt_secret_value,
+    encrypt_with_new_nonce,
+)
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import AcmeAccount, AcmeOrder, EncryptedText, Source
+from reconciler.fsm.state_records import (
+    ACCOUNT_KEY_LABEL,
+    AcmeAccount,
+    AcmeOrder,
+    EncryptedText,
+    Source,
+)
 from tests.executor.world import service, virtual_time_world
 from tests.fsm.machine import make_cluster
 from tests.fsm.machine import make_service as spec
@@ -46,8 +57,9 @@ def state_with_secrets() -> State:
             c.SetSecret("db", nonce, encrypt_secret_value(OLD_KEY, nonce, "db", value))
         )
     machine.deploy(spec("web"))
+    key = encrypt_with_new_nonce(OLD_KEY, os.urandom, ACCOUNT_KEY_LABEL, "account key")
     assert not machine.submit(
-        c.SetAcmeAccount(AcmeAccount(directory="https://ca/dir", url="ca/1", key=KEYS))
+        c.SetAcmeAccount(AcmeAccount(directory="https://ca/dir", url="ca/1", key=key))
     )
     assert not machine.submit(
         c.BeginCertificateOrder(HOST, AcmeOrder(url="ca/2", account="ca/1", key=KEYS))
@@ -85,7 +97,7 @@ async def test_backup_restores_into_cluster_with_another_key(
     assert not any(b"hunter2" in entry for entry in replica.entries)
 
 
-async def test_restore_keeps_certificates_but_not_acme_account(
+async def test_restore_keeps_certificates_and_pauses_their_renewal(
     opened_backup: DecryptedBackup,
 ) -> None:
     ledger, _ = memory_ledger()
@@ -94,7 +106,8 @@ async def test_restore_keeps_certificates_but_not_acme_account(
     pair = ledger.state.certificates[HOST].pair
     assert pair is not None
     assert decrypt_secret_value(NEW_KEY, HOST, pair) == "chain and key"
-    assert ledger.state.acme is None
+    assert ledger.state.acme is not None
+    assert is_paused_by_restore(ledger.state)
 
 
 async def test_large_restore_is_split_into_entries_below_size_limit() -> None:

@@ -18,32 +18,21 @@ from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.volumes import (
     BackupPasswordResponse,
     BackupStoreResponse,
-    ClusterRestoreResponse,
     SetBackupStoreResponse,
 )
 from reconciler.executor.leader.cluster_backup import (
     MAX_PACKS_BYTES,
-    DecryptedBackup,
-    assign_nodes_to_restored_repositories,
     check_passphrase,
     create_backup,
-    decrypt_backup,
-    restore_backup,
 )
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
-from reconciler.fsm.apply_restore import restore_conflict_reason
 from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,
     IMAGES_BACKUP_KEY,
     BackupJobKind,
     VolumeBackups,
 )
-from reconciler.plan.backups import (
-    missing_image_hints,
-    restorable_volumes,
-    services_awaiting_image_restore,
-    workloads_whose_image_has_no_backup,
-)
+from reconciler.plan.backups import restorable_volumes, workloads_whose_image_has_no_backup
 
 
 async def download_cluster_backup(
@@ -78,51 +67,7 @@ async def download_cluster_backup(
     )
 
 
-async def restore_cluster_from_file(
-    ctx: RequestContext, call: calls.RestoreClusterFromFile
-) -> ClusterRestoreResponse:
-    """Restore an uploaded cluster backup atomically. The cluster must be empty."""
-    async with ctx.server_context.backup_crypto_slot:
-        cluster_backup = await asyncio.to_thread(decrypt_backup, call.body, call.passphrase)
-    return await apply_cluster_backup(ctx, cluster_backup)
-
-
-async def apply_cluster_backup(
-    ctx: RequestContext, cluster_backup: DecryptedBackup
-) -> ClusterRestoreResponse:
-    """Restore a decrypted cluster backup, and return a summary once it is fully applied."""
-    backend = ctx.server_dependencies
-    if backend.repositories is not None and not restore_conflict_reason(ctx.local_cluster_state):
-        cluster_backup = assign_nodes_to_restored_repositories(
-            cluster_backup,
-            {
-                name: await backend.repositories.restore_from_pack(
-                    repository, cluster_backup.packs[name]
-                )
-                for name, repository in cluster_backup.contents.repositories.items()
-                if repository.refs
-            },
-        )
-    index, restored = await restore_backup(
-        backend.ledger, cluster_backup, backend.cluster_key, backend.random_bytes
-    )
-    return ClusterRestoreResponse(
-        index=index,
-        cluster=restored.cluster,
-        backup_index=restored.index,
-        taken_at=responses.format_rfc3339(restored.time_ms),
-        services=tuple(restored.services),
-        secrets=tuple(restored.secrets),
-        sources=tuple(restored.sources),
-        warnings=tuple(
-            f"{name} cannot start: its image is not in any backup; {hint}"
-            for name, hint in missing_image_hints(backend.ledger.state).items()
-        ),
-        images_of=tuple(services_awaiting_image_restore(backend.ledger.state)),
-    )
-
-
-# -- the backup store: volume backups, and restoring a cluster from it -----------------------------
+# -- the backup store and volume backups -----------------------------------------------------------
 
 
 async def show_backup_store(
@@ -199,16 +144,6 @@ async def verify_volume_backup(ctx: RequestContext, call: calls.VerifyVolumeBack
     return await _start_backup_job(ctx, "verify", call.name, call.at)
 
 
-async def restore_cluster_from_store(
-    ctx: RequestContext, call: calls.RestoreClusterFromStore
-) -> ClusterRestoreResponse:
-    """Restore services, secrets and sources from the backup store into an empty cluster."""
-    async with ctx.server_context.backup_crypto_slot:
-        data, password = await _backup_operations(ctx).fetch_cluster_backup(call.at, call.cluster)
-        cluster_backup = await asyncio.to_thread(decrypt_backup, data, password)
-    return await apply_cluster_backup(ctx, cluster_backup)
-
-
 async def _start_backup_job(
     ctx: RequestContext,
     kind: BackupJobKind,
@@ -237,7 +172,6 @@ def _backup_operations(ctx: RequestContext) -> BackupOperations:
 
 CALLS = bind(
     calls.DownloadClusterBackup.handled_by(download_cluster_backup),
-    calls.RestoreClusterFromFile.handled_by(restore_cluster_from_file),
     calls.ShowBackupStore.handled_by(show_backup_store),
     calls.SetBackupStore.handled_by(set_backup_store),
     calls.ShowBackupStorePassword.handled_by(show_backup_store_password),
@@ -245,5 +179,4 @@ CALLS = bind(
     calls.BackUpVolume.handled_by(back_up_volume),
     calls.RestoreVolume.handled_by(restore_volume),
     calls.VerifyVolumeBackup.handled_by(verify_volume_backup),
-    calls.RestoreClusterFromStore.handled_by(restore_cluster_from_store),
 )

@@ -35,6 +35,7 @@ from reconciler.executor.leader.certificates.errors import (
 )
 from reconciler.fsm import commands as c
 from reconciler.fsm.certificate_hosts import hosts_needing_acme_certificate
+from reconciler.fsm.cluster_restore import is_paused_by_restore
 from reconciler.fsm.secret_encryption import decrypt_secret_value, encrypt_with_new_nonce
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -89,6 +90,11 @@ The hosts rotate, so that one host's problem is not mistaken for an outage.
 MAX_CLOCK_SKEW_MS = HOUR_MS
 
 
+def _may_contact_server(state: State) -> bool:
+    """A copy of a cluster must not order certificates for the original's hosts."""
+    return state.acme is not None and not is_paused_by_restore(state)
+
+
 class CertificateRenewalLoop(msgspec.Struct):
     """The leader's loop that orders and renews ACME certificates."""
 
@@ -119,7 +125,7 @@ class CertificateRenewalLoop(msgspec.Struct):
                     account = state.acme
                     for task in self._order_tasks.values():
                         task.cancel()  # the order belongs to the previous account
-                if state.acme is not None and now_ms is not None:
+                if _may_contact_server(state) and now_ms is not None:
                     for host in self._hosts_to_start(state, now_ms):
                         self._start_order_task(group, host)
                 await self._wait_for_change(state)
@@ -156,6 +162,7 @@ class CertificateRenewalLoop(msgspec.Struct):
             return (
                 current.certificates is not seen.certificates
                 or current.acme is not seen.acme
+                or current.restore is not seen.restore
                 or current.services is not seen.services
                 or current.specs is not seen.specs
             )
@@ -427,7 +434,7 @@ class CertificateRenewalLoop(msgspec.Struct):
         """Fetch the suggested renewal time of each certificate. The default is two thirds of its
         lifetime.
         """
-        state = await self.ledger.wait_until(lambda now: now.acme is not None)
+        state = await self.ledger.wait_until(_may_contact_server)
         account = state.acme
         assert account is not None, "waited for"
         client = await self._create_client(account)

@@ -32,6 +32,7 @@ from reconciler.executor.leader.deploy.stage_context import (
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_tasks import runs_of_workload
+from reconciler.fsm.cluster_restore import is_rebuilding
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.events import DeployWarningEvent
 from reconciler.fsm.images import is_image_awaiting_restore
@@ -290,7 +291,7 @@ class TaskScheduleController(msgspec.Struct):
     async def run(self) -> None:
         while True:
             state, now_ms = self.ledger.state, self.agents.cluster_time_ms()
-            if now_ms is None:
+            if now_ms is None or is_rebuilding(state):
                 await asyncio.sleep(self.agents.timings.retry_delay_s)
                 continue
             ready = [

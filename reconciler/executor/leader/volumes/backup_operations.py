@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError, NotFound, Unprocessable
+from reconciler.executor.leader.cluster_backup import DecryptedBackup, decrypt_backup
 from reconciler.executor.leader.volumes.backup_scheduler import (
     BackupJobClient,
     BackupJobFailedError,
@@ -25,6 +26,7 @@ from reconciler.executor.requests import BackupJobProgress
 from reconciler.executor.rpc.messages import FetchClusterBackupRequest, OpenBackupStoreRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_backups import find_volume_copy
+from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.secret_encryption import decrypt_secret_value, encrypt_with_new_nonce
 from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,
@@ -207,15 +209,18 @@ class BackupOperations(msgspec.Struct, frozen=True):
             raise NotFound(NO_STORE_MESSAGE, hint=NO_STORE_HINT)
         return decrypt_secret_value(self.cluster_key, STORE_PASSWORD_LABEL, store.password)
 
-    async def fetch_cluster_backup(self, snapshot: str, cluster: str = "") -> tuple[bytes, str]:
-        """Download a cluster backup from the store, and return it with its passphrase.
+    async def fetch_cluster_backup(
+        self, store: BackupStore | None, snapshot: str, cluster: str = ""
+    ) -> tuple[DecryptedBackup, ClusterRestore]:
+        """Download and decrypt a cluster backup, and return it with a record of its origin.
 
         Without `snapshot`, the newest is used. `cluster` may be "" if the store has only one
         cluster.
         """
-        state = self.ledger.state
+        began_ms = self.ledger.clock.wall_ms()
+        state = replace(self.ledger.state, store=store)
         place = backup_repository_config(state, CLUSTER_BACKUP_KEY)
-        _, data = await self.jobs.run_to_completion(
+        report, data = await self.jobs.run_to_completion(
             self.local_node,
             FetchClusterBackupRequest(
                 term=self.ledger.raft_term,
@@ -225,7 +230,15 @@ class BackupOperations(msgspec.Struct, frozen=True):
                 cluster=cluster,
             ),
         )
-        return data, self.get_backup_password()
+        password = decrypt_secret_value(self.cluster_key, STORE_PASSWORD_LABEL, place.password)
+        return await asyncio.to_thread(decrypt_backup, data, password), ClusterRestore(
+            lineage=report.line,
+            snapshot=report.snapshot,
+            began_ms=began_ms,
+            tokens_omitted=""
+            if report.is_latest
+            else "this is not the newest backup, so it may hold tokens that were revoked since",
+        )
 
     def _begin_job_command(
         self, kind: BackupJobKind, volume: str, snapshot: str, job: str, backups: VolumeBackups

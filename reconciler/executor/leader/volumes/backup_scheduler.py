@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import assert_never
@@ -22,8 +21,8 @@ from reconciler.executor.leader.container_start_request import (
     backup_verification_start_request,
     encrypted_registry_credentials,
 )
+from reconciler.executor.leader.volumes.cluster_backup_schedule import ClusterBackupSchedule
 from reconciler.executor.leader.volumes.image_backups import (
-    DAY_MS,
     assign_image_uploads,
     image_job_request,
     next_image_backup_or_restore,
@@ -40,13 +39,8 @@ from reconciler.executor.rpc.messages import (
 from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, PeerClient
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_backups import find_volume_copy, volume_data_lineage_id
-from reconciler.fsm.apply_restore import restore_conflict_reason
 from reconciler.fsm.apply_volumes import containers_using_volumes, deploy_using_volumes
-from reconciler.fsm.backup_contents import (
-    encode_backup_contents,
-    extract_backup_contents,
-    images_to_back_up,
-)
+from reconciler.fsm.backup_contents import images_to_back_up
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,
@@ -81,9 +75,6 @@ HEALTHY_TIMEOUT_S = 300.0
 """How long a service may take to become healthy on restored data before the job reports an error.
 """
 RETRY_DELAY_S = 1.0
-CLUSTER_BACKUP_INTERVAL_MS = 3600 * 1000
-"""How often the cluster is backed up if its state has changed, and the retry delay after a failure.
-"""
 
 CLUSTER_REPOSITORY_NAME = "cluster"
 
@@ -101,7 +92,7 @@ class BackupLoop(msgspec.Struct):
     new_id: Callable[[], str]
     job_progress: dict[str, str] = msgspec.field(default_factory=dict)
     _job_tasks: dict[str, asyncio.Task[None]] = msgspec.field(default_factory=dict)
-    _last_fingerprint: str = ""
+    _cluster_schedule: ClusterBackupSchedule = msgspec.field(default_factory=ClusterBackupSchedule)
 
     async def run(self, _term: int) -> None:
         async with asyncio.TaskGroup() as group:
@@ -161,7 +152,7 @@ class BackupLoop(msgspec.Struct):
                         )
                     )
         with contain("backup", "cluster"):
-            if self._is_cluster_backup_due(state, now_ms):
+            if self._cluster_schedule.is_due(state, now_ms):
                 await self._propose_job(
                     c.BeginBackupJob(
                         job=self.new_id(),
@@ -180,22 +171,6 @@ class BackupLoop(msgspec.Struct):
             await self.ledger.propose_command(command)
         except ProposalRejectedError as rejection:
             log.info("job_refused", volume=command.volume, reason=rejection.what)
-
-    def _is_cluster_backup_due(self, state: State, now_ms: int) -> bool:
-        """Return True if the cluster's backup is due.
-
-        An empty cluster is never backed up, so that it cannot supersede the backup of a lost
-        cluster.
-        """
-        backups = state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups())
-        if backups.job is not None or not restore_conflict_reason(state):
-            return False
-        tried_ms = max(
-            backups.failed_ms, backups.newest_snapshot.at_ms if backups.newest_snapshot else 0
-        )
-        if now_ms - tried_ms < CLUSTER_BACKUP_INTERVAL_MS:
-            return False
-        return now_ms - tried_ms > DAY_MS or _fingerprint(state) != self._last_fingerprint
 
     # -- one job -------------------------------------------------------------------------------
 
@@ -219,7 +194,8 @@ class BackupLoop(msgspec.Struct):
             await asyncio.sleep(RETRY_DELAY_S)
 
     async def _run_job(self, volume: str, job: BackupJob) -> None:
-        fingerprint = _fingerprint(self.ledger.state) if volume == CLUSTER_BACKUP_KEY else ""
+        if volume == CLUSTER_BACKUP_KEY:
+            self._cluster_schedule.record_attempt(self.ledger.state)
         report = BackupJobReport(done=True)
         if volume == IMAGES_BACKUP_KEY:
             report = await self._run_image_job(job)
@@ -229,8 +205,6 @@ class BackupLoop(msgspec.Struct):
                 report = await self._swap_in_restored_data(volume, job, report)
         if volume != IMAGES_BACKUP_KEY and job.kind == "restore" and not report.error:
             report = replace(report, error=await self._wait_until_healthy(volume, job))
-        elif volume == CLUSTER_BACKUP_KEY and not report.error:
-            self._last_fingerprint = fingerprint
         was_verified = job.kind == "verify" or (job.kind == "restore" and not report.error)
         await self.ledger.propose_command(
             c.EndBackupJob(
@@ -336,12 +310,6 @@ def _is_seeded_by_user(job: BackupJob) -> bool:
     return bool(job.like) and not job.preview
 
 
-def _fingerprint(state: State) -> str:
-    """Return a hash of the cluster backup's contents, ignoring the log index and time."""
-    backup_contents = replace(extract_backup_contents(state), index=0, time_ms=0)
-    return hashlib.sha256(encode_backup_contents(backup_contents)).hexdigest()
-
-
 def _format_error(error: MillError) -> str:
     return f"{error.what}; {error.hint}" if error.hint else error.what
 
@@ -354,6 +322,11 @@ class BackupJobFailedError(MillError):
 
     problem_type = "job-failed"
     status = 502
+
+    def __init__(self, what: str, cause_type: str = "") -> None:
+        """`cause_type` is the problem type of the agent's error, if it is known."""
+        super().__init__(what)
+        self.cause_type = cause_type
 
 
 class BackupJobClient(msgspec.Struct, frozen=True):
@@ -390,7 +363,7 @@ class BackupJobClient(msgspec.Struct, frozen=True):
         async for report in self.stream_job_reports(node, request):
             data += report.data
         if report.error:
-            raise BackupJobFailedError(report.error)
+            raise BackupJobFailedError(report.error, report.problem_type)
         return report, bytes(data)
 
 
@@ -479,6 +452,8 @@ def build_backup_job_request(
             place=place,
             line=cluster_backup_lineage_id(state),
             images=images_to_back_up(state),
+            replaces=state.restore.lineage if state.restore and state.restore.finished_ms else "",
+            replaced_ms=state.restore.finished_ms if state.restore else 0,
         )
     if volume == IMAGES_BACKUP_KEY:
         return image_job_request(

@@ -1,0 +1,197 @@
+"""Write backups of the cluster's state to the store, and choose the one to restore.
+
+Several clusters may share a store. Each has its own lineage, and deletes no other's backups.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator, Callable, Sequence
+
+import structlog
+
+from reconciler.errors import Conflict, NotFound
+from reconciler.executor.agent import restic
+from reconciler.executor.agent.image_backups import snapshot_tags_for_images
+from reconciler.executor.agent.restic import (
+    COMPLETE_TAG,
+    DUMP_TAG,
+    ResticSnapshot,
+    filter_complete_snapshots,
+    find_newest_snapshot_per_cluster,
+    get_snapshot_lineage,
+    select_snapshot,
+    snapshot_lineage_tag,
+    to_snapshot_records,
+)
+from reconciler.executor.rpc.messages import (
+    BackupJobReport,
+    ClusterBackupRequest,
+    FetchClusterBackupRequest,
+)
+from reconciler.language.value_formatting import format_approximate_duration
+
+log = structlog.get_logger()
+
+MAX_CLUSTER_BACKUPS = 48
+HOUR_MS = 3_600_000
+MAX_LISTED_BACKUPS = 5
+REPLACES_TAG_PREFIX = "replaces="
+"""The prefix of the tag `replaces=MS@LINEAGE`: at that time, this cluster took over from that."""
+
+
+async def back_up_cluster(
+    request: ClusterBackupRequest, repository: restic.ResticRepository, data: bytes
+) -> BackupJobReport:
+    """Store a cluster backup, and delete the cluster's expired ones."""
+
+    async def source() -> AsyncGenerator[bytes, None]:
+        yield data
+
+    lineage_tag = snapshot_lineage_tag(request.line)
+    tags = (COMPLETE_TAG, request.job, lineage_tag, DUMP_TAG)
+    tags += snapshot_tags_for_images(request.images)
+    if request.replaces:
+        tags += (f"{REPLACES_TAG_PREFIX}{request.replaced_ms}@{request.replaces}",)
+    summary = await restic.back_up_stream(repository, source(), tags)
+    own = [item for item in await restic.list_snapshots(repository) if lineage_tag in item.tags]
+    expired = find_expired_cluster_backups(own, summary.snapshot_id)
+    try:
+        await restic.delete_snapshots(repository, expired)
+        own = [snapshot for snapshot in own if snapshot.id not in expired]
+    except restic.BackupStoreError as error:  # the backup itself has succeeded
+        log.warning("not_forgotten", count=len(expired), reason=error.what)
+    return BackupJobReport(
+        done=True,
+        snapshot=summary.snapshot_id,
+        snapshots=to_snapshot_records(own, {summary.snapshot_id: len(data)}),
+    )
+
+
+def find_expired_cluster_backups(snapshots: Sequence[ResticSnapshot], new_id: str) -> list[str]:
+    """Return the ids of all but the newest backup of each hour, and of all but the last 48 hours
+    that have one. `snapshots` are those of one cluster, oldest first.
+
+    A backup that is dated after the one just written, `new_id`, comes from a wrong clock. It would
+    pass for the newest, and bring back a revoked token, so it expires too.
+    """
+    newest_by_hour: dict[int, str] = {}
+    for snapshot in snapshots:
+        newest_by_hour[snapshot.started_at_ms // HOUR_MS] = snapshot.id
+        if snapshot.id.startswith(new_id):
+            break
+    kept = set(list(newest_by_hour.values())[-MAX_CLUSTER_BACKUPS:])
+    return [snapshot.id for snapshot in snapshots if snapshot.id not in kept]
+
+
+async def fetch_cluster_backup(
+    request: FetchClusterBackupRequest,
+    repository: restic.ResticRepository,
+    publish: Callable[[BackupJobReport], None],
+) -> BackupJobReport:
+    """Publish a cluster backup in chunks, and return a report that identifies it."""
+    snapshots = filter_complete_snapshots(await restic.list_snapshots(repository))
+    snapshot = select_cluster_backup(snapshots, request.cluster, request.snapshot)
+    lineage = get_snapshot_lineage(snapshot)
+    siblings = [item for item in snapshots if get_snapshot_lineage(item) == lineage]
+
+    async def consume(chunk: bytes) -> None:
+        publish(BackupJobReport(data=chunk))
+
+    try:
+        await restic.restore_stream(repository, snapshot.id, consume)
+    except restic.BackupStoreError as error:
+        others = _describe_backups([item for item in siblings if item is not snapshot])
+        raise restic.BackupStoreError(
+            f"cannot read cluster backup {snapshot.short_id}: {error.what}",
+            hint=f"if the store is damaged, pass --at with another backup: {others}"
+            if others
+            else "the store may be damaged: examine it with restic check",
+        ) from error
+    return BackupJobReport(
+        done=True,
+        snapshot=snapshot.short_id,
+        line=lineage,
+        is_latest=snapshot is siblings[-1] and lineage not in _find_replaced_lineages(snapshots),
+    )
+
+
+def select_cluster_backup(
+    snapshots: Sequence[ResticSnapshot], cluster: str, id_prefix: str
+) -> ResticSnapshot:
+    """Return the backup with this id, or else the newest of the named cluster.
+
+    Without a name, the store must offer only one cluster; one that another has replaced is not
+    offered. Raises NotFound or Conflict.
+    """
+    if not snapshots:
+        raise NotFound(
+            "no cluster backup found in the store",
+            hint="check the location; a cluster is first backed up within a minute of its first "
+            "deploy",
+        )
+    if id_prefix and not cluster:
+        return _select_by_id(snapshots, id_prefix)
+    replaced = _find_replaced_lineages(snapshots)
+    every = find_newest_snapshot_per_cluster(snapshots)
+    offered = (
+        find_newest_snapshot_per_cluster(
+            snapshot for snapshot in snapshots if get_snapshot_lineage(snapshot) not in replaced
+        )
+        or every
+    )
+    listing = ", ".join(f"{name} ({_format_age(item)})" for name, item in sorted(offered.items()))
+    if not cluster:
+        if len(offered) > 1:
+            raise Conflict(
+                f"the backup store has backups of {len(offered)} clusters: {listing}",
+                hint="choose one with: mill restore --store --cluster NAME, or with: mill restore "
+                "--from LOCATION --cluster NAME",
+            )
+        return next(iter(offered.values()))
+    chosen = offered.get(cluster) or every.get(cluster)
+    if chosen is None:
+        raise NotFound(
+            f"no backup of cluster {cluster} found in the store", hint=f"choose one of: {listing}"
+        )
+    lineage = get_snapshot_lineage(chosen)
+    own = [snapshot for snapshot in snapshots if get_snapshot_lineage(snapshot) == lineage]
+    return _select_by_id(own, id_prefix) if id_prefix else chosen
+
+
+def _select_by_id(snapshots: Sequence[ResticSnapshot], id_prefix: str) -> ResticSnapshot:
+    snapshot = select_snapshot(snapshots, id_prefix)
+    if snapshot is None:
+        raise NotFound(
+            f"cluster backup {id_prefix[:64]} not found in the store",
+            hint=f"choose one of the latest: {_describe_backups(snapshots)}",
+        )
+    return snapshot
+
+
+def _find_replaced_lineages(snapshots: Sequence[ResticSnapshot]) -> set[str]:
+    """Return the lineages of the clusters that another has replaced.
+
+    A cluster that has written a backup since then still runs, so its successor was only a copy.
+    """
+    newest_ms = {get_snapshot_lineage(snapshot): snapshot.started_at_ms for snapshot in snapshots}
+    claims = (
+        tag.removeprefix(REPLACES_TAG_PREFIX).partition("@")
+        for snapshot in snapshots
+        for tag in snapshot.tags
+        if tag.startswith(REPLACES_TAG_PREFIX)
+    )
+    return {
+        lineage
+        for at_ms, _, lineage in claims
+        if at_ms.isdecimal() and newest_ms.get(lineage, 0) <= int(at_ms)
+    }
+
+
+def _describe_backups(snapshots: Sequence[ResticSnapshot]) -> str:
+    latest = reversed(snapshots[-MAX_LISTED_BACKUPS:])
+    return ", ".join(f"{snapshot.short_id} ({_format_age(snapshot)})" for snapshot in latest)
+
+
+def _format_age(snapshot: ResticSnapshot) -> str:
+    return f"{format_approximate_duration(time.time() - snapshot.started_at_ms / 1000)} ago"
