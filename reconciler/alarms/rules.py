@@ -26,6 +26,7 @@ from reconciler.alarms.task_rules import evaluate_task_alarms
 from reconciler.alarms.volume_rules import (
     evaluate_backup_alarms,
     evaluate_ephemeral_data_alarms,
+    evaluate_held_volume_alarms,
     evaluate_volume_alarms,
 )
 from reconciler.executor.rpc.messages import FailureReport
@@ -58,6 +59,7 @@ RULES: Mapping[str, Callable[[RuleContext], Iterable[Alarm]]] = {
     "stalls": lambda c: evaluate_stalled_operation_alarms(c.state, c.now_ms),
     "restore": lambda c: evaluate_restore_alarms(c.state),
     "backups": lambda c: evaluate_backup_alarms(c.state, c.observed, c.now_ms),
+    "held volumes": lambda c: evaluate_held_volume_alarms(c.state, c.now_ms),
     "volumes": lambda c: evaluate_volume_alarms(c.state, c.observed, c.now_ms),
     "data": lambda c: evaluate_ephemeral_data_alarms(c.state, c.observed),
     "certificates": lambda c: evaluate_certificate_alarms(c.state, c.observed, c.now_ms),

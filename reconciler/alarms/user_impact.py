@@ -7,13 +7,13 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from reconciler.alarms.alarm import Alarm, format_name_list, group_by_root_cause
+from reconciler.fsm.environment_names import PRODUCTION_NAMES
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, persistent_volumes
 from reconciler.language.alarm_kinds import ALARM_PRIORITIES, AlarmKind, AlarmPriority
 from reconciler.language.spec import Workload
 
 MAX_HEADLINE_CHARS = 90
-_PRODUCTION_NAMES = frozenset(("", "production", "prod"))
 _PRIORITY_BY_SEVERITY: dict[str, AlarmPriority] = {
     "now": "outage",
     "failed": "failure",
@@ -150,9 +150,9 @@ class _Environments:
     def of_alarm(self, alarm: Alarm, deploy: Deploy | None) -> str:
         """Return "" also in doubt, and if the cluster has no production beside the environment."""
         names = set(self._list_environments(alarm, deploy))
-        if len(names) != 1 or _PRODUCTION_NAMES.isdisjoint(self.workloads.values()):
+        if len(names) != 1 or PRODUCTION_NAMES.isdisjoint(self.workloads.values()):
             return ""
-        return "" if names <= _PRODUCTION_NAMES else names.pop()
+        return "" if names <= PRODUCTION_NAMES else names.pop()
 
     def _list_environments(self, alarm: Alarm, deploy: Deploy | None) -> list[str]:
         state, subject = self._state, alarm.subject

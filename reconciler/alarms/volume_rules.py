@@ -13,10 +13,13 @@ from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.value_formatting import format_approximate_size
 from reconciler.plan import backups
+from reconciler.plan.volume_recovery import list_volume_outcomes
 from reconciler.plan.volumes import requested_volume_size, unpersisted_data_warnings
 from reconciler.util.containment import contain
 
 VOLUME_FULL_RATIO = 0.8
+EMPTY_VOLUME_ALARM_DURATION_MS = 24 * 3600 * 1000
+"""How long a volume that a restore found no backup for is reported. No command can fix that."""
 
 
 def evaluate_backup_alarms(
@@ -100,6 +103,36 @@ def evaluate_volume_alarms(
                     line=f"mill volume show {name}",
                     headline=f"volume {name} is nearly full" if is_nearly_full else "",
                 )
+
+
+def evaluate_held_volume_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
+    """Yield an alarm for each lost volume that needs a user to get its data, or started empty."""
+    for outcome in list_volume_outcomes(state):
+        name = outcome.volume
+        match outcome.status:
+            case "held" | "waiting":
+                headline = f"volume {name} is held until it is restored"
+            case "failed":
+                headline = f"volume {name} is held, because its restore failed"
+            case "empty" if now_ms - outcome.since_ms < EMPTY_VOLUME_ALARM_DURATION_MS:
+                headline = f"volume {name} started empty"
+            case _:
+                continue
+        what = f"{headline}: {outcome.reason}"
+        advice = f"; run: {outcome.command}" if outcome.command else ""
+        if outcome.status == "failed":
+            advice += f", or start it empty with: mill volume forget --lost {name}"
+        yield Alarm(
+            kind=AlarmKind.VOLUME,
+            subject=name,
+            part="restore",
+            severity="soon" if outcome.status == "empty" else "failed",
+            what=what,
+            told=(what + advice,),
+            since_ms=outcome.since_ms,
+            line=outcome.command,
+            headline=headline,
+        )
 
 
 def _is_move_still_needed(state: State, volume: str, now_ms: int) -> bool:

@@ -184,11 +184,12 @@ class BackupJobProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 
     `begun`: the job was recorded; `message` is its kind, and it runs on `node`. `doing`: `message`
     describes the current step. `done`: `snapshot` was created, restored or verified; `bytes` is the
-    size of a new one. `failed`: `reason` explains why.
+    size of a new one. `failed`: `reason` explains why. If all volumes are restored, `volume_done`
+    and `volume_failed` are the result of one, and the last step names no volume.
 
     `elapsed` is the time since the start, in seconds."""
 
-    phase: Literal["begun", "doing", "done", "failed"]
+    phase: Literal["begun", "doing", "done", "failed", "volume_done", "volume_failed"]
     volume: str = ""
     node: str = ""
     message: str = ""

@@ -9,8 +9,10 @@ from msgspec.structs import replace
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_helpers import CommandRejectedError, copy_mapping_with_key, emit_event
 from reconciler.fsm.apply_volumes import (
+    _put_volume,
     _stop_allocs_using_volume,
     deploy_using_volumes,
+    describe_held_volume,
     keep_volume_directory_as_old_copy,
     services_using_volumes,
 )
@@ -87,6 +89,17 @@ def begin_backup_job(state: State, command: c.BeginBackupJob) -> State:
             "cannot start the backup twice: this scheduled backup of "
             f"{describe_backup_target(command.volume)} has already started"
         )
+    if command.kind == "backup" and state.drill:
+        raise CommandRejectedError(
+            f"cannot back up {describe_backup_target(command.volume)}: this cluster is a drill, "
+            "which writes nothing to the backup store",
+            "run this on the real cluster",
+        )
+    if command.kind == "backup" and is_volume_held(state, command.volume):
+        raise CommandRejectedError(
+            f"cannot start the backup: {describe_held_volume(command.volume)}",
+            f"restore it with: mill volume restore {command.volume}",
+        )
     directory = ""
     if command.kind != "backup":
         copy = find_volume_copy(state, command.volume, command.snapshot)
@@ -118,6 +131,29 @@ def begin_backup_job(state: State, command: c.BeginBackupJob) -> State:
             secret=command.secret,
         ),
     )
+
+
+def is_volume_held(state: State, volume: str) -> bool:
+    """Return True if a volume waits for its data from the backup store."""
+    record = state.volumes.get(volume)
+    return record is not None and record.is_held
+
+
+def request_volume_restores(state: State, command: c.RequestVolumeRestores) -> State:
+    """Mark held volumes for the leader to restore. A volume that is no longer held is skipped."""
+    for name in command.names:
+        record = state.volumes.get(name)
+        if record is not None and record.recovery is not None and record.is_held:
+            recovery = replace(
+                record.recovery,
+                status="requested",
+                since_ms=state.time_ms,
+                error="",
+                request=command.id,
+                by=command.by,
+            )
+            state = _put_volume(state, replace(record, recovery=recovery))
+    return state
 
 
 def find_volume_copy(state: State, volume: str, directory: str) -> InactiveVolumeCopy | None:
@@ -174,8 +210,18 @@ def activate_restored_volume(state: State, command: c.ActivateRestoredVolume) ->
         node=job.node,
         folder=job.folder,
         filled=True,
-        made_ms=record.made_ms or state.time_ms,
+        made_ms=command.made_ms or record.made_ms or state.time_ms,
     )
+    if record.recovery is not None:
+        recovery = replace(
+            record.recovery,
+            status="restored",
+            since_ms=state.time_ms,
+            error="",
+            snapshot=command.backup.id if command.backup else "",
+            taken_ms=command.backup.at_ms if command.backup else 0,
+        )
+        record = replace(record, recovery=recovery)
     allocations = _stop_allocs_using_volume(state, record.name)
     updated = replace(
         backups, job=replace(job, swapped=True), line=command.line, made_ms=record.made_ms
@@ -191,17 +237,49 @@ def activate_restored_volume(state: State, command: c.ActivateRestoredVolume) ->
     )
 
 
-def volume_data_lineage_id(state: State, volume: str) -> str:
-    """Return an id for the origin of a volume's data (its lineage), which stays the same across
-    clusters.
-
-    It changes only when the volume starts empty or is restored from another lineage.
+def cluster_backup_lineage_id(state: State) -> str:
+    """Return an id that distinguishes this cluster's backups from those of other clusters with its
+    name.
     """
-    record, backups = state.volumes.get(volume), state.backups.get(volume)
-    created_ms = record.made_ms if record else 0
-    if backups is not None and backups.line and backups.made_ms == created_ms:
-        return backups.line
-    return f"{state.cluster}-{created_ms}"
+    return (
+        f"{state.cluster}-{state.authority.cert_pem[-80:-50].hex()}"
+        if state.authority
+        else state.cluster
+    )
+
+
+def volume_data_lineage_id(state: State, volume: str) -> str:
+    """Return the id of the series of backups (the lineage) that a volume adds to and prunes.
+
+    It names this cluster even if the data came from another cluster's backup, so that no two
+    clusters share a lineage. It changes when the volume starts empty.
+    """
+    record = state.volumes.get(volume)
+    return f"{state.cluster}-{record.made_ms if record else 0}"
+
+
+def restored_lineage_id(state: State, volume: str) -> str:
+    """Return the lineage that a volume's current data was restored from, or ""."""
+    record, backups = state.volumes.get(volume), state.backups.get(volume, VolumeBackups())
+    return backups.line if record and record.made_ms == backups.made_ms else ""
+
+
+def restore_lineages(state: State, volume: str) -> tuple[str, ...]:
+    """Return the lineages that hold a volume's data, in the order in which a restore tries them.
+
+    A cluster's id stands for all backups that it wrote. `NAME-` stands for all lineages that a
+    cluster with that name began, because versions before 0.10.0 did not record the writer.
+    """
+    record, backups = state.volumes.get(volume), state.backups.get(volume, VolumeBackups())
+    lineages = (
+        volume_data_lineage_id(state, volume) if record and record.made_ms else "",
+        restored_lineage_id(state, volume),
+        cluster_backup_lineage_id(state),
+        backups.line,
+        *backups.previous_lines,
+        f"{state.cluster}-",
+    )
+    return tuple(dict.fromkeys(filter(None, lineages)))
 
 
 def end_backup_job(state: State, command: c.EndBackupJob) -> State:
@@ -240,6 +318,8 @@ def end_backup_job(state: State, command: c.EndBackupJob) -> State:
         updated = replace(
             updated, failure=command.error, failed_ms=state.time_ms if command.error else 0
         )
+    if command.is_remote is not None:
+        updated = replace(updated, is_remote=command.is_remote)
     if command.volume == IMAGES_BACKUP_KEY:
         if job.kind == "restore" and command.snapshots is not None:
             state = replace(
@@ -250,7 +330,9 @@ def end_backup_job(state: State, command: c.EndBackupJob) -> State:
             _put_backups(state, IMAGES_BACKUP_KEY, updated), backups, job, command.error
         )
     if job.kind == "restore" and command.error and not job.swapped:
-        state = _discard_partial_restore(state, command.volume, job)
+        if not command.no_backup:
+            state = _discard_partial_restore(state, command.volume, job)
+        state = _record_unsuccessful_recovery(state, job, command)
     if job.kind == "restore" and job.swapped and job.by:  # `by` is set from format 6 on
         for service in services_using_volumes(state, [command.volume]):
             state = record_manual_action(
@@ -260,13 +342,30 @@ def end_backup_job(state: State, command: c.EndBackupJob) -> State:
         _put_backups(state, command.volume, updated),
         "",
         ClusterEventData(
-            kind=_JOB_EVENT_KINDS[job.kind][bool(command.error)],
+            kind="volume_empty"
+            if command.no_backup
+            else _JOB_EVENT_KINDS[job.kind][bool(command.error)],
             subject=command.volume or "cluster",
             message=command.error,
             node=job.node,
             by=job.by,
         ),
     )
+
+
+def _record_unsuccessful_recovery(state: State, job: BackupJob, command: c.EndBackupJob) -> State:
+    """Release a held volume that has no backup. After any other failure it stays held."""
+    record, node = state.volumes.get(command.volume), state.nodes.get(job.node)
+    if record is None or record.recovery is None or not record.is_held:
+        return state
+    recovery = replace(record.recovery, since_ms=state.time_ms)
+    if command.no_backup:
+        outcome = replace(recovery, status="empty", error="") if recovery.had_data else None
+    elif recovery.status == "requested" and (node is None or node.status == "down"):
+        return state  # the leader tries another node
+    else:
+        outcome = replace(recovery, status="failed", error=command.error)
+    return _put_volume(state, replace(record, recovery=outcome))
 
 
 def _available_images(state: State, stored: Collection[str]) -> dict[str, PushedImage]:

@@ -20,6 +20,7 @@ from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.images_by_commit import record_images_of_applied_commit
 from reconciler.fsm.secret_encryption import is_age_key_secret_name
 from reconciler.fsm.state import State
+from reconciler.fsm.volume_recovery import hold_restored_volumes
 from reconciler.versioned_structs import UndecodableDataError
 
 MAX_BACKUP_CHUNKS = 4096
@@ -103,7 +104,14 @@ def restore_state(state: State, command: c.RestoreState) -> State:
 
 def _pause_restored_cluster(state: State, backup: BackupContents, restore: ClusterRestore) -> State:
     state = replace(state, restore=replace(restore, loaded_ms=state.time_ms))
-    if backup.format >= FIRST_FORMAT_WITH_ALARMS_IN_BACKUPS:
+    is_complete = backup.format >= FIRST_FORMAT_WITH_ALARMS_IN_BACKUPS
+    state = hold_restored_volumes(
+        state,
+        backup.cluster,
+        backup.volumes if is_complete else None,
+        is_automatic=restore.is_rebuild,
+    )
+    if is_complete:
         return state
     # Deploying the applied commit again, once the source is resumed, brings back its alarms and
     # log exports. That commit has already passed the gates.

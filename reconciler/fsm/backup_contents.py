@@ -14,7 +14,6 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import Unprocessable
-from reconciler.fsm.apply_backups import volume_data_lineage_id
 from reconciler.fsm.apply_images import _without_tag
 from reconciler.fsm.codec import VERSION
 from reconciler.fsm.declared_secrets import is_generated_for_preview
@@ -24,8 +23,6 @@ from reconciler.fsm.secret_encryption import EncryptedValue
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     ACCOUNT_KEY_LABEL,
-    CLUSTER_BACKUP_KEY,
-    IMAGES_BACKUP_KEY,
     STORE_KEY_LABEL,
     STORE_PASSWORD_LABEL,
     AcmeAccount,
@@ -48,6 +45,7 @@ from reconciler.fsm.state_records import (
     VolumeBackups,
     VolumeRecord,
 )
+from reconciler.fsm.volume_recovery import backups_to_carry, volumes_to_carry
 from reconciler.language.spec import ServiceSpec, TaskSpec
 from reconciler.versioned_structs import (
     DECODE_ERRORS,
@@ -219,23 +217,6 @@ def _extract_tokens(state: State) -> dict[str, Token]:
     }
 
 
-def _extract_volumes(state: State) -> dict[str, VolumeRecord]:
-    return {
-        name: _keep_carried_fields(record)
-        for name, record in sorted(state.volumes.items())
-        if not record.preview
-    }
-
-
-def _extract_volume_backups(state: State) -> dict[str, VolumeBackups]:
-    return {
-        name: replace(backups, job=None, last=None, line=volume_data_lineage_id(state, name))
-        for name, backups in sorted(state.backups.items())
-        if name not in (CLUSTER_BACKUP_KEY, IMAGES_BACKUP_KEY)
-        and not (name in state.volumes and state.volumes[name].preview)
-    }
-
-
 def _extract_certificates(state: State) -> dict[str, CertificateRecord]:
     return {
         host: _keep_carried_fields(record)
@@ -393,9 +374,7 @@ STATE_FIELDS: dict[str, Carried | Dropped] = {
         lambda state, backup: state.store or backup.store,
         _reencrypt_store,
     ),
-    "backups": Carried(
-        _extract_volume_backups, lambda state, backup: backup.backups | state.backups
-    ),
+    "backups": Carried(backups_to_carry, lambda state, backup: backup.backups | state.backups),
     "certificates": Carried(
         _extract_certificates,
         lambda state, backup: backup.certificates | state.certificates,
@@ -458,7 +437,7 @@ STATE_FIELDS: dict[str, Carried | Dropped] = {
         lambda state: state.absent_nodes, _merge_absent_nodes, since=10, description="node labels"
     ),
     "volumes": Carried(
-        _extract_volumes,
+        volumes_to_carry,
         lambda state, _: state.volumes,  # `restore_state` holds the saved ones for their data
         since=10,
         description="the nodes of volumes",
@@ -505,6 +484,7 @@ RECORD_FIELDS: dict[type, dict[str, Dropped | None]] = {
         "move": _VOLUME_DATA,
         "copies": _VOLUME_DATA,
         "fault": _VOLUME_DATA,
+        "recovery": Dropped("a restore holds the volume again; a held one keeps its old node"),
         "preview": Dropped("the volumes of previews are not saved"),
     },
     CertificateRecord: {

@@ -12,6 +12,9 @@ from reconciler.language.suffixed_names import (
     suffixed_name,
 )
 
+PRODUCTION_NAMES = frozenset(("", "production", "prod"))
+"""The environments that count as production."""
+
 
 def stored_workload_name(source: Source | None, name: str) -> str:
     """Return the cluster's name for the service, task or volume `name` of a source's manifest."""

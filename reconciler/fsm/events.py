@@ -240,7 +240,8 @@ NOTES: dict[str, str] = {
     "volume_stays": "a move failed and the volume stays on its node; `message`: the reason",
     "volume_deleted": "a user deleted a volume and its data",
     "volume_kept": "data that a container left behind was recovered as a volume",
-    "volume_forgotten": "a volume was marked as lost and starts empty",
+    "volume_forgotten": "a volume was marked as lost, and starts empty unless it is restored",
+    "volume_empty": "a held volume starts empty, because the store has no backup of it",
     "volume_copy_gone": "an old copy of a volume was removed from a node",
     "image_pushed": "an image was pushed to the cluster; `message`: its digest and the user",
     "image_unnamed": "a tag or an image was deleted from its repository; `message`: its digest and "

@@ -1095,9 +1095,38 @@ class VolumeMove(ImmutableRecord, frozen=True, kw_only=True):
     since_ms: int = 0
 
 
+VolumeRecoveryStatus = Literal["held", "requested", "failed", "restored", "empty"]
+
+
+class VolumeRecovery(ImmutableRecord, frozen=True, kw_only=True):
+    """The return of a volume's data from the backup store, after its cluster or node was lost.
+
+    `status` is one of these, since `since_ms`. The first three hold the volume.
+
+    - `held`: it waits for a user to request the restore.
+    - `requested`: the leader restores it as soon as its services fit on a node.
+    - `failed`: the restore failed with `error`.
+    - `restored`: it has the data of the backup `snapshot`, which was taken at `taken_ms`.
+    - `empty`: the store has no backup of it.
+
+    `node`: the node that it was on. `had_data`: false if no container is known to have used it.
+    `request`, `by`: the id and the user of the request that asked for the restore.
+    """
+
+    status: VolumeRecoveryStatus
+    since_ms: int = 0
+    node: str = ""
+    had_data: bool = True
+    error: str = ""
+    snapshot: str = ""
+    taken_ms: int = 0
+    request: str = ""
+    by: str = ""
+
+
 class VolumeRecord(ImmutableRecord, frozen=True, kw_only=True):
     """A persistent volume. `node` and `folder` (its directory) are "" if it has no data: it was
-    deleted or marked as lost, has not been placed since, and only `copies` remain.
+    deleted or lost, and has not been placed or restored since.
 
     - `filled`: a container has run with it, so it must never start empty again.
     - `size_bytes`: the size requested by the last service placed on it; see `plan/volumes.py`.
@@ -1119,6 +1148,12 @@ class VolumeRecord(ImmutableRecord, frozen=True, kw_only=True):
     preview: str = added_in_format(4, "")
     environment: str = added_in_format(8, "")
     project: str = added_in_format(8, "")
+    recovery: VolumeRecovery | None = added_in_format(10, None)
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the volume waits for its data, so that nothing may mount it or back it up."""
+        return self.recovery is not None and self.recovery.status not in ("restored", "empty")
 
 
 def persistent_volumes(spec: Workload | None) -> tuple[Volume, ...]:
@@ -1178,7 +1213,7 @@ class BackupSnapshot(ImmutableRecord, frozen=True, kw_only=True):
     """One backup in the store. `dump`: it holds a command's output instead of the volume's files.
 
     `verified_ms`: the time of the last test restore, or 0 if there was none. `fault`: why that test
-    failed.
+    failed. `is_other_lineage`: it is of an earlier volume with this name, or of another cluster.
     """
 
     id: str
@@ -1187,6 +1222,7 @@ class BackupSnapshot(ImmutableRecord, frozen=True, kw_only=True):
     dump: bool = False
     verified_ms: int = 0
     fault: str = ""
+    is_other_lineage: bool = added_in_format(10, False)
 
 
 class BackupJob(ImmutableRecord, frozen=True, kw_only=True):
@@ -1225,6 +1261,9 @@ class VolumeBackups(ImmutableRecord, frozen=True, kw_only=True):
     - `failure`, `failed_ms`: why and when the last backup failed.
     - `line`: the lineage of the data that was restored into the volume created at `made_ms`; see
       `volume_data_lineage_id`.
+    - `previous_lines`: the lineages of this volume in the clusters that this one was restored from;
+      see `restore_lineages`.
+    - `is_remote`: whether the last backup left its node; None if that is unknown.
     """
 
     location: str = ""
@@ -1237,11 +1276,13 @@ class VolumeBackups(ImmutableRecord, frozen=True, kw_only=True):
     snapshots: tuple[BackupSnapshot, ...] = ()
     failed_ms: int = 0
     failure: str = ""
+    previous_lines: tuple[str, ...] = added_in_format(10, ())
+    is_remote: bool | None = added_in_format(10, None)
 
     @property
     def newest_snapshot(self) -> BackupSnapshot | None:
-        """The newest snapshot, which a restore uses by default."""
-        return self.snapshots[-1] if self.snapshots else None
+        """The newest snapshot of the volume's own data, which a restore uses by default."""
+        return next((item for item in reversed(self.snapshots) if not item.is_other_lineage), None)
 
 
 # Certificates that the cluster orders by ACME (RFC 8555): the account, and each host's certificate

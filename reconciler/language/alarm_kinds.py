@@ -135,7 +135,10 @@ class AlarmKind(StrEnum):
         "/volumes",
         names_change=True,
     )
-    VOLUME = "volume", AlarmTraits("a volume is nearly full, or could not be moved", "/volumes#{}")
+    VOLUME = "volume", AlarmTraits(
+        "a volume is nearly full, could not be moved, is held for a restore, or started empty",
+        "/volumes#{}",
+    )
     DATA = "data", AlarmTraits(
         "an image stores data outside any volume, so a new container starts without that data",
         _SERVICE,

@@ -77,8 +77,17 @@ def unhealthy_services_using_volume(state: State, volume: str) -> list[str]:
     return unhealthy
 
 
+def find_backup_location(state: State, volume: str) -> tuple[str, str]:
+    """Return a volume's own backup location and its secret; both are "" for the cluster's store."""
+    policy = find_backup_policy(state, volume)
+    if policy is not None:
+        return policy.backup.to, policy.backup.secret
+    backups = state.backups.get(volume, VolumeBackups())
+    return backups.location, backups.secret
+
+
 def restorable_volumes(state: State) -> list[str]:
-    """Return the names of the volumes that have a backup or a backup configuration."""
+    """Return the names of the volumes that are held, or have a backup or a backup configuration."""
     configured = {
         volume.name
         for service in state.services
@@ -87,6 +96,7 @@ def restorable_volumes(state: State) -> list[str]:
     }
     return sorted(
         configured
+        | {name for name, record in state.volumes.items() if record.is_held}
         | {
             name
             for name, backups in state.backups.items()
@@ -141,6 +151,8 @@ def find_backup_problems(state: State, now_ms: int) -> Iterator[BackupProblem]:
     """Yield a problem for each backup that failed, is overdue or has no configured
     backup location.
     """
+    if state.drill:
+        return
     cluster_backups = state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups())
     if cluster_backups.failure and state.store is not None:
         yield BackupProblem(

@@ -25,6 +25,8 @@ from reconciler.plan.placement import (
 )
 from reconciler.plan.placement_constraints import common_eligible_nodes, constraint_blocked_reason
 from reconciler.plan.resource_reservations import (
+    NodeReservation,
+    add_reservations,
     guaranteed_cpu_milli_of,
     is_preview_workload,
     nodes_by_image_digest,
@@ -62,15 +64,23 @@ def find_node_for_replica_or_none(
     allowed: set[str],
     *,
     count_standbys: bool = True,
+    also_reserved: Mapping[str, NodeReservation] | None = None,
 ) -> str | None:
     """Return the best node in `allowed` for one more replica of a service, or None if it fits on
     none.
 
     If `count_standbys` is False, standby allocations (old replicas kept for a quick revert) count
-    as free capacity.
+    as free capacity. `also_reserved` is capacity to leave for services that have not started yet.
     """
     result = find_node_for_replica(
-        state, service, cpu_milli, memory_bytes, digest, allowed, count_standbys=count_standbys
+        state,
+        service,
+        cpu_milli,
+        memory_bytes,
+        digest,
+        allowed,
+        count_standbys=count_standbys,
+        also_reserved=also_reserved,
     )
     return result if isinstance(result, str) else None
 
@@ -85,6 +95,7 @@ def find_node_for_replica(
     spec: ServiceSpec | None = None,
     *,
     count_standbys: bool = True,
+    also_reserved: Mapping[str, NodeReservation] | None = None,
 ) -> str | CapacityShortage:
     """Return the node for one more replica, or the shortage that prevents its placement.
 
@@ -110,6 +121,7 @@ def find_node_for_replica(
         count_previews=is_preview_workload(spec),
         healing_service=service,
     )
+    reservations = add_reservations(reservations, also_reserved or {})
     placement = place_replicas([demand], nodes.values(), reservations, nodes_by_image_digest(state))
     if placement.shortages:
         reason, _ = constraint_blocked_reason(state, spec) if spec else ("", "")

@@ -57,6 +57,22 @@ class NodeReservation(msgspec.Struct, frozen=True):
         return self.cpu_milli - self.default_cpu_milli
 
 
+def add_reservations(
+    first: Mapping[str, NodeReservation], second: Mapping[str, NodeReservation]
+) -> dict[str, NodeReservation]:
+    """Return the sum of two sets of reservations, by node."""
+    total = dict(first)
+    for node, added in second.items():
+        before = total.get(node, NodeReservation())
+        total[node] = NodeReservation(
+            before.cpu_milli + added.cpu_milli,
+            before.memory_bytes + added.memory_bytes,
+            before.allocations + added.allocations,
+            before.default_cpu_milli + added.default_cpu_milli,
+        )
+    return total
+
+
 def guaranteed_cpu_milli_of(state: State, container: AllocOrRun) -> int:
     """Return the CPU that a container's manifest states, or 0 if it has the default."""
     if container.cpu_milli != DEFAULT_CPU_MILLI:

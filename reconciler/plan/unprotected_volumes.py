@@ -1,15 +1,21 @@
-"""Find the volumes whose data is in no backup, and will not be."""
+"""Find the volumes whose data no backup protects, and what the loss of a node would cost."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from reconciler.fsm.apply_backups import restored_lineage_id
 from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import VolumeBackups, VolumeRecord, persistent_volumes
+from reconciler.fsm.state_records import (
+    CLUSTER_BACKUP_KEY,
+    VolumeBackups,
+    VolumeRecord,
+    persistent_volumes,
+)
 from reconciler.language.spec import Volume, Workload
-from reconciler.plan.backups import NO_STORE_HINT, NO_STORE_MESSAGE
+from reconciler.plan.backups import NO_STORE_HINT, NO_STORE_MESSAGE, find_backup_location
 
 _OPT_OUT_HINT = "or write backup = false in the volume block if it needs none"
 
@@ -20,6 +26,72 @@ class UnprotectedVolume(NamedTuple):
     name: str
     hint: str
     has_alarm: bool = False
+
+
+class LossEstimate(NamedTuple):
+    """What the loss of a volume's node would cost: all data, for `total_reason`, or else what was
+    written since `protected_until_ms`.
+    """
+
+    total_reason: str = ""
+    protected_until_ms: int = 0
+
+
+def estimate_loss_of_node(state: State, record: VolumeRecord) -> LossEstimate:
+    """Return how much of a volume's data would be lost with its node."""
+    if not record.node:
+        return LossEstimate()
+    own = [
+        snapshot
+        for snapshot in state.backups.get(record.name, VolumeBackups()).snapshots
+        if not snapshot.is_other_lineage
+    ]
+    if not own:
+        return LossEstimate("there is no backup")
+    if own[-1].at_ms < record.made_ms and not restored_lineage_id(state, record.name):
+        return LossEstimate("its backups are from before it started empty")
+    if _are_backups_on_own_disk(state, record.name):
+        return LossEstimate(f"the backups are on {record.node} too")
+    usable = [snapshot for snapshot in own if not snapshot.fault]
+    if not usable:
+        return LossEstimate("its backups failed their test")
+    return LossEstimate(protected_until_ms=usable[-1].at_ms)
+
+
+def same_disk_backup_warnings(state: State) -> Iterator[str]:
+    """Yield a warning for each node whose loss would also take the backups of its volumes."""
+    names_by_node: dict[str, list[str]] = {}
+    if state.drill or not state.volumes:
+        return
+    mounts = mounts_by_volume(state)
+    for name, record in sorted(state.volumes.items()):
+        if (
+            record.node
+            and state.backups.get(name, VolumeBackups()).snapshots
+            and needs_backup(record, mounts.get(name, []))
+            and _are_backups_on_own_disk(state, name)
+        ):
+            names_by_node.setdefault(record.node, []).append(name)
+    for node, names in sorted(names_by_node.items()):
+        yield (
+            f"if {node} is lost, you lose all data of {', '.join(names)}: the backups are on "
+            f"{node} too; move them off that machine with: mill volume store LOCATION"
+        )
+
+
+def _are_backups_on_own_disk(state: State, volume: str) -> bool:
+    """Return True if a volume's last backup stayed on its node.
+
+    A directory counts as the node's own disk until a node reports that it is a network mount.
+    """
+    is_remote = state.backups[volume].is_remote
+    if is_remote is not None:
+        return not is_remote
+    if own_location := find_backup_location(state, volume)[0]:
+        return own_location.startswith("/")
+    if state.store is None or not state.store.location.startswith("/"):
+        return False
+    return not state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups()).is_remote
 
 
 def find_unprotected_volumes(state: State) -> Iterator[UnprotectedVolume]:
@@ -36,7 +108,9 @@ def find_unprotected_volumes(state: State) -> Iterator[UnprotectedVolume]:
             continue
         blocks = [mount.backup for mount in mounts if mount.backup]
         is_scheduled = any(block.schedule for block in blocks)
-        if state.store and (is_scheduled or state.backups.get(name, VolumeBackups()).snapshots):
+        if state.store and (
+            is_scheduled or state.backups.get(name, VolumeBackups()).newest_snapshot
+        ):
             continue
         if blocks and not state.store:
             yield UnprotectedVolume(name, f"{NO_STORE_MESSAGE}; {NO_STORE_HINT}", is_scheduled)

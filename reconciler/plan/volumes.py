@@ -10,7 +10,11 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 import msgspec
 
 from reconciler.errors import Conflict, NotFound
-from reconciler.fsm.apply_volumes import node_bound_to_volume, services_using_volumes
+from reconciler.fsm.apply_volumes import (
+    describe_held_volume,
+    node_bound_to_volume,
+    services_using_volumes,
+)
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     ENDED_STATUSES,
@@ -66,11 +70,11 @@ def start_blocked_reason(state: State, spec: Workload) -> tuple[str, str]:
 
 def nodes_allowed_by_volumes(state: State, spec: Workload) -> frozenset[str] | None:
     """Return the nodes on which the volumes of `spec` allow it to run, or None if none of them has
-    data yet. The set is empty while a volume is moving, or if two are on different nodes.
+    data yet. The set is empty while a volume is held or moving, or if two are on different nodes.
     """
     allowed: frozenset[str] | None = None
     for record in _volume_records(state, spec):
-        if record.move is not None:
+        if record.is_held or record.move is not None:
             return frozenset()
         node = node_bound_to_volume(state, record)
         if node:
@@ -84,6 +88,11 @@ def volume_blocked_reason(state: State, spec: Workload) -> tuple[str, str]:
     """
     node_by_volume: dict[str, str] = {}
     for record in _volume_records(state, spec):
+        if record.is_held:
+            return (
+                describe_held_volume(record.name),
+                f"restore it, or follow its restore, with: mill volume restore {record.name}",
+            )
         if record.move is not None:
             return (
                 f"volume {record.name} is moving to {record.move.to}",
@@ -99,8 +108,7 @@ def volume_blocked_reason(state: State, spec: Workload) -> tuple[str, str]:
                 f"volume {record.name} is on {name}, which is "
                 f"{'down' if node else 'no longer in the cluster'}",
                 "start that node; if it is permanently lost, run mill volume forget --lost "
-                f"{record.name}, then mill volume restore {record.name} (otherwise the volume "
-                "starts empty)",
+                f"{record.name} --restore (without --restore, the volume starts empty)",
             )
         if node.status == "draining":
             return (
@@ -339,7 +347,9 @@ def allowed_nodes_by_service(
     """
     specs = sorted(specs, key=lambda spec: spec.name)
     by_service = {spec.name: allowed_nodes_for_workload(state, spec) for spec in specs}
-    for group in _group_by_shared_volumes(specs):
+    for group in group_by_shared_volumes(specs):
+        if len(group) == 1:
+            continue
         eligible = common_eligible_nodes(state, group)
         if not eligible and state.nodes:
             raise NoEligibleNodeError(
@@ -445,8 +455,8 @@ def _volume_records(state: State, spec: Workload) -> list[VolumeRecord]:
     ]
 
 
-def _group_by_shared_volumes(specs: Iterable[ServiceSpec]) -> list[list[ServiceSpec]]:
-    """Return the groups of two or more services that shared volumes connect."""
+def group_by_shared_volumes(specs: Iterable[ServiceSpec]) -> list[list[ServiceSpec]]:
+    """Return the groups of services that shared volumes connect; most have only one service."""
     groups: list[tuple[set[str], list[ServiceSpec]]] = []
     for spec in specs:
         names = {volume.name for volume in persistent_volumes(spec)}
@@ -458,7 +468,7 @@ def _group_by_shared_volumes(specs: Iterable[ServiceSpec]) -> list[list[ServiceS
                 [*(member for _, members in joined for member in members), spec],
             )
         )
-    return [members for _, members in groups if len(members) > 1]
+    return [members for _, members in groups]
 
 
 def _choose_node_for_group(group: list[ServiceSpec], state: State) -> frozenset[str]:

@@ -220,7 +220,7 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
     is down.
     """
     name, base_path, services = volume.name, f"/volumes/{volume.name}", volume.services
-    if volume.status in ("gone", "moving"):
+    if volume.status in ("gone", "moving") or volume.held:
         return []
     if volume.status == "waiting":
         return [

@@ -11,7 +11,7 @@ import pytest
 from reconciler.alarms import notifications
 from reconciler.api.calls import logs
 from reconciler.edge.envoy import supervisor, upstreams
-from reconciler.executor.agent import alloc_supervisor, backups, restic
+from reconciler.executor.agent import alloc_supervisor, backup_lineage, cluster_backups
 from reconciler.executor.builds import sandbox
 from reconciler.executor.containerd import oci_runtime_spec
 from reconciler.executor.leader import cluster_backup, control_loops
@@ -51,9 +51,9 @@ PHRASES_BY_PAGE = {
         f"{_POLL_S} s by default",
     ],
     "reference/backups": [
-        f"the last {backups.MAX_CLUSTER_BACKUPS} are kept",
+        f"the last {cluster_backups.MAX_CLUSTER_BACKUPS} are kept",
         f"up to {cluster_backup.MAX_PACKS_BYTES >> 20} MiB",
-        f"stay for {restic.OTHER_LINEAGE_RETENTION_MS // _DAY_MS} days",
+        f"stay for {backup_lineage.OTHER_LINEAGE_RETENTION_MS // _DAY_MS} days",
     ],
     "reference/deploys": [
         f"with a leader for {alloc_supervisor.LEASE_DURATION_S:g} seconds",

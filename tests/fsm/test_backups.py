@@ -5,7 +5,7 @@ failures.
 from __future__ import annotations
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_backups import volume_data_lineage_id
+from reconciler.fsm.apply_backups import restore_lineages, volume_data_lineage_id
 from reconciler.fsm.state_records import BackupJobKind, BackupSnapshot
 from reconciler.language.spec import Volume
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
@@ -98,7 +98,9 @@ def test_restore_keeps_old_data_as_copy_and_stops_volume_users() -> None:
     assert (after.node, after.folder) == ("node-1", job.folder)
     assert [(copy.folder, copy.why) for copy in after.copies] == [(before.folder, "replaced")]
     assert {alloc.status for alloc in machine.state.allocations.values()} == {"stopping"}
-    assert volume_data_lineage_id(machine.state, "db") == "the line that was lost"
+    own = f"test-{before.made_ms}"
+    assert volume_data_lineage_id(machine.state, "db") == own, "also in a copy that 0.9.0 restored"
+    assert restore_lineages(machine.state, "db")[:2] == (own, "the line that was lost")
     assert "not being restored" in machine.submit(c.ActivateRestoredVolume("db", "back"))
     end_job(machine, "back")
     assert not machine.submit(

@@ -83,6 +83,7 @@ def generate_state(random: Random) -> State:
     revision = replace(
         service.revisions[0], number=service.live, spec_hash=min(state.specs), digest=digest
     )
+    held = replace(volume.recovery, status="held")
     assert state.store is not None
     return replace(
         state,
@@ -90,7 +91,8 @@ def generate_state(random: Random) -> State:
         tasks={task_name: replace(task, spec_hash=min(state.task_specs))},
         images={digest: replace(image, digest=digest)},
         tokens={token.id: replace(token, role="deploy", issuer="")},
-        volumes={volume_name: replace(volume, name=volume_name, preview="")},
+        volumes={volume_name: replace(volume, name=volume_name, preview="", recovery=held)},
+        backups={volume_name: next(iter(state.backups.values()))},
         sources={source.name: source},
         secrets={secret_name: replace(map_encrypted(secret, seal(secret_name)), name=secret_name)},
         certificates={host: map_encrypted(certificate, seal(host))},
@@ -138,9 +140,12 @@ COMPARED_PARTS: dict[str, Callable[[Any], Any]] = {
     "images": each(nodes=()),
     "repositories": each(nodes=()),
     "certificates": only("pair", "directory", "begins_ms", "ends_ms"),
-    "backups": only("location", "secret"),
+    "backups": only("location", "secret", "snapshots"),
     "nodes": lambda nodes: [node.labels for node in nodes.values()],
-    "volumes": lambda _: None,
+    "volumes": lambda volumes: {
+        name: (record.recovery.node, record.size_bytes, record.environment, record.project)
+        for name, record in volumes.items()
+    },
 }
 """What must be equal after a restore, for the fields that do not come back exactly."""
 
@@ -230,6 +235,8 @@ ACTIONS = {
     "POST /v1/restore",
     "POST /v1/restore/finish",
     "POST /v1/store/restore",
+    "POST /v1/store/restore-volumes",
+    "POST /v1/volumes/{name}/recover",
     "POST /v1/volumes/{name}/backup",
     "POST /v1/volumes/{name}/restore",
     "POST /v1/volumes/{name}/verify",

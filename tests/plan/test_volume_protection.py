@@ -8,7 +8,11 @@ from msgspec.structs import replace
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupSnapshot, BackupStore, EncryptedText, VolumeBackups
 from reconciler.language.spec import ServiceSpec, Volume, can_update_without_replacing_containers
-from reconciler.plan.unprotected_volumes import find_unprotected_volumes
+from reconciler.plan.unprotected_volumes import (
+    estimate_loss_of_node,
+    find_unprotected_volumes,
+    same_disk_backup_warnings,
+)
 from tests.language.manifests import read_texts
 from tests.plan.cluster import PlanningCluster, make_service
 
@@ -55,6 +59,29 @@ def test_volume_is_named_until_it_is_protected_or_opts_out(
     state = cluster_with(service_with(setting)).state
     found = find_unprotected_volumes(with_store(state) if has_store else state)
     assert [(item.name, hint in item.hint) for item in found] == ([("data", True)] if hint else [])
+
+
+@pytest.mark.parametrize(
+    ("is_remote", "newest", "reason", "until_ms"),
+    [
+        (True, {}, "", 2000),
+        (True, {"fault": "damaged"}, "", 1000),
+        (True, {"is_other_lineage": True}, "", 1000),
+        (False, {}, "the backups are on node-1 too", 0),
+        (None, {}, "the backups are on node-1 too", 0),
+    ],
+)
+def test_loss_of_node_counts_only_usable_backups_that_left_the_node(
+    is_remote: bool | None, newest: dict[str, object], reason: str, until_ms: int
+) -> None:
+    state = with_store(cluster_with(service_with(NIGHTLY)).state)
+    assert estimate_loss_of_node(state, state.volumes["data"]) == ("there is no backup", 0)
+    snapshots = BackupSnapshot(id="a", at_ms=1000), BackupSnapshot(id="b", at_ms=2000, **newest)
+    state = replace(
+        state, backups={"data": VolumeBackups(snapshots=snapshots, is_remote=is_remote)}
+    )
+    assert estimate_loss_of_node(state, state.volumes["data"]) == (reason, until_ms)
+    assert [reason in line for line in same_disk_backup_warnings(state)] == [True] * bool(reason)
 
 
 def test_volume_with_manual_backup_or_of_preview_is_not_named() -> None:

@@ -129,6 +129,23 @@ class RestoreVolume(Stream[ProgressEventData], frozen=True):
     ] = None
 
 
+class RestoreLostVolume(Stream[ProgressEventData], frozen=True):
+    """Mark the data on a lost node as lost, and hold the volume until it is restored."""
+
+    route = Route(
+        "POST", "/v1/volumes/{name}/recover", role="admin", streams="backup", idempotent=True
+    )
+    name: str
+
+
+class RestoreAllVolumes(Stream[ProgressEventData], frozen=True):
+    """Restore all held volumes or, if none is held, all volumes that have a backup."""
+
+    route = Route(
+        "POST", "/v1/store/restore-volumes", role="admin", streams="backup", idempotent=True
+    )
+
+
 class VerifyVolumeBackup(Stream[ProgressEventData], frozen=True):
     """Verify a backup by restoring it to a temporary location."""
 

@@ -17,7 +17,8 @@ class BackupStoreResponse(ApiResponse, frozen=True, kw_only=True):
     `location` is "" if no backup store is set. `cluster_backup` is the time of the last cluster
     backup, and `failure` explains why the last attempt failed. `volumes` lists the volumes that a
     full restore includes. `without_image` lists the services and tasks whose image exists only in
-    the cluster and is not backed up yet.
+    the cluster and is not backed up yet. `held` lists the volumes that wait for their data; it is
+    absent before version 0.10.0.
     """
 
     location: str
@@ -26,6 +27,7 @@ class BackupStoreResponse(ApiResponse, frozen=True, kw_only=True):
     failure: str = ""
     volumes: tuple[str, ...] = ()
     without_image: tuple[str, ...] = ()
+    held: tuple[str, ...] | UnsetType = UNSET
 
 
 class SetBackupStoreRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -109,13 +111,15 @@ class VolumeCopyRow(msgspec.Struct, frozen=True, kw_only=True):
 
 class VolumeBackupRow(msgspec.Struct, frozen=True, kw_only=True):
     """A backup of a volume. `verified` is the time of its last test restore, and `fault` explains
-    why that failed."""
+    why that failed. `other_lineage` is true for a backup of an earlier volume with this name, or of
+    another cluster."""
 
     id: str
     at: str | None
     bytes: int
     verified: str | None = None
     fault: str = ""
+    other_lineage: bool = False
 
 
 class VolumeRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -126,6 +130,10 @@ class VolumeRow(msgspec.Struct, frozen=True, kw_only=True):
     only warns. `moving_to` and `moved_bytes` are set during a move, and `fault` explains why the
     last move failed. `tried` is true if one of its backups has been verified. `needs_backup` is
     false for a preview's volume, and if the manifest says `backup = false`.
+
+    `held` says why the volume still waits for its data, with the status `waiting`. `total_loss`
+    says why the loss of its node would cost all of its data; if it is "", that costs what was
+    written since `protected_until`.
     """
 
     name: str
@@ -144,6 +152,9 @@ class VolumeRow(msgspec.Struct, frozen=True, kw_only=True):
     scheduled: bool = False
     needs_backup: bool = True
     copies: tuple[VolumeCopyRow, ...] = ()
+    held: str = ""
+    total_loss: str = ""
+    protected_until: str | None = None
 
 
 class VolumeList(ApiResponse, frozen=True, kw_only=True):

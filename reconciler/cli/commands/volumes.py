@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import sys
 import time
+from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from reconciler.api.calls.backups import (
     BackUpVolume,
+    RestoreAllVolumes,
+    RestoreLostVolume,
     RestoreVolume,
     SetBackupStore,
     ShowBackupStore,
@@ -50,6 +55,9 @@ from reconciler.cli.output import (
 from reconciler.errors import Malformed, NotFound
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from reconciler.api.client import Client
     from reconciler.api.sse import ProgressEventData
     from reconciler.api.types.volumes import AdoptedVolumeResponse, VolumeResponse, VolumeRow
 
@@ -230,19 +238,25 @@ def delete_volume(settings: CliSettings, name: str, yes: bool) -> None:
 @click.option(
     "--lost", is_flag=True, help="Confirm that the volume's node or disk is permanently gone"
 )
+@click.option(
+    "--restore", is_flag=True, help="Restore the newest backup before the volume's services start"
+)
 @_yes_option
 @pass_settings
-def mark_volume_as_lost(settings: CliSettings, name: str, lost: bool, yes: bool) -> None:
+def mark_volume_as_lost(
+    settings: CliSettings, name: str, lost: bool, restore: bool, yes: bool
+) -> int:
     """Mark a volume on a lost node as lost.
 
-    The service that waits for the volume then starts with an empty one. To get the data back from a
-    backup, run `mill volume restore NAME`.
+    With `--restore`, its services wait until the newest backup is restored on another node.
+    Otherwise they start with an empty volume, also if it is held for a restore.
 
     Arguments:
       NAME: Volume name
 
     Examples:
-      mill volume forget db --lost
+      mill volume forget db --lost --restore
+      mill volume forget cache --lost
     """
     if not lost:
         raise Malformed(
@@ -255,9 +269,13 @@ def mark_volume_as_lost(settings: CliSettings, name: str, lost: bool, yes: bool)
         yes,
         name,
         f"This abandons the data of volume {name}: its services start "
-        "with an empty volume. If its node returns, the data is kept there as an older copy.",
+        f"with {'its newest backup' if restore else 'an empty volume'}. If its node returns, the "
+        "data is kept there as an older copy.",
     )
+    if restore:
+        return _run_volume_job(settings, RestoreLostVolume(name), "restore")
     _delete_volume(settings, name, lost=True, outcome="forgotten")
+    return 0
 
 
 def _delete_volume(settings: CliSettings, name: str, *, lost: bool, outcome: str) -> None:
@@ -289,7 +307,7 @@ def _volume_row(row: VolumeRow) -> tuple[str, ...]:
     return (
         row.name,
         row.node or "-",
-        row.status,
+        "held" if row.held else row.status,
         _format_usage(row),
         format_bytes(row.size) if row.size else "-",
         ", ".join(row.services) or "-",
@@ -315,13 +333,22 @@ _OLD_COPY_EXPLANATIONS = {
 
 def _format_volume_details(row: VolumeResponse) -> list[str]:
     output = [
-        f"{row.name}: {row.status}" + (f", by {', '.join(row.services)}" if row.services else "")
+        f"{row.name}: {'held' if row.held else row.status}"
+        + (f", by {', '.join(row.services)}" if row.services else "")
     ]
+    if row.held:
+        output.append(f"  nothing can use it until it is restored: {row.held}")
     if row.node:
         output.append(f"  on {row.node}, in {row.folder}")
         output.append(
             f"  {_format_usage(row)} of {format_bytes(row.size)}; quota: {row.quota}"
             + (" (warns at 80 %)" if row.quota == "none" else "")
+        )
+    if row.total_loss:
+        output.append(f"  if {row.node} is lost, you lose all data: {row.total_loss}")
+    elif row.protected_until:
+        output.append(
+            f"  if {row.node} is lost, you lose the last {format_age(row.protected_until)} of data"
         )
     if row.moving_to:
         output.append(f"  moving to {row.moving_to}: {format_bytes(row.moved_bytes or 0)} copied")
@@ -341,6 +368,7 @@ def _format_volume_details(row: VolumeResponse) -> list[str]:
         output.append(
             f"  backup {entry.id}, {format_age(entry.at)} ago, {format_bytes(entry.bytes)}: "
             + (f"cannot be restored: {entry.fault}" if entry.fault else verification)
+            + (" (of an earlier volume or another cluster)" if entry.other_lineage else "")
         )
     return [sanitize_line(line) for line in output]
 
@@ -528,7 +556,7 @@ def back_up_volume(settings: CliSettings, name: str) -> int:
     "--all",
     "every",
     is_flag=True,
-    help="Restore every volume that has a backup, each from its newest",
+    help="Restore the held volumes or, if none is held, every volume that has a backup",
 )
 @click.option(
     "--from",
@@ -578,6 +606,9 @@ def restore_volume(
             settings, RestoreVolume(name, at=snapshot, from_=from_volume), "restore"
         )
     backup_store = send_call(settings, ShowBackupStore()).value
+    if backup_store.held is not UNSET:
+        return _restore_all_volumes(settings)
+    # A cluster before version 0.10.0 restores one volume for each request.
     if not backup_store.volumes:
         raise NotFound(
             "nothing to restore: no volume has a backup that this cluster knows of",
@@ -586,6 +617,22 @@ def restore_volume(
     return max(
         _run_volume_job(settings, RestoreVolume(volume_name), "restore")
         for volume_name in backup_store.volumes
+    )
+
+
+def _restore_all_volumes(settings: CliSettings) -> int:
+    async def follow(client: Client) -> AsyncGenerator[ProgressEventData, None]:
+        async with aclosing(client.follow_job(RestoreAllVolumes())) as steps:
+            async for step in steps:
+                yield replace(step, phase=step.phase.removeprefix("volume_"))
+
+    def format_step(step: ProgressEventData) -> list[str]:
+        if step.volume:
+            return [format_backup_job_step(step, step.volume, "restore")]
+        return [f"  not restored: {sanitize_line(step.reason)}"] if step.phase == "failed" else []
+
+    return run_operation_with_progress(
+        settings, follow, format_step, "the restores continue; check them with: mill volume list"
     )
 
 
@@ -609,7 +656,9 @@ def verify_volume_backup(settings: CliSettings, name: str, snapshot: str) -> int
 
 
 def _run_volume_job(
-    settings: CliSettings, call: BackUpVolume | RestoreVolume | VerifyVolumeBackup, operation: str
+    settings: CliSettings,
+    call: BackUpVolume | RestoreVolume | RestoreLostVolume | VerifyVolumeBackup,
+    operation: str,
 ) -> int:
     volume = call.name
     return run_operation_with_progress(

@@ -17,7 +17,8 @@ import structlog
 
 from reconciler.errors import MillError
 from reconciler.executor.agent import restic
-from reconciler.executor.agent.restic import COMPLETE_TAG, ResticSnapshot
+from reconciler.executor.agent.backup_lineage import get_snapshot_owner, owner_tags
+from reconciler.executor.agent.restic import COMPLETE_TAG, ResticSnapshot, get_snapshot_lineage
 from reconciler.executor.rpc.messages import (
     BackupJobReport,
     ImageBackupRequest,
@@ -52,11 +53,18 @@ def snapshot_tags_for_images(digests: Iterable[str]) -> tuple[str, ...]:
 
 def find_unused_image_snapshots(
     snapshots: Iterable[ResticSnapshot],
-    clusters: Iterable[ResticSnapshot],
+    clusters: Sequence[ResticSnapshot],
     needed_digests: Collection[str],
+    owner: str,
     now_ms: int,
 ) -> list[str]:
-    """Return the IDs of image snapshots that neither this cluster nor any cluster backup needs."""
+    """Return the IDs of the image snapshots of cluster `owner` that neither it nor any cluster
+    backup needs.
+
+    A snapshot that does not name its cluster is kept while other clusters use the store.
+    """
+    is_shared = any(get_snapshot_lineage(snapshot) != owner for snapshot in clusters)
+    own = (owner,) if is_shared else (owner, "")
     needed_tags = {
         *snapshot_tags_for_images(needed_digests),
         *(tag for snapshot in clusters for tag in snapshot.tags),
@@ -64,7 +72,8 @@ def find_unused_image_snapshots(
     return [
         snapshot.id
         for snapshot in snapshots
-        if snapshot.started_at_ms < now_ms - MIN_IMAGE_RETENTION_MS
+        if get_snapshot_owner(snapshot) in own
+        and snapshot.started_at_ms < now_ms - MIN_IMAGE_RETENTION_MS
         and needed_tags.isdisjoint(tag for tag in snapshot.tags if tag.startswith(IMAGE_TAG_PREFIX))
     ]
 
@@ -125,14 +134,18 @@ class ImageBackups:
                     repository,
                     self._blobs_dir,
                     names,
-                    (COMPLETE_TAG, *snapshot_tags_for_images([digest])),
+                    (COMPLETE_TAG, *snapshot_tags_for_images([digest]), *owner_tags(request.owner)),
                 )
             except MillError as error:
                 log.warning("image_not_stored", digest=digest, reason=str(error))
                 errors.append(error.what)
         try:
             unused_ids = find_unused_image_snapshots(
-                snapshots, await restic.list_snapshots(clusters), request.wanted, now_ms
+                snapshots,
+                await restic.list_snapshots(clusters),
+                request.wanted,
+                request.owner,
+                now_ms,
             )
             await restic.delete_snapshots(repository, unused_ids)
         except restic.BackupStoreError as error:

@@ -20,7 +20,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from pathlib import Path
 
@@ -61,6 +61,11 @@ _INCOMPLETE_WARNING = (
 )
 _EXIT_NOT_INSTALLED = 127
 """setpriv's exit code if restic is not installed."""
+_READING_COMMANDS = ("cat", "list", "snapshots", "restore", "dump")
+_NETWORK_FILE_SYSTEM_RE = re.compile(
+    r"nfs4?|cifs|smb3|ceph|lustre|afs|gfs2|ocfs2|9p|virtiofs"
+    r"|fuse\.(sshfs|rclone|s3fs|gcsfuse|glusterfs|ceph|ceph-fuse|juicefs|mfs|seaweedfs)"
+)
 
 
 class BackupStoreError(MillError):
@@ -99,19 +104,19 @@ class ResticRepository:
     """A restic repository, with its `location` in restic's syntax and its encryption `password`.
 
     `key` grants access to the location: `ID:SECRET` followed by option lines for S3, or a private
-    key for SFTP. `state_dir` is a local directory for restic's cache and the known hosts.
+    key for SFTP. `state_dir` is a local directory for restic's cache and the known hosts. With
+    `read_only`, restic takes no lock, and every operation that would write is refused.
     """
 
     location: str
     state_dir: Path
     password: str = field(repr=False)
     key: str = field(default="", repr=False)
+    read_only: bool = False
 
     def in_subdirectory(self, name: str) -> ResticRepository:
         """Return the repository in a subdirectory of this location."""
-        return ResticRepository(
-            f"{self.location.rstrip('/')}/{name}", self.state_dir, self.password, self.key
-        )
+        return replace(self, location=f"{self.location.rstrip('/')}/{name}")
 
 
 class ResticSnapshot(msgspec.Struct, frozen=True):
@@ -148,6 +153,18 @@ async def ensure_repository(repository: ResticRepository, *, create: bool = True
         if not create:
             raise
         await _run_checked(repository, "init", timeout_s=OPEN_TIMEOUT_S)
+
+
+def is_remote_store(location: str, mountinfo: Path = Path("/proc/self/mountinfo")) -> bool:
+    """Return True if a store outlives this machine: it is a server, or a network file system."""
+    if not location.startswith("/"):
+        return True
+    device = Path(location).stat().st_dev
+    for line in mountinfo.read_text().splitlines():
+        fields, _, file_system = line.partition(" - ")
+        if fields.split()[2] == f"{os.major(device)}:{os.minor(device)}":
+            return bool(_NETWORK_FILE_SYSTEM_RE.fullmatch(file_system.split()[0]))
+    return False
 
 
 async def back_up_directory(
@@ -221,6 +238,22 @@ async def list_snapshots(repository: ResticRepository) -> list[ResticSnapshot]:
     stdout = await _run_read_only(repository, "snapshots", "--json", timeout_s=OPEN_TIMEOUT_S)
     snapshots = msgspec.json.decode(stdout or b"[]", type=list[ResticSnapshot] | None) or []
     return sorted(snapshots, key=lambda snapshot: (snapshot.time, snapshot.id))
+
+
+async def check_snapshots_are_readable(
+    repository: ResticRepository, listed: Iterable[ResticSnapshot]
+) -> None:
+    """Raise BackupStoreError if the repository has a snapshot that is not `listed`.
+
+    restic lists the others, and succeeds, if it cannot read a snapshot.
+    """
+    stdout = await _run_read_only(repository, "list", "snapshots", timeout_s=OPEN_TIMEOUT_S)
+    if unreadable := set(stdout.decode().split()) - {snapshot.id for snapshot in listed}:
+        raise BackupStoreError(
+            f"cannot read backup {min(unreadable)[:_SHORT_ID_CHARS]} in "
+            f"{redact_repository_location(repository.location)}",
+            hint="try again; if it is damaged, choose another backup with --at",
+        )
 
 
 async def delete_snapshots(repository: ResticRepository, ids: list[str]) -> None:
@@ -298,6 +331,14 @@ async def _run_restic(
     timeout_s: float = COMMAND_TIMEOUT_S,
 ) -> tuple[int, bytes, list[str]]:
     """Run restic. Return its exit code, its output unless consumed, and its last error lines."""
+    if repository.read_only:
+        if args[0] not in _READING_COMMANDS:
+            raise BackupStoreError(
+                f"cannot write to {redact_repository_location(repository.location)}: a drill only "
+                "reads the backup store",
+                hint="run this on the real cluster",
+            )
+        args = (*args, "--no-lock")
     repository.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     stderr_lines: list[str] = []
     stdout = bytearray()
@@ -553,19 +594,14 @@ def redact_repository_location(location: str) -> str:
     return re.sub(r"//[^/@]*:[^/@]*@", "//***@", location)
 
 
-# -- snapshot selection and retention (pure) -------------------------------------------------------
+# -- the tags of snapshots (pure) ------------------------------------------------------------------
 
 COMPLETE_TAG, FIRST_PASS_TAG, DUMP_TAG = "mill", "mill-warm", "dump"
 """The tags of a complete backup, of a first pass over files in use, and of a command's output."""
 LINEAGE_TAG_PREFIX = "line="
-"""Every snapshot belongs to a lineage: the data that a volume has held since it was created empty.
-A restored volume continues its lineage, on any cluster.
-"""
+"""Every snapshot belongs to a lineage: the backups of one cluster, or of one volume in it."""
 _CLUSTER_LINEAGE_SUFFIX_RE = re.compile(r"-[0-9a-f]{60}$")
 """Matches the suffix after a cluster's name in the lineage of its own backups."""
-MAX_FIRST_PASS_SNAPSHOTS = 7
-OTHER_LINEAGE_RETENTION_MS = 90 * 24 * 3600 * 1000
-"""How long other lineages are kept. The loss of an earlier volume may be noticed late."""
 
 
 def snapshot_lineage_tag(lineage: str) -> str:
@@ -595,30 +631,19 @@ def filter_complete_snapshots(snapshots: Iterable[ResticSnapshot]) -> list[Resti
     return [snapshot for snapshot in snapshots if COMPLETE_TAG in snapshot.tags]
 
 
-def select_snapshot(
-    snapshots: Iterable[ResticSnapshot], id_prefix: str, lineages: Sequence[str] = ()
-) -> ResticSnapshot | None:
-    """Return the snapshot with this ID prefix or, if the prefix is "", the newest one.
-
-    The newest is taken from the first of `lineages` that has any, or else from all. A lineage "X-"
-    matches all that start with it.
-    """
+def select_snapshot(snapshots: Iterable[ResticSnapshot], id_prefix: str) -> ResticSnapshot | None:
+    """Return the newest complete snapshot whose ID has this prefix."""
     candidates = [
         snapshot
         for snapshot in filter_complete_snapshots(snapshots)
         if snapshot.id.startswith(id_prefix.strip().lower())
     ]
-    for lineage in () if id_prefix else filter(None, lineages):
-        lineage_id = snapshot_lineage_tag(lineage).removeprefix(LINEAGE_TAG_PREFIX)
-        matching = [
-            snapshot
-            for snapshot in candidates
-            if get_snapshot_lineage(snapshot) == lineage_id
-            or (lineage.endswith("-") and get_snapshot_lineage(snapshot).startswith(lineage_id))
-        ]
-        if matching:
-            return matching[-1]
     return candidates[-1] if candidates else None
+
+
+def get_cluster_name(lineage: str) -> str:
+    """Return the name of the cluster whose own backups have this lineage."""
+    return _CLUSTER_LINEAGE_SUFFIX_RE.sub("", lineage)
 
 
 def find_newest_snapshot_per_cluster(
@@ -629,63 +654,18 @@ def find_newest_snapshot_per_cluster(
         get_snapshot_lineage(snapshot): snapshot
         for snapshot in filter_complete_snapshots(snapshots)
     }
-    names = [_CLUSTER_LINEAGE_SUFFIX_RE.sub("", lineage) for lineage in newest]
+    names = [get_cluster_name(lineage) for lineage in newest]
     return {
         name if names.count(name) == 1 else lineage[: len(name) + 1 + _SHORT_ID_CHARS]: snapshot
         for name, (lineage, snapshot) in zip(names, newest.items(), strict=True)
     }
 
 
-def find_previous_lineage_snapshot(
-    snapshots: Iterable[ResticSnapshot], lineage: str
-) -> ResticSnapshot | None:
-    """Return the newest backup of another lineage (series of backups, such as an earlier volume's),
-    if `lineage` has no backup yet.
-    """
-    complete = filter_complete_snapshots(snapshots)
-    lineage_id = snapshot_lineage_tag(lineage).removeprefix(LINEAGE_TAG_PREFIX)
-    return (
-        complete[-1]
-        if complete and all(get_snapshot_lineage(snapshot) != lineage_id for snapshot in complete)
-        else None
-    )
-
-
-def find_expired_snapshots(
-    snapshots: Sequence[ResticSnapshot], lineage: str, keep: int, now_ms: int
-) -> list[str]:
-    """Return the IDs of the backup snapshots that the retention rules no longer keep.
-
-    These are all but the `keep` newest of this lineage (series of backups), those of old lineages,
-    and the preliminary snapshots of two-pass backups.
-    """
-    lineage_id = snapshot_lineage_tag(lineage).removeprefix(LINEAGE_TAG_PREFIX)
-    matching = [
-        snapshot
-        for snapshot in filter_complete_snapshots(snapshots)
-        if get_snapshot_lineage(snapshot) == lineage_id
-    ]
-    others = [
-        snapshot
-        for snapshot in filter_complete_snapshots(snapshots)
-        if get_snapshot_lineage(snapshot) != lineage_id
-        and snapshot.started_at_ms < now_ms - OTHER_LINEAGE_RETENTION_MS
-    ]
-    first_passes = [snapshot for snapshot in snapshots if FIRST_PASS_TAG in snapshot.tags]
-    expired = [*matching[:-keep], *others]
-    # Pruning takes as long as a small backup, so first passes wait until a prune is due anyway.
-    return (
-        [snapshot.id for snapshot in (*expired, *first_passes)]
-        if expired or len(first_passes) > MAX_FIRST_PASS_SNAPSHOTS
-        else []
-    )
-
-
 def to_snapshot_records(
-    snapshots: Iterable[ResticSnapshot], sizes: Mapping[str, int] | None = None
+    snapshots: Iterable[ResticSnapshot], sizes: Mapping[str, int] | None = None, lineage: str = ""
 ) -> tuple[BackupSnapshot, ...]:
     """Convert complete restic snapshots to the backup records of the cluster state. `sizes` has
-    known byte counts by short ID.
+    known byte counts by short ID. With `lineage`, the snapshots of all others are marked.
     """
     return tuple(
         BackupSnapshot(
@@ -693,6 +673,7 @@ def to_snapshot_records(
             at_ms=snapshot.started_at_ms,
             dump=DUMP_TAG in snapshot.tags,
             bytes=(sizes or {}).get(snapshot.short_id, 0),
+            is_other_lineage=bool(lineage) and snapshot_lineage_tag(lineage) not in snapshot.tags,
         )
         for snapshot in filter_complete_snapshots(snapshots)
     )

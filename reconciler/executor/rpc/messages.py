@@ -548,7 +548,8 @@ class ResticRepositoryConfig(VersionedStruct, frozen=True, kw_only=True):
     """The location and credentials of a restic repository.
 
     `store`: the backup store that contains it. `marked`: the store also contains the cluster's own
-    repository, which distinguishes a mounted disk from an empty directory.
+    repository, which distinguishes a mounted disk from an empty directory. `read_only`: write
+    nothing to it, not even a lock.
     """
 
     store: str
@@ -556,6 +557,7 @@ class ResticRepositoryConfig(VersionedStruct, frozen=True, kw_only=True):
     password: EncryptedSecret
     key: EncryptedSecret | None = None
     marked: bool = False
+    read_only: bool = added_in_format(10, False)
 
 
 class OpenBackupStoreRequest(VersionedStruct, frozen=True, tag="open", since=3, kw_only=True):
@@ -575,6 +577,9 @@ class VolumeBackupRequest(VersionedStruct, frozen=True, tag="backup", since=3, k
     identifies the data since the volume was created empty; `keep` counts only its backups. `anew`:
     a user confirmed a backup although the store has only backups of another lineage. `known`: this
     repository has had backups before.
+
+    `owner`: the id of this cluster. `lines`: as for a restore; those other than `line` expire.
+    `cluster`: the repository of cluster backups, which shows whether their writers still run.
     """
 
     term: int
@@ -588,6 +593,9 @@ class VolumeBackupRequest(VersionedStruct, frozen=True, tag="backup", since=3, k
     holders: tuple[str, ...] = ()
     known: bool = False
     anew: bool = False
+    owner: str = added_in_format(1, "")
+    lines: tuple[str, ...] = added_in_format(1, ())
+    cluster: ResticRepositoryConfig | None = added_in_format(1, None)
 
 
 class ClusterBackupRequest(VersionedStruct, frozen=True, tag="cluster", since=3, kw_only=True):
@@ -628,7 +636,9 @@ class VolumeRestoreRequest(VersionedStruct, frozen=True, tag="restore", since=3,
 
     `like`: the directory whose owner and mode a new one gets. `verify`: only test the restore, and
     keep nothing. `lines`: lineages in order of preference; the newest backup of the first that has
-    any is used. "X-" matches all lineages of cluster X.
+    any is used. "X-" matches all lineages of cluster X. If none has any, another cluster's backup
+    is used, unless `only_lines` is set. `owner`: the id of this cluster. `only_find`: restore
+    nothing, and only report the backup.
     """
 
     term: int
@@ -643,12 +653,16 @@ class VolumeRestoreRequest(VersionedStruct, frozen=True, tag="restore", since=3,
     check: tuple[str, ...] = ()
     verify: bool = False
     lines: tuple[str, ...] = added_in_format(5, ())
+    owner: str = added_in_format(1, "")
+    only_lines: bool = added_in_format(10, False)
+    only_find: bool = added_in_format(10, False)
 
 
 class ImageBackupRequest(VersionedStruct, frozen=True, tag="images", since=5, kw_only=True):
     """A request to back up images of this node, by digest.
 
-    Other images are pruned once they are neither `wanted` nor needed by a backup in `cluster`.
+    The other images of `owner`, this cluster, are pruned once they are neither `wanted` nor needed
+    by a backup in `cluster`.
     """
 
     term: int
@@ -657,6 +671,7 @@ class ImageBackupRequest(VersionedStruct, frozen=True, tag="images", since=5, kw
     cluster: ResticRepositoryConfig
     images: tuple[str, ...]
     wanted: tuple[str, ...]
+    owner: str = added_in_format(1, "")
 
 
 class ImageRestoreRequest(VersionedStruct, frozen=True, tag="image", since=5, kw_only=True):
@@ -690,7 +705,9 @@ class BackupJobReport(VersionedStruct, frozen=True, kw_only=True):
 
     `doing`: a progress message. `snapshots`: all snapshots now in the store, if they were listed;
     for images, only the wanted ones, by digest. `snapshot`: the snapshot that was created or
-    restored, and `line` its lineage. `data`: a chunk of a fetched backup.
+    restored, and `line` its lineage. `data`: a chunk of a fetched backup. `owner`: the cluster that
+    wrote the restored snapshot, if known. `no_backup`: none of the requested lineages has a backup.
+    `is_remote`: whether the store that was opened or written outlives the node.
     """
 
     doing: str = ""
@@ -704,3 +721,6 @@ class BackupJobReport(VersionedStruct, frozen=True, kw_only=True):
     """The fetched backup is the newest of a cluster that no other has replaced."""
     problem_type: str = added_in_format(1, "")
     """The kind of `error`, if it is known."""
+    owner: str = added_in_format(1, "")
+    no_backup: bool = added_in_format(1, False)
+    is_remote: bool | None = added_in_format(1, None)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import shutil
 import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.executor.agent import restic
 from reconciler.executor.rpc.messages import (
@@ -21,6 +23,7 @@ from reconciler.executor.rpc.messages import (
     OpenBackupStoreRequest,
     ResticRepositoryConfig,
     VolumeBackupRequest,
+    VolumeRestoreRequest,
 )
 from reconciler.fsm.secret_encryption import encrypt_secret_value
 from tests.executor.agent.backup_node import (
@@ -327,6 +330,33 @@ async def test_restore_prefers_own_lineage_over_other_cluster(node: BackupTestNo
         )
     ):
         assert (await node.restore(f"r{number}", lines=lines)).line == line
+
+
+async def test_unreadable_backup_is_not_taken_for_a_missing_one(node: BackupTestNode) -> None:
+    await node.back_up("one", dumps=True)
+    (file,) = (node.store / "volumes/db/snapshots").iterdir()
+    file.write_bytes(b"damaged" * 20)
+    shutil.rmtree(node.state_dir / "cache")
+    report = await node.restore("two", lines=("one",), only_lines=True)
+    assert (bool(report.error), report.no_backup) == (True, False)
+
+
+async def test_read_only_store_is_restored_from_without_any_write(node: BackupTestNode) -> None:
+    populate_volume(node.volumes / "db.1")
+    await node.back_up("one")
+
+    def list_changes() -> dict[Path, int]:
+        return {path: path.stat().st_mtime_ns for path in node.store.rglob("*")}
+
+    before, place = list_changes(), replace(node.backup_location(), read_only=True)
+    restored = await node.run_job(VolumeRestoreRequest(term=1, job="a", place=place, into="db.2"))
+    assert restored.error == ""
+    for request in (
+        VolumeBackupRequest(term=1, job="b", place=place, folder="db.1", line="one", keep=1),
+        OpenBackupStoreRequest(term=1, job="c", place=replace(place, name="new"), new=True),
+    ):
+        assert "a drill only reads" in (await node.run_job(request)).error
+    assert list_changes() == before
 
 
 async def test_wrong_password_and_unknown_snapshot_are_reported(node: BackupTestNode) -> None:

@@ -14,6 +14,7 @@ import pytest
 from reconciler.errors import Conflict
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
 from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient, BackupLoop
+from reconciler.executor.leader.volumes.recovery_operations import RecoveryOperations
 from reconciler.executor.requests import BackupJobProgress
 from reconciler.executor.rpc.peer_client import PeerClient
 from reconciler.fsm import commands as c
@@ -30,6 +31,7 @@ from reconciler.fsm.state_records import (
 from reconciler.language.spec import Volume, VolumeBackupSpec
 from reconciler.plan.backups import find_backup_problems
 from reconciler.plan.releases.change_history import list_cluster_changes
+from reconciler.plan.unprotected_volumes import estimate_loss_of_node
 from reconciler.util.clock import format_rfc3339
 from tests.executor.agent import backup_node
 from tests.executor.world import ExecutorCluster, slow_start_service, world
@@ -183,7 +185,7 @@ async def test_restore_onto_down_node_is_rejected_with_hint(backup_harness: Back
     await backup_harness.cluster.ledger.propose_command(c.SetNodeStatus("node-1", "down"))
     with pytest.raises(Conflict, match="db is on node-1, which is down") as caught:
         await backup_harness.operations.start_job("restore", "db")
-    assert "mill volume forget --lost db, then mill volume restore db" in caught.value.hint
+    assert "mill volume forget --lost db --restore" in caught.value.hint
 
 
 async def test_restore_can_be_undone(backup_harness: BackupHarness) -> None:
@@ -242,3 +244,50 @@ async def test_volume_seeded_from_another_volume_keeps_its_own_lineage(
     after = cluster.ledger.state
     assert volume_data_lineage_id(after, "copy") == volume_data_lineage_id(before, "copy")
     assert (after.backups["copy"].snapshots, after.backups["db"]) == ((), before.backups["db"])
+
+
+async def collect_steps(steps: AsyncIterator[BackupJobProgress]) -> list[BackupJobProgress]:
+    async with asyncio.timeout(TIMEOUT_S):
+        return [step async for step in steps]
+
+
+async def test_lost_volume_stays_held_while_the_store_fails_and_then_gets_its_data(
+    backup_harness: BackupHarness,
+) -> None:
+    ledger, repository = backup_harness.cluster.ledger, backup_harness.node.store / "volumes/db"
+    backup_harness.start_leader()
+    recovery = RecoveryOperations(backup_harness.operations)
+    backup = await backup_harness.run_job("backup")
+    loss = estimate_loss_of_node(ledger.state, ledger.state.volumes["db"])
+    assert loss.total_reason == "the backups are on node-1 too"
+    lineage = volume_data_lineage_id(ledger.state, "db")
+    repository.rename(repository.with_name("away"))
+    *_, failed = await collect_steps(recovery.restore_lost("db", True, "one", "dan"))
+    assert failed.phase == "failed"
+    assert f"the store has lost backup {backup.snapshot}" in failed.reason
+    *_, failed = await collect_steps(await recovery.restore_all("two", "dan"))
+    assert (failed.phase, failed.reason) == ("failed", "db")
+    assert not any(alloc.live for alloc in ledger.state.active_allocs_of_service("db"))
+    repository.with_name("away").rename(repository)
+    *_, restored, done = await collect_steps(await recovery.restore_all("three", "dan"))
+    assert (restored.phase, restored.snapshot, done.phase) == (
+        "volume_done",
+        backup.snapshot,
+        "done",
+    )
+    directory = ledger.state.volumes["db"].folder
+    assert (backup_harness.node.volumes / directory / "rows").read_text().startswith("rows")
+    assert volume_data_lineage_id(ledger.state, "db") == lineage
+    *_, done = await collect_steps(await recovery.restore_all("three", "dan"))
+    assert (done.phase, ledger.state.volumes["db"].folder) == ("done", directory), "only a retry"
+
+
+async def test_lost_volume_without_backup_starts_empty_and_reports_a_failure(
+    backup_harness: BackupHarness,
+) -> None:
+    backup_harness.start_leader()
+    recovery = RecoveryOperations(backup_harness.operations)
+    *_, last = await collect_steps(recovery.restore_lost("db", True, "", "dan"))
+    assert (last.phase, "it starts empty" in last.reason) == ("failed", True)
+    async with asyncio.timeout(TIMEOUT_S):
+        await backup_harness.cluster.ledger.wait_until(lambda state: state.volumes["db"].filled)

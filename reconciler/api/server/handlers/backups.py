@@ -26,6 +26,7 @@ from reconciler.executor.leader.cluster_backup import (
     create_backup,
 )
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
+from reconciler.executor.leader.volumes.recovery_operations import RecoveryOperations
 from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,
     IMAGES_BACKUP_KEY,
@@ -87,6 +88,7 @@ async def show_backup_store(
         or state.backups.get(IMAGES_BACKUP_KEY, VolumeBackups()).failure,
         stale=responses.stale_read_response_field(ctx),
         volumes=tuple(restorable_volumes(state)),
+        held=tuple(name for name, record in sorted(state.volumes.items()) if record.is_held),
         without_image=tuple(workloads_whose_image_has_no_backup(state)),
     )
 
@@ -139,6 +141,23 @@ async def restore_volume(ctx: RequestContext, call: calls.RestoreVolume) -> Resp
     return await _start_backup_job(ctx, "restore", call.name, call.at, call.from_)
 
 
+async def restore_lost_volume(ctx: RequestContext, call: calls.RestoreLostVolume) -> Response:
+    """Mark a volume as lost and restore it. Validation errors precede the stream."""
+    volumes = require_leader_only_component(ctx.server_dependencies.volumes())
+    steps = RecoveryOperations(_backup_operations(ctx)).restore_lost(
+        call.name, volumes.is_data_missing(call.name), _job_request_id(ctx), ctx.caller_name
+    )
+    return responses.job_progress_stream_response(ctx, steps, await anext(steps))
+
+
+async def restore_all_volumes(ctx: RequestContext, _call: calls.RestoreAllVolumes) -> Response:
+    """Restore all volumes. Validation errors precede the stream."""
+    steps = await RecoveryOperations(_backup_operations(ctx)).restore_all(
+        _job_request_id(ctx), ctx.caller_name
+    )
+    return responses.job_progress_stream_response(ctx, steps)
+
+
 async def verify_volume_backup(ctx: RequestContext, call: calls.VerifyVolumeBackup) -> Response:
     """Verify a backup by restoring it to a temporary location."""
     return await _start_backup_job(ctx, "verify", call.name, call.at)
@@ -159,11 +178,15 @@ async def _start_backup_job(
         kind,
         volume,
         backup_id,
-        idempotent_request_id(ctx).partition("\n")[0],
+        _job_request_id(ctx),
         ctx.caller_name,
         from_volume,
     )
     return responses.job_progress_stream_response(ctx, operations.follow_job(volume, job))
+
+
+def _job_request_id(ctx: RequestContext) -> str:
+    return idempotent_request_id(ctx).partition("\n")[0]
 
 
 def _backup_operations(ctx: RequestContext) -> BackupOperations:
@@ -178,5 +201,7 @@ CALLS = bind(
     calls.UnsetBackupStore.handled_by(unset_backup_store),
     calls.BackUpVolume.handled_by(back_up_volume),
     calls.RestoreVolume.handled_by(restore_volume),
+    calls.RestoreLostVolume.handled_by(restore_lost_volume),
+    calls.RestoreAllVolumes.handled_by(restore_all_volumes),
     calls.VerifyVolumeBackup.handled_by(verify_volume_backup),
 )

@@ -36,7 +36,7 @@ from reconciler.api.types.rows import (
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.plan.placement_constraints import misplaced_service_warnings
-from reconciler.plan.unprotected_volumes import find_unprotected_volumes
+from reconciler.plan.unprotected_volumes import find_unprotected_volumes, same_disk_backup_warnings
 from reconciler.util.containment import call_contained, map_contained
 
 
@@ -100,6 +100,9 @@ def _build_status(
             *format_alarm_lines(active_alarms),
             *call_contained(
                 "section", "placement", lambda: tuple(misplaced_service_warnings(state)), ()
+            ),
+            *call_contained(
+                "section", "backups", lambda: tuple(same_disk_backup_warnings(state)), ()
             ),
         ),
         encryption=build_node_encryption_status(state),

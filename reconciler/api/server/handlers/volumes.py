@@ -35,7 +35,12 @@ from reconciler.plan.restore_warnings import (
     warn_about_migrations_newer_than_data,
     warn_about_secrets_newer_than_backup,
 )
-from reconciler.plan.unprotected_volumes import mounts_by_volume, needs_backup
+from reconciler.plan.unprotected_volumes import (
+    estimate_loss_of_node,
+    mounts_by_volume,
+    needs_backup,
+)
+from reconciler.plan.volume_recovery import describe_holds
 from reconciler.plan.volumes import requested_volume_size, volume_not_found_error
 from reconciler.util.containment import map_contained
 
@@ -43,7 +48,7 @@ from reconciler.util.containment import map_contained
 async def list_volumes(ctx: RequestContext, call: calls.ListVolumes) -> VolumeList:
     """List all volumes by name, and the data that containers left outside volumes."""
     state, operations = await ctx.read_cluster_state(), ctx.server_dependencies.volumes()
-    is_listed = make_project_filter(state, call.project)
+    is_listed, holds = make_project_filter(state, call.project), describe_holds(state)
     return VolumeList(
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
@@ -54,7 +59,7 @@ async def list_volumes(ctx: RequestContext, call: calls.ListVolumes) -> VolumeLi
                 for name in sorted(state.volumes)
                 if call.project in ("", state.volumes[name].project)
             ),
-            lambda name: _build_volume_row(state, state.volumes[name], operations),
+            lambda name: _build_volume_row(state, state.volumes[name], operations, holds),
         ),
         left=tuple(
             OrphanedVolumeDataRow(
@@ -81,7 +86,9 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
     backups = backups or VolumeBackups()
     return VolumeResponse(
         **msgspec.structs.asdict(
-            _build_volume_row(state, record, ctx.server_dependencies.volumes())
+            _build_volume_row(
+                state, record, ctx.server_dependencies.volumes(), describe_holds(state)
+            )
         ),
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
@@ -97,6 +104,7 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
                 bytes=snapshot.bytes,
                 verified=responses.format_optional_timestamp(snapshot.verified_ms),
                 fault=snapshot.fault,
+                other_lineage=snapshot.is_other_lineage,
             )
             for snapshot in backups.snapshots
         ),
@@ -139,7 +147,7 @@ async def move_volume(ctx: RequestContext, call: calls.MoveVolume) -> Response:
 
 
 def _build_volume_row(
-    state: State, record: VolumeRecord, operations: VolumeOperations | None
+    state: State, record: VolumeRecord, operations: VolumeOperations | None, holds: dict[str, str]
 ) -> VolumeRow:
     agent = operations.loop.agents.get(record.node) if operations else None
     space = agent.heartbeat.space if agent and agent.connected else None
@@ -148,6 +156,7 @@ def _build_volume_row(
     backups = state.backups.get(record.name, VolumeBackups())
     services = tuple(services_using_volumes(state, [record.name]))
     mounts = mounts_by_volume(state).get(record.name, [])
+    loss = estimate_loss_of_node(state, record)
     return VolumeRow(
         name=record.name,
         node=record.node,
@@ -165,6 +174,9 @@ def _build_volume_row(
         tried=any(item.verified_ms and not item.fault for item in backups.snapshots),
         scheduled=any(item.backup and item.backup.schedule for item in mounts),
         needs_backup=needs_backup(record, mounts),
+        held=holds.get(record.name, ""),
+        total_loss=loss.total_reason,
+        protected_until=responses.format_optional_timestamp(loss.protected_until_ms),
         copies=tuple(
             VolumeCopyRow(
                 node=item.node,
@@ -182,7 +194,7 @@ def _volume_status(
     state: State, record: VolumeRecord, services: tuple[str, ...]
 ) -> Literal["used", "unused", "waiting", "moving", "gone"]:
     if not record.node:
-        return "gone"
+        return "waiting" if record.is_held else "gone"
     if record.move is not None:
         return "moving"
     node = state.nodes.get(record.node)

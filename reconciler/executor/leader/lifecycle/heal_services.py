@@ -50,6 +50,11 @@ from reconciler.fsm.state_records import (
 from reconciler.language.spec import ServiceSpec
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.capacity import find_node_for_replica_or_none
+from reconciler.plan.restore_placement import (
+    RestorePlacement,
+    is_production,
+    plan_restored_services,
+)
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert
 from reconciler.plan.volumes import is_volume_used_by_rolling_back_deploy
 from reconciler.util.asyncio_helpers import completes_within
@@ -379,12 +384,20 @@ class AllocHealingController(msgspec.Struct):
         for alloc in find_allocs_of_services(state.allocations, names):
             if alloc.live and alloc.status not in ENDED_STATUSES:
                 occupied_by_service.setdefault(alloc.service, {})[alloc.slot] = alloc.node
-        for name in sorted(names):
+        restores = RestorePlacement()
+        with contain("section", "restore placement"):
+            restores = plan_restored_services(state) if names else restores
+        production = {name for name in names if is_production(state.live_spec(name))}
+        for name in (*sorted(production), *sorted(names - production)):
             with contain("service", name):
-                if not await self._fill_slots_of_service(name, occupied_by_service.get(name, {})):
+                if not await self._fill_slots_of_service(
+                    name, occupied_by_service.get(name, {}), restores
+                ):
                     return
 
-    async def _fill_slots_of_service(self, name: str, occupied: Mapping[int, str]) -> bool:
+    async def _fill_slots_of_service(
+        self, name: str, occupied: Mapping[int, str], restores: RestorePlacement
+    ) -> bool:
         """Fill a service's vacant slots. Return False if the pass must end, because capacity is
         being freed.
         """
@@ -405,7 +418,9 @@ class AllocHealingController(msgspec.Struct):
             ):
                 continue
             requirements = name, spec.cpu_milli, spec.memory_bytes, revision.digest, allowed
-            node = find_node_for_replica_or_none(state, *requirements)
+            node = find_node_for_replica_or_none(
+                state, *requirements, also_reserved=restores.reserved_against(spec)
+            )
             if node is None:
                 node_without_standbys = (
                     find_node_for_replica_or_none(state, *requirements, count_standbys=False)

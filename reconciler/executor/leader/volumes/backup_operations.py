@@ -23,9 +23,13 @@ from reconciler.executor.leader.volumes.restore_from_other_volume import (
     restore_from_other_volume_warnings,
 )
 from reconciler.executor.requests import BackupJobProgress
-from reconciler.executor.rpc.messages import FetchClusterBackupRequest, OpenBackupStoreRequest
+from reconciler.executor.rpc.messages import (
+    BackupJobReport,
+    FetchClusterBackupRequest,
+    OpenBackupStoreRequest,
+)
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_backups import find_volume_copy
+from reconciler.fsm.apply_backups import find_volume_copy, is_volume_held
 from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.secret_encryption import decrypt_secret_value, encrypt_with_new_nonce
 from reconciler.fsm.state_records import (
@@ -41,7 +45,13 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.language.backups import parse_backup_location
 from reconciler.ledger.replicated_state import Ledger
-from reconciler.plan.backups import NO_STORE_HINT, NO_STORE_MESSAGE, find_backup_policy
+from reconciler.plan.backups import (
+    NO_STORE_HINT,
+    NO_STORE_MESSAGE,
+    find_backup_location,
+    find_backup_policy,
+)
+from reconciler.plan.restore_placement import plan_restored_services
 from reconciler.plan.restore_warnings import (
     warn_about_migrations_newer_than_data,
     warn_about_secrets_newer_than_backup,
@@ -120,9 +130,15 @@ class BackupOperations(msgspec.Struct, frozen=True):
                 if previous is not None and key is None
                 else None,
             )
-            await self._initialize_store(store, has_password=bool(password))
+            report = await self._initialize_store(store, has_password=bool(password))
             await self.ledger.propose_command(c.SetBackupStore(store))
-            return generated, await self._store_access_warnings()
+            warnings = await self._store_access_warnings()
+            if report.is_remote is False:
+                warnings += (
+                    f"{location} is on the disk of {self.local_node}: if that machine is lost, so "
+                    "are all backups; for real use, choose S3, SFTP or a network mount",
+                )
+            return generated, warnings
 
     async def unset_backup_location(self) -> None:
         """Remove the backup location from the configuration. Existing backups are not deleted."""
@@ -140,11 +156,18 @@ class BackupOperations(msgspec.Struct, frozen=True):
         """Start a backup, restore or verification, and return its job. The same `request` returns
         the same job. With `from_volume`, a restore reads a backup of that volume.
         """
-        job = hashlib.sha256(request.encode()).hexdigest()[:8] if request else self.random(4).hex()
+        job = self.make_request_id(request)
         backups = self.ledger.state.backups.get(volume, VolumeBackups())
         if (existing := _find_job(backups, job)) is not None:
             return existing
-        command = self._begin_job_command(kind, volume, snapshot.strip(), job, backups)
+        if (
+            backups.job is not None
+            and kind == backups.job.kind == "restore"
+            and not (snapshot or from_volume)
+            and is_volume_held(self.ledger.state, volume)
+        ):
+            return backups.job
+        command = self._begin_job_command(kind, volume, snapshot.strip(), job)
         if from_volume is not None and from_volume != volume:
             check_can_restore_from_other_volume(
                 self.ledger.state, volume, from_volume, command.snapshot
@@ -154,6 +177,10 @@ class BackupOperations(msgspec.Struct, frozen=True):
         started = _find_job(self.ledger.state.backups[volume], job)
         assert started is not None, "it was applied"
         return started
+
+    def make_request_id(self, request: str) -> str:
+        """Return a short id that is the same for each retry of a request, or random without one."""
+        return hashlib.sha256(request.encode()).hexdigest()[:8] if request else self.random(4).hex()
 
     async def follow_job(self, volume: str, job: BackupJob) -> AsyncIterator[BackupJobProgress]:
         """Yield a job's progress, and then its result."""
@@ -180,7 +207,7 @@ class BackupOperations(msgspec.Struct, frozen=True):
                     yield BackupJobProgress(
                         phase="doing", volume=volume, message=f"warning: {warning}"
                     )
-                yield _final_step(volume, snapshot_owner, backups.last)
+                yield describe_finished_job(volume, snapshot_owner, backups.last)
                 return
             if backups.job is None or backups.job.id != job.id:
                 raise NotFound(
@@ -241,7 +268,7 @@ class BackupOperations(msgspec.Struct, frozen=True):
         )
 
     def _begin_job_command(
-        self, kind: BackupJobKind, volume: str, snapshot: str, job: str, backups: VolumeBackups
+        self, kind: BackupJobKind, volume: str, snapshot: str, job: str
     ) -> c.BeginBackupJob:
         state = self.ledger.state
         if state.store is None:
@@ -258,7 +285,12 @@ class BackupOperations(msgspec.Struct, frozen=True):
                 f"is on {record.node}",
                 hint=f"move the volume there first: mill volume move {volume} {copy.node}",
             )
-        node = copy.node if copy else record.node if record and record.node else self.local_node
+        node = copy.node if copy else record.node if record and record.node else ""
+        if not node and is_volume_held(state, volume):
+            node = plan_restored_services(state).nodes.get(volume, "")
+        # A user's restore also runs if no node fits, because no deploy can change a service while
+        # its volume is held.
+        node = node or self.local_node
         if (
             record is not None
             and not copy
@@ -268,10 +300,9 @@ class BackupOperations(msgspec.Struct, frozen=True):
             raise Conflict(
                 f"volume {volume} is on {node}, which is down",
                 hint="start the node; if it is permanently lost, run: mill volume "
-                f"forget --lost {volume}, then mill volume restore {volume}",
+                f"forget --lost {volume} --restore",
             )
-        backup = config.backup if config else None
-        to, secret = (backup.to, backup.secret) if backup else (backups.location, backups.secret)
+        to, secret = find_backup_location(state, volume)
         return c.BeginBackupJob(
             job=job,
             kind=kind,
@@ -285,12 +316,12 @@ class BackupOperations(msgspec.Struct, frozen=True):
     def _seal(self, name: str, value: str) -> EncryptedText:
         return encrypt_with_new_nonce(self.cluster_key, self.random, name, value)
 
-    async def _initialize_store(self, store: BackupStore, *, has_password: bool) -> None:
+    async def _initialize_store(self, store: BackupStore, *, has_password: bool) -> BackupJobReport:
         """Create or open the repository for cluster backups at the backup location, from
         this node.
         """
         try:
-            await self._open_store_on(self.local_node, store, new=True)
+            return await self._open_store_on(self.local_node, store, new=True)
         except BackupJobFailedError as error:
             if "another password" not in error.what:
                 raise
@@ -305,10 +336,10 @@ class BackupOperations(msgspec.Struct, frozen=True):
                 hint=hint,
             ) from error
 
-    async def _open_store_on(self, node: str, store: BackupStore, *, new: bool) -> None:
+    async def _open_store_on(self, node: str, store: BackupStore, *, new: bool) -> BackupJobReport:
         state = self.ledger.state
         place = backup_repository_config(replace(state, store=store), CLUSTER_BACKUP_KEY)
-        await self.jobs.run_to_completion(
+        report, _ = await self.jobs.run_to_completion(
             node,
             OpenBackupStoreRequest(
                 term=self.ledger.raft_term,
@@ -317,6 +348,7 @@ class BackupOperations(msgspec.Struct, frozen=True):
                 place=replace(place, marked=not new),
             ),
         )
+        return report
 
     async def _store_access_warnings(self) -> tuple[str, ...]:
         """Return a warning for each other node that cannot access the store, and so cannot back up
@@ -351,7 +383,10 @@ def _find_job(backups: VolumeBackups, job: str) -> BackupJob | None:
     )
 
 
-def _final_step(volume: str, backups: VolumeBackups, last: BackupJob) -> BackupJobProgress:
+def describe_finished_job(
+    volume: str, backups: VolumeBackups, last: BackupJob
+) -> BackupJobProgress:
+    """Return the last step of a job's progress."""
     newest = backups.newest_snapshot
     return BackupJobProgress(
         phase="failed" if last.error else "done",

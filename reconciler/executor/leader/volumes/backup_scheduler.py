@@ -38,7 +38,14 @@ from reconciler.executor.rpc.messages import (
 )
 from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, PeerClient
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_backups import find_volume_copy, volume_data_lineage_id
+from reconciler.fsm.apply_backups import (
+    cluster_backup_lineage_id,
+    find_volume_copy,
+    is_volume_held,
+    restore_lineages,
+    restored_lineage_id,
+    volume_data_lineage_id,
+)
 from reconciler.fsm.apply_volumes import containers_using_volumes, deploy_using_volumes
 from reconciler.fsm.backup_contents import images_to_back_up
 from reconciler.fsm.state import State
@@ -48,8 +55,10 @@ from reconciler.fsm.state_records import (
     STORE_KEY_LABEL,
     STORE_PASSWORD_LABEL,
     BackupJob,
+    BackupSnapshot,
     BackupStore,
     VolumeBackups,
+    persistent_volumes,
 )
 from reconciler.language.backups import RestoreMethod
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
@@ -57,18 +66,26 @@ from reconciler.plan.backups import (
     NO_STORE_HINT,
     NO_STORE_MESSAGE,
     backup_schedule_start_ms,
+    find_backup_location,
     find_backup_policy,
+    missing_image_hints,
     scheduled_backup_policies,
     services_awaiting_image_restore,
     unhealthy_services_using_volume,
 )
+from reconciler.plan.placement_constraints import constraint_blocked_reason
 from reconciler.plan.tasks import latest_due_time_ms
+from reconciler.plan.volume_recovery import NO_BACKUP_REASON, find_requested_restores
 from reconciler.util.containment import contain, report_failure
 
 log = structlog.get_logger()
 
 POLL_INTERVAL_S = 10.0
 """How often schedules are checked. They have a resolution of one minute."""
+HELD_VOLUME_POLL_INTERVAL_S = 1.0
+"""How often the nodes are checked for room while a volume is held."""
+LINEAGE_FORMAT = 10
+"""The first format version that records which lineage a backup is of, and where it is stored."""
 JOB_WAIT_TIMEOUT_S = 600.0
 """How long a job waits for an unhealthy service or an unresponsive node."""
 HEALTHY_TIMEOUT_S = 300.0
@@ -108,7 +125,12 @@ class BackupLoop(msgspec.Struct):
     async def _wait_for_change(self, seen: State) -> None:
         """Wait until a job starts or finishes, or it is time to check the schedules."""
         await self.ledger.wait_until_or_timeout(
-            POLL_INTERVAL_S, lambda current: current.backups is not seen.backups
+            HELD_VOLUME_POLL_INTERVAL_S
+            if any(record.is_held for record in seen.volumes.values())
+            else POLL_INTERVAL_S,
+            lambda current: (
+                current.backups is not seen.backups or current.volumes is not seen.volumes
+            ),
         )
 
     def _start_job_task(self, group: asyncio.TaskGroup, volume: str, job: BackupJob) -> None:
@@ -127,7 +149,9 @@ class BackupLoop(msgspec.Struct):
         state, now_ms = self.ledger.state, self.ledger.clock.wall_ms()
         if state.store is None:
             return
-        for name, config in scheduled_backup_policies(state).items():
+        with contain("backup", "held volumes"):
+            await self._start_requested_restores(state)
+        for name, config in () if state.drill else scheduled_backup_policies(state).items():
             with contain("volume", name):
                 record = state.volumes.get(name)
                 backups = state.backups.get(name, VolumeBackups())
@@ -165,6 +189,22 @@ class BackupLoop(msgspec.Struct):
             image_job = next_image_backup_or_restore(state, now_ms, self.local_node, self.new_id())
             if image_job is not None:
                 await self._propose_job(image_job)
+
+    async def _start_requested_restores(self, state: State) -> None:
+        for name, node in find_requested_restores(state).items():
+            location, secret = find_backup_location(state, name)
+            recovery = state.volumes[name].recovery
+            await self._propose_job(
+                c.BeginBackupJob(
+                    job=self.new_id(),
+                    kind="restore",
+                    volume=name,
+                    node=node,
+                    location=location,
+                    secret=secret,
+                    by=recovery.by if recovery else "",
+                )
+            )
 
     async def _propose_job(self, command: c.BeginBackupJob) -> None:
         try:
@@ -205,16 +245,7 @@ class BackupLoop(msgspec.Struct):
                 report = await self._swap_in_restored_data(volume, job, report)
         if volume != IMAGES_BACKUP_KEY and job.kind == "restore" and not report.error:
             report = replace(report, error=await self._wait_until_healthy(volume, job))
-        was_verified = job.kind == "verify" or (job.kind == "restore" and not report.error)
-        await self.ledger.propose_command(
-            c.EndBackupJob(
-                volume=volume,
-                job=job.id,
-                error=report.error,
-                snapshots=None if job.like else report.snapshots,  # they belong to another volume
-                checked=report.snapshot if was_verified else "",
-            )
-        )
+        await self.ledger.propose_command(_end_job_command(self.ledger.state, volume, job, report))
 
     async def _run_image_job(self, job: BackupJob) -> BackupJobReport:
         """Back up the images, each from a node that has it, or restore one image to a node."""
@@ -258,7 +289,11 @@ class BackupLoop(msgspec.Struct):
                 node = self.ledger.state.nodes.get(job.node)
                 if isinstance(error, ImageRestorePendingError):
                     deadline = clock.monotonic() + JOB_WAIT_TIMEOUT_S
-                if node is None or clock.monotonic() > deadline:
+                # A held volume can be restored on another node instead.
+                is_abandoned = node is None or (
+                    node.status == "down" and is_volume_held(self.ledger.state, volume)
+                )
+                if is_abandoned or clock.monotonic() > deadline:
                     return BackupJobReport(done=True, error=_format_error(error))
                 self.job_progress[job.id] = f"waiting: {error.what}"
             except MillError as error:
@@ -274,17 +309,10 @@ class BackupLoop(msgspec.Struct):
         await self.ledger.wait_until_or_timeout(
             JOB_WAIT_TIMEOUT_S, lambda current: not deploy_using_volumes(current, [volume])
         )
-        lineage, record = report.line, self.ledger.state.volumes.get(volume)
-        if _is_seeded_by_user(job):
-            # With the other volume's lineage, scheduled backups would take this volume's earlier
-            # backups for those of a lost volume, and stop.
-            lineage = (
-                volume_data_lineage_id(self.ledger.state, volume)
-                if record and record.made_ms
-                else ""
-            )
         try:
-            await self.ledger.propose_command(c.ActivateRestoredVolume(volume, job.id, lineage))
+            await self.ledger.propose_command(
+                _activation_command(self.ledger.state, volume, job, report)
+            )
         except ProposalRejectedError as rejection:
             return replace(report, error=_format_error(rejection))
         return report
@@ -294,15 +322,86 @@ class BackupLoop(msgspec.Struct):
         "".
         """
         self.job_progress[job.id] = "starting its services with the restored data"
-        if not await self.ledger.wait_until_or_timeout(
-            HEALTHY_TIMEOUT_S, lambda current: not unhealthy_services_using_volume(current, volume)
-        ):
-            names = ", ".join(unhealthy_services_using_volume(self.ledger.state, volume))
-            return (
-                f"the data was restored, but {names} is not healthy: check mill logs; the "
-                "previous data is still listed in mill volume show"
+        await self.ledger.wait_until_or_timeout(
+            HEALTHY_TIMEOUT_S,
+            lambda current: all(_find_unhealthy_services(current, volume).values()),
+        )
+        unhealthy = _find_unhealthy_services(self.ledger.state, volume)
+        if not unhealthy:
+            return ""
+        return f"the data was restored, but {', '.join(unhealthy)} is not healthy: " + (
+            next(filter(None, unhealthy.values()), "")
+            or "check mill logs; the previous data is still listed in mill volume show"
+        )
+
+
+def _find_unhealthy_services(state: State, volume: str) -> dict[str, str]:
+    """Map each unhealthy service of a volume to the reason why it cannot start at all, or "".
+
+    A service that has another held volume is left to the job that restores that volume.
+    """
+    reasons = {}
+    for name in unhealthy_services_using_volume(state, volume):
+        spec = state.live_spec(name)
+        if spec and not any(is_volume_held(state, item.name) for item in persistent_volumes(spec)):
+            image_hint = missing_image_hints(state).get(name)
+            reasons[name] = (
+                f"its image is not in any backup; {image_hint}"
+                if image_hint
+                else "; ".join(filter(None, constraint_blocked_reason(state, spec)))
             )
-        return ""
+    return reasons
+
+
+def _activation_command(
+    state: State, volume: str, job: BackupJob, report: BackupJobReport
+) -> c.ActivateRestoredVolume:
+    """Return the command that makes the data of a finished restore job the volume's."""
+    # Another volume's lineage is in another repository, and means nothing in this one.
+    line = restored_lineage_id(state, volume) if _is_seeded_by_user(job) else report.line
+    command = c.ActivateRestoredVolume(volume, job.id, line)
+    if not state.all_nodes_support_format(LINEAGE_FORMAT):
+        return command
+    if report.owner == cluster_backup_lineage_id(state) and not job.like:
+        command = replace(command, made_ms=int(report.line.rpartition("-")[2]))
+    copy = find_volume_copy(state, volume, job.folder)
+    return replace(
+        command,
+        backup=BackupSnapshot(id=copy.folder, at_ms=copy.since_ms)
+        if copy
+        else next((item for item in report.snapshots or () if item.id == report.snapshot), None),
+    )
+
+
+def _end_job_command(
+    state: State, volume: str, job: BackupJob, report: BackupJobReport
+) -> c.EndBackupJob:
+    """Return the command that records the result of a job."""
+    was_verified = job.kind == "verify" or (job.kind == "restore" and not report.error)
+    command = c.EndBackupJob(
+        volume=volume,
+        job=job.id,
+        error=report.error,
+        snapshots=None if job.like else report.snapshots,  # they belong to another volume
+        checked=report.snapshot if was_verified else "",
+    )
+    if not state.all_nodes_support_format(LINEAGE_FORMAT):
+        unmarked = command.snapshots and tuple(
+            replace(item, is_other_lineage=False) for item in command.snapshots
+        )
+        return replace(command, snapshots=unmarked)
+    if not (report.no_backup and _is_recovery(state, volume, job) and job.kind == "restore"):
+        return replace(command, is_remote=report.is_remote)
+    if (recorded := state.backups[volume].newest_snapshot) is not None:
+        return replace(
+            command, error=f"the store has lost backup {recorded.id} of the volume: {report.error}"
+        )
+    return replace(command, no_backup=True, error=f"it starts empty: {NO_BACKUP_REASON}")
+
+
+def _is_recovery(state: State, volume: str, job: BackupJob) -> bool:
+    """Return True if a job looks for the newest backup of a held volume."""
+    return is_volume_held(state, volume) and not job.snapshot and not job.like
 
 
 def _is_seeded_by_user(job: BackupJob) -> bool:
@@ -402,6 +501,7 @@ def backup_repository_config(
             name=name,
             password=encrypted_backup_password(store),
             marked=True,
+            read_only=state.drill,
             key=EncryptedSecret(STORE_KEY_LABEL, store.key.nonce, store.key.sealed)
             if store.key
             else None,
@@ -416,23 +516,13 @@ def backup_repository_config(
         name=name,
         password=encrypted_backup_password(store),
         key=encrypted_registry_credentials(state, secret),
+        read_only=state.drill,
     )
 
 
 def encrypted_backup_password(store: BackupStore) -> EncryptedSecret:
     """Return the password that encrypts all backups, in its encrypted form."""
     return EncryptedSecret(STORE_PASSWORD_LABEL, store.password.nonce, store.password.sealed)
-
-
-def cluster_backup_lineage_id(state: State) -> str:
-    """Return an id that distinguishes this cluster's backups from those of other clusters with its
-    name.
-    """
-    return (
-        f"{state.cluster}-{state.authority.cert_pem[-80:-50].hex()}"
-        if state.authority
-        else state.cluster
-    )
 
 
 def build_backup_job_request(
@@ -523,7 +613,10 @@ def _build_backup_request(
         alloc=alloc,
         holders=holder_ids,
         known=bool(backups.snapshots),
-        anew=not job.due_ms,
+        anew=not job.due_ms or bool(restored_lineage_id(state, volume)),
+        owner=cluster_backup_lineage_id(state),
+        lines=restore_lineages(state, volume),
+        cluster=backup_repository_config(state, CLUSTER_BACKUP_KEY),
     )
 
 
@@ -555,15 +648,7 @@ def _build_restore_request(
         if config
         else None,
         verify=job.kind == "verify",
-        lines=_restore_lineages(state, job.like or volume),
+        lines=restore_lineages(state, job.like or volume),
+        owner=cluster_backup_lineage_id(state),
+        only_lines=_is_recovery(state, volume, job),
     )
-
-
-def _restore_lineages(state: State, volume: str) -> tuple[str, ...]:
-    """Return the backup lineages (ids of a volume's data history) from which a volume may be
-    restored, most likely first.
-
-    Clusters may share a store and have volumes with the same name.
-    """
-    backups = state.backups.get(volume, VolumeBackups())
-    return volume_data_lineage_id(state, volume), backups.line, f"{state.cluster}-"

@@ -17,6 +17,7 @@ from reconciler.executor.storage.image_and_repository_replication import (
     rank_nodes_for_image_replica,
 )
 from reconciler.fsm import commands as c
+from reconciler.fsm.apply_backups import cluster_backup_lineage_id
 from reconciler.fsm.backup_contents import images_to_back_up
 from reconciler.fsm.images import is_image_awaiting_restore
 from reconciler.fsm.state import State
@@ -59,7 +60,8 @@ def next_image_backup_or_restore(
         )
     required, backed_up = images_to_back_up(state), {snapshot.id for snapshot in backups.snapshots}
     if (
-        not (required or backed_up)
+        state.drill
+        or not (required or backed_up)
         or (backups.failure and now_ms - backups.failed_ms < HOUR_MS)
         or any(not deploy.pulls_done for deploy in state.running_deploys())
     ):
@@ -131,6 +133,7 @@ def image_job_request(
             cluster=cluster,
             wanted=required,
             images=assign_image_uploads(state, job.node)[job.node],
+            owner=cluster_backup_lineage_id(state),
         )
     image = state.images.get(job.snapshot)
     if image is None:

@@ -203,10 +203,14 @@ class VolumeOperations(msgspec.Struct, frozen=True):
 
         Raises NotFound, or ProposalRejectedError if its node is up and has it.
         """
+        missing = self.is_data_missing(name)
+        await self.ledger.propose_command(c.MarkVolumeLost(name, missing, request=request))
+
+    def is_data_missing(self, name: str) -> bool:
+        """Return True if a volume's node is up, but does not have its directory."""
         record = self._require_volume(name)
         directories = self.loop.reported_volume_directories(record.node)
-        missing = record.filled and directories is not None and record.folder not in directories
-        await self.ledger.propose_command(c.MarkVolumeLost(name, missing, request=request))
+        return record.filled and directories is not None and record.folder not in directories
 
     async def move(self, name: str, to: str) -> AsyncIterator[VolumeMoveProgress]:
         """Start or follow a volume's move, and yield its progress until `done` or `failed`.

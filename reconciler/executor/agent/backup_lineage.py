@@ -1,0 +1,135 @@
+"""Decide which of a repository's snapshots a volume restores, and which it may delete. Pure.
+
+Clusters may share a store and have volumes with the same name; a test copy always does. So every
+snapshot names its lineage and the cluster that wrote it, and a cluster deletes only its own.
+Snapshots are passed oldest first.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Sequence
+
+from reconciler.executor.agent.restic import (
+    FIRST_PASS_TAG,
+    ResticSnapshot,
+    filter_complete_snapshots,
+    get_cluster_name,
+    get_snapshot_lineage,
+    snapshot_lineage_tag,
+)
+
+OWNER_TAG_PREFIX = "owner="
+"""The prefix of the tag that names the cluster which wrote a snapshot, from 0.10.0 on."""
+COPY_TAG_PREFIX = "copy-of="
+"""The prefix of the tags that name the clusters from which that cluster was restored."""
+MAX_FIRST_PASS_SNAPSHOTS = 7
+OTHER_LINEAGE_RETENTION_MS = 90 * 24 * 3600 * 1000
+"""How long a previous lineage outlives its newest backup. A loss may be noticed late."""
+
+
+def owner_tags(owner: str, lines: Iterable[str] = ()) -> tuple[str, ...]:
+    """Return the tags that name the writer of a snapshot, and its predecessors in `lines`."""
+    if not owner:
+        return ()
+    predecessors = sorted(_cluster_names(lines) - {get_cluster_name(owner)})
+    return OWNER_TAG_PREFIX + owner, *(COPY_TAG_PREFIX + name for name in predecessors)
+
+
+def get_snapshot_owner(snapshot: ResticSnapshot) -> str:
+    """Return the id of the cluster that wrote a snapshot, or "" if it has no such tag."""
+    tags = (tag for tag in snapshot.tags if tag.startswith(OWNER_TAG_PREFIX))
+    return next(tags, "").removeprefix(OWNER_TAG_PREFIX)
+
+
+def find_newest_of_lineages(
+    snapshots: Iterable[ResticSnapshot], lines: Iterable[str]
+) -> ResticSnapshot | None:
+    """Return the newest backup of the first of `lines` that has any; see `restore_lineages`."""
+    complete = filter_complete_snapshots(snapshots)[::-1]
+    return next((item for line in lines for item in complete if _belongs_to(item, line)), None)
+
+
+def find_newest_of_other_clusters(
+    snapshots: Iterable[ResticSnapshot], owner: str
+) -> ResticSnapshot | None:
+    """Return the newest backup of any lineage, except those that a copy of `owner` wrote."""
+    copy_tag = COPY_TAG_PREFIX + get_cluster_name(owner)
+    complete = filter_complete_snapshots(snapshots)[::-1]
+    return next((item for item in complete if copy_tag not in item.tags), None)
+
+
+def find_expired_snapshots(
+    snapshots: Sequence[ResticSnapshot], lineage: str, keep: int
+) -> set[str]:
+    """Return the IDs of all but the `keep` newest backups of a lineage, and of its first passes."""
+    tag, complete = snapshot_lineage_tag(lineage), filter_complete_snapshots(snapshots)
+    own = [snapshot for snapshot in complete if tag in snapshot.tags]
+    first_passes = [
+        snapshot
+        for snapshot in snapshots
+        if FIRST_PASS_TAG in snapshot.tags
+        # Versions before 0.10.0 gave a first pass no lineage.
+        and (tag in snapshot.tags or (not get_snapshot_lineage(snapshot) and own == complete))
+    ]
+    # Pruning takes as long as a small backup, so first passes wait until a prune is due anyway.
+    if len(own) <= keep and len(first_passes) <= MAX_FIRST_PASS_SNAPSHOTS:
+        return set()
+    return {snapshot.id for snapshot in (*own[:-keep], *first_passes)}
+
+
+def find_abandoned_snapshots(
+    snapshots: Iterable[ResticSnapshot], lines: Collection[str], now_ms: int
+) -> list[ResticSnapshot]:
+    """Return the snapshots of each of a volume's `lines` whose newest is older than the retention
+    period.
+    """
+    by_lineage: dict[str, list[ResticSnapshot]] = {}
+    for snapshot in snapshots:
+        by_lineage.setdefault(get_snapshot_lineage(snapshot), []).append(snapshot)
+    return [
+        snapshot
+        for group in by_lineage.values()
+        if group[-1].started_at_ms < now_ms - OTHER_LINEAGE_RETENTION_MS
+        and any(_belongs_to(group[-1], line) for line in lines)
+        for snapshot in group
+    ]
+
+
+def exclude_snapshots_of_running_clusters(
+    snapshots: Iterable[ResticSnapshot],
+    cluster_backups: Iterable[ResticSnapshot],
+    owner: str,
+    lines: Iterable[str],
+    now_ms: int,
+) -> list[ResticSnapshot]:
+    """Return the snapshots that `owner` wrote, or a cluster that has been gone for the retention
+    period.
+
+    A running cluster backs itself up daily, but may back up a volume only once a year.
+    """
+    running = {
+        get_snapshot_lineage(backup)
+        for backup in cluster_backups
+        if backup.started_at_ms >= now_ms - OTHER_LINEAGE_RETENTION_MS
+    } - {owner}
+    running_names, predecessors = set(map(get_cluster_name, running)), _cluster_names(lines)
+
+    def may_be_in_use(snapshot: ResticSnapshot) -> bool:
+        if writer := get_snapshot_owner(snapshot):
+            return writer in running
+        # Before 0.10.0, a restored cluster continued its predecessor's lineage.
+        founder = get_snapshot_lineage(snapshot).rpartition("-")[0]
+        return not running_names.isdisjoint({founder, *predecessors})
+
+    return [snapshot for snapshot in snapshots if not may_be_in_use(snapshot)]
+
+
+def _belongs_to(snapshot: ResticSnapshot, line: str) -> bool:
+    if line.endswith("-"):
+        return bool(re.fullmatch(rf"{re.escape(line)}\d+", get_snapshot_lineage(snapshot)))
+    return snapshot_lineage_tag(line) in snapshot.tags or OWNER_TAG_PREFIX + line in snapshot.tags
+
+
+def _cluster_names(lines: Iterable[str]) -> set[str]:
+    return {line.removesuffix("-") for line in lines if line.endswith("-")}
