@@ -12,6 +12,7 @@ from fnmatch import fnmatchcase
 from typing import assert_never
 
 from reconciler.errors import Malformed
+from reconciler.executor.leader.admission.running_workloads import iter_running_workloads
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.environment_names import is_shared_production_secret
 from reconciler.fsm.images import (
@@ -368,21 +369,9 @@ def _can_use_image(image: str, state: State, scope: Collection[str]) -> bool:
     return not any(
         spec.registry_auth
         and (_image_repository(spec.image) == _image_repository(image) or digest == live_digest)
-        for spec, live_digest in _live_specs_with_digests(state, scope)
+        for spec, _, live_digest, _ in iter_running_workloads(state)
+        if spec.name not in scope
     )
-
-
-def _live_specs_with_digests(
-    state: State, excluded: Collection[str]
-) -> Iterator[tuple[Workload, str]]:
-    """Yield the spec and image digest of each live service and task that is not excluded."""
-    for name, service in state.services.items():
-        live = service.find_revision(service.live)
-        if live is not None and name not in excluded:
-            yield state.spec_of_revision(live), live.digest
-    for name, task in state.tasks.items():
-        if name not in excluded:
-            yield state.task_specs[task.spec_hash], task.digest
 
 
 def find_service_for_route(state: State, host: str, path: str) -> str:

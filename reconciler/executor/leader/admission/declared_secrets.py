@@ -23,6 +23,7 @@ from reconciler.executor.leader.admission.manifest_checks import (
     route_auth_secret_problems,
     route_certificate_problems,
 )
+from reconciler.executor.leader.admission.running_workloads import iter_running_workloads
 from reconciler.executor.leader.admission.sops_decryption import decrypt_sops_file
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.certificate_hosts import certificate_secret_names, tls_secret_names
@@ -457,11 +458,8 @@ class _DeclaredSecretsPlanner:
         }
         # The workloads of a removed source are managed manually.
         owner = secret.source if secret.source in state.sources else MANUAL_OWNER
-        owner_specs = [
-            *(state.live_spec(s.name) for s in state.services.values() if s.owner == owner),
-            *(state.task_specs[t.spec_hash] for t in state.tasks.values() if t.owner == owner),
-        ]
-        owner_users = {spec.name for spec in owner_specs if spec and uses_secret(spec, secret.name)}
+        running = (item.spec for item in iter_running_workloads(state) if item.owner == owner)
+        owner_users = {spec.name for spec in running if uses_secret(spec, secret.name)}
         if not owner_users <= users:
             return False
         if is_declared_by_source(state, secret):

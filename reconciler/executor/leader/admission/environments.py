@@ -6,19 +6,14 @@ from collections.abc import Iterator
 
 from reconciler.errors import NotFound, Unprocessable
 from reconciler.executor.leader.admission.authorization import list_secret_names
+from reconciler.executor.leader.admission.running_workloads import iter_running_workloads
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.language.environment import EnvironmentSettings
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.source_text_and_errors import Problem
-from reconciler.language.spec import (
-    Manifest,
-    ResourceRef,
-    ServiceSpec,
-    Workload,
-    referenced_resources,
-)
+from reconciler.language.spec import Manifest, ResourceRef, Workload, referenced_resources
 from reconciler.language.suffixed_names import matches_any_pattern
 from reconciler.plan.diff import describe_owner
 
@@ -116,7 +111,7 @@ def environment_collision_problems(
     environment = _environment_name(specs[0])  # the same for the whole manifest
     outsiders = {
         spec.name: (spec, owner)
-        for spec, owner in iter_running_workloads(state)
+        for spec, owner, *_ in iter_running_workloads(state)
         if _environment_name(spec) != environment
         and not (request.origin.kind == "git" and owner == request.owner)
     }
@@ -184,7 +179,7 @@ def _users_of_foreign_secrets(state: State, environment: str) -> dict[str, str]:
         users[export.spec.auth] = f"log export {name}"
     for name, source in state.sources.items():
         users |= dict.fromkeys((source.secret_ref, source.forge_secret), f"source {name}")
-    for spec, owner in iter_running_workloads(state):
+    for spec, owner, *_ in iter_running_workloads(state):
         names = [name for used in referenced_resources(spec) for name in list_secret_names(used)]
         if _environment_name(spec) == environment:
             own.update(names)
@@ -221,17 +216,6 @@ def omitted_from_environment_warnings(
                 f"log export {export.name} is not deployed by environment {environment.name}, "
                 "because it covers the whole cluster; deploy it with production"
             )
-
-
-def iter_running_workloads(state: State) -> Iterator[tuple[Workload, str]]:
-    """Yield the spec and the owner of each live service and each task."""
-    for name, service in state.services.items():
-        spec: ServiceSpec | None = state.live_spec(name)
-        if spec is not None:
-            yield spec, service.owner
-    for task in state.tasks.values():
-        if task.spec_hash in state.task_specs:
-            yield state.task_specs[task.spec_hash], task.owner
 
 
 def _environment_name(spec: Workload) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from reconciler.executor.leader.admission.image_resolver import UnsealSecret
+from reconciler.executor.leader.admission.running_workloads import iter_running_workloads
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
@@ -56,14 +57,7 @@ def running_production_host_warnings(state: State, source: Source) -> tuple[str,
         own_domain = source.environment_host
     else:
         return ()
-    specs = [
-        *(state.live_spec(s.name) for s in state.services.values() if s.owner == source.name),
-        *(
-            state.task_specs.get(t.spec_hash)
-            for t in state.tasks.values()
-            if t.owner == source.name
-        ),
-    ]
+    specs = [item.spec for item in iter_running_workloads(state) if item.owner == source.name]
     last_deploy = max(
         (
             deploy
@@ -76,7 +70,7 @@ def running_production_host_warnings(state: State, source: Source) -> tuple[str,
     )
     warnings = (
         *(last_deploy.warnings if last_deploy else ()),
-        *_build_detector(state, own_domain, ()).describe_remaining_hosts(filter(None, specs)),
+        *_build_detector(state, own_domain, ()).describe_remaining_hosts(specs),
     )
     by_value = {
         warning.partition(HOST_WARNING_MARKER)[0]: warning

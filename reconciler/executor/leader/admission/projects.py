@@ -9,11 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from reconciler.executor.leader.admission.authorization import list_secret_names
-from reconciler.executor.leader.admission.environments import (
-    environment_of_request,
-    iter_running_workloads,
-)
+from reconciler.executor.leader.admission.environments import environment_of_request
 from reconciler.executor.leader.admission.manifest_checks import raise_if_problems
+from reconciler.executor.leader.admission.running_workloads import iter_running_workloads
 from reconciler.executor.leader.admission.stack_identity import (
     describe_stack,
     is_different_stack,
@@ -71,7 +69,9 @@ class _ProjectChecker:
         self._state, self._request = state, request
         self._project = original.project
         self._environment = environment_of_request(state, request)
-        self._running = {spec.name: (spec, owner) for spec, owner in iter_running_workloads(state)}
+        self._running = {
+            spec.name: (spec, owner) for spec, owner, *_ in iter_running_workloads(state)
+        }
         self._known = list_known_stacks(state)
         self._earlier_versions = [other for other in self._known if self._is_same_stack(other)]
         self._predecessors = self._find_predecessors()

@@ -7,13 +7,15 @@ directory, a renamed service or another image, makes a manifest a different stac
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
 import msgspec
 from msgspec.structs import replace
 
+from reconciler.executor.leader.admission.running_workloads import iter_running_workloads
 from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.service_handover_between_sources import find_workload_owner
 from reconciler.fsm.stacks import STACKS_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import StackRecord, persistent_volumes
@@ -45,7 +47,7 @@ def build_stack_record(reading: ManifestReadResult, request: DeployRequest) -> S
 def stack_record_to_store(stack: StackRecord, state: State) -> StackRecord | None:
     """Return the record for a deploy to store, or None if it is unchanged or cannot be stored."""
     is_hotfix = not stack.source and any(
-        owner != MANUAL_OWNER for _, owner, _ in _iter_workloads(state, {*stack.workloads})
+        find_workload_owner(state, name) not in ("", MANUAL_OWNER) for name in stack.workloads
     )
     if (
         is_hotfix  # the workloads still belong to their source
@@ -67,8 +69,8 @@ def list_known_stacks(state: State) -> list[StackRecord]:
         *map(attrgetter("workloads"), state.stacks)
     )
     groups: dict[tuple[str, str], list[Workload]] = {}
-    for spec, owner, deploy in _iter_workloads(state, unrecorded):
-        if not spec.guise:
+    for spec, owner, _, deploy in iter_running_workloads(state):
+        if spec.name in unrecorded and not spec.guise:
             key = ("", deploy) if owner == MANUAL_OWNER else (owner, "")
             groups.setdefault(key, []).append(spec)
     return [
@@ -125,7 +127,7 @@ def format_names(names: Sequence[str]) -> str:
 
 def takeover_warnings(stack: StackRecord, state: State) -> tuple[str, ...]:
     """Return a warning for each other stack whose workloads or volumes a manifest takes over."""
-    running = {spec.name for spec, _, _ in _iter_workloads(state, {*stack.workloads})}
+    running = {name for name in stack.workloads if find_workload_owner(state, name)}
     if not running and state.volumes.keys().isdisjoint(stack.volumes):
         return ()
     warnings = []
@@ -201,13 +203,3 @@ def _hash_env(spec: Workload) -> str:
 def _image_basename(spec: Workload) -> str:
     """Return `postgres` for `docker.io/library/postgres:17`: a mirror or a tag changes nothing."""
     return spec.image.partition("@")[0].rpartition("/")[2].partition(":")[0]
-
-
-def _iter_workloads(state: State, names: Container[str]) -> Iterator[tuple[Workload, str, str]]:
-    """Yield the spec, the owner and the last deploy of the live services and tasks in `names`."""
-    for name in filter(names.__contains__, state.services):
-        if revision := state.live_revision(name):
-            yield state.spec_of_revision(revision), state.services[name].owner, revision.deploy
-    for name, task in state.tasks.items():
-        if name in names and task.spec_hash in state.task_specs:
-            yield state.task_specs[task.spec_hash], task.owner, task.deploy
