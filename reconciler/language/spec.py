@@ -439,6 +439,14 @@ class Workload(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only
         return self.guise.called if self.guise else self.name
 
     @property
+    def dns_namespace(self) -> str:
+        """The key of the names that the workload resolves in addition to the cluster's, or ""."""
+        if self.guise:
+            return self.guise.preview  # unlike the other keys, it has no dot
+        parts = [f"environment.{self.environment.name}"] if self.environment else []
+        return ".".join([*parts, f"project.{self.project.name}"] if self.project else parts)
+
+    @property
     def default_cpu_milli(self) -> int:
         """The CPU that the workload has only by default. It need not fit on a node."""
         is_default = self.cpu_milli == DEFAULT_CPU_MILLI and self.cpu_origin != "stated"
@@ -818,6 +826,14 @@ def _ingress_resources(spec: ServiceSpec) -> dict[ResourceRef, str]:
         if route.tls_secret:
             resources[ResourceRef("secret", route.tls_secret, "certificate")] = field
     return resources
+
+
+def list_project_names(spec: Workload | None) -> set[tuple[str, str]]:
+    """Return the DNS namespace and each name under which a project's containers reach a service."""
+    if not isinstance(spec, ServiceSpec) or spec.project is None:
+        return set()
+    names = (spec.name, spec.name_in_manifest, spec.name_in_production, *spec.aliases)
+    return {(spec.dns_namespace, name) for name in names}
 
 
 def iter_string_templates_in_spec(spec: Workload) -> list[Template]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -13,6 +12,7 @@ from reconciler.executor.leader.admission.deploy_operations import DeployOperati
 from reconciler.executor.leader.admission.git_commit_safety_checks import (
     VersionAlreadyRolledBackError,
 )
+from reconciler.executor.leader.admission.source_protection import SourceProtectedError
 from reconciler.executor.requests import DeployRequest
 from reconciler.executor.storage.hosted_git_repositories import (
     CommitValidationResult,
@@ -21,10 +21,6 @@ from reconciler.executor.storage.hosted_git_repositories import (
 from reconciler.fsm.apply_sources import is_preview
 from reconciler.fsm.state_records import DeployTrigger, RefUpdate, resolve_branch_ref
 from reconciler.language.source_text_and_errors import InvalidManifestError, format_problems
-
-if TYPE_CHECKING:
-    pass
-
 
 IMAGE_UPDATE_ACTOR = "mill"
 """The name recorded for branch moves that automatic image updates make."""
@@ -103,7 +99,7 @@ class GitPushManifestValidator(msgspec.Struct, frozen=True):
             )
         except VersionAlreadyRolledBackError:
             return CommitValidationResult()
-        except (Unprocessable, Malformed, NotFound) as error:
+        except (Unprocessable, Malformed, NotFound, SourceProtectedError) as error:
             return CommitValidationResult(
                 error.what, f"error: {error}" + (f"\nhint: {error.hint}" if error.hint else "")
             )

@@ -63,6 +63,7 @@ from reconciler.plan.placement import (
 )
 from reconciler.plan.placement_constraints import check_placement_constraints
 from reconciler.plan.plan_json import PlanView, build_plan_view
+from reconciler.plan.project_names import check_project_names
 from reconciler.plan.resource_reservations import (
     NodeReservation,
     guaranteed_cpu_milli_of,
@@ -223,6 +224,7 @@ def make_deploy_plan(
     )
     removed = {change_diff.service for change_diff in diffs if change_diff.action == "remove"}
     specs = [change_diff.spec for change_diff in diffs if change_diff.spec is not None]
+    name_warnings = check_project_names(specs, state, removed)
     check_volume_conflicts(
         [*specs, *(change_diff.spec for change_diff in task_diffs if change_diff.spec)],
         state,
@@ -276,6 +278,7 @@ def make_deploy_plan(
             *(warning for change_diff in diffs for warning in change_diff.warnings),
             *(warning for task_diff in task_diffs for warning in task_diff.warnings),
             *broken_dependency_warnings(specs, state, removed),
+            *name_warnings,
             *watch_warnings,
             *abandoned_volume_warnings(after, state),
             *missing_backup_store_warnings(specs, state),

@@ -26,6 +26,7 @@ from reconciler.language.spec import (
     ServiceSpec,
     TaskSpec,
     Workload,
+    list_project_names,
     referenced_resources,
     referenced_service_names,
 )
@@ -505,7 +506,8 @@ def _volume_claims(spec: Workload | None) -> set[str]:
 
 
 def _address_claims(spec: Workload | None) -> set[str]:
-    return (
+    names = {f"the name {name} in {namespace}" for namespace, name in list_project_names(spec)}
+    return names | (
         {
             f"{reference.kind} {reference.name}{reference.at}"
             for reference in referenced_resources(spec)

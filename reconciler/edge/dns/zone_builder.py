@@ -14,7 +14,6 @@ from reconciler.fsm.apply_volumes import spec_of_container
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_differences import SpecFieldCheck
 from reconciler.fsm.state_records import Allocation, Service, TaskRun
-from reconciler.language.spec import Workload
 
 _STARTED_STATUSES = frozenset({"starting", "running", "healthy", "stopping"})
 """Statuses in which an allocation has a container or is about to have one."""
@@ -51,14 +50,13 @@ def build_dns_zone_with_previews(
     aliases: dict[str, dict[str, str]] = {}
     for name, service in sorted(state.services.items()):
         spec = service_spec_used_for_routing(state, service)
-        if spec is not None and (namespace := _dns_namespace(spec)):
+        if spec is not None and (namespace := spec.dns_namespace):
             names = (spec.name_in_manifest, spec.name_in_production, *spec.aliases)
             aliases.setdefault(namespace, {}).update(dict.fromkeys(names, name))
     namespace_by_address = {
         holder.address: namespace
         for holder in state.active_allocs_and_runs()
-        if (workload := spec_of_container(state, holder))
-        and (namespace := _dns_namespace(workload))
+        if (workload := spec_of_container(state, holder)) and (namespace := workload.dns_namespace)
     }
     return dns.DnsZone(services, allocations, aliases, namespace_by_address)
 
@@ -66,14 +64,6 @@ def build_dns_zone_with_previews(
 def create_alias_check() -> SpecFieldCheck:
     """Return a check for projects and environments, which have their own DNS names."""
     return SpecFieldCheck("environment", "project")
-
-
-def _dns_namespace(spec: Workload) -> str:
-    """Return the key of the names that a workload resolves in addition to the cluster's, or ""."""
-    if spec.guise:
-        return spec.guise.preview  # unlike the other keys, it has no dot
-    parts = [f"environment.{spec.environment.name}"] if spec.environment else []
-    return ".".join([*parts, f"project.{spec.project.name}"] if spec.project else parts)
 
 
 def allocation_dns_record(alloc: AllocOrRun) -> dns.DnsAllocationRecord | None:

@@ -533,7 +533,7 @@ def sync_result_from_error(error: MillError) -> SyncResult:
         return CommitInvalid("\n".join(lines + more))
     if isinstance(error, Conflict) or error.status == Conflict.status:
         return CommitCannotDeployYet(format_error_with_hint(error))
-    if isinstance(error, Unprocessable | Malformed | NotFound):
+    if isinstance(error, Unprocessable | Malformed | NotFound) or error.status == 403:
         return CommitInvalid(format_error_with_hint(error))
     return RetryableFailure(format_error_with_hint(error))
 

@@ -32,6 +32,7 @@ from reconciler.executor.leader.admission.manifest_checks import (
     missing_build_context_problems,
     raise_if_problems,
 )
+from reconciler.executor.leader.admission.protected_resources import check_protected_resources
 from reconciler.executor.leader.admission.rebuild_decisions import check_nodes_support_build_options
 from reconciler.executor.leader.admission.source_protection import (
     check_source_protection,
@@ -57,7 +58,9 @@ TASKS_FORMAT, ALARMS_FORMAT, LOG_EXPORTS_FORMAT = 3, 5, 9
 """The first format versions with tasks, with alarms and with log exports."""
 
 
-def authorize(intent: DeployIntent, state: State, now_ms: int) -> AuthorizedDeploy:
+def authorize(
+    intent: DeployIntent, state: State, now_ms: int, *, is_dry_run: bool
+) -> AuthorizedDeploy:
     """Raise a MillError (4xx) unless everything that a deploy refers to exists, is allowed for the
     caller, and is supported by all nodes.
     """
@@ -67,6 +70,7 @@ def authorize(intent: DeployIntent, state: State, now_ms: int) -> AuthorizedDepl
         warnings += _authorize_manifest(intent.manifest, state)
     elif missing := find_dangling_references(intent.specs, state):
         raise Unprocessable("; ".join(item.message for item in missing), hint=missing[0].hint)
+    warnings += check_protected_resources(intent, state, is_dry_run=is_dry_run)
     _check_nodes_support(intent, state)
     return AuthorizedDeploy(intent, state, warnings)
 

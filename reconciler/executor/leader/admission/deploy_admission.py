@@ -45,12 +45,13 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         purpose: Literal["deploy", "plan", "rehearsal"],
         built_digests: Mapping[str, str] = NO_BUILT_IMAGES,
     ) -> PlannedDeploy:
+        is_dry_run = purpose != "deploy"
         intent = await read(request, state, self)
-        authorized = authorize(intent, state, self.now_ms())
+        authorized = authorize(intent, state, self.now_ms(), is_dry_run=is_dry_run)
         resolved = await resolve(authorized, self, built_digests, inspect_images=purpose == "plan")
         planned = plan(resolved)
         # Only the plan tells which of the requested workloads change.
-        return authorize_changes(planned, state, is_dry_run=purpose != "deploy")
+        return authorize_changes(planned, state, is_dry_run=is_dry_run)
 
     async def admit(
         self,

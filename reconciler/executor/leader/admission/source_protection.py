@@ -7,7 +7,7 @@ deploy gets a warning, and is recorded as a bypass.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
@@ -18,12 +18,12 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     ROOT_TOKEN_ID,
     DeployTrigger,
+    PinnedSecretVersion,
     Revision,
     Service,
     ServiceChange,
     Source,
 )
-from reconciler.language.spec import Workload, referenced_resources
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.plan_json import PlanView
@@ -66,7 +66,10 @@ def check_source_protection(state: State, planned: PlannedDeploy) -> None:
     """
     plan, origin = planned.plan, planned.intent.origin
     protected = {name for name, source in state.sources.items() if is_protected(source)}
-    if not protected or origin.kind in ("git", "watch") or is_started_by_admin(state, origin):
+    if not protected or is_started_by_admin(state, origin):
+        return
+    if origin.kind == "git":
+        _check_commit(state, plan, origin.source, protected - {origin.source})
         return
     if origin.kind == "rollback":
         _check_rollback(state, planned, protected)
@@ -82,8 +85,26 @@ def check_source_protection(state: State, planned: PlannedDeploy) -> None:
     for name, owner in _list_other_changed_objects(state, plan):
         if owner in protected:
             raise SourceProtectedError(f"change {name} manually", owner)
-    changed = [*(diff.spec for diff in plan.diffs), *(diff.spec for diff in plan.task_diffs)]
-    _check_shared_resources(state, filter(None, changed), protected)
+
+
+def _check_commit(state: State, plan: DeployPlan, source: str, protected: Collection[str]) -> None:
+    """Reject a commit that takes over a workload or a secret which a protected source releases.
+
+    That source's gates have passed its removal, not its move to a source without them.
+    """
+    workloads = (*(item.service for item in plan.changes), *(item.task for item in plan.tasks))
+    owners = {name: find_workload_owner(state, name) for name in workloads}
+    for change in plan.secrets:
+        if secret := state.secrets.get(change.name):
+            owners[f"secret {secret.name}"] = secret.source
+    for name, owner in owners.items():
+        if owner in protected:
+            raise SourceProtectedError(
+                f"move {name} to source {source}",
+                owner,
+                f"use another name, or ask an admin to run `mill git gate {owner} --no-protected` "
+                f"and `mill git sync {source}`, and to protect {owner} again",
+            )
 
 
 def _is_plain_restart(state: State, change: ServiceChange, origin: DeployTrigger) -> bool:
@@ -106,46 +127,6 @@ def _list_other_changed_objects(state: State, plan: DeployPlan) -> Iterator[tupl
             yield f"secret {secret.name}", secret.source
 
 
-def _check_shared_resources(
-    state: State, specs: Iterable[Workload], protected: Collection[str]
-) -> None:
-    """Reject a workload that starts to use a host or a volume of a protected source.
-
-    A route with a longer path would take that source's requests without changing its services.
-    """
-    owners = {
-        (kind, name): workload.owner
-        for workloads in (state.services, state.tasks)
-        for workload in workloads.values()
-        if workload.owner in protected
-        for kind, name, _ in _list_hosts_and_volumes(_find_live_spec(state, workload.name))
-    }
-    for spec in specs:
-        used = _list_hosts_and_volumes(_find_live_spec(state, spec.name))
-        for kind, name, _ in sorted(_list_hosts_and_volumes(spec) - used):
-            wildcard = f"*.{name.partition('.')[2]}" if kind == "host" else name
-            if owner := owners.get((kind, name)) or owners.get((kind, wildcard)):
-                raise SourceProtectedError(
-                    f"give {spec.name} the {kind} {name}",
-                    owner,
-                    f"use another {kind}, or add {spec.name} to the repository of {owner}",
-                )
-
-
-def _find_live_spec(state: State, name: str) -> Workload | None:
-    task = state.tasks.get(name)
-    return state.task_specs.get(task.spec_hash) if task else state.live_spec(name)
-
-
-def _list_hosts_and_volumes(spec: Workload | None) -> set[tuple[str, str, str]]:
-    """Return the kind, name and path of each host and volume that a workload uses."""
-    return {
-        ("host", item.name.lower(), item.at) if item.kind == "host" else ("volume", item.name, "")
-        for item in (referenced_resources(spec) if spec else ())
-        if item.kind in ("host", "volume")
-    }
-
-
 def _check_rollback(state: State, planned: PlannedDeploy, protected: Collection[str]) -> None:
     """Reject a rollback to a version that was rolled back, or that no gate or admin let through."""
     hold = planned.intent.hold
@@ -158,15 +139,33 @@ def _check_rollback(state: State, planned: PlannedDeploy, protected: Collection[
                 "choose another commit with --to, or push a fix",
             )
     for diff in planned.plan.diffs:
-        service = state.services.get(diff.service)
-        if service is None or service.owner not in protected or diff.action != "update":
+        if diff.owner not in protected or diff.action not in ("create", "update"):
             continue
-        if problem := _find_rollback_problem(state, service, diff):
+        service = state.services.get(diff.service)
+        if service and service.live and (problem := _find_rollback_problem(state, service, diff)):
             raise SourceProtectedError(
                 f"return {service.name} to {problem}",
                 service.owner,
                 f"choose another version with --to, or run: mill git rollback {service.owner}",
             )
+        if new := {*diff.secrets} - {*planned.plan.secret_versions, *_iter_used_pins(state, diff)}:
+            raise SourceProtectedError(
+                f"roll back {diff.service} with a newer value of secret {min(new).name}",
+                diff.owner,
+                "ask an admin to roll back, or revert the commit",
+            )
+
+
+def _iter_used_pins(state: State, diff: ServiceDiff) -> Iterator[PinnedSecretVersion]:
+    """Yield the secret versions that a service runs with, or ran with in a good revision."""
+    removed = (item for deploy in state.deploys.values() for item in deploy.removed)
+    for service in (state.services[diff.service],) if diff.action == "update" else removed:
+        if service.name == diff.service:
+            for revision in (
+                service.find_revision(service.live),
+                *list_good_revisions(state, service),
+            ):
+                yield from revision.secrets if revision else ()
 
 
 def _find_rollback_problem(state: State, service: Service, change: ServiceDiff) -> str:

@@ -1,0 +1,169 @@
+"""Keep other workloads away from the hosts, raw ports and volumes of a protected source. Pure.
+
+A route with a longer path or a more specific host would take that source's requests, and a shared
+volume would expose its data, without any change to its services.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+from reconciler.executor.leader.admission.running_workloads import iter_running_workloads
+from reconciler.executor.leader.admission.source_protection import (
+    SourceProtectedError,
+    is_protected,
+    is_started_by_admin,
+)
+from reconciler.executor.leader.admission.stage_types import DeployIntent
+from reconciler.fsm.service_handover_between_sources import find_workload_owner
+from reconciler.fsm.state import State
+from reconciler.language.host_replacement import is_at_or_below
+from reconciler.language.spec import ResourceRef, Workload, referenced_resources
+from reconciler.plan.diff import MANUAL_OWNER
+
+
+class _Use(NamedTuple):
+    """A host, raw port or volume, with the workload that uses it and that workload's owner."""
+
+    resource: ResourceRef
+    workload: str
+    owner: str
+
+
+def check_protected_resources(
+    intent: DeployIntent, state: State, *, is_dry_run: bool
+) -> tuple[str, ...]:
+    """Raise SourceProtectedError if a deploy starts to use a resource of a protected source without
+    an admin. Return a warning for each such use that stays allowed, because it exists already.
+
+    The dry run of a user's deploy only warns, because an admin may be the one who deploys it.
+    """
+    if not any(map(is_protected, state.sources.values())):
+        return ()
+    origin, warnings = intent.origin, []
+    uses: dict[tuple[str, str], list[_Use]] = {}
+    for use in _iter_current_uses(state):
+        uses.setdefault((use.resource.kind, use.resource.name), []).append(use)
+    for spec in intent.specs:
+        owner = _find_next_owner(intent, spec, state)
+        for resource in _list_exclusive_resources(spec):
+            rivals = next(filter(None, map(uses.get, _list_matching_keys(resource))), [])
+            holders = [
+                use
+                for use in rivals
+                if use.owner != owner
+                and use.workload != spec.name
+                and is_protected(state.sources.get(use.owner))
+            ]
+            if not holders or _is_host_allowed(resource, holders[0].resource, owner, intent, state):
+                continue
+            source, label = holders[0].owner, f"{resource.kind} {resource.name}"
+            if is_started_by_admin(state, origin) or any(
+                use.resource == resource
+                and (use.workload == spec.name or use.owner == owner != MANUAL_OWNER)
+                for use in rivals
+            ):
+                warnings.append(
+                    f"{spec.name} shares the {label} with the protected source {source}, and can "
+                    "change without passing that source's gates"
+                )
+            elif is_dry_run and origin.kind != "git":
+                warnings.append(
+                    f"source {source} is protected: only an admin may give {spec.name} the {label}"
+                )
+            else:
+                hint = _build_hint(_Use(resource, spec.name, owner), source, state)
+                raise SourceProtectedError(f"give {spec.name} the {label}", source, hint)
+    return tuple(dict.fromkeys(warnings))
+
+
+def _find_next_owner(intent: DeployIntent, spec: Workload, state: State) -> str:
+    if intent.origin.kind == "git":
+        return intent.origin.source
+    # A source's rollback may restore a workload that has been removed.
+    return find_workload_owner(state, spec.name) or (
+        intent.hold.source if intent.hold else MANUAL_OWNER
+    )
+
+
+def _list_exclusive_resources(spec: Workload) -> list[ResourceRef]:
+    return [item for item in referenced_resources(spec) if item.kind in ("host", "port", "volume")]
+
+
+def _iter_current_uses(state: State) -> Iterator[_Use]:
+    """Yield what runs, what a protected source is deploying, and the volumes that it has left."""
+    workloads = [(item.spec, item.owner) for item in iter_running_workloads(state)]
+    for deploy in state.running_deploys():
+        if is_protected(state.sources.get(deploy.origin.source)):
+            specs = (
+                *(state.specs.get(change.spec_hash) for change in deploy.changes),
+                *(state.task_specs.get(change.spec_hash) for change in deploy.tasks),
+            )
+            workloads += [(spec, deploy.origin.source) for spec in specs if spec is not None]
+    for spec, owner in workloads:
+        yield from (_Use(item, spec.name, owner) for item in _list_exclusive_resources(spec))
+    for stack in state.stacks:
+        if is_protected(state.sources.get(stack.source)):
+            for name in filter(state.volumes.__contains__, stack.volumes):
+                yield _Use(ResourceRef("volume", name), "", stack.source)
+
+
+def _list_matching_keys(resource: ResourceRef) -> list[tuple[str, str]]:
+    """Return the names under which a resource may be in use, in the order of the ingress: the most
+    specific host first, and `*` for any number of labels.
+    """
+    names = [resource.name]
+    if resource.kind == "host":
+        labels = resource.name.split(".")
+        names += [".".join(["*", *labels[start:]]) for start in range(1, len(labels) + 1)]
+    return [(resource.kind, name) for name in names]
+
+
+def _is_host_allowed(
+    resource: ResourceRef, held: ResourceRef, owner: str, intent: DeployIntent, state: State
+) -> bool:
+    """Return True if an admin has set a host aside for a source, its environment or its previews.
+
+    A setting that covers the protected host as a whole, such as `--hosts '*'`, says nothing about
+    that host, unless it is `--hosts` with that very name.
+    """
+    request = intent.manifest.request if intent.manifest else None
+    source = state.sources.get((request.environment_source if request else "") or owner)
+    if resource.kind != "host" or source is None:
+        return False
+    domain = source.environment_host
+    if preview := state.previewed.get(source.name):
+        domain = state.previews[preview.of].host if preview.of in state.previews else ""
+    if domain and is_at_or_below(resource.name, domain) and not is_at_or_below(held.name, domain):
+        return True
+    return any(
+        fnmatchcase(resource.name, pattern)
+        and (pattern == held.name or not fnmatchcase(held.name, pattern))
+        for pattern in source.hosts
+    )
+
+
+def _build_hint(use: _Use, protected: str, state: State) -> str:
+    kind, source = use.resource.kind, state.sources.get(use.owner)
+    if preview := state.previewed.get(use.owner):
+        return "rename the branch" + (
+            f", or ask an admin to give previews their own domain: mill git previews {preview.of} "
+            "--host DOMAIN"
+            if kind == "host"
+            else ""
+        )
+    if source is None or kind == "port":
+        return f"use another {kind}, or add {use.workload} to the repository of {protected}"
+    if kind == "volume":
+        return (
+            f"use another volume, or ask an admin to deploy {use.workload} with it once, and then "
+            f"run: mill git sync {source.name}"
+        )
+    running = (item for item in _iter_current_uses(state) if item.owner == source.name)
+    hosts = source.hosts or (i.resource.name for i in running if i.resource.kind != "volume")
+    return (
+        f"use another host, or ask an admin to allow it: mill git set {source.name} --hosts "
+        f"'{','.join(sorted({*hosts, use.resource.name}))}'"
+    )
