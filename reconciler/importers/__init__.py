@@ -1,4 +1,4 @@
 """Convert a compose file, a Kamal file or a project directory to `.mill` text. Pure.
 
-Runs in the CLI. Start with `compose_to_manifest.py`.
+Runs in the CLI. The modules here are shared; each subpackage reads one kind of input.
 """

@@ -6,7 +6,7 @@ import re
 import textwrap
 from dataclasses import dataclass, field
 
-from reconciler.importers.kamal import import_compose_or_kamal
+from reconciler.importers.kamal.importer import import_compose_or_kamal
 from reconciler.importers.manifest_writer import ImportOptions, ImportResult
 from reconciler.language.read import read_manifest
 from reconciler.language.spec import (

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from reconciler.cli.commands.manifests import read_referenced_files
 from reconciler.cli.commands.new_and_import import LocalProjectDirectory
 from reconciler.errors import MillError
-from reconciler.importers.kamal import import_compose_or_kamal
+from reconciler.importers.kamal.importer import import_compose_or_kamal
 from reconciler.importers.manifest_writer import ImportOptions, ImportResult
 from reconciler.importers.yaml_loader import as_mapping, load_yaml_documents
 from reconciler.language.read import read_manifest

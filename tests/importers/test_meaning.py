@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from reconciler.importers.kamal import import_compose_or_kamal
+from reconciler.importers.kamal.importer import import_compose_or_kamal
 from reconciler.importers.manifest_writer import ImportOptions
 from reconciler.language.spec import ServiceSpec, TaskSpec
 from tests.importers.helpers import (

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from reconciler.errors import NotFound
-from reconciler.importers.procfiles import add_exec
+from reconciler.importers.project.procfiles import add_exec
 from reconciler.language.read import read_manifest
 from tests.importers.test_scaffold import read_generated_manifest, run_mill_new
 from tests.proof.sample_apps import SAMPLE_APPS

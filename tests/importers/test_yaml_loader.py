@@ -7,7 +7,7 @@ import time
 import pytest
 
 from reconciler.errors import Malformed
-from reconciler.importers.compose_container_settings import interpolate_variables, parse_dotenv
+from reconciler.importers.compose.container_settings import interpolate_variables, parse_dotenv
 from reconciler.importers.yaml_loader import (
     MAX_YAML_NODES,
     YamlMapping,

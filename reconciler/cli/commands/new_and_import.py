@@ -27,7 +27,7 @@ from reconciler.util.files import decode_text
 
 if TYPE_CHECKING:
     from reconciler.importers.manifest_writer import ImportResult
-    from reconciler.importers.new_project_files import ProjectScaffold
+    from reconciler.importers.project.scaffold import ProjectScaffold
 
 
 DEFAULT_IMPORT_FILES = (*COMPOSE_FILE_NAMES, "config/deploy.yml")
@@ -155,7 +155,7 @@ def import_compose_or_kamal_file(
     See also:
       docs/reference/import.md
     """
-    from reconciler.importers.kamal import import_compose_or_kamal
+    from reconciler.importers.kamal.importer import import_compose_or_kamal
     from reconciler.importers.manifest_writer import ImportOptions
 
     if mill_project and not NAME_RE.fullmatch(mill_project):
@@ -308,9 +308,9 @@ def generate_project_manifest(
     See also:
       docs/reference/new.md
     """
-    from reconciler.importers.new_beside_compose import complete_import
-    from reconciler.importers.new_project_files import MANIFEST_FILENAME, generate_scaffold
-    from reconciler.importers.project_detection import describe_undetected_project
+    from reconciler.importers.project.beside_compose import complete_import
+    from reconciler.importers.project.detection import describe_undetected_project
+    from reconciler.importers.project.scaffold import MANIFEST_FILENAME, generate_scaffold
 
     files = LocalProjectDirectory(folder, MAX_INPUT_BYTES)  # dependency lock files can be large
     compose = next((name for name in COMPOSE_FILE_NAMES if (folder / name).is_file()), None)
@@ -344,7 +344,7 @@ def generate_project_manifest(
 
 
 def _import_for_new(compose: Path, domain: str) -> ImportResult:
-    from reconciler.importers.kamal import import_compose_or_kamal
+    from reconciler.importers.kamal.importer import import_compose_or_kamal
     from reconciler.importers.manifest_writer import ImportOptions
 
     root = compose.absolute().parent
@@ -355,7 +355,7 @@ def _import_for_new(compose: Path, domain: str) -> ImportResult:
 
 def _print_scaffold_summary(result: ProjectScaffold, directory: Path) -> None:
     from reconciler.importers.manifest_writer import TODO_PREFIX
-    from reconciler.importers.new_project_files import MANIFEST_FILENAME
+    from reconciler.importers.project.scaffold import MANIFEST_FILENAME
 
     if result.description:
         click.echo(f"  {sanitize_line(result.name)}: {result.description}")

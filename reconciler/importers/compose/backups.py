@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from reconciler.importers.compose.mounts import persistent_volumes
 from reconciler.importers.known_images import image_base_name, image_data_dir
 from reconciler.importers.manifest_writer import (
     SECRET_PLACEHOLDER_RE,
@@ -11,7 +12,6 @@ from reconciler.importers.manifest_writer import (
     ManifestOutputBlock,
     OutputValue,
 )
-from reconciler.importers.mounts import persistent_volumes
 
 NIGHTLY_BACKUP_SCHEDULE, BACKUP_RETENTION_COUNT = "0 3 * * *", 14
 _MYSQL_IMAGE_RE = re.compile(r"mysql(-server)?|mariadb|percona")

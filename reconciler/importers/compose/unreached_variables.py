@@ -5,8 +5,9 @@ from __future__ import annotations
 import posixpath
 import re
 
-from reconciler.importers.compose_container_settings import parse_dotenv
-from reconciler.importers.dockerfiles import build_context, find_image_paths
+from reconciler.importers.compose.container_settings import parse_dotenv
+from reconciler.importers.compose.dockerfiles import build_context, find_image_paths
+from reconciler.importers.compose.mounts import read_mounts
 from reconciler.importers.known_images import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
@@ -16,7 +17,6 @@ from reconciler.importers.manifest_writer import (
     secret_placeholder,
     to_valid_mill_name,
 )
-from reconciler.importers.mounts import read_mounts
 
 _DOTENV_NAMES = (".env", ".env.local", ".env.production")
 _EXAMPLE_NAMES = (".env.example", ".env.sample")

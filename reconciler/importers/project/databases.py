@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from reconciler.importers.backups import BACKUP_RETENTION_COUNT, NIGHTLY_BACKUP_SCHEDULE
+from reconciler.importers.compose.backups import BACKUP_RETENTION_COUNT, NIGHTLY_BACKUP_SCHEDULE
 from reconciler.importers.manifest_writer import (
     ManifestOutputBlock,
     OutputValue,

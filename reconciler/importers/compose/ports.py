@@ -8,9 +8,13 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from reconciler.importers import coolify
-from reconciler.importers.compose_container_settings import parse_dotenv
-from reconciler.importers.dockerfiles import dockerfile_base_images, read_dockerfile
+from reconciler.importers.compose.container_settings import parse_dotenv
+from reconciler.importers.compose.dockerfiles import dockerfile_base_images, read_dockerfile
+from reconciler.importers.compose.mounts import (
+    list_mounted_files,
+    read_mounts,
+    runs_database_client,
+)
 from reconciler.importers.known_images import (
     DATASTORE_PORTS,
     DEBUGGER_PORTS,
@@ -25,7 +29,7 @@ from reconciler.importers.manifest_writer import (
     replace_placeholders_with_readable_text,
     scalar_entries,
 )
-from reconciler.importers.mounts import list_mounted_files, read_mounts, runs_database_client
+from reconciler.importers.templates import coolify
 from reconciler.importers.yaml_loader import YamlMapping, YamlScalar, as_mapping, scalar_text
 from reconciler.language.shared_limits_and_parsers import parse_duration_ms
 

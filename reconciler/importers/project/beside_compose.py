@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 
 from reconciler.errors import NotFound
-from reconciler.importers.compose_to_manifest import comment_out_invalid_manifest_parts
+from reconciler.importers.compose.to_manifest import comment_out_invalid_manifest_parts
 from reconciler.importers.known_images import DATASTORE_PORTS, image_base_name
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
@@ -16,14 +16,14 @@ from reconciler.importers.manifest_writer import (
     render_manifest,
     to_valid_mill_name,
 )
-from reconciler.importers.new_project_files import (
+from reconciler.importers.project.detection import describe_undetected_project, detect_app
+from reconciler.importers.project.scaffold import (
     MANIFEST_FILENAME,
     ProjectScaffold,
     generate_scaffold,
     inspect_storage,
 )
-from reconciler.importers.project_detection import describe_undetected_project, detect_app
-from reconciler.importers.project_storage import uses_sqlite
+from reconciler.importers.project.storage import uses_sqlite
 from reconciler.importers.yaml_loader import ProjectFiles
 
 _LANGUAGE_IMAGES = ("node", "bun", "python", "ruby", "golang", "php")

@@ -9,7 +9,8 @@ import re
 from itertools import combinations
 from typing import NamedTuple
 
-from reconciler.importers.jobs import declared_dependencies
+from reconciler.importers.compose.jobs import declared_dependencies
+from reconciler.importers.compose.ports import find_upstream_services, read_mounted_files
 from reconciler.importers.known_images import DATASTORE_PORTS, image_base_name
 from reconciler.importers.manifest_writer import (
     SECRET_PLACEHOLDER_RE,
@@ -18,7 +19,6 @@ from reconciler.importers.manifest_writer import (
     ImportedService,
     secret_placeholder,
 )
-from reconciler.importers.ports import find_upstream_services, read_mounted_files
 
 _SQL_WORDS = "db database sql datasource jdbc"
 _WORDS_BY_PORT = {

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from reconciler.importers.project_directory import SOURCE_SUFFIXES, ProjectDirectory, read_code
-from reconciler.importers.project_settings import (
+from reconciler.importers.project.directory import SOURCE_SUFFIXES, ProjectDirectory, read_code
+from reconciler.importers.project.settings import (
     VARIABLE_READ_PATTERN,
     DeclaredVariable,
     find_django_settings,

@@ -8,8 +8,11 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 
-from reconciler.importers.coolify import is_inline_file_mount
-from reconciler.importers.dockerfiles import build_context, is_copied_to, read_dockerfile
+from reconciler.importers.compose.dockerfiles import build_context, is_copied_to, read_dockerfile
+from reconciler.importers.compose.placement_constraints import (
+    add_host_folder_block,
+    should_keep_host_directory,
+)
 from reconciler.importers.known_images import (
     DATASTORE_PORTS,
     POSTGRES_PRE_18_DATA_DIR,
@@ -26,10 +29,7 @@ from reconciler.importers.manifest_writer import (
     scalar_entries,
     to_valid_mill_name,
 )
-from reconciler.importers.placement_constraints import (
-    add_host_folder_block,
-    should_keep_host_directory,
-)
+from reconciler.importers.templates.coolify import is_inline_file_mount
 from reconciler.importers.yaml_loader import YamlMapping, YamlNode, YamlScalar, scalar_text
 
 DEFAULT_VOLUME_SIZE = "10Gi"

@@ -9,8 +9,9 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
-from reconciler.importers import coolify, gpus
-from reconciler.importers.compose_container_settings import convert_docker_size, means_no_limit
+from reconciler.importers.compose import gpus
+from reconciler.importers.compose.container_settings import convert_docker_size, means_no_limit
+from reconciler.importers.compose.mounts import read_mounts
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
     ImportedService,
@@ -18,7 +19,7 @@ from reconciler.importers.manifest_writer import (
     ProjectImportContext,
     replace_placeholders_with_readable_text,
 )
-from reconciler.importers.mounts import read_mounts
+from reconciler.importers.templates import coolify
 from reconciler.importers.yaml_loader import (
     YamlMapping,
     YamlNode,

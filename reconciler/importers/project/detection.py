@@ -11,10 +11,9 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from reconciler.errors import NotFound
-from reconciler.importers import project_versions as versions
 from reconciler.importers.manifest_writer import TODO_PREFIX
-from reconciler.importers.procfiles import add_exec, read_procfile
-from reconciler.importers.project_directory import (
+from reconciler.importers.project import versions
+from reconciler.importers.project.directory import (
     ProjectDirectory,
     get_section,
     list_gems,
@@ -24,7 +23,8 @@ from reconciler.importers.project_directory import (
     read_json_object,
     read_sources,
 )
-from reconciler.importers.project_settings import find_django_settings
+from reconciler.importers.project.procfiles import add_exec, read_procfile
+from reconciler.importers.project.settings import find_django_settings
 
 _LOOPBACK_SERVER_RE = re.compile(r"(?<![\w.])(uvicorn|hypercorn|daphne|runserver|flask run)(\s|$)")
 """Servers that listen only on 127.0.0.1 by default."""

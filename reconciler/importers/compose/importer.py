@@ -9,15 +9,17 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from reconciler.errors import Malformed
-from reconciler.importers import coolify, dokploy, unconverted_keys
-from reconciler.importers.compose_container_settings import (
+from reconciler.importers.compose import unconverted_keys
+from reconciler.importers.compose.container_settings import (
     VariableInterpolator,
     interpolate_variables,
     parse_dotenv,
 )
-from reconciler.importers.compose_to_manifest import assemble_manifest, convert_services
-from reconciler.importers.docker_assumptions import allow_slow_start
-from reconciler.importers.dockerfiles import dockerfile_base_images
+from reconciler.importers.compose.docker_assumptions import allow_slow_start
+from reconciler.importers.compose.dockerfiles import dockerfile_base_images
+from reconciler.importers.compose.mounts import read_mounts
+from reconciler.importers.compose.projects import choose_project
+from reconciler.importers.compose.to_manifest import assemble_manifest, convert_services
 from reconciler.importers.known_images import (
     DATASTORE_PORTS,
     image_base_name,
@@ -35,8 +37,7 @@ from reconciler.importers.manifest_writer import (
     ProjectImportContext,
     to_valid_mill_name,
 )
-from reconciler.importers.mounts import read_mounts
-from reconciler.importers.projects import choose_project
+from reconciler.importers.templates import coolify, dokploy
 from reconciler.importers.yaml_loader import (
     ProjectFiles,
     YamlMapping,

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 
-from reconciler.importers.jobs import declared_dependencies
+from reconciler.importers.compose.jobs import declared_dependencies
+from reconciler.importers.compose.ports import find_upstream_services, read_mounted_files
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
     ImportedService,
     ManifestOutputBlock,
     variable_placeholder,
 )
-from reconciler.importers.ports import find_upstream_services, read_mounted_files
 from reconciler.importers.yaml_loader import as_mapping
 
 _LOCAL_URL_RE = re.compile(

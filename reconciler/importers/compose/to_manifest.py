@@ -8,10 +8,10 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from reconciler.importers import (
+from reconciler.importers.compose import (
     addresses,
     backups,
-    compose_container_settings,
+    container_settings,
     docker_assumptions,
     jobs,
     mounts,
@@ -20,8 +20,12 @@ from reconciler.importers import (
     unconverted_keys,
     unreached_variables,
 )
-from reconciler.importers.compose_container_settings import move_secrets_to_env
-from reconciler.importers.gpus import convert_gpus
+from reconciler.importers.compose.container_settings import move_secrets_to_env
+from reconciler.importers.compose.gpus import convert_gpus
+from reconciler.importers.compose.mounts import is_global_mode_service
+from reconciler.importers.compose.ports import find_upstream_services
+from reconciler.importers.compose.projects import add_aliases
+from reconciler.importers.compose.secret_merging import merge_secrets
 from reconciler.importers.known_images import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
@@ -35,10 +39,6 @@ from reconciler.importers.manifest_writer import (
     replace_placeholders_with_readable_text,
     secret_setup_comments,
 )
-from reconciler.importers.mounts import is_global_mode_service
-from reconciler.importers.ports import find_upstream_services
-from reconciler.importers.projects import add_aliases
-from reconciler.importers.secret_merging import merge_secrets
 from reconciler.importers.yaml_loader import ProjectFiles, YamlScalar, YamlSequence
 from reconciler.language.formatter import format_manifest
 from reconciler.language.read import ManifestReadResult, read_manifest
@@ -54,16 +54,16 @@ def convert_services(services: list[ImportedService]) -> None:
     """
     if not services:
         return
-    compose_container_settings.convert_environment(services)
+    container_settings.convert_environment(services)
     mounts.assign_volume_names(services)
     jobs.convert_jobs_to_tasks(services)
     add_aliases(services)
     for service in services:
-        compose_container_settings.convert_image(service)
+        container_settings.convert_image(service)
         ports.infer_container_ports(service, services)
     for service in services:
-        compose_container_settings.convert_command(service)
-        compose_container_settings.convert_runtime_options(service)
+        container_settings.convert_command(service)
+        container_settings.convert_runtime_options(service)
         mounts.convert_mounts(service)
         unreached_variables.add_dotenv_todo(service)
         unreached_variables.add_missing_value_todos(service)

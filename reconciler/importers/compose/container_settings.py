@@ -14,7 +14,7 @@ from typing import NamedTuple, assert_never
 
 import msgspec
 
-from reconciler.importers import coolify
+from reconciler.importers.compose.mounts import add_tmpfs_todo, is_global_mode_service
 from reconciler.importers.known_images import DATASTORE_PORTS, image_base_name
 from reconciler.importers.manifest_writer import (
     PLACEHOLDER_END,
@@ -33,7 +33,7 @@ from reconciler.importers.manifest_writer import (
     scalar_entries,
     variable_placeholder,
 )
-from reconciler.importers.mounts import add_tmpfs_todo, is_global_mode_service
+from reconciler.importers.templates import coolify
 from reconciler.importers.yaml_loader import (
     YamlMapping,
     YamlNode,

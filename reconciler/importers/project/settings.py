@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from reconciler.importers.project_directory import (
+from reconciler.importers.project.directory import (
     ProjectDirectory,
     get_section,
     list_project_root,

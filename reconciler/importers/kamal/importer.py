@@ -9,17 +9,25 @@ import re
 from collections.abc import Sequence
 
 from reconciler.errors import Malformed
-from reconciler.importers.compose import (
-    import_compose,
-    name_value_list_to_mapping,
-    normalize_service_setting,
-)
-from reconciler.importers.compose_container_settings import (
+from reconciler.importers.compose.container_settings import (
     VariableInterpolator,
     add_build_args,
     parse_dotenv,
 )
-from reconciler.importers.compose_to_manifest import assemble_manifest, convert_services
+from reconciler.importers.compose.importer import (
+    import_compose,
+    name_value_list_to_mapping,
+    normalize_service_setting,
+)
+from reconciler.importers.compose.projects import choose_project
+from reconciler.importers.compose.to_manifest import assemble_manifest, convert_services
+from reconciler.importers.compose.unconverted_keys import (
+    CoverageRule,
+    compile_key_prefix_pattern,
+    find_unconverted_key_paths,
+    format_unconverted_key_comments,
+    patterns_of_converted_keys,
+)
 from reconciler.importers.known_images import DATASTORE_PORTS, lookup_image_defaults
 from reconciler.importers.manifest_writer import (
     ImportedService,
@@ -32,14 +40,6 @@ from reconciler.importers.manifest_writer import (
     replace_placeholders_with_readable_text,
     scalar_entries,
     to_valid_mill_name,
-)
-from reconciler.importers.projects import choose_project
-from reconciler.importers.unconverted_keys import (
-    CoverageRule,
-    compile_key_prefix_pattern,
-    find_unconverted_key_paths,
-    format_unconverted_key_comments,
-    patterns_of_converted_keys,
 )
 from reconciler.importers.yaml_loader import (
     ProjectFiles,

@@ -5,10 +5,10 @@ from __future__ import annotations
 import posixpath
 import re
 
+from reconciler.importers.compose.mounts import read_mounts
+from reconciler.importers.compose.ports import read_mounted_files
 from reconciler.importers.known_images import image_base_name
 from reconciler.importers.manifest_writer import ImportedService, ManifestOutputBlock
-from reconciler.importers.mounts import read_mounts
-from reconciler.importers.ports import read_mounted_files
 
 START_DEADLINE = "5m"
 _DOCKER_ADDRESS_RE = re.compile(r"(?<![\d.])172\.(1[6-9]|2\d|3[01])\.\d+\.\d+")

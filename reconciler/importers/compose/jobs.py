@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
+from reconciler.importers.compose.mounts import runs_database_client
+from reconciler.importers.compose.ports import is_referenced_by_others
 from reconciler.importers.manifest_writer import ImportedService
-from reconciler.importers.mounts import runs_database_client
-from reconciler.importers.ports import is_referenced_by_others
 from reconciler.importers.yaml_loader import as_mapping
 
 _ONE_OFF_JOB_RE = re.compile(

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from reconciler.importers.compose_container_settings import add_default_memory_max
+from reconciler.importers.compose.container_settings import add_default_memory_max
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
     ManifestOutputBlock,
@@ -18,15 +18,14 @@ from reconciler.importers.manifest_writer import (
     secret_placeholder,
     to_valid_mill_name,
 )
-from reconciler.importers.procfiles import add_exec, entrypoint_runs_arguments, read_procfile
-from reconciler.importers.project_databases import (
+from reconciler.importers.project.databases import (
     DatabaseServer,
     create_backup_block,
     describe_service,
     find_database_servers,
 )
-from reconciler.importers.project_detection import DetectedApp, detect_app
-from reconciler.importers.project_directory import (
+from reconciler.importers.project.detection import DetectedApp, detect_app
+from reconciler.importers.project.directory import (
     ProjectDirectory,
     get_section,
     list_dependencies,
@@ -35,7 +34,12 @@ from reconciler.importers.project_directory import (
     read_json_object,
     read_sources,
 )
-from reconciler.importers.project_settings import (
+from reconciler.importers.project.procfiles import (
+    add_exec,
+    entrypoint_runs_arguments,
+    read_procfile,
+)
+from reconciler.importers.project.settings import (
     find_declared_variables,
     find_fixed_port,
     find_loopback_listener,
@@ -43,7 +47,7 @@ from reconciler.importers.project_settings import (
     inspect_django_settings,
     list_read_variables,
 )
-from reconciler.importers.project_storage import (
+from reconciler.importers.project.storage import (
     StoragePlan,
     StorageProject,
     plan_storage,

@@ -6,13 +6,13 @@ import posixpath
 import re
 import tomllib
 
-from reconciler.importers.coolify import DEFAULT_RANDOM_LENGTH, DEFAULT_USER
 from reconciler.importers.manifest_writer import (
     ProjectImportContext,
     PublicUrl,
     to_valid_mill_name,
     variable_placeholder,
 )
+from reconciler.importers.templates.coolify import DEFAULT_RANDOM_LENGTH, DEFAULT_USER
 from reconciler.importers.yaml_loader import ProjectFiles
 
 TEMPLATE_FILE = "template.toml"

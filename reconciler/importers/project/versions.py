@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from reconciler.importers.project_directory import ProjectDirectory, get_section, read_code
+from reconciler.importers.project.directory import ProjectDirectory, get_section, read_code
 
 DEFAULT_NODEJS_MAJOR, DEFAULT_PYTHON_MINOR = 24, 13
 DEFAULT_RUBY_MINOR, DEFAULT_GO_VERSION = 4, "1.25"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import posixpath
 import re
 
-from reconciler.importers.project_directory import ProjectDirectory, read_code
+from reconciler.importers.project.directory import ProjectDirectory, read_code
 
 _QUOTED_RE = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|`[^`]*`|\$\([^()]*\)|\$\{[^}]*\}""")
 _SEPARATOR_RE = re.compile(r"&&|\|\||;|(?<![<>])&(?!>)")

@@ -1,0 +1,1 @@
+"""Convert Compose services to manifest blocks. Start with `to_manifest.py`."""

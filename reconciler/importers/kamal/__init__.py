@@ -1,0 +1,1 @@
+"""Convert Kamal's deploy.yml, by way of Compose services."""

@@ -1,0 +1,1 @@
+"""Inspect a project directory for `mill new`. Start with `scaffold.py`."""

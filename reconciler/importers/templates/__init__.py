@@ -1,0 +1,1 @@
+"""Interpret the extensions to Compose in Coolify's and Dokploy's templates."""
