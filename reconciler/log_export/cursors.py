@@ -26,12 +26,14 @@ class LogCursor(msgspec.Struct):
 
     `attributes` are kept here, because the container's record may leave the state before its lines
     are sent. `size` is the result of `measure_log` when the position last reached the end.
+    `is_piped`: standard output went to the caller of `mill run`, and is not exported.
     """
 
     attributes: dict[str, str]
     position: LogPosition
     size: tuple[int, int] | None = None
     has_unsent_lines: bool = False
+    is_piped: bool = False
 
 
 class ExportProgress(msgspec.Struct):

@@ -32,7 +32,7 @@ from reconciler.log_export.cursors import (
     save_progress,
 )
 from reconciler.log_export.receiver import ReceiverClient
-from reconciler.log_export.selection import LogSelector, describe_log
+from reconciler.log_export.selection import LogSelector, describe_log, remove_stdout
 from reconciler.util.clock import Clock
 
 log = structlog.get_logger()
@@ -49,7 +49,7 @@ UNSENT_LOG_RETENTION_MS = 86_400_000
 
 
 class _Batch(NamedTuple):
-    """The chunks of one request, by log. `line_count` omits the export's own requests."""
+    """The chunks of one request, by log. `line_count` omits the lines that are left out."""
 
     chunks: dict[str, LogChunk]
     line_count: int
@@ -121,7 +121,8 @@ class LogExporter:
         for name in sorted(new_names):
             if attributes := describe_log(state, self._node, name):
                 start = read_removed_position(self._logs_dir / name) if self._is_new else None
-                cursors[name] = LogCursor(attributes, start or LogPosition())
+                is_piped = name in state.runs and state.runs[name].piped
+                cursors[name] = LogCursor(attributes, start or LogPosition(), is_piped=is_piped)
                 self._is_saved = False
         self._is_new = False
         self._unselected &= log_names
@@ -218,7 +219,7 @@ class LogExporter:
             chunk = chunks[name] = self._readers[name].read(cursor.position, remaining_bytes)
             if is_complete and chunk.size:
                 self._readers.pop(name).close()
-            block = chunk.block
+            block = remove_stdout(chunk.block) if cursor.is_piped else chunk.block
             if block := self._selector.remove_own_requests(block) if name == INGRESS_LOG else block:
                 logs.append((cursor.attributes, block))
             remaining_bytes -= len(chunk.block)

@@ -6,6 +6,7 @@ from fnmatch import fnmatchcase
 from urllib.parse import urlsplit
 
 from reconciler.edge.envoy.access_log import access_log_filter_for_service
+from reconciler.executor.agent.logfile import TIMESTAMP_BYTES
 from reconciler.executor.leader.admission.authorization import find_service_for_route
 from reconciler.executor.rpc.messages import INGRESS_LOG
 from reconciler.fsm.state import State
@@ -51,6 +52,13 @@ def describe_log(state: State, node: str, log_name: str) -> dict[str, str] | Non
             spec.guise.preview if spec.guise else environment
         )
     return attributes
+
+
+def remove_stdout(block: bytes) -> bytes:
+    """Return a block of a log without the lines of standard output."""
+    return b"".join(
+        line + b"\n" for line in block.split(b"\n") if line.startswith(b" stderr", TIMESTAMP_BYTES)
+    )
 
 
 class LogSelector:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import fcntl
+import json
 import os
 import pty
 import select
@@ -198,6 +199,25 @@ async def test_run_passes_stdin_and_stdout_unchanged(mill: RemoteCli) -> None:
     run = errors.split()[2]
     logs = (await mill.run("logs", run))[1]
     assert sorted(logs.splitlines()) == [b"a\tb\\x00c", b"oops"]
+
+
+async def test_piped_output_is_hidden_from_tokens_that_may_not_run_it(mill: RemoteCli) -> None:
+    script = "echo oops >&2; echo row$((6 * 7)) Z stderr x; exit 1"
+    _, out, errors = await mill.run("run", "box", "--", "sh", "-c", script)
+    assert b"row42" in out
+    run = errors.split()[2]
+    assert b"row42" not in (await mill.run("--json", "tasks", run))[1]
+    for number, (options, is_shown) in enumerate(
+        [(["read"], False), (["deploy", "--no-exec"], False), (["deploy"], True)]
+    ):
+        created = await mill.run(
+            "--json", "token", "create", "--name", f"piped-{number}", "--role", *options
+        )
+        logs = ("--token", json.loads(created[1])["token"], "logs", run)
+        for search in ([], ["--grep", "row|oops"]):
+            _, out, errors = await mill.run(*logs, *search)
+            assert (b"oops" in out, b"row42" in out) == (True, is_shown)
+            assert ("is hidden" in out.decode() + errors) != is_shown
 
 
 async def test_run_is_killed_if_client_dies_before_end_of_input(mill: RemoteCli) -> None:

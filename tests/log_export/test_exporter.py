@@ -7,6 +7,7 @@ import re
 import shutil
 import socket
 from collections.abc import AsyncIterator
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -20,7 +21,7 @@ from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.rpc.messages import INGRESS_LOG
 from reconciler.executor.storage.disk_usage import is_nearly_full
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Allocation, LogExport, Secret
+from reconciler.fsm.state_records import Allocation, LogExport, Secret, TaskRun
 from reconciler.language.spec import LogExportSpec
 from reconciler.log_export.exporter import ALARM_DELAY_MS, LOSS_ALARM_DURATION_MS, LogExporter
 from reconciler.log_export.otlp import format_authorization
@@ -131,6 +132,23 @@ async def test_odd_bytes_stay_text_and_keep_their_time_and_attributes(node: Node
     written = datetime.fromisoformat(read_last_lines(node.logs.directory / "web-1", 6)[0].ts)
     assert record.time_ns == (written - EPOCH) // timedelta(microseconds=1) * 1000
     assert node.receiver.requests[0]["content-encoding"] == "gzip"
+
+
+async def test_piped_output_of_a_run_is_not_exported(node: Node) -> None:
+    run = TaskRun(
+        **dict.fromkeys(("spec_hash", "image", "digest", "node", "address"), ""),
+        **dict.fromkeys(("cpu_milli", "memory_bytes"), 0),
+        id="db-run",
+        name="db",
+        piped=True,
+    )
+    node.state = replace(node.state, runs={run.id: run})
+    (node.logs.directory / run.id).mkdir()
+    with closing(LogFile(node.logs.directory / run.id)) as file:
+        file.append(b"stdout", [b"row", b"Z stderr row"])
+        file.append(b"stderr", [b"warning"])
+    await node.export()
+    assert node.receiver.list_lines("db") == ["warning"]
 
 
 @pytest.mark.parametrize("status", [429, 500, 502, 503, 504])

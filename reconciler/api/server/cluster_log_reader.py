@@ -37,6 +37,7 @@ class ClusterLogReader(msgspec.Struct, frozen=True):
         grep: str = "",
         lines_before: int = 0,
         lines_after: int = 0,
+        containing: str = "",
     ) -> AsyncGenerator[list[LogRow], None]:
         """Yield an allocation's last `tail` log lines and, with `follow`, new lines as
         they arrive.
@@ -51,6 +52,7 @@ class ClusterLogReader(msgspec.Struct, frozen=True):
             grep=grep,
             lines_before=lines_before,
             lines_after=lines_after,
+            containing=containing,
         )
         async with contextlib.aclosing(self._read_lines(alloc.node, request)) as batches:
             async for lines in batches:

@@ -140,7 +140,7 @@ class _RunCommand(MillCommand):
     "-T",
     "--no-tty",
     is_flag=True,
-    help="Do not allocate a TTY; the output is then also stored in the logs",
+    help="Do not allocate a TTY; the output is then also kept for mill logs",
 )
 @click.option(
     "--volumes",

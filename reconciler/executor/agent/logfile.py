@@ -23,6 +23,8 @@ MAX_FILE_BYTES = 10 * 1024 * 1024
 LOG_FILE_NAMES = ("current", "current.1", "current.2")  # newest first
 RUNS_FILE = "runs"  # the last timestamp before each of the two newest runs
 REMOVED_FILE = "removed"  # the position of the last line that rotation has removed
+PIPED_FILE = "piped"  # exists if stdout was piped to the caller of `mill run`
+STDERR_MARKER = "Z stderr "
 MAX_LINE_BYTES = 16 * 1024  # longer lines are split, to limit a reader's memory
 BLOCK_BYTES = 64 * 1024
 """Small, because each of many readers holds a few blocks, but well above the longest line."""
@@ -304,8 +306,11 @@ def read_last_lines_including_stderr(directory: Path, count: int) -> list[LogLin
 
     The two streams arrive through separate pipes, so their relative order is not the program's, and
     buffered stdout is often written at exit. Either can push a fatal error out of a plain tail. Up
-    to half of the lines are reserved for stderr.
+    to half of the lines are reserved for stderr. Piped stdout is left out: every token can read
+    these lines.
     """
+    if (directory / PIPED_FILE).exists():
+        return _last_errors(directory, count, after="")[::-1]
     errors = _last_errors(
         directory, (count + 1) // 2, after=max(read_container_restart_times(directory), default="")
     )
@@ -322,7 +327,7 @@ def _last_errors(directory: Path, count: int, after: str) -> list[LogLine]:
             for block in _blocks_backwards(file):
                 if len(errors) >= count or has_no_lines_after_timestamp(block, after):
                     return errors[:count]
-                if b"Z stderr " in block:  # decoding 30 MB of stdout would take seconds
+                if STDERR_MARKER.encode() in block:  # decoding 30 MB of stdout would take seconds
                     errors += [
                         line
                         for line in reversed(parse_log_lines(block))

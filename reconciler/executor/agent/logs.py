@@ -22,6 +22,7 @@ from reconciler.errors import MillError
 from reconciler.executor.agent import logwriter
 from reconciler.executor.agent.logfile import (
     LOG_FILE_NAMES,
+    PIPED_FILE,
     LogFollower,
     LogLine,
     extract_timestamps,
@@ -191,6 +192,7 @@ class LogStore:
 
         A slow reader blocks the output. If the reader leaves, only logging continues.
         """
+        (self._directory / _validate_alloc_id(alloc) / PIPED_FILE).touch()
         await self._request(
             logwriter.CopyOutputToFifosRequest(_validate_alloc_id(alloc), str(stdout), str(stderr))
         )

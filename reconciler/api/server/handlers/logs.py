@@ -19,6 +19,7 @@ from reconciler.api.calls.logs import MAX_TAIL
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import InvalidQueryError, RequestContext
+from reconciler.api.server.piped_output import list_runs_with_hidden_output
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.time_params import format_log_timestamp, parse_time_param
 from reconciler.api.sse import encode_sse_event
@@ -27,6 +28,7 @@ from reconciler.edge.envoy.access_log import access_log_pattern_for_statuses
 from reconciler.errors import MillError, NotFound, Unavailable
 from reconciler.executor.agent.logfile import (
     NOTICE_STREAM,
+    STDERR_MARKER,
     parse_log_lines,
     split_log_block_into_chunks,
 )
@@ -68,7 +70,7 @@ class LogQuery(msgspec.Struct, frozen=True):
     """Selects lines from each allocation's log: the last `tail` lines after `since` and up to
     `until` that match `grep`, each with its context.
 
-    `previous` selects the run that ended last.
+    `previous` selects the run that ended last. The standard output of `hidden_runs` is left out.
     """
 
     tail: int
@@ -78,6 +80,7 @@ class LogQuery(msgspec.Struct, frozen=True):
     grep: str = ""
     lines_before: int = 0
     lines_after: int = 0
+    hidden_runs: frozenset[str] = frozenset()
 
     def continuing_after(self, since: str) -> LogQuery:
         """Return the same search for all lines after `since`."""
@@ -145,6 +148,8 @@ async def _stream_logs(ctx: RequestContext, call: calls.LogCall, names: list[str
                 for container in _containers_ended_in_period(state, name, query)
             }
     past = [container for container in history.values() if container.id not in current]
+    hidden_runs = list_runs_with_hidden_output(ctx, state, [*past, *current.values()])
+    query = replace(query, hidden_runs=hidden_runs)
     readers = [
         _read_container_log(backend, container, replace(query, previous=False))
         for container in past
@@ -161,7 +166,19 @@ async def _stream_logs(ctx: RequestContext, call: calls.LogCall, names: list[str
             *(_read_container_log(backend, container, query) for container in current.values()),
         ]
         lines = merge_log_streams_by_time(readers, starts)
+    if hidden_runs:
+        lines = _chain_readers(_explain_hidden_output(state, hidden_runs), lines)
     return responses.event_stream_response(ctx, encode_log_events(lines))
+
+
+async def _explain_hidden_output(state: State, runs: frozenset[str]) -> LogBatches:
+    text = (
+        "standard output is hidden: it was piped to the run's caller, and this token may not run it"
+    )
+    yield [
+        LogRow(responses.format_rfc3339(state.runs[run].scheduled_ms), run, NOTICE_STREAM, text)
+        for run in sorted(runs)
+    ]
 
 
 def _containers_ended_in_period(state: State, name: str, query: LogQuery) -> list[AllocOrRun]:
@@ -500,10 +517,13 @@ async def _request_container_log(
         # There may be many, and each would wait for the same connection timeout.
         raise Unavailable(f"{alloc.node} is down")
     is_old_agent = node is not None and node.format < SINCE_FILTER_MIN_FORMAT
-    if not query.until and not query.grep:
+    is_hidden, is_search = alloc.id in query.hidden_runs, bool(query.until or query.grep)
+    if is_hidden and not is_search:
+        reader = _read_without_stdout(backend, alloc, query, follow=follow)
+    elif not is_search:
         reader = backend.logs.follow(alloc, query.tail, follow, query.since, started_at)
-    elif node is not None and node.format < SEARCH_MIN_FORMAT:
-        reader = _search_older_node(backend, alloc, query, follow=follow)
+    elif is_hidden or (node is not None and node.format < SEARCH_MIN_FORMAT):
+        reader = _search_locally(backend, alloc, query, follow=follow)
     else:
         reader = backend.logs.follow(
             alloc,
@@ -530,10 +550,20 @@ async def _request_container_log(
             )
 
 
-async def _search_older_node(
+async def _read_without_stdout(
+    backend: ApiServerDependencies, run: AllocOrRun, query: LogQuery, *, follow: bool
+) -> LogBatches:
+    reader = backend.logs.follow(run, query.tail, follow, query.since, containing=STDERR_MARKER)
+    async with aclosing(reader):
+        async for lines in reader:  # the text of a line may contain the marker too
+            yield [line for line in lines if line.stream != "stdout"]
+
+
+async def _search_locally(
     backend: ApiServerDependencies, alloc: AllocOrRun, query: LogQuery, *, follow: bool
 ) -> LogBatches:
-    """Apply `until` and `grep` here, for an agent that would ignore them.
+    """Apply `until` and `grep` here, for an agent that would ignore them, or whose matches would
+    reveal hidden output.
 
     A tail takes two passes, so that only timestamps are held in memory.
     """
@@ -552,9 +582,8 @@ async def _search_older_node(
 async def _filter_locally(
     backend: ApiServerDependencies, alloc: AllocOrRun, query: LogQuery, since: str, *, follow: bool
 ) -> LogBatches:
-    unfiltered = _request_container_log(
-        backend, alloc, LogQuery(MAX_TAIL_LINES, since, query.previous), follow=follow
-    )
+    all_lines = LogQuery(MAX_TAIL_LINES, since, query.previous, hidden_runs=query.hidden_runs)
+    unfiltered = _request_container_log(backend, alloc, all_lines, follow=follow)
     until = query.until or "~"
     with closing(LogLineFilter(query.grep)) as matcher:
         async with aclosing(unfiltered):
