@@ -153,7 +153,9 @@ def non_container_secret_users(state: State, name: str) -> list[str]:
         *(export.spec for export in state.log_exports.values()),
         *(change.spec for deploy in running for change in deploy.log_exports),
     ]
-    users.update(f"log export {spec.name}" for spec in exports if spec and spec.auth == name)
+    users.update(
+        f"log export {spec.name}" for spec in exports if spec and name in spec.secret_names
+    )
     users.update(
         f"the previews of {source_name}"
         for source_name, settings in state.previews.items()

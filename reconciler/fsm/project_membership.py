@@ -90,9 +90,10 @@ class ProjectSecretOwnership:
             for name in alarm.spec.secret_names_by_attribute.values()
         }
         self._used_outside |= {
-            export.spec.auth
+            name
             for export in state.log_exports.values()
             if export.spec.project != project
+            for name in export.spec.secret_names
         }
         for source in state.sources.values():
             self._used_outside |= {source.secret_ref, source.forge_secret}

@@ -10,15 +10,32 @@ import msgspec
 
 from reconciler.language import value_formatting
 from reconciler.language.env_health_volume_blocks import validate_block_name
-from reconciler.language.schema import AttributeSchema, BlockSchema, read_block, read_block_label
+from reconciler.language.routes import check_header_name
+from reconciler.language.schema import (
+    AttributeSchema,
+    BlockSchema,
+    NestedBlockSchema,
+    iter_attributes,
+    read_attribute_value,
+    read_block,
+    read_block_label,
+)
 from reconciler.language.source_text_and_errors import DiagnosticError, quote_for_message
-from reconciler.language.spec import LOG_EXPORT_PREFIX, LogExportSpec
+from reconciler.language.spec import (
+    LOG_EXPORT_PREFIX,
+    LiteralTextPart,
+    LogExportHeader,
+    LogExportSpec,
+    SecretRef,
+    ServiceAddressRef,
+)
 from reconciler.language.symbol_table import ManifestReadCursor
 from reconciler.language.syntax_tree import Block, SyntaxValue
 from reconciler.language.top_level_blocks import TopLevelBlock
 from reconciler.language.value_parsers import (
     InvalidValueError,
     read_bool,
+    read_scalar_as_string_template,
     read_secret_name,
     read_string,
     read_string_list,
@@ -27,6 +44,7 @@ from reconciler.language.value_parsers import (
 MAX_LOG_EXPORTS = 5
 """Every node reads and encodes its logs once for each export."""
 MAX_PATTERNS = 200
+MAX_HEADERS, MAX_HEADER_CHARS = 20, 1000
 DEFAULT_PATH = "/v1/logs"
 _EXAMPLE_URL = '"http://loki.mill:3100/otlp/v1/logs"'
 _URL_RE = re.compile(
@@ -34,6 +52,8 @@ _URL_RE = re.compile(
     r"(?:[/?][a-z0-9._~:/?@!$&'()*+,;=%-]{0,1000})?",
     re.IGNORECASE | re.ASCII,
 )
+_HEADER_VALUE_RE = re.compile(rf"(?! )[ -~]{{1,{MAX_HEADER_CHARS}}}(?<! )")
+_RESERVED_HEADERS = ("accept-encoding", "content-encoding", "content-type", "host", "user-agent")
 _PATTERN_RE = re.compile(r"[a-z0-9*-]{1,63}")
 
 
@@ -81,6 +101,50 @@ def _read_service_patterns(cursor: ManifestReadCursor, value: SyntaxValue) -> tu
     return tuple(sorted({pattern for pattern, _ in patterns}))
 
 
+def _read_header_value(
+    cursor: ManifestReadCursor, value: SyntaxValue
+) -> tuple[LiteralTextPart | SecretRef, ...]:
+    template = read_scalar_as_string_template(cursor, value)
+    parts = tuple(part for part in template if not isinstance(part, ServiceAddressRef))
+    text = "".join(part.text if isinstance(part, LiteralTextPart) else "*" for part in parts)
+    if parts != template or not _HEADER_VALUE_RE.fullmatch(text):
+        raise InvalidValueError(
+            value.start,
+            f"must be 1 to {MAX_HEADER_CHARS} printable ASCII characters or secrets, without "
+            "surrounding spaces",
+        )
+    return parts
+
+
+def _read_headers(cursor: ManifestReadCursor, block: Block) -> tuple[LogExportHeader, ...]:
+    headers: dict[str, LogExportHeader] = {}
+    for item in iter_attributes(cursor, block, 'for example: X-Scope-OrgID = "team"'):
+        with cursor.catch_and_record_errors():
+            name = item.name.strip('"').lower()
+            check_header_name(item, name, headers)
+            if name in _RESERVED_HEADERS:
+                raise DiagnosticError(
+                    item.start, f"cannot set header `{name}`: mill sets it", "remove it"
+                )
+            cursor.record_field_position(f"headers.{name}", item.start)
+            value = read_attribute_value(
+                cursor.enter_block(f"headers.{name}"), item, _read_header_value, '"${secret(key)}"'
+            )
+            headers[name] = LogExportHeader(name, value)
+    if len(headers) > MAX_HEADERS:
+        raise DiagnosticError(
+            block.start, f"`headers` exceeds the limit of {MAX_HEADERS} headers", "remove some"
+        )
+    return tuple(headers[name] for name in sorted(headers))
+
+
+def _render_headers(headers: tuple[LogExportHeader, ...]) -> dict[str, str]:
+    return {
+        f"headers.{header.name}": value_formatting.format_template(header.value)
+        for header in headers
+    }
+
+
 LOG_EXPORT_SCHEMA = BlockSchema(
     "a log export",
     {
@@ -91,6 +155,7 @@ LOG_EXPORT_SCHEMA = BlockSchema(
         ),
         "access": AttributeSchema("access", read_bool, "true", value_formatting.format_bool),
     },
+    {"headers": NestedBlockSchema("headers", _read_headers, _render_headers)},
 )
 
 
@@ -133,6 +198,12 @@ def _read_log_export_block(cursor: ManifestReadCursor, block: Block) -> LogExpor
     if len(symbols.diagnostics) > errors_before:
         return None
     spec = msgspec.convert({"name": name, **contents.values}, LogExportSpec)
+    if spec.auth and any(header.name == "authorization" for header in spec.headers):
+        raise DiagnosticError(
+            contents.offsets["auth"],
+            "`auth` conflicts with the header `authorization`",
+            "remove one of them",
+        )
     if not (spec.services or spec.access):
         raise DiagnosticError(
             contents.offsets["services"],

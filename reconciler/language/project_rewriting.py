@@ -14,7 +14,15 @@ from msgspec.structs import replace
 from reconciler.language.project_settings import CERTIFICATE_SUFFIXES
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.source_text_and_errors import Problem
-from reconciler.language.spec import AlarmSpec, LogExportSpec, ProjectAlias, Route, ServiceSpec
+from reconciler.language.spec import (
+    AlarmSpec,
+    LiteralTextPart,
+    LogExportSpec,
+    ProjectAlias,
+    Route,
+    SecretRef,
+    ServiceSpec,
+)
 from reconciler.language.spec_rewriter import SpecRewriter, WorkloadT
 
 
@@ -106,10 +114,13 @@ class _ProjectSpecRewriter(SpecRewriter):
         return replace(alarm, name=self.rename(alarm.name), project=self._project.name, **secrets)
 
     def rewrite_log_export(self, spec: LogExportSpec) -> LogExportSpec:
-        """Rename an export, its secret, and the manifest's own services that it names."""
+        """Rename an export, its secrets, and the manifest's own services that it names."""
 
         def rename_if_own(name: str) -> str:
             return self.rename(name) if name in self._workload_names else name
+
+        def rename_if_secret(part: LiteralTextPart | SecretRef) -> LiteralTextPart | SecretRef:
+            return SecretRef(self.rename_secret(part.name)) if isinstance(part, SecretRef) else part
 
         url = spec.url
         if host := spec.receiver_service:
@@ -120,6 +131,10 @@ class _ProjectSpecRewriter(SpecRewriter):
             name=self.rename(spec.name),
             url=url,
             auth=spec.auth and self.rename_secret(spec.auth),
+            headers=tuple(
+                replace(header, value=tuple(map(rename_if_secret, header.value)))
+                for header in spec.headers
+            ),
             services=tuple(sorted(set(map(rename_if_own, spec.services)))),
             project=self._project.name,
         )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+from collections.abc import Container
 from functools import partial
 from ipaddress import ip_address, ip_network
 from typing import NamedTuple
@@ -315,7 +316,13 @@ def read_headers_block(cursor: ManifestReadCursor, block: Block) -> tuple[Header
     for item in iter_attributes(cursor, block, _HEADER_EXAMPLE):
         with cursor.catch_and_record_errors():
             name = item.name.strip('"').lower()
-            _check_header_name(item, name, headers)
+            if name == "host":
+                raise DiagnosticError(
+                    item.start,
+                    "cannot set header `host`: the client's value is always passed on",
+                    "remove it, or set X-Forwarded-Host instead",
+                )
+            check_header_name(item, name, headers)
             cursor.record_field_position(f"{block.kind}.{name}", item.start)
             child_cursor = cursor.enter_block(f"{block.kind}.{name}")
             headers[name] = HeaderField(
@@ -327,7 +334,8 @@ def read_headers_block(cursor: ManifestReadCursor, block: Block) -> tuple[Header
 _HEADER_EXAMPLE = 'for example: X-Frame-Options = "DENY"'
 
 
-def _check_header_name(item: Attribute, name: str, headers: dict[str, HeaderField]) -> None:
+def check_header_name(item: Attribute, name: str, headers: Container[str]) -> None:
+    """Raise DiagnosticError if a name is invalid, reserved for framing, or already in `headers`."""
     if not _HEADER_NAME_RE.fullmatch(name):
         raise DiagnosticError(
             item.start, f"invalid header name {quote_for_message(name)}", _HEADER_EXAMPLE
@@ -337,12 +345,6 @@ def _check_header_name(item: Attribute, name: str, headers: dict[str, HeaderFiel
             item.start,
             f"cannot set header `{name}`: it controls the connection or message framing",
             "remove it",
-        )
-    if name == "host":
-        raise DiagnosticError(
-            item.start,
-            "cannot set header `host`: the client's value is always passed on",
-            "remove it, or set X-Forwarded-Host instead",
         )
     if name in headers:
         raise DiagnosticError(item.start, f"duplicate header `{name}`", "remove one of them")

@@ -575,6 +575,13 @@ class AlarmSpec(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_onl
 LOG_EXPORT_PREFIX = "log_export."
 
 
+class LogExportHeader(VersionedStruct, frozen=True, forbid_unknown_fields=True, since=10):
+    """A header of a log export's requests. `name` is in lower case."""
+
+    name: str
+    value: tuple[LiteralTextPart | SecretRef, ...]
+
+
 class LogExportSpec(
     VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=True, since=9
 ):
@@ -588,6 +595,21 @@ class LogExportSpec(
     services: tuple[str, ...] = ("*",)
     access: bool = False
     project: str = ""
+    headers: tuple[LogExportHeader, ...] = added_in_format(10, ())
+
+    @property
+    def secret_uses(self) -> list[tuple[str, str]]:
+        """The name of each header that carries a secret, with the secret's name."""
+        return ([("authorization", self.auth)] if self.auth else []) + [
+            (header.name, part.name)
+            for header in self.headers
+            for part in header.value
+            if isinstance(part, SecretRef)
+        ]
+
+    @property
+    def secret_names(self) -> list[str]:
+        return sorted({name for _, name in self.secret_uses})
 
     @property
     def qualified_name(self) -> str:

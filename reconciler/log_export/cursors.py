@@ -12,6 +12,7 @@ from reconciler.executor.agent.logfile import (
     LOG_FILE_NAMES,
     LogFollower,
     LogPosition,
+    find_end_of_whole_lines,
     find_last_timestamp,
     read_removed_position,
 )
@@ -107,12 +108,14 @@ class ChunkReader:
         """Return the lines after `position`: as many as fit in `max_bytes`, and at least one."""
         if self._follower is None or self._position != position:
             self.close()
-            self._follower = LogFollower(self._directory, position.timestamp)
+            self._follower = LogFollower(self._directory, position.timestamp, keeps_marks=True)
         size, block, self._read_ahead = measure_log(self._directory), self._read_ahead, b""
         while len(block) < max_bytes and (more := self._follower.read()):
             block += more
         if len(block) >= max_bytes:
             cut = block.rfind(b"\n", 0, max_bytes) + 1 or block.find(b"\n") + 1
+            # End before a long line rather than within it, so that it can be joined.
+            cut = find_end_of_whole_lines(block[:cut]) or cut
             size, block, self._read_ahead = None, block[:cut], block[cut:]
         # Check after reading: the follower skips files that a rotation has removed meanwhile.
         removed = read_removed_position(self._directory)

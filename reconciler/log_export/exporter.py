@@ -32,11 +32,14 @@ from reconciler.log_export.cursors import (
     save_progress,
 )
 from reconciler.log_export.receiver import ReceiverClient
+from reconciler.log_export.records import ResourceLogs, parse_records
 from reconciler.log_export.selection import LogSelector, describe_log, remove_stdout
 from reconciler.util.clock import Clock
 
 log = structlog.get_logger()
 
+PROBE_SERVICE = "mill.export"
+"""The `service.name` of the line that tests a receiver. No service has a dot in its name."""
 MAX_BATCH_BYTES = 256 * 1024
 """Of the log files. As JSON, that is under 2 MB, and receivers commonly accept 4 MB or more."""
 MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S = 2.0, 30.0
@@ -53,7 +56,7 @@ class _Batch(NamedTuple):
 
     chunks: dict[str, LogChunk]
     line_count: int
-    body: bytes
+    logs: list[ResourceLogs]
 
 
 class LogExporter:
@@ -158,7 +161,9 @@ class LogExporter:
             batch = await self._read_batch(names)
             self._skip_rotated_lines(batch)
             result = (
-                await self._receiver.send(self.spec, self._get_state(), batch.body)
+                await self._receiver.send(
+                    self.spec, self._get_state(), batch.logs, self._build_probe()
+                )
                 if batch.line_count
                 else None
             )
@@ -166,9 +171,10 @@ class LogExporter:
                 self._close_readers()
                 self._save()
                 return self.record_failure(result)
-            if result is not None and result.kind == "too_large" and batch.line_count > 1:
-                size = sum(len(chunk.block) for chunk in batch.chunks.values())
-                self._batch_bytes = max(size // 2, 1)
+            blocks = [chunk.block for chunk in batch.chunks.values()]
+            is_divisible = sum(block.count(b"\n") for block in blocks) > 1
+            if result is not None and result.kind == "too_large" and is_divisible:
+                self._batch_bytes = max(sum(map(len, blocks)) // 2, 1)
                 continue
             if result is not None:
                 self._record_final_result(batch, result)
@@ -203,14 +209,14 @@ class LogExporter:
 
     async def _read_batch(self, names: list[str]) -> _Batch:
         cursors = {name: self._progress.cursors[name] for name in names}
-        reading = asyncio.ensure_future(asyncio.to_thread(self._read_and_encode, cursors))
+        reading = asyncio.ensure_future(asyncio.to_thread(self._read_and_parse, cursors))
         try:
             return await asyncio.shield(reading)
         except asyncio.CancelledError:
             await asyncio.wait([reading])  # the thread uses the readers, which `close` closes
             raise
 
-    def _read_and_encode(self, cursors: dict[str, LogCursor]) -> _Batch:
+    def _read_and_parse(self, cursors: dict[str, LogCursor]) -> _Batch:
         chunks, logs, remaining_bytes = {}, [], self._batch_bytes
         for name, cursor in cursors.items():
             if name not in self._readers:
@@ -221,12 +227,22 @@ class LogExporter:
                 self._readers.pop(name).close()
             block = remove_stdout(chunk.block) if cursor.is_piped else chunk.block
             if block := self._selector.remove_own_requests(block) if name == INGRESS_LOG else block:
-                logs.append((cursor.attributes, block))
+                logs.append(ResourceLogs(cursor.attributes, parse_records(block)))
             remaining_bytes -= len(chunk.block)
             if remaining_bytes <= 0 or (chunk.block and not chunk.size):
                 break
-        line_count = sum(block.count(b"\n") for _, block in logs)
-        return _Batch(chunks, line_count, otlp.encode_request(logs) if logs else b"")
+        return _Batch(chunks, sum(len(records) for _, records in logs), logs)
+
+    def _build_probe(self) -> ResourceLogs:
+        text = "the receiver refused a batch; this line tests whether it accepts others"
+        return ResourceLogs(
+            {
+                "service.name": PROBE_SERVICE,
+                "service.instance.id": self._node,
+                "host.name": self._node,
+            },
+            [(self._clock.wall_ms() * 1_000_000, "stderr", text, False)],
+        )
 
     def _skip_rotated_lines(self, batch: _Batch) -> None:
         for name, chunk in batch.chunks.items():

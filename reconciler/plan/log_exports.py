@@ -69,9 +69,9 @@ def build_log_export_plan(change: LogExportChange, state: State) -> LogExportPla
         change.name,
         change.action,
         tuple(
-            FieldChange(name, old.get(name, ""), text)
-            for name, text in new.items()
-            if text != old.get(name, "")
+            FieldChange(name, old.get(name, ""), new.get(name, ""))
+            for name in (new | old if new else ())
+            if new.get(name, "") != old.get(name, "")
         ),
     )
 
@@ -80,4 +80,4 @@ def _format_attributes(spec: LogExportSpec) -> dict[str, str]:
     return {
         name: attribute.formatter(getattr(spec, attribute.spec_field))
         for name, attribute in LOG_EXPORT_SCHEMA.attributes.items()
-    }
+    } | LOG_EXPORT_SCHEMA.blocks["headers"].formatter(spec.headers)

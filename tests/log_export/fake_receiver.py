@@ -1,4 +1,4 @@
-"""An OTLP/HTTP receiver for tests, which accepts gzipped JSON and sends scripted responses."""
+"""An OTLP/HTTP receiver for tests, with scripted responses. It accepts protobuf and JSON."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 import h11
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 
 class Response(NamedTuple):
@@ -29,7 +31,35 @@ def _to_dict(attributes: list[dict]) -> dict[str, str]:
     return {item["key"]: item["value"]["stringValue"] for item in attributes}
 
 
-def decode_request(content: bytes) -> list[Record]:
+def _read_path(message: bytes, number: int, *rest: int) -> list:
+    """Return the values at a path of field numbers, as the protobuf library decodes them."""
+    fields = UnknownFieldSet(Empty.FromString(message))
+    values = [field.data for field in fields if field.field_number == number]
+    return [item for value in values for item in _read_path(value, *rest)] if rest else values
+
+
+def _read_attributes(message: bytes, *path: int) -> dict[str, str]:
+    return {
+        _read_path(pair, 1)[0].decode(): _read_path(pair, 2, 1)[0].decode()
+        for pair in _read_path(message, *path)
+    }
+
+
+def decode_protobuf(content: bytes) -> list[Record]:
+    return [
+        Record(
+            attributes,
+            _read_attributes(record, 6),
+            _read_path(record, 1)[0],
+            _read_path(record, 5, 1)[0].decode(),
+        )
+        for resource in _read_path(content, 1)
+        for attributes in [_read_attributes(resource, 1, 1)]
+        for record in _read_path(resource, 2, 2)
+    ]
+
+
+def decode_json(content: bytes) -> list[Record]:
     return [
         Record(
             _to_dict(resource["resource"]["attributes"]),
@@ -44,11 +74,15 @@ def decode_request(content: bytes) -> list[Record]:
 
 
 class FakeReceiver:
-    """Keeps the records of each request that it accepts. It stalls while `is_open` is clear."""
+    """Keeps the records of each request that it accepts. It stalls while `is_open` is clear.
+
+    `refusals` maps a content type or a text in the request to a response, or to None to hang up.
+    """
 
     def __init__(self) -> None:
         self.response = Response()
         self.max_body_bytes, self.too_large_response = 64 << 20, Response(413)
+        self.refusals: dict[str, Response | None] = {}
         self.records: list[Record] = []
         self.requests: list[dict[str, str]] = []
         self.is_open = asyncio.Event()
@@ -88,8 +122,14 @@ class FakeReceiver:
             content = gzip.decompress(body)
             is_too_large = len(content) > self.max_body_bytes
             response = self.too_large_response if is_too_large else self.response
+            for text, refusal in self.refusals.items():
+                if text == headers["content-type"] or text.encode() in content:
+                    response = refusal
+            if response is None:
+                return
             if response.status < 300:
-                self.records += decode_request(content)
+                is_json = headers["content-type"] == "application/json"
+                self.records += (decode_json if is_json else decode_protobuf)(content)
             lines = [
                 f"HTTP/1.1 {response.status} Status",
                 f"Content-Length: {len(response.body)}",

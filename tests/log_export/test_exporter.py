@@ -16,13 +16,13 @@ import pytest_asyncio
 from msgspec.structs import replace
 
 from reconciler.alarms.log_export_rules import evaluate_export_reports
-from reconciler.executor.agent.logfile import MAX_LINE_BYTES, LogFile, read_last_lines
+from reconciler.executor.agent.logfile import MAX_LINE_BYTES, LineSplitter, LogFile, read_last_lines
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.rpc.messages import INGRESS_LOG
 from reconciler.executor.storage.disk_usage import is_nearly_full
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, LogExport, Secret, TaskRun
-from reconciler.language.spec import LogExportSpec
+from reconciler.language.spec import LiteralTextPart, LogExportHeader, LogExportSpec, SecretRef
 from reconciler.log_export.exporter import ALARM_DELAY_MS, LOSS_ALARM_DURATION_MS, LogExporter
 from reconciler.log_export.otlp import format_authorization
 from reconciler.log_export.receiver import ReceiverClient
@@ -32,6 +32,7 @@ from tests.log_export.fake_receiver import FakeReceiver, Response
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
+PROTOBUF = "application/x-protobuf"
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -86,7 +87,7 @@ class Node:
         (self.logs.directory / name).mkdir(exist_ok=True)
         file = LogFile(self.logs.directory / name, file_bytes)
         for line in lines:
-            file.append(b"stdout", [line])
+            file.append(b"stdout", LineSplitter().feed(line + b"\n"))
         file.close()
 
     async def export(self) -> float:
@@ -132,6 +133,7 @@ async def test_odd_bytes_stay_text_and_keep_their_time_and_attributes(node: Node
     written = datetime.fromisoformat(read_last_lines(node.logs.directory / "web-1", 6)[0].ts)
     assert record.time_ns == (written - EPOCH) // timedelta(microseconds=1) * 1000
     assert node.receiver.requests[0]["content-encoding"] == "gzip"
+    assert node.receiver.requests[0]["content-type"] == "application/x-protobuf"
 
 
 async def test_piped_output_of_a_run_is_not_exported(node: Node) -> None:
@@ -225,12 +227,16 @@ async def test_unsent_log_is_kept_and_its_removal_raises_an_alarm(node: Node) ->
             Response(200, b'{"partialSuccess":{"rejectedLogRecords":"2","errorMessage":"old"}}'),
             "lost 2 lines on node-1: the receiver rejected them: old$",
         ),
+        (
+            Response(200, b"\x0a\x07\x08\x02\x12\x03old", (("Content-Type", PROTOBUF),)),
+            "lost 2 lines on node-1: the receiver rejected them: old$",
+        ),
     ],
 )
 async def test_refused_lines_are_not_repeated_and_raise_an_alarm(
     node: Node, response: Response, expected: str
 ) -> None:
-    node.receiver.response = response
+    node.receiver.refusals["line 1"] = response
     node.write("web", make_lines(0, 3))
     assert await node.export() == 0
     node.receiver.response = Response(200, b'{"partialSuccess":{"errorMessage":"a warning"}}')
@@ -285,6 +291,68 @@ async def test_wrong_url_or_secret_raises_an_alarm_at_once_and_keeps_the_lines(
         ("/v1/logs", "Basic dXNlcjpwYXNzIHdvcmQ="),
         ("/v1/logs", "Bearer new-token"),
     ]
+
+
+@pytest.mark.parametrize(
+    "response", [Response(400, b"unsupported path requested"), Response(422), Response(413)]
+)
+async def test_receiver_that_refuses_every_line_loses_none(node: Node, response: Response) -> None:
+    node.receiver.response = response
+    node.write("web", make_lines(0, 3))
+    assert await node.export() > 0
+    (alarm,) = node.list_alarms()
+    assert f"is failing on node-1: the receiver responded with HTTP {response.status}" in alarm
+    node.receiver.response = Response()
+    await node.export()
+    assert [record.body for record in node.receiver.records] == decode(make_lines(0, 3))
+    assert not node.list_alarms()
+
+
+@pytest.mark.parametrize("refusal", [Response(415), Response(400), Response(500), None])
+async def test_receiver_that_accepts_only_json_gets_json_until_it_is_replaced(
+    node: Node, refusal: Response | None
+) -> None:
+    node.receiver.refusals = {PROTOBUF: refusal}
+    for line in (b"a", b"b"):
+        node.receiver.requests.clear()
+        node.write("web", [line])
+        assert await node.export() == 0
+    assert len(node.receiver.requests) == 1
+    node.receiver.refusals = {"application/json": Response(400)}
+    node.write("web", [b"c"])
+    await node.export()
+    assert await node.export() == 0
+    assert node.receiver.list_lines("web") == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("max_body_bytes", [1 << 20, 30_000])
+async def test_long_lines_are_joined_or_marked(node: Node, max_body_bytes: int) -> None:
+    node.receiver.max_body_bytes = max_body_bytes
+    lines = ["+" * MAX_LINE_BYTES, *["€" * 14_000] * 8, "x" * 300_000, "Z stdout+short"]
+    node.write("web", [line.encode() for line in lines])
+    await node.export()
+    records = node.receiver.records
+    text = "".join(r.body + ("" if "log.partial" in r.attributes else "\n") for r in records)
+    assert text.splitlines() == lines
+    assert (len(records) == len(lines) + 1) == (max_body_bytes > 300_000)
+    stored = read_last_lines(node.logs.directory / "web-1", 100)
+    assert "".join(line.line for line in stored) == "".join(lines)
+
+
+@pytest.mark.parametrize("url", [None, "http://loki.mill/v1/logs"])
+async def test_headers_are_sent_and_their_secrets_are_masked(node: Node, url: str | None) -> None:
+    node.state = replace(node.state, secrets={"key": Secret("key", ())})
+    header = LogExportHeader("api-key", (LiteralTextPart("v1 "), SecretRef("key")))
+    await node.start(headers=(header,), url=url or node.receiver.url)
+    node.write("loki", [])
+    node.write("web", [b"a"])
+    node.secret = "one\ntwo"
+    await node.export()
+    assert node.list_alarms()[0].endswith("secret key must be one line of ASCII for header api-key")
+    node.secret, node.receiver.response = "s3cr3t\n", Response(403, b"unknown key s3cr3t")
+    await node.export()
+    assert node.list_alarms()[0].endswith("unknown key ***")
+    assert [request["api-key"] for request in node.receiver.requests] == ["v1 s3cr3t"]
 
 
 async def test_nothing_is_sent_with_a_missing_or_malformed_secret(node: Node) -> None:

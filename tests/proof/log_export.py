@@ -1,12 +1,13 @@
-"""Export the logs of a real cluster to the OpenTelemetry Collector's OTLP receiver:
-`make soak PARTS=log-export`.
+"""Export the logs of a real cluster to the OpenTelemetry Collector's OTLP receiver and to
+VictoriaLogs: `make soak PARTS=log-export`.
 
-The receiver is compiled from `otlp_receiver/`, which needs Go.
+Both are compiled, which needs Go.
 """
 
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import json
 import os
@@ -15,9 +16,10 @@ import signal
 import subprocess
 import urllib.request
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
 
+import httpx
 import pytest
 
 from reconciler.api.calls.alarms import ListAlarms
@@ -52,6 +54,8 @@ task "odd" {
   command = ["sh", "-c", "printf 'bad \\377 \"\\n' >&2; printf '%020000d\\n' 0; printf last"]
 }
 """
+ODD_LINES = {'bad \ufffd "', "0" * 20000, "last"}
+VICTORIA_LOGS = "github.com/VictoriaMetrics/VictoriaLogs/app/victoria-logs@v1.52.2"
 
 
 @pytest.fixture(scope="session")
@@ -169,18 +173,13 @@ async def test_no_line_is_missing_after_an_outage_restarts_and_a_lost_quorum(
         await kill_agents(cluster, nodes)
         for node in nodes:
             await cluster.dev.start(node)
-        logs = read_logs(cluster)
+        logs = read_logs(cluster, "[!o]*") | read_logs(cluster, "old-*")
 
         async with receiver.run():
             await wait_until(lambda: receiver.has_received(logs), timeout_s=TIMEOUT_S)
             await wait_for_alarms(cluster)
             (run,) = read_logs(cluster, "odd-*")
-            assert {*receiver.lines[run].values()} == {
-                'bad \ufffd "',
-                "0" * 16384,
-                "0" * (20000 - 16384),
-                "last",
-            }
+            await wait_until(lambda: {*receiver.lines[run].values()} == ODD_LINES)
             assert (receiver.streams["bad"], receiver.streams["las"]) == ("stderr", "stdout")
             (web,) = (
                 name
@@ -250,3 +249,59 @@ async def test_receiver_in_a_project_gets_every_nodes_logs_except_its_own(
         assert list_senders() == {("web", "node-1"), ("web", "node-2")}
         assert (await run_mill(cluster, "delete", "log_export.loki-ops"))[0] == 0
         await wait_until(lambda: not list(cluster.dev.data_dir.glob("node-*/**/log-export/*.json")))
+
+
+@pytest.fixture
+def victoria_logs(tmp_path: Path) -> Iterator[str]:
+    """The URL of a VictoriaLogs on loopback, which requires the login `mill:hunter2`."""
+    env = {**os.environ, "CGO_ENABLED": "0", "GOBIN": str(tmp_path)}
+    subprocess.run(["go", "install", VICTORIA_LOGS], env=env, check=True)
+    address = f"127.0.0.1:{free_port()}"
+    options = {
+        "httpListenAddr": address,
+        "storageDataPath": tmp_path / "victoria",
+        "httpAuth.username": "mill",
+        "httpAuth.password": "hunter2",
+        "loggerLevel": "ERROR",
+    }
+    argv = [tmp_path / "victoria-logs", *(f"-{name}={value}" for name, value in options.items())]
+    with subprocess.Popen(argv) as process:
+        try:
+            yield f"http://{address}"
+        finally:
+            process.terminate()
+
+
+async def test_victoria_logs_gets_every_line_after_a_wrong_path_and_tenant(
+    tmp_path: Path, registry: str, victoria_logs: str
+) -> None:
+    push_image(f"http://{registry}", "shell", "v1", shell_image())
+
+    def build_manifest(path: str, tenant: str) -> str:
+        return f"""{ODD_TASK}
+        log_export "out" {{
+          url = "{victoria_logs}{path}"
+          headers {{ AccountID = "{tenant}"; Authorization = "Basic ${{secret(login)}}" }}
+        }}"""
+
+    async def has_all_lines() -> bool:
+        async with httpx.AsyncClient(auth=("mill", "hunter2"), trust_env=False) as client:
+            response = await client.get(
+                f"{victoria_logs}/select/logsql/query",
+                params={"query": '{service.name="odd"}'},
+                headers={"AccountID": "7"},
+            )
+        return {json.loads(line)["_msg"] for line in response.text.splitlines()} == ODD_LINES
+
+    path = "/insert/opentelemetry/v1/logs"
+    async with run_cluster(tmp_path / "dev", registry, nodes=1) as cluster:
+        async with cluster.client() as client:
+            await client.set_secret("login", base64.b64encode(b"mill:hunter2").decode())
+        await deploy(cluster, build_manifest("/v1/logs", "7"))
+        assert (await run_mill(cluster, "run", "--detach", "odd"))[0] == 0
+        await wait_for_alarms(cluster, "is failing .*HTTP 400: unsupported path")
+        await deploy(cluster, build_manifest(path, "seven"))
+        await wait_for_alarms(cluster, "is failing .*HTTP 400: .*seven")
+        await deploy(cluster, build_manifest(path, "7"))
+        await eventually_ignoring_errors(has_all_lines, TIMEOUT_S)
+        await wait_for_alarms(cluster)

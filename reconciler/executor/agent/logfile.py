@@ -3,7 +3,8 @@
 Lines are read in raw blocks, so each reader holds one block in memory rather than a whole log.
 `DIR/current` grows to 10 MB and is then rotated to `current.1` and `current.2`; the oldest file is
 deleted. A line is `2026-01-31T12:00:00.000001Z stdout TEXT`. Timestamps have a fixed width and are
-unique within an allocation, so they sort as text and identify a line.
+unique within an allocation, so they sort as text and identify a line. A longer line than
+MAX_LINE_BYTES is stored in parts, and all but the last have `+` in place of the space before TEXT.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ GAP_STREAM = "gap"
 TIMESTAMP_BYTES = 27
 _SECOND_US = 1_000_000
 _TIMESTAMP_RE = re.compile(rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z")
+_MARK_OFFSET = TIMESTAMP_BYTES + len(" stdout")
+_MARK_RE = re.compile(rb"^(.{%d})\+" % _MARK_OFFSET, re.MULTILINE)
 _STREAMS = {name.encode(): name for name in ("stdout", "stderr", NOTICE_STREAM, GAP_STREAM)}
 
 
@@ -53,6 +56,10 @@ class LogPosition(msgspec.Struct, frozen=True, array_like=True):
 
     timestamp: str = ""
     lines: int = 0
+
+
+class ContinuedLine(bytes):
+    """A part of a long line, other than the last."""
 
 
 class LineSplitter:
@@ -137,7 +144,11 @@ class LogFile:
             batch, lines = lines[: _SECOND_US - us], lines[_SECOND_US - us :]
             to_second = time.strftime("%Y-%m-%dT%H:%M:%S.", time.gmtime(second)).encode()
             template = to_second + b"%06dZ " + stream + b" %b\n"
-            blocks.extend([template % pair for pair in enumerate(batch, us)])
+            part_template = to_second + b"%06dZ " + stream + b"+%b\n"
+            blocks += [
+                (part_template if type(pair[1]) is ContinuedLine else template) % pair
+                for pair in enumerate(batch, us)
+            ]
             start_us += len(batch)
         return b"".join(blocks)
 
@@ -173,11 +184,12 @@ class LogFile:
 class LogFollower:
     """Reads an allocation's lines once each, in order, across rotations.
 
-    Blocking; not thread-safe.
+    Blocking; not thread-safe. Without `keeps_marks`, the parts of a long line look like lines.
     """
 
-    def __init__(self, directory: Path, after: str) -> None:
+    def __init__(self, directory: Path, after: str, *, keeps_marks: bool = False) -> None:
         self._directory = directory
+        self._keeps_marks = keeps_marks
         self._after = after.encode()
         self._file: BinaryIO | None = None
 
@@ -197,7 +209,7 @@ class LogFollower:
             lines = _lines_after(block, self._after)
             if lines:
                 self._after = _last_timestamp(lines) or self._after
-                return lines
+                return lines if self._keeps_marks else _remove_marks(lines)
             if not block:
                 if not rotated:
                     return b""
@@ -446,14 +458,27 @@ def split_log_block_into_chunks(block: bytes) -> Iterator[bytes]:
 
 def _split_long_line(line: bytes) -> list[bytes]:
     """Split a line at MAX_LINE_BYTES, but never inside a UTF-8 character (RFC 3629)."""
-    chunks = []
+    chunks: list[bytes] = []
     while len(line) > MAX_LINE_BYTES:
         cut = MAX_LINE_BYTES
         while cut > MAX_LINE_BYTES - 4 and line[cut] & 0xC0 == 0x80:
             cut -= 1
-        chunks.append(line[:cut])
+        chunks.append(ContinuedLine(line[:cut]))
         line = line[cut:]
     return [*chunks, line]
+
+
+def _remove_marks(block: bytes) -> bytes:
+    has_marks = b"Z stdout+" in block or b"Z stderr+" in block
+    return _MARK_RE.sub(rb"\1 ", block) if has_marks else block
+
+
+def find_end_of_whole_lines(block: bytes) -> int:
+    """Return the length of a block without the parts of an unfinished long line at its end."""
+    end = len(block)
+    while end and _MARK_RE.match(block, start := block.rfind(b"\n", 0, end - 1) + 1):
+        end = start
+    return end
 
 
 def _parse_timestamp_us(ts: str) -> int:
@@ -506,7 +531,7 @@ def _blocks_backwards(file: BinaryIO) -> Iterator[bytes]:
         raw = os.pread(file.fileno(), end - start, start) + rest
         cut = (raw.find(b"\n") + 1 or len(raw)) if start else 0
         rest = raw[:cut]
-        yield raw[cut:]
+        yield _remove_marks(raw[cut:])
         end = start
 
 

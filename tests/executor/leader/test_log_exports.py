@@ -16,7 +16,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply_secrets import non_container_secret_users
 from reconciler.fsm.node_versions import OutdatedNodeError
 from reconciler.fsm.project_membership import ProjectSecretOwnership
-from reconciler.fsm.state_records import DeployTrigger, ReleaseGates, Source, Token
+from reconciler.fsm.state_records import DeployTrigger, FieldChange, ReleaseGates, Source, Token
 from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.log_export.selection import LogSelector, describe_log
@@ -27,6 +27,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 EXPORT = 'log_export "loki" { url = "http://loki.mill:3100/otlp/v1/logs" }\n'
 WITH_SECRET = 'log_export "out" { url = "https://logs.test/v1/logs"; auth = "login" }\n'
+WITH_HEADER = WITH_SECRET.replace('auth = "login"', 'headers { Api-Key = "${secret(login)}" }')
 LOKI = service_manifest("loki")
 
 
@@ -97,18 +98,21 @@ async def test_limited_tokens_and_sources_cannot_define_or_remove_an_export(
     assert not harness.cluster.state.log_exports
 
 
+@pytest.mark.parametrize("text", [WITH_SECRET, WITH_HEADER])
 async def test_only_an_admin_or_a_source_sends_a_secret_to_a_new_url(
-    harness: AdmissionHarness,
+    harness: AdmissionHarness, text: str
 ) -> None:
     with pytest.raises(InvalidManifestError, match="secret login not found"):
-        await harness.admit(WITH_SECRET, privileged=True)
+        await harness.admit(text, privileged=True)
     harness.set_secret("login", "a:b")
     with pytest.raises(ManifestForbiddenError, match="admin role"):
-        await harness.admit(WITH_SECRET)
-    await harness.deploy(WITH_SECRET, privileged=True)
+        await harness.admit(text)
+    await harness.deploy(text, privileged=True)
+    with pytest.raises(ManifestForbiddenError, match="admin role"):
+        await harness.admit(WITH_HEADER.replace("Api-Key", "Referer"))
     assert non_container_secret_users(harness.cluster.state, "login") == ["log export out"]
-    await harness.deploy(WITH_SECRET.replace(" }", "; access = true }"))
-    moved = WITH_SECRET.replace("logs.test", "other.test")
+    await harness.deploy(text.replace("url", "access = true; url"))
+    moved = text.replace("logs.test", "other.test")
     with pytest.raises(ManifestForbiddenError, match="admin role"):
         await harness.admit(moved)
     await deploy_commit(harness, Source(name="ops", url="/ops"), moved)
@@ -167,6 +171,19 @@ async def test_project_renames_the_export_its_secret_and_its_own_services(
     )
     await harness.deploy(WITH_SECRET.replace("login", "login-shop"), privileged=True)
     assert not ProjectSecretOwnership(harness.cluster.state, "shop").is_own("login-shop")
+
+
+async def test_project_renames_a_declared_secret_of_a_header_and_plans_show_its_name(
+    harness: AdmissionHarness,
+) -> None:
+    project = 'project = "shop"\nsecret "login" { generate = 32 }\n'
+    await harness.deploy(project + WITH_HEADER, privileged=True)
+    assert harness.cluster.state.log_exports["out-shop"].spec.secret_names == ["login-shop"]
+    text = project + WITH_SECRET.replace('; auth = "login"', "")
+    plan = await harness.admission.plan(DeployRequest(files={"a.mill": text.encode()}))
+    assert plan.log_exports[0].changes == (
+        FieldChange("headers.api-key", '"${secret(login-shop)}"', ""),
+    )
 
 
 async def test_receiver_behind_the_ingress_is_left_out_with_its_requests(

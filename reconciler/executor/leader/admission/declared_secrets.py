@@ -467,7 +467,7 @@ class _DeclaredSecretsPlanner:
         return (
             bool(users)
             or any(secret.name in a.secret_names_by_attribute.values() for a in manifest.alarms)
-            or any(secret.name == export.auth for export in manifest.log_exports)
+            or any(secret.name in export.secret_names for export in manifest.log_exports)
         )
 
     def _report_foreign_secret(self, secret: Secret, declaration: SecretDeclaration) -> None:

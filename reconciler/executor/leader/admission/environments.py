@@ -176,7 +176,7 @@ def _users_of_foreign_secrets(state: State, environment: str) -> dict[str, str]:
     for name, alarm in state.alarms.items():
         users |= dict.fromkeys(alarm.spec.secret_names_by_attribute.values(), f"alarm {name}")
     for name, export in state.log_exports.items():
-        users[export.spec.auth] = f"log export {name}"
+        users |= dict.fromkeys(export.spec.secret_names, f"log export {name}")
     for name, source in state.sources.items():
         users |= dict.fromkeys((source.secret_ref, source.forge_secret), f"source {name}")
     for spec, owner, *_ in iter_running_workloads(state):

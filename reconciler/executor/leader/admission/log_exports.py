@@ -13,7 +13,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, LogExportChange
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.source_text_and_errors import Problem
-from reconciler.language.spec import LOG_EXPORT_PREFIX, Manifest
+from reconciler.language.spec import LOG_EXPORT_PREFIX, LogExportSpec, Manifest
 from reconciler.plan.diff import MANUAL_OWNER
 
 
@@ -38,21 +38,27 @@ def find_invalid_log_exports(
     """
     source = state.sources.get(request.owner)
     for spec in reading.manifest.log_exports:
-        auth_position = reading.field_position(spec.qualified_name, "auth")
         if request.allowed_services or request.allowed_project or (source and source.services):
             yield reading.field_position(spec.qualified_name).to_problem(
                 f"log export {spec.name} covers services outside the scope of this token or source",
                 "move it to another manifest, and ask an admin to deploy that",
             )
-        elif spec.auth and spec.auth not in state.secrets:
-            yield auth_position.to_problem(
-                f"secret {spec.auth} not found", f"set it first: mill secret set {spec.auth}"
-            )
-        elif spec.auth in generated_secret_names(state):
-            yield auth_position.to_problem(
-                f"secret `{spec.auth}` is an internal key and cannot be used by a log export",
-                "create a secret with a different name and use that instead",
-            )
+            continue
+        for header, name in spec.secret_uses:
+            position = reading.field_position(spec.qualified_name, _name_field(spec, header))
+            if name not in state.secrets:
+                yield position.to_problem(
+                    f"secret {name} not found", f"set it first: mill secret set {name}"
+                )
+            elif name in generated_secret_names(state):
+                yield position.to_problem(
+                    f"secret `{name}` is an internal key and cannot be used by a log export",
+                    "create a secret with a different name and use that instead",
+                )
+
+
+def _name_field(spec: LogExportSpec, header: str) -> str:
+    return "auth" if spec.auth and header == "authorization" else f"headers.{header}"
 
 
 def check_log_export_changes(
@@ -70,15 +76,21 @@ def check_log_export_changes(
         raise LogExportForbiddenError(min(change.name for change in changes))
     if request.privileged or request.owner in state.sources:
         return
-    approved = {(export.spec.auth, export.spec.url) for export in state.log_exports.values()}
+    # The header counts too, because a receiver or a proxy may log other headers.
+    approved = {
+        (export.spec.url, *use)
+        for export in state.log_exports.values()
+        for use in export.spec.secret_uses
+    }
     problems = [
-        reading.field_position(spec.qualified_name, "auth").to_problem(
-            f"log export {spec.name} would send secret {spec.auth} to a new URL: this requires a "
-            "token with the admin role",
+        reading.field_position(spec.qualified_name, _name_field(spec, header)).to_problem(
+            f"log export {spec.name} would send secret {name} to a new URL: this requires a "
+            "token with the admin role, as does moving the secret to another header",
             "ask an admin to deploy it first",
         )
         for spec in reading.manifest.log_exports
-        if spec.auth and (spec.auth, spec.url) not in approved
+        for header, name in spec.secret_uses
+        if (spec.url, header, name) not in approved
     ]
     if problems:
         raise ManifestForbiddenError(problems)
