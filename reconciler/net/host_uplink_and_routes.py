@@ -9,9 +9,9 @@ it sends on, and it receives on all that it has. Replies to a machine need no NA
 node routes 172.31.78.K. The machine's nftables table `mill-TAG` masquerades outbound traffic, and
 drops external connections to containers and VXLAN packets from non-peers.
 
-`net.ipv4.ip_forward` is enabled on the machine and never disabled again, because other software may
-have come to rely on it. A firewall that drops forwarded packets by default, as Docker's does, must
-allow `mTAGup` in both directions, and UDP from the peers.
+`net.ipv4.ip_forward` is enabled on the machine, with the rules of `ip_forwarding`. A firewall that
+drops forwarded packets by default, as Docker's does, must allow `mTAGup` in both directions, and
+UDP from the peers.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from reconciler.net import netns, wireguard
+from reconciler.net import ip_forwarding, netns, wireguard
 from reconciler.net.netns import (
     DeviceMissingError,
     NetworkSetupError,
@@ -65,8 +65,9 @@ async def ensure_machine_network(layout: NodeNetworkLayout, underlay: TunnelOver
     await _ensure_uplink(layout, mtu)
     # Keep a lower MTU: a peer's path may need it.
     await _set_mtu(layout, mtu, lambda current_mtu: current_mtu > mtu)
+    ip_forwarding.tag_links_if_forwarding_is_disabled()  # so that the rules come first
     await load_host_nft_table(layout)
-    await asyncio.to_thread(Path("/proc/sys/net/ipv4/ip_forward").write_text, "1")
+    await asyncio.to_thread(ip_forwarding.ensure_ip_forwarding)
 
 
 async def ensure_mtu(
@@ -108,7 +109,7 @@ async def find_route_device(host: str) -> str:
 
 
 async def remove_machine_network(layout: NodeNetworkLayout) -> None:
-    """Remove the nftables table, uplink and tunnels, if they exist. `ip_forward` stays enabled."""
+    """Remove the nftables table, uplink and tunnels, if they exist."""
     await clean_host_namespace(layout)
     if netns.is_namespace(Path(layout.node_netns_path)):
         # A socket can keep the namespace alive, which would keep VXLAN id 77 in use.
@@ -123,6 +124,7 @@ async def clean_host_namespace(layout: NodeNetworkLayout) -> None:
     await wireguard.remove_all_interfaces(layout)
     await _stop_all_slirp(layout.tag)
     await delete_link(None, layout.uplink_interface_name)
+    await ip_forwarding.disable_forwarding_if_unused()
     try:
         await run_network_command("nft", "delete", "table", "ip", layout.nftables_table_name)
     except NetworkSetupError as error:
@@ -285,6 +287,9 @@ async def load_host_nft_table(
         # The VXLAN id, after 8 bytes of UDP header and 4 of flags.
         f"{add} {table} tunnel udp dport {VXLAN_PORT} @th,96,24 {VXLAN_ID} ip saddr != @peers drop",
     ]
+    address = layout.overlay.address if isinstance(layout.overlay, TunnelOverlay) else ""
+    guard = await ip_forwarding.build_forwarding_guard_rules(layout.uplink_interface_name, address)
+    lines += [f"{add} {table} inward {rule}" for rule in guard]
     if hosts is not None:
         lines.append(f"flush set ip {table} peers")
     if hosts:

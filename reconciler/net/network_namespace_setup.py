@@ -155,7 +155,7 @@ async def remove_container_network(layout: NodeNetworkLayout, alloc: str) -> Non
 async def remove_node_network(layout: NodeNetworkLayout) -> None:
     """Remove the node's namespace, its link and its remaining container namespaces.
 
-    On a real machine, this also removes the uplink and rules, but leaves `ip_forward` enabled.
+    On a real machine, this also removes the uplink and rules.
     First stop the processes with sockets in the namespace (Envoy, DNS), because a socket keeps it
     alive.
     """

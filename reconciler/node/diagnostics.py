@@ -38,6 +38,7 @@ from reconciler.net.firewall_dump import FirewallDump, dump_firewall
 from reconciler.net.firewall_ports import PortPlan, plan_opening_ports
 from reconciler.net.firewall_rules import AllowedTraffic, plan_rule_changes
 from reconciler.net.host_uplink_and_routes import list_non_cluster_routes
+from reconciler.net.ip_forwarding import ensure_ip_forwarding
 from reconciler.net.netns import NetworkSetupError, NodeNetworkLayout, list_link_mtus
 from reconciler.net.wireguard import TUNNEL_PORTS, VXLAN_INTERFACE, VXLAN_PORT
 from reconciler.util.aligned_timers import sleep_until_next_tick
@@ -53,7 +54,6 @@ FIRST_EPHEMERAL_PORT = 32_768
 """The kernel assigns ports from here on to short-lived sockets (ip(7)), so they are not reported.
 """
 MAX_REPORTED_CORRECTIONS = 10
-IP_FORWARD_PATH = Path("/proc/sys/net/ipv4/ip_forward")
 ROUTE_TABLE_PATH = Path("/proc/net/route")
 INGRESS_PORTS = (("tcp", 80), ("tcp", 443), ("udp", 443))
 OUTBOUND_BLOCKED_FAULT = "firewall"
@@ -231,14 +231,6 @@ def list_bound_ports() -> tuple[OccupiedPort, ...]:
             }
         )
     )
-
-
-def ensure_ip_forwarding(setting: Path = IP_FORWARD_PATH) -> bool:
-    """Enable IP forwarding, which containers need. Return True if it was disabled."""
-    if setting.read_text().strip() != "0":
-        return False
-    setting.write_text("1")
-    return True
 
 
 class HostMonitor:

@@ -16,7 +16,7 @@ from typing import TypeVar
 
 import pytest
 
-from reconciler.net import netns
+from reconciler.net import ip_forwarding, netns
 from reconciler.net.firewall_dump import FirewallChangeListener, dump_firewall
 from reconciler.net.firewall_ports import PortPlan, open_ports
 from reconciler.net.firewall_rules import (
@@ -24,6 +24,7 @@ from reconciler.net.firewall_rules import (
     ensure_firewall_rules,
     remove_firewall_rules,
 )
+from reconciler.net.host_uplink_and_routes import clean_host_namespace, load_host_nft_table
 from reconciler.net.netns import NodeNetworkLayout
 from reconciler.node.diagnostics import check_firewall, plan_opening_node_ports
 from reconciler.node.firewall_monitor import FirewallMonitor
@@ -153,6 +154,53 @@ def router() -> Iterator[Router]:
             "echo 1 >/proc/sys/net/ipv4/ip_forward"
         )
         yield router
+
+
+def start_forwarding(router: Router) -> None:
+    async def start() -> None:
+        ip_forwarding.ensure_ip_forwarding()
+        await load_host_nft_table(LAYOUT)
+
+    router.call(start)
+
+
+@pytest.fixture
+def sysctl_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(ip_forwarding, "SYSCTL_CONFIG_DIR", tmp_path)
+    return tmp_path / "sysctl.conf"
+
+
+def test_machine_routes_between_its_networks_only_if_it_was_meant_to(
+    router: Router, sysctl_file: Path
+) -> None:
+    """The link to "docker" is a plain one here, like that of a private network."""
+    start_forwarding(router)
+    assert router.is_answered("outside", "docker", timeout_s=60)
+    router.shell("echo 0 >/proc/sys/net/ipv4/ip_forward")
+    for _ in range(2):  # the second time is a restart of the agent
+        start_forwarding(router)
+        assert not router.is_answered("outside", "docker")
+    assert router.is_answered("node", "outside", timeout_s=60)
+    sysctl_file.write_text("# net.ipv4.ip_forward=0\nnet.ipv4.ip_forward = 1\n")
+    start_forwarding(router)
+    assert router.is_answered("outside", "docker", timeout_s=60)
+    sysctl_file.unlink()
+    router.call(lambda: clean_host_namespace(LAYOUT))
+    assert not router.is_answered("outside", "docker")
+
+
+@pytest.mark.usefixtures("sysctl_file")
+def test_bridge_of_other_software_keeps_its_traffic_also_after_leaving(router: Router) -> None:
+    router.shell(
+        "ip link add virbr0 up type bridge; ip address flush docker0\n"
+        "ip link set docker0 master virbr0; ip address add 172.17.0.1/24 dev virbr0\n"
+        "echo 0 >/proc/sys/net/ipv4/ip_forward"
+    )
+    start_forwarding(router)
+    assert router.is_answered("docker", "outside", timeout_s=60)
+    assert router.is_answered("outside", "docker", timeout_s=60)
+    router.call(lambda: clean_host_namespace(LAYOUT))
+    assert router.is_answered("docker", "outside", timeout_s=60)
 
 
 @pytest.mark.parametrize("firewall", FORWARD_FIREWALLS)

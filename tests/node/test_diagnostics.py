@@ -14,7 +14,8 @@ import pytest
 
 from reconciler.edge.listening_sockets import socket_owner_names
 from reconciler.executor.rpc.messages import OccupiedPort
-from reconciler.node.diagnostics import PortUsageMonitor, ensure_ip_forwarding, find_port_conflicts
+from reconciler.net.ip_forwarding import ensure_ip_forwarding
+from reconciler.node.diagnostics import PortUsageMonitor, find_port_conflicts
 from tests.support.ports import free_port
 from tests.support.wait import wait_until
 
