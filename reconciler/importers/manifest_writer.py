@@ -9,7 +9,7 @@ import shlex
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from decimal import Decimal
-from typing import NamedTuple, assert_never
+from typing import Literal, NamedTuple, assert_never
 
 import msgspec
 
@@ -29,6 +29,7 @@ from reconciler.language.project_settings import ProjectSettings
 from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS, NAME_RE
 
 OutputValue = str | int | Decimal | bool | tuple[str, ...] | list[str]
+ServerVerdict = Literal["yes", "no", "unknown"]
 
 TODO_PREFIX = "TODO: "
 _COMMENT_WIDTH = 96
@@ -46,6 +47,8 @@ class ManifestOutputBlock(msgspec.Struct):
     notes: list[str] = msgspec.field(default_factory=list)
     above: dict[str, list[str]] = msgspec.field(default_factory=dict)
     """Comments to write above an attribute, keyed by the attribute's name."""
+    causes: dict[str, str] = msgspec.field(default_factory=dict)
+    """The causes of TODOs, by their text."""
 
     def add_comment(self, text: str, above: str = "") -> None:
         """Add a comment above the attribute `above`, or at the top of the block. Duplicates are
@@ -55,9 +58,14 @@ class ManifestOutputBlock(msgspec.Struct):
         if text not in notes:
             notes.append(text)
 
-    def add_todo(self, text: str, above: str = "") -> None:
-        """Add a TODO comment for something that the user must do."""
+    def add_todo(self, text: str, above: str = "", *, cause: str = "") -> None:
+        """Add a TODO comment for something that the user must do.
+
+        An import keeps only the first of the TODOs that services have for one `cause`.
+        """
         self.add_comment(TODO_PREFIX + text, above)
+        if cause:
+            self.causes[TODO_PREFIX + text] = cause
 
     def rewrite_strings(self, rewrite: Callable[[str], str]) -> None:
         """Apply `rewrite` to each string attribute of this block and the blocks in it."""
@@ -733,7 +741,7 @@ class ProjectImportContext(msgspec.Struct):
     notes: list[str] = msgspec.field(default_factory=list)
     """Comments for the top of the manifest."""
     host_variables: dict[str, str] = msgspec.field(default_factory=dict)
-    """The manifest variables that hold the host of a route."""
+    """The manifest variables that hold the host or the scheme of a route."""
     interpolated: dict[str, set[str]] = msgspec.field(default_factory=dict)
     """The variables that each service's definition refers to, keyed by its mill name."""
     written_directories: set[str] = msgspec.field(default_factory=set)
@@ -777,6 +785,8 @@ class ImportedService(msgspec.Struct):
     known: ImageDefaults = msgspec.field(default_factory=ImageDefaults)
     base: str = ""
     """The image used to look up defaults: the service's own, or the base image of its build."""
+    runs_image_server: ServerVerdict = "yes"
+    """Whether it runs the server of its well-known image, and not a client or cron."""
     ports: list[int] = msgspec.field(default_factory=list)
     """The container's known ports. The first becomes the service's `port`."""
     variables: dict[str, str | None] = msgspec.field(default_factory=dict)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 
+from reconciler.importers.compose.dockerfiles import dockerfile_base_images
 from reconciler.importers.compose.jobs import declared_dependencies
 from reconciler.importers.compose.ports import find_upstream_services, read_mounted_files
+from reconciler.importers.known_images import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
     ImportedService,
@@ -18,7 +20,13 @@ _LOCAL_URL_RE = re.compile(
     r"(?P<scheme>\b(?:http|ws)s?://|^|(?<=[,\s]))(?:localhost|127\.0\.0\.1)"
     r"(?::(?P<port>\d{1,5}))?(?![\w.:-])"
 )
-_LOCAL_HOST_RE = re.compile(r"\blocalhost\b|://127\.0\.0\.1\b|\bhost\.docker\.internal\b")
+_LOCAL_HOST_RE = re.compile(
+    r"(?<!@)\blocalhost\b|@localhost[:/]|://\S*@localhost\b|://127\.0\.0\.1\b"
+    r"|\bhost\.docker\.internal\b"
+)
+"""A mail address or a node's name, such as `rabbit@localhost`, is not an address to connect to."""
+_PROXY_RE = re.compile(r"(?i)nginx|openresty|httpd|apache|caddy|envoy|proxy|gateway|front|\bui\b")
+_SCHEME_VARIABLES = {"http://": "public_scheme", "ws://": "websocket_scheme"}
 _SAMPLE_HOST_RE = re.compile(
     r"(?i)\bexample\.(com|org|net)\b|\.(local|test|example|tld)\b|\b(your|my)[\w.-]*(domain|host)"
     r"|placeholder|change.?me|://0\.0\.0\.0\b"
@@ -160,6 +168,7 @@ def add_start_order_todos(
                 server.block.label in dependencies[label]
                 and server.name not in declared_dependencies(service)
                 and server.base != service.base
+                and _may_be_proxy(server, services)
                 and not service.is_task
                 and not any(service is other for other in public)
             ):
@@ -169,12 +178,28 @@ def add_start_order_todos(
                 )
 
 
+def _may_be_proxy(server: ImportedService, services: list[ImportedService]) -> bool:
+    """Return True if a service is named like a proxy, or nothing shows that it is none."""
+    bases = dockerfile_base_images(server)
+    upstreams = {label for label, _ in find_upstream_services(server)}
+    uses_datastore = any(
+        other.known.port in DATASTORE_PORTS
+        and (other.block.label in upstreams or other.name in declared_dependencies(server))
+        for other in services
+    )
+    is_application = bases or server.known.port or uses_datastore
+    return not is_application or bool(
+        _PROXY_RE.search(" ".join((server.name, server.base, *bases)))
+    )
+
+
 def convert_local_urls(services: list[ImportedService]) -> None:
     """Replace `localhost` and a published port with the host of the route that took its place.
 
     The route and the URLs share a variable. Any other value that names the local host gets a TODO.
     """
     routed = {port: service for service in services for port in service.routed_host_ports}
+    all_samples = dict.fromkeys(key for service in services for key in _find_sample_hosts(service))
     for service in services:
         build_args = [
             inner
@@ -184,17 +209,12 @@ def convert_local_urls(services: list[ImportedService]) -> None:
         ]
         for block in [*(item for item in service.block.blocks if item.kind == "env"), *build_args]:
             _convert_block_urls(block, routed)
-        samples = [
-            key
-            for key, value in service.variables.items()
-            if _PUBLIC_HOST_VARIABLE_RE.match(key)
-            and _SAMPLE_HOST_RE.search(value or "")
-            and not _INTERNAL_VARIABLE_RE.search(key)
-        ]
+        samples = _find_sample_hosts(service)
         if samples and routed:
             service.block.add_todo(
-                f"a sample host is named in {', '.join(samples)}. If it is the public address, "
-                "write the route's host, without a port."
+                f"a sample host is named in {', '.join(all_samples)}. If it is the public address, "
+                "write the route's host, without a port, and https once the route has tls = true.",
+                cause="sample host",
             )
         empty = [
             key
@@ -224,6 +244,16 @@ def convert_local_urls(services: list[ImportedService]) -> None:
                 f"{', '.join(keys)} may put a port into public URLs, but a route is served on "
                 "ports 80 and 443. Change the value so that these URLs have no other port."
             )
+
+
+def _find_sample_hosts(service: ImportedService) -> list[str]:
+    return [
+        key
+        for key, value in service.variables.items()
+        if _PUBLIC_HOST_VARIABLE_RE.match(key)
+        and _SAMPLE_HOST_RE.search(value or "")
+        and not _INTERNAL_VARIABLE_RE.search(key)
+    ]
 
 
 def _names_public_port(
@@ -274,7 +304,10 @@ def _convert_block_urls(block: ManifestOutputBlock, routed: dict[int, ImportedSe
     def replace_host(match: re.Match[str]) -> str:
         default_port = {"http://": 80, "ws://": 80, "https://": 443}.get(match["scheme"], 0)
         server = routed.get(int(match["port"] or default_port))
-        return match["scheme"] + _share_route_host(server) if server else match[0]
+        if server is None:
+            return match[0]
+        host = _share_route_host(server)
+        return _share_scheme(server, match["scheme"]) + host
 
     remaining = []
     for key, value in block.attributes.items():
@@ -305,6 +338,25 @@ def _share_route_host(service: ImportedService) -> str:
         for note in service.block.notes
     ]
     return route.label
+
+
+def _share_scheme(service: ImportedService, scheme: str) -> str:
+    """Move a plain scheme to a variable, which the TODO of the route's host then explains.
+
+    It cannot be https at once, because a new cluster has no certificates.
+    """
+    name = _SCHEME_VARIABLES.get(scheme)
+    if name is None:
+        return scheme
+    plain = service.project.host_variables.setdefault(name, scheme.removesuffix("://"))
+    advice = f' For HTTPS, add tls = true to the route, and set {name} to "{plain}s".'
+    service.block.notes = [
+        re.sub(r"(published on port \d+\.)", rf"\1{advice}", note)
+        if " is a placeholder." in note and advice not in note
+        else note
+        for note in service.block.notes
+    ]
+    return f"{variable_placeholder(name)}://"
 
 
 def missing_route_comments(services: list[ImportedService]) -> list[str]:

@@ -77,7 +77,7 @@ def _dump_settings(service: ImportedService, volume: ManifestOutputBlock) -> dic
         if env.get("PGDATA") and service.known.program == "postgres"
         else path.startswith(_DATABASE_DATA_DIRS)
     )
-    if not holds_data:
+    if not holds_data or service.runs_image_server == "no":
         return {}
     if service.known.program == "postgres":
         user = str(env.get("POSTGRES_USER") or "postgres")

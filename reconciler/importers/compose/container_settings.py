@@ -422,7 +422,7 @@ def convert_runtime_options(service: ImportedService) -> None:
         block.attributes["tmpfs"] = list(dict.fromkeys(directories))
     for mount in service.get_setting_strings("tmpfs"):
         path, _, options = mount.partition(":")
-        add_tmpfs_todo(block, path, options)
+        add_tmpfs_todo(service, path, options)
     if size := convert_docker_size(service.get_setting_text("shm_size")):
         block.attributes["shm_size"] = size
     _convert_ulimits_and_hosts(service)

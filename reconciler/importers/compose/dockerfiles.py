@@ -11,6 +11,7 @@ from reconciler.importers.manifest_writer import ImportedService
 
 _MAX_COPIES = 1_000
 """Limits the copies of a stage, which can double with each `COPY --from`."""
+_MAX_READ_FILES = 50
 _VARIABLE_RE = re.compile(r"\$(?:\{(\w+)(?::?-([^}]*))?\}|(\w+))")
 
 
@@ -57,15 +58,40 @@ def dockerfile_base_images(service: ImportedService) -> list[str]:
     return re.findall(r"(?mi)^\s*FROM\s+(?:--\S+\s+)?(\S+)", read_dockerfile(service))
 
 
+def read_default_command(service: ImportedService) -> tuple[str, str]:
+    """Return the ENTRYPOINT and CMD of the Dockerfile's last stage as words, or "" for each."""
+    text = re.sub(r"\\[ \t]*\r?\n", " ", read_dockerfile(service))
+    stage = re.split(r"(?mi)^[ \t]*FROM\s", text)[-1]
+    values = {
+        keyword.upper(): re.sub(r'^\[\s*"|"\s*,\s*"|"\s*\]$', " ", value).strip()
+        for keyword, value in re.findall(r"(?mi)^[ \t]*(ENTRYPOINT|CMD)[ \t]+(.*\S)", stage)
+    }
+    return values.get("ENTRYPOINT", "").removeprefix("[]"), values.get("CMD", "")
+
+
+def read_copied_files(service: ImportedService) -> dict[str, str]:
+    """Return the text of the files that the Dockerfile copies, by their path in the image.
+
+    Of a directory, only the files directly in it are read.
+    """
+    files, texts = service.project.beside, {}
+    for source, target in _read_copies(service):
+        path = posixpath.normpath(posixpath.join(build_context(service), source))
+        for name in (files.list_directory(path) or ("",))[:_MAX_READ_FILES]:
+            if (text := files.read_text(posixpath.normpath(f"{path}/{name}"))) is not None:
+                texts[posixpath.normpath(f"{target}/{name}")] = text
+    return texts
+
+
 def find_image_paths(service: ImportedService, path: str) -> list[str]:
     """Return where the service's image has the project's file or directory `path`."""
-    relative = _relative_to(path, build_context(service))
+    relative = relative_to(path, build_context(service))
     if relative is None or _is_ignored(service, relative):
         return []
     return [
         posixpath.normpath(posixpath.join(copy.target, rest))
         for copy in _read_copies(service)
-        if (rest := _relative_to(relative, copy.source)) is not None
+        if (rest := relative_to(relative, copy.source)) is not None
     ]
 
 
@@ -83,7 +109,7 @@ def is_copied_to(service: ImportedService, path: str, target: str) -> bool:
     )
 
 
-def _relative_to(path: str, directory: str) -> str | None:
+def relative_to(path: str, directory: str) -> str | None:
     """Return `path` relative to `directory`, or None if it is outside. Both are normalized."""
     if path == directory:
         return "."
@@ -173,8 +199,8 @@ def _copy_from_stage(stage: _Stage, source: str, target: str) -> list[_Copy]:
     source = posixpath.normpath(posixpath.join("/", source))
     copies = []
     for copy in stage.copies:
-        if (rest := _relative_to(copy.target, source)) is not None:
+        if (rest := relative_to(copy.target, source)) is not None:
             copies.append(_Copy(copy.source, posixpath.normpath(f"{target}/{rest}")))
-        elif (rest := _relative_to(source, copy.target)) is not None:
+        elif (rest := relative_to(source, copy.target)) is not None:
             copies.append(_Copy(posixpath.normpath(f"{copy.source}/{rest}"), target))
     return copies

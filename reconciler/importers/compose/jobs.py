@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 
-from reconciler.importers.compose.mounts import runs_database_client
 from reconciler.importers.compose.ports import is_referenced_by_others
 from reconciler.importers.manifest_writer import ImportedService
 from reconciler.importers.yaml_loader import as_mapping
@@ -23,6 +22,11 @@ _LONG_RUNNING_RE = re.compile(
     r"sidekiq|celery|beat|scheduler?|crond?|consumer?|daemon|watch|listen(er)?|queue|horizon|"
     r"supervisord|php-fpm|infinity|tail -f|while (true|:|sleep)|done$)(?![a-z])"
 )
+_TOOL_RE = re.compile(
+    r"((php|python3?) )?(\S*/)?(npm|npx|yarn|pnpm|bun|composer|pip3?|poetry|uv|bundle|rails|rake"
+    r"|cargo|go|mvn|gradle|dotnet|mix|wp|drush|artisan|console|manage\.py)( -\S+)*"
+)
+"""Programs that need a subcommand, and exit at once without one."""
 _NO_RESTART = ("no", "false", "none")
 _ALWAYS_RESTART = ("always", "unless-stopped", "any")
 _COMPLETED = "service_completed_successfully"
@@ -61,6 +65,9 @@ def convert_jobs_to_tasks(services: list[ImportedService]) -> None:
             "deploy", "mode"
         ).endswith("-job"):
             _mark_as_task(service)
+        elif _is_tool(service) and not any(name == service.name for name, _ in awaited):
+            _mark_as_task(service)
+            service.project.on_demand.add(service.name)
         elif not (
             restart in _ALWAYS_RESTART
             or (service.name, "service_healthy") in awaited
@@ -68,6 +75,12 @@ def convert_jobs_to_tasks(services: list[ImportedService]) -> None:
         ):
             is_needed = any(name == service.name for name, _ in awaited)
             _classify_by_hints(service, is_needed=is_needed, has_permanent=has_permanent)
+
+
+def _is_tool(service: ImportedService) -> bool:
+    """Return True if a service only lends its entrypoint to `docker compose run`."""
+    entrypoint = " ".join(service.get_setting_strings("entrypoint"))
+    return not service.get_setting_strings("command") and bool(_TOOL_RE.fullmatch(entrypoint))
 
 
 def _classify_by_hints(service: ImportedService, *, is_needed: bool, has_permanent: bool) -> None:
@@ -146,7 +159,7 @@ def _is_server(service: ImportedService, services: list[ImportedService]) -> boo
         )
         or (
             service.known.port
-            and not runs_database_client(service)
+            and service.runs_image_server != "no"
             and not (has_command and is_job)
         )
         or is_referenced_by_others(service, services)

@@ -30,7 +30,13 @@ from reconciler.importers.manifest_writer import (
     to_valid_mill_name,
 )
 from reconciler.importers.templates.coolify import is_inline_file_mount
-from reconciler.importers.yaml_loader import YamlMapping, YamlNode, YamlScalar, scalar_text
+from reconciler.importers.yaml_loader import (
+    YamlMapping,
+    YamlNode,
+    YamlScalar,
+    as_mapping,
+    scalar_text,
+)
 
 DEFAULT_VOLUME_SIZE = "10Gi"
 MAX_FILES_PER_DIRECTORY = 30
@@ -60,6 +66,9 @@ _SCRATCH_DIR_RE = re.compile(
 """Directories whose content comes from the image or can be lost."""
 _STARTUP_DIR_RE = re.compile(r"(?i)^/etc/|[/_-](keys?|certs?|ssl|tls|secrets?)$")
 """Directories whose files a program usually reads at startup, and does not create."""
+_SETTINGS_DIR_RE = re.compile(
+    r"(?i)^(/usr/local)?/etc/(?!letsencrypt)|/(conf(ig)?s?|settings|provisioning)$"
+)
 _STATE_FILE_RE = re.compile(r".*\.(db|sqlite3?|rdb|aof|log|pid)|PG_VERSION|ibdata1|acme\.json")
 """Files that a program writes, so their directory must stay writable."""
 _DIRECTORY_SUFFIXES = (".ms", ".git", ".data", ".io", ".com", ".org", ".net")
@@ -170,7 +179,7 @@ def convert_mounts(service: ImportedService) -> None:
             )
             continue
         if mount.kind == "tmpfs":
-            add_tmpfs_todo(service.block, target, f"size={mount.size}" if mount.size else "")
+            add_tmpfs_todo(service, target, f"size={mount.size}" if mount.size else "")
         if target in mounted_paths:
             continue
         mounted_paths.add(target)
@@ -203,21 +212,30 @@ def convert_mounts(service: ImportedService) -> None:
     _add_implicit_data_volume(service, mounted_paths)
 
 
-_DATABASE_CLIENT_RE = re.compile(
-    r"\b(pg_dump(all)?|pg_isready|psql|mysqldump|mysqladmin|mysql|mariadb-dump|"
-    r"mariadb|redis-cli|valkey-cli|mongodump|mongosh?|rabbitmqadmin|mc)\b"
-)
+def read_mounted_files_by_target(service: ImportedService) -> dict[str, str | None]:
+    """Read the files that a service gets by bind mounts, mounted directories and `configs`.
 
-
-def runs_database_client(service: ImportedService) -> bool:
-    """Return True if a service runs a client, such as `redis-cli`, and not its image's server."""
-    command = " ".join(
-        [*service.get_setting_strings("entrypoint"), *service.get_setting_strings("command")]
-    )
-    if command.startswith("-"):  # options for the server, such as --datadir=/var/lib/mysql
-        return False
-    runs_server = re.search(rf"\b{service.known.program}\b(?!-)", command.replace("-U ", "-U"))
-    return not runs_server and bool(_DATABASE_CLIENT_RE.search(command))
+    The value is None if the file or directory cannot be read.
+    """
+    files = service.project.beside
+    texts: dict[str, str | None] = {}
+    for mount in read_mounts(service):
+        source, target = posixpath.normpath(mount.source), posixpath.normpath(mount.target)
+        if mount.kind == "bind" and (names := list_mounted_files(service, mount)):
+            texts |= {f"{target}/{name}": files.read_text(f"{source}/{name}") for name in names}
+        elif mount.content or mount.kind in ("bind", "file"):
+            is_on_host = source.startswith(("/", "~"))
+            texts[target] = mount.content or (None if is_on_host else files.read_text(source))
+    for node in service.get_setting_list("configs"):
+        name = scalar_text(as_mapping(node).entries.get("source", node))
+        config = scalar_entries(
+            as_mapping(service.project.top.get("configs", YamlMapping()).entries.get(name))
+        )
+        target = scalar_text(as_mapping(node).entries.get("target")) or f"/{name}"
+        texts[target] = config.get("content") or files.read_text(
+            posixpath.normpath(config.get("file", ""))
+        )
+    return texts
 
 
 def _add_implicit_data_volume(service: ImportedService, mounted_paths: set[str]) -> None:
@@ -232,7 +250,7 @@ def _add_implicit_data_volume(service: ImportedService, mounted_paths: set[str])
     if (
         not directory
         or covered
-        or runs_database_client(service)
+        or service.runs_image_server == "no"
         or service.is_task
         or service.replicas > 1
         or is_global_mode_service(service)
@@ -249,18 +267,29 @@ def _as_string_list(value: object) -> list[str]:
     return [str(item) for item in value] if isinstance(value, list | tuple) else []
 
 
-def add_tmpfs_todo(block: ManifestOutputBlock, path: str, options: str) -> None:
+def add_tmpfs_todo(service: ImportedService, path: str, options: str) -> None:
     """Add a TODO about a tmpfs mount's size and options, because a manifest cannot set them.
 
     Without a size, Docker allows half of the machine's memory. Directories for sockets and PID
-    files never need that.
+    files never need that, and well-known servers and jobs rarely do.
     """
     if options or not re.match(r"(/var)?/(run|lock)(/|$)", path):
         had = f"{options}, which is not converted" if options else "no size limit"
-        block.add_todo(
+        is_harmless = not options and (service.known.port or service.is_task)
+        _add_note(
+            service.block,
             f"the tmpfs {path} had {had}: here its size is 64 MiB. If it needs more, use a "
-            "`volume` with ephemeral = true."
+            "`volume` with ephemeral = true.",
+            cause="" if is_harmless else f"tmpfs {path} {options}",
         )
+
+
+def _add_note(block: ManifestOutputBlock, text: str, *, cause: str) -> None:
+    """Add a TODO for a cause, or a plain comment if there is none."""
+    if cause:
+        block.add_todo(text, cause=cause)
+    else:
+        block.add_comment(text[0].upper() + text[1:])
 
 
 def read_mounts(service: ImportedService) -> list[ComposeMount]:
@@ -356,11 +385,14 @@ def _convert_volume_mount(service: ImportedService, mount: ComposeMount, target:
     external = options.get("external")
     if isinstance(external, YamlMapping) or scalar_text(external).lower() in _TRUE_VALUES:
         advice = _advise_on_copying(service, "DIRECTORY", target, read_only=mount.read_only)
-        block.add_todo(f"{mount.source} was an external volume. To keep its data, {advice}")
+        block.add_todo(
+            f"{mount.source} was an external volume. To keep its data, {advice}",
+            cause=f"external {name}",
+        )
     elif isinstance(options.get("driver_opts"), YamlMapping):
         block.add_todo(
             f"{mount.source} had driver options (driver_opts), such as an NFS share. Here it "
-            "is a directory on one node."
+            "is a directory on one node.",
         )
 
 
@@ -430,7 +462,8 @@ def _convert_bind_mount(
             block.add_todo(
                 f"files that the program writes below {target} are lost at each deploy, and other "
                 "services do not see them. Add a `volume` for each directory with data, such as "
-                "uploads, with shared = true if several services use it."
+                "uploads, with shared = true if several services use it.",
+                cause=f"code in {path}",
             )
     elif _looks_like_file(mount):
         block.add_todo(
@@ -521,6 +554,32 @@ def _is_in_image(service: ImportedService, mount: ComposeMount) -> bool:
     )
 
 
+def is_directory_mount(service: ImportedService, mount: ComposeMount) -> bool:
+    """Return True if a mount's source is a directory of the project."""
+    return (
+        mount.kind == "bind"
+        and mount.source.startswith(".")
+        and not service.project.beside.has_file(posixpath.normpath(mount.source))
+        and not _looks_like_file(mount)
+    )
+
+
+def is_code_mount(service: ImportedService, mount: ComposeMount) -> bool:
+    """Return True if a mounted directory holds the project's code, which belongs in the image."""
+    return is_directory_mount(service, mount) and (
+        _is_project_root(service, posixpath.normpath(mount.source)) or _is_in_image(service, mount)
+    )
+
+
+def is_data_or_empty_directory(service: ImportedService, mount: ComposeMount) -> bool:
+    """Return True if a mounted directory is named like data, or exists without files."""
+    path = posixpath.normpath(mount.source)
+    return _is_data_directory(service, path) or (
+        service.project.beside.list_directory(path) is not None
+        and not any(_walk_directory(service, path))
+    )
+
+
 def list_mounted_files(service: ImportedService, mount: ComposeMount) -> list[str]:
     """Return the files of a mounted directory if it becomes `file` blocks, and otherwise none."""
     path = posixpath.normpath(mount.source)
@@ -572,7 +631,7 @@ def _add_copy_todo(service: ImportedService, path: str, target: str) -> None:
         service.block.add_todo(
             f"{path} was mounted at {target}, and is too large for `file` blocks. Replace `image` "
             "with `build { }`, and write this Dockerfile:\n"
-            f"  FROM {service.get_setting_text('image')}\n  COPY {path} {target}"
+            f"  FROM {service.get_setting_text('image')}\n  COPY {path} {target}",
         )
     else:
         cause = "does not copy it there" if read_dockerfile(service) else "could not be read"
@@ -658,9 +717,11 @@ def _convert_directory_mount(
     """Convert the files of a mounted directory to `file` blocks."""
     path, target = posixpath.normpath(mount.source), posixpath.normpath(mount.target)
     if not mount.read_only and not target.endswith(".d"):
-        service.block.add_todo(
+        _add_note(
+            service.block,
             f"{mount.source} was writable at {target}. Here its files are read-only, and new ones "
-            "are lost at each deploy. If the program writes there, use a `volume` instead."
+            "are lost at each deploy. If the program writes there, use a `volume` instead.",
+            cause="" if _SETTINGS_DIR_RE.search(target) else f"writable {path}",
         )
     default_site = "/etc/nginx/conf.d/default.conf"
     if target == posixpath.dirname(default_site) and not (
@@ -695,11 +756,16 @@ def _convert_data_directory(service: ImportedService, mount: ComposeMount, targe
     block = _add_persistent_volume(service, project.volumes[volume_key], target, mount.read_only)
     if not mount.read_only or posixpath.normpath(mount.source) not in project.written_directories:
         advice = _advise_on_copying(service, mount.source, target, read_only=mount.read_only)
-        block.add_todo(f"this was the host directory {mount.source}. If it contains data, {advice}")
+        _add_note(
+            block,
+            f"this was the host directory {mount.source}. If it contains data, {advice}",
+            cause="" if re.search(r"/logs?(/|$)", target) else volume_key,
+        )
     if _STARTUP_DIR_RE.search(target) and not service.project.beside.list_directory(mount.source):
         block.add_todo(
             "the volume starts empty. If the program needs files here to start, create them in "
-            f"{mount.source} and import again, or add a `file` block for each."
+            f"{mount.source} and import again, or add a `file` block for each.",
+            cause=f"empty {volume_key}",
         )
 
 

@@ -3,25 +3,20 @@
 from __future__ import annotations
 
 import ipaddress
-import posixpath
 import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
 from reconciler.importers.compose.container_settings import parse_dotenv
-from reconciler.importers.compose.dockerfiles import dockerfile_base_images, read_dockerfile
-from reconciler.importers.compose.mounts import (
-    list_mounted_files,
-    read_mounts,
-    runs_database_client,
+from reconciler.importers.compose.dockerfiles import read_dockerfile
+from reconciler.importers.compose.image_server import (
+    find_configured_ports,
+    find_server_image,
+    find_unreadable_config,
+    judge_image_server,
 )
-from reconciler.importers.known_images import (
-    DATASTORE_PORTS,
-    DEBUGGER_PORTS,
-    NON_HTTP_PORTS,
-    image_base_name,
-    lookup_image_defaults,
-)
+from reconciler.importers.compose.mounts import read_mounted_files_by_target
+from reconciler.importers.known_images import DATASTORE_PORTS, DEBUGGER_PORTS, NON_HTTP_PORTS
 from reconciler.importers.manifest_writer import (
     PLACEHOLDER_RE,
     ImportedService,
@@ -30,7 +25,7 @@ from reconciler.importers.manifest_writer import (
     scalar_entries,
 )
 from reconciler.importers.templates import coolify
-from reconciler.importers.yaml_loader import YamlMapping, YamlScalar, as_mapping, scalar_text
+from reconciler.importers.yaml_loader import YamlMapping, YamlScalar
 from reconciler.language.shared_limits_and_parsers import parse_duration_ms
 
 _TRAEFIK_HOST_RULE_RE = re.compile(r"Host\(([^)]*)\)")
@@ -38,6 +33,7 @@ _TRAEFIK_PATH_RULE_RE = re.compile(r"PathPrefix\([`'\"]([^`'\"]+)[`'\"]\)")
 _ROUTE_HOST_RE = re.compile(
     r"(\*\.)?[A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?(\.[A-Za-z0-9-]*[A-Za-z0-9])*"
 )
+_METRICS_RE = re.compile(r"(?i)metric|prometheus|management|monitor|stats")
 _RESERVED_NODE_PORTS = frozenset({80, 443, 4400, 4401, 4402})
 """Ports that mill itself listens on, on every node."""
 
@@ -51,6 +47,18 @@ class PublishedPort(NamedTuple):
     is_loopback: bool
     has_both_protocols: bool = False
     """True if it is published for TCP and UDP, as is usual for protocols other than HTTP."""
+
+
+def mark_image_servers(services: list[ImportedService]) -> None:
+    """Decide for each service whether it runs its image's server.
+
+    One that others connect to is never ruled out, so that it keeps its data.
+    """
+    for service in services:
+        verdict = judge_image_server(service)
+        if verdict != "yes" and is_referenced_by_others(service, services):
+            verdict = "unknown"
+        service.runs_image_server = verdict
 
 
 def infer_container_ports(service: ImportedService, others: list[ImportedService]) -> None:
@@ -69,29 +77,30 @@ def infer_container_ports(service: ImportedService, others: list[ImportedService
     tcp_ports = [entry.container_port for entry in published if entry.protocol == "tcp"]
     candidates = [url.port for url in service.public_urls if url.port]
     candidates += [port for port in _proxy_target_ports(service) if port] + http_ports[:1]
-    if not _runs_another_program(service) or is_referenced_by_others(service, others):
-        # A client that uses the server's image would never pass a health check on its port.
-        candidates += (
-            [_configured_port(service) or service.known.port] if service.known.port else []
-        )
-    candidates += tcp_ports
-    candidates += [
+    used_ports = tcp_ports + [
         int(port)
         for entry in service.get_setting_strings("expose")
         if (port := entry.split("/")[0].split("-")[0]).isdecimal() and not entry.endswith("/udp")
     ]
-    candidates += _ports_used_by_clients(service, others)
-    candidates += [
+    used_ports += _ports_used_by_clients(service, others)
+    used_ports += [
         int(port)
         for port in re.findall(
             r"(?:localhost|127\.0\.0\.1|0\.0\.0\.0):(\d{2,5})\b",
             repr(service.get_yaml_node("healthcheck", "test")),
         )
     ]
-    if not _may_be_worker(service, others) or is_referenced_by_others(service, others):
-        env_port = service.variables.get("PORT") or ""
+    is_used = is_referenced_by_others(service, others)
+    stated_ports = {*candidates, *used_ports, *_exposed_ports(service)}
+    server_port = _choose_server_port(service, used_ports)
+    if service.known.port and (service.runs_image_server == "yes" or not used_ports):
+        candidates += server_port
+    candidates += used_ports
+    if not _may_be_worker(service, others) or is_used:
+        # An env file that a backup job shares with the application may have the application's port.
+        env_port = "" if service.runs_image_server == "no" else service.variables.get("PORT") or ""
         candidates += [int(env_port)] if env_port.isdecimal() else []
-        candidates += _exposed_ports(service)
+        candidates += _exposed_ports(service) + server_port
     # A service's `port` is probed over TCP, so a UDP port is the last choice.
     udp_only = [
         entry.container_port for entry in published if entry.container_port not in tcp_ports
@@ -100,6 +109,9 @@ def infer_container_ports(service: ImportedService, others: list[ImportedService
     service.ports = [port for port in dict.fromkeys(candidates) if 0 < port < 65536]
     if service.ports and not service.is_task:
         service.block.attributes["port"] = service.ports[0]
+        is_stated = service.ports[0] in stated_ports or service.get_yaml_node("healthcheck")
+        if service.ports[:1] == server_port and not is_stated:
+            _add_guessed_port_todo(service)
 
 
 def _may_be_worker(service: ImportedService, others: list[ImportedService]) -> bool:
@@ -137,30 +149,28 @@ def add_udp_health_check(service: ImportedService) -> None:
         service.block.blocks.append(block)
 
 
-def _runs_another_program(service: ImportedService) -> bool:
-    """Return True if a service uses a server's image for something else, such as cron."""
-    if runs_database_client(service):
-        return True
-    command = " ".join(
-        [*service.get_setting_strings("entrypoint"), *service.get_setting_strings("command")]
-    )
-    server = re.escape(service.known.program or image_base_name(service.base))
-    return bool(
-        command
-        and service.known.port not in DATASTORE_PORTS
-        and not re.search(rf"^-|{server}|\b(serve|server|start|apache2|php-fpm|run)\b", command)
-    )
+def _choose_server_port(service: ImportedService, used_ports: list[int]) -> list[int]:
+    """Return the port of the image's server as a list, which is empty if it runs none.
+
+    `used_ports` are those that the stack publishes, connects to or checks.
+    """
+    default = find_server_image(service)[1].port
+    if not default or service.runs_image_server == "no":
+        return []
+    ports = find_configured_ports(service) or [default]
+    return [min(ports, key=lambda port: (port != default, port not in used_ports))]
 
 
-def _configured_port(service: ImportedService) -> int:
-    """Return the port that a database was told to use instead of its default, or 0."""
-    if service.known.port not in DATASTORE_PORTS:
-        return 0
-    command = " ".join(service.get_setting_strings("command"))
-    option = re.search(r"(?:^|\s)(?:--port[= ]|-p |-c port=)(\d{2,5})\b", command)
-    name = {5432: "PGPORT", 3306: "MYSQL_TCP_PORT"}.get(service.known.port, "")
-    port = option[1] if option else service.variables.get(name) or ""
-    return int(port) if port.isdecimal() else 0
+def _add_guessed_port_todo(service: ImportedService) -> None:
+    if service.runs_image_server == "unknown":
+        doubt = "the command may not start the image's server. If it does not, remove `port`"
+    elif not find_configured_ports(service) and (path := find_unreadable_config(service)):
+        doubt = f"{path} may set another one. Check that the server listens on it"
+    else:
+        return
+    service.block.add_todo(
+        f"this port is a guess, and the deploy fails if nothing is listening: {doubt}.", "port"
+    )
 
 
 def _ports_used_by_clients(service: ImportedService, others: list[ImportedService]) -> list[int]:
@@ -207,41 +217,14 @@ def find_upstream_services(service: ImportedService) -> list[tuple[str, int]]:
 
 
 def read_mounted_files(service: ImportedService) -> list[str]:
-    """Read the files that a service gets by bind mounts, mounted directories and `configs`."""
-    project_files = service.project.beside
-    paths = [
-        posixpath.normpath(mount.source)
-        for mount in read_mounts(service)
-        if mount.kind in ("bind", "file") and not mount.source.startswith(("/", "~"))
-    ]
-    paths += [
-        f"{mount.source}/{name}"
-        for mount in read_mounts(service)
-        if mount.kind == "bind"
-        for name in list_mounted_files(service, mount)
-    ]
-    contents = [mount.content for mount in read_mounts(service)]
-    for node in service.get_setting_list("configs"):
-        name = scalar_text(as_mapping(node).entries.get("source", node))
-        config = scalar_entries(
-            as_mapping(service.project.top.get("configs", YamlMapping()).entries.get(name))
-        )
-        contents.append(config.get("content", ""))
-        paths += [posixpath.normpath(config["file"])] if config.get("file") else []
-    return [*contents, *(project_files.read_text(posixpath.normpath(path)) or "" for path in paths)]
+    """Return the texts of the service's mounted files that can be read."""
+    return [text for text in read_mounted_files_by_target(service).values() if text]
 
 
 def _exposed_ports(service: ImportedService) -> list[int]:
-    """Return the port from the EXPOSE of the service's Dockerfile, or the default port of its base
-    image.
-    """
+    """Return the port from the last EXPOSE of the service's Dockerfile, as a list."""
     ports = re.findall(r"(?mi)^\s*EXPOSE\s+(\d+)\b(?!/udp)", read_dockerfile(service))
-    if ports:
-        return [int(ports[-1])]
-    last = dockerfile_base_images(service)[-1:]
-    return [
-        lookup_image_defaults(image).port for image in last if lookup_image_defaults(image).port
-    ]
+    return [int(port) for port in ports[-1:]]
 
 
 def _parse_published_ports(service: ImportedService) -> list[PublishedPort]:
@@ -501,10 +484,16 @@ def _add_routes(
         _add_listen_block(service, published_port)
     for inner in block.blocks:
         if host_paths and inner.kind == "listen" and _is_second_web_port(inner):
+            port_text = str(inner.attributes["to"])
+            settings = [f"{key}={value}" for key, value in service.variables.items()]
+            settings += [*service.get_setting_strings("command"), health_test]
+            if any(port_text in text and _METRICS_RE.search(text) for text in settings):
+                inner.add_comment("This port for monitoring stays raw, without HTTPS.")
+                continue
             inner.add_todo(
                 "this port stays raw, without HTTPS. If browsers call it, as with an API or an "
                 "admin page, give it a second `route` with "
-                f"port = {inner.attributes['to']}, and set both public URLs in `env`."
+                f"port = {port_text}, and set both public URLs in `env`."
             )
 
 

@@ -25,7 +25,9 @@ from reconciler.importers.compose.gpus import convert_gpus
 from reconciler.importers.compose.mounts import is_global_mode_service
 from reconciler.importers.compose.ports import find_upstream_services
 from reconciler.importers.compose.projects import add_aliases
+from reconciler.importers.compose.repeated_todos import merge_repeated_todos
 from reconciler.importers.compose.secret_merging import merge_secrets
+from reconciler.importers.compose.shared_directories import share_nested_directories
 from reconciler.importers.known_images import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
@@ -55,6 +57,8 @@ def convert_services(services: list[ImportedService]) -> None:
     if not services:
         return
     container_settings.convert_environment(services)
+    ports.mark_image_servers(services)
+    share_nested_directories(services)
     mounts.assign_volume_names(services)
     jobs.convert_jobs_to_tasks(services)
     add_aliases(services)
@@ -101,6 +105,7 @@ def assemble_manifest(
 ) -> ImportResult:
     """Assemble the manifest: setup instructions first, then variables, then all blocks."""
     blocks = [item.block for item in services]
+    merge_repeated_todos(blocks)
     manifest_text = "\n".join(
         line
         for line in render_manifest(blocks, []).split("\n")

@@ -103,6 +103,7 @@ _HARMLESS_SERVICE_KEYS_RE = compile_key_prefix_pattern("""
     cpu_quota cpu_shares cpuset develop domainname expose external_links hostname image isolation
     label_file labels logging mac_address mem_reservation mem_swappiness memswap_limit name networks
     oom_kill_disable oom_score_adj platform profiles pull_policy pull_refresh_after restart
+    pids_limit deploy.resources.limits.pids
     stdin_open tty uts version depends_on extra_hosts healthcheck
     build.cache_from build.cache_to build.labels build.tags build.platforms build.provenance
     build.sbom deploy.endpoint_mode deploy.labels deploy.placement deploy.restart_policy

@@ -8,7 +8,7 @@ import re
 from reconciler.importers.compose.container_settings import parse_dotenv
 from reconciler.importers.compose.dockerfiles import build_context, find_image_paths
 from reconciler.importers.compose.mounts import read_mounts
-from reconciler.importers.known_images import DATASTORE_PORTS
+from reconciler.importers.known_images import DATASTORE_PORTS, image_base_name
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
     ImportedService,
@@ -57,7 +57,8 @@ def add_dotenv_todo(service: ImportedService) -> None:
             ):
                 service.block.add_todo(
                     f"the program could read {path} itself, but files that git ignores are not "
-                    f"uploaded. Add the variables that it needs to `env`: {', '.join(missing)}."
+                    f"uploaded. Add the variables that it needs to `env`: {', '.join(missing)}.",
+                    cause=f"dotenv {path}",
                 )
 
 
@@ -106,10 +107,15 @@ def optional_secret_comments(services: list[ImportedService]) -> list[str]:
 
 
 _MAX_LISTED_NAMES = 12
+_OWN_SECRET_WORDS = frozenset(
+    """APP SECRET KEY BASE ENCRYPTION JWT SESSION COOKIE MASTER SIGNING SALT AUTH NEXTAUTH DJANGO
+    RAILS ADMIN ROOT DB DATABASE POSTGRES MYSQL PASSWORD PASS TOKEN""".split()  # noqa: SIM905
+)
+"""A name with any other word, such as SMTP or STRIPE, is for an integration."""
 
 
 def empty_secret_comments(services: list[ImportedService]) -> list[str]:
-    """Return one TODO that lists the empty passwords and keys, which examples leave to fill in."""
+    """List the empty passwords and keys, which examples leave to fill in."""
     names = list(
         dict.fromkeys(
             key
@@ -118,13 +124,27 @@ def empty_secret_comments(services: list[ImportedService]) -> list[str]:
             if value == "" and looks_like_secret_variable(key)
         )
     )
-    if not names:
-        return []
+    own_words = _OWN_SECRET_WORDS | {
+        word
+        for service in services
+        for word in re.split(r"\W|_", f"{service.name} {image_base_name(service.base)}".upper())
+    }
+    required = [key for key in names if set(key.upper().split("_")) <= own_words]
+    optional = [key for key in names if key not in required]
+    comments = []
+    if required:
+        comments.append(
+            f"{TODO_PREFIX}these passwords and keys are empty: {_list_names(required)}. Write "
+            'those that the programs require as "${secret(NAME)}".'
+        )
+    if optional:
+        comments.append(f"Empty, and probably for optional features: {_list_names(optional)}.")
+    return comments
+
+
+def _list_names(names: list[str]) -> str:
     more = f" and {len(names) - _MAX_LISTED_NAMES} more" if len(names) > _MAX_LISTED_NAMES else ""
-    return [
-        f"{TODO_PREFIX}these passwords and keys are empty: {', '.join(names[:_MAX_LISTED_NAMES])}"
-        f'{more}. Write those that the programs require as "${{secret(NAME)}}".'
-    ]
+    return ", ".join(names[:_MAX_LISTED_NAMES]) + more
 
 
 def add_missing_value_todos(service: ImportedService) -> None:
@@ -142,6 +162,7 @@ def add_missing_value_todos(service: ImportedService) -> None:
     if (
         password
         and service.ports
+        and service.runs_image_server != "no"
         and (password in env or service.get_setting_list("env_file"))
         and not any(value and key.endswith((password, *alternatives)) for key, value in env.items())
     ):
@@ -160,5 +181,6 @@ def add_missing_value_todos(service: ImportedService) -> None:
         if missing:
             service.block.add_todo(
                 "this service reads .env, which lacks variables that the Compose file uses. Add "
-                "those that it needs to `env`:\n" + "\n".join(missing)
+                "those that it needs to `env`:\n" + "\n".join(missing),
+                cause="incomplete .env",
             )

@@ -34,6 +34,8 @@ class DatabaseServer(NamedTuple):
     data_dir: str
     env: Mapping[str, str] = {}
     dump: tuple[str, ...] = ()
+    driver_urls: Mapping[str, str] = {}
+    """Replacements for `url` that some drivers need, by the end of the driver's name."""
     is_primary: bool = True
     """False if apps often run without it, so that its URL is not a required secret."""
 
@@ -50,6 +52,8 @@ DATABASE_SERVERS = (
         "/var/lib/postgresql/data",
         {"POSTGRES_USER": "app", "POSTGRES_PASSWORD": _PLACEHOLDER},
         ("pg_dumpall", "-U", "app"),
+        # lib/pq requires TLS by default.
+        {"/lib/pq": "postgresql://app:PASSWORD@HOST:5432/app?sslmode=disable"},
     ),
     DatabaseServer(
         "MySQL",
@@ -60,6 +64,7 @@ DATABASE_SERVERS = (
         "mysql://root:PASSWORD@HOST:3306/app",
         "/var/lib/mysql",
         {"MYSQL_DATABASE": "app", "MYSQL_ROOT_PASSWORD": _PLACEHOLDER},
+        driver_urls={"driver/mysql": "root:PASSWORD@tcp(HOST:3306)/app"},
     ),
     DatabaseServer(
         "MongoDB",
@@ -87,10 +92,17 @@ DATABASE_SERVERS = (
 def find_database_servers(dependencies: set[str]) -> list[DatabaseServer]:
     """Return the servers whose drivers are among a project's dependencies."""
     return [
-        server
+        server._replace(url=_choose_url(server, dependencies))
         for server in DATABASE_SERVERS
         if any(re.fullmatch(server.drivers, name) for name in dependencies)
     ]
+
+
+def _choose_url(server: DatabaseServer, dependencies: set[str]) -> str:
+    for driver, url in server.driver_urls.items():
+        if any(name.endswith(driver) for name in dependencies):
+            return url
+    return server.url
 
 
 def describe_service(server: DatabaseServer, name: str) -> tuple[list[ManifestOutputBlock], str]:

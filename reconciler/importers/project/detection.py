@@ -13,6 +13,7 @@ import msgspec
 from reconciler.errors import NotFound
 from reconciler.importers.manifest_writer import TODO_PREFIX
 from reconciler.importers.project import versions
+from reconciler.importers.project.copied_sources import find_missing_sources
 from reconciler.importers.project.directory import (
     ProjectDirectory,
     get_section,
@@ -841,6 +842,10 @@ def detect_app_from_dockerfile(directory: ProjectDirectory) -> DetectedApp | Non
                     if port
                     else f"the app listens on port 8080 or $PORT (the {name} has no EXPOSE)",
                     assumption,
+                    f"{TODO_PREFIX}the {name} copies {', '.join(missing)}, which is missing or "
+                    "ignored by git, and so is not uploaded. Create it in a stage of the build."
+                    if (missing := find_missing_sources(directory, text))
+                    else "",
                     f"{TODO_PREFIX}the image has no `sh`: remove it from the Procfile's commands "
                     "in the manifest."
                     if read_procfile(directory).keys() - {"web"} and _NO_SHELL_RE.search(text)

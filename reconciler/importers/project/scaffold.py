@@ -45,6 +45,7 @@ from reconciler.importers.project.settings import (
     find_loopback_listener,
     has_root_route,
     inspect_django_settings,
+    list_quoted_variables,
     list_read_variables,
 )
 from reconciler.importers.project.storage import (
@@ -215,7 +216,7 @@ class _ScaffoldBuilder:
         project = self._project
         servers = find_database_servers(project.dependencies)
         has_sqlite = uses_sqlite(project)
-        names = [*project.variables, *self._read_variables]
+        names = [*project.variables, *self._read_variables, *list_quoted_variables(project.sources)]
         if project.dependencies & {"rails", "dj-database-url"} or any(
             re.search(r"\benv\.db(_url)?\(", code) for code in project.sources.values()
         ):
@@ -242,7 +243,7 @@ class _ScaffoldBuilder:
             f"Set the secret {self._secret_name(variable)} for {variable}"
             if is_required
             else f"the app has a driver for {server.name}. Give it the server's address in `env`"
-            + (f", as {variable}" if variable else "")
+            + (f", as {variable}" if variable else " (the name of the variable was not found)")
         )
         if neighbour := next(
             (name for name, port in self._neighbours.items() if port == server.port), ""
@@ -258,7 +259,7 @@ class _ScaffoldBuilder:
             f"{need}, or add the service that {MANIFEST_FILENAME} shows.\n"
             f"{_indent(render_manifest(blocks, []))}\n"
             f'Then add depends_on = ["{name}"] to the app\'s processes, and in their `env`:\n'
-            f"  {variable or f'{server.name.upper()}_URL'} = {format_literal(url)}"
+            f"  {variable or 'VARIABLE'} = {format_literal(url)}"
         )
 
     def _add_migration(self, processes: dict[str, str]) -> None:
@@ -331,6 +332,11 @@ class _ScaffoldBuilder:
                 *(text.partition(" and listens on ")[0] for text in self._assumptions),
                 f"the code ignores $PORT and listens on port {port}",
             ]
+        elif self._is_port_a_guess():
+            self._todos.append(
+                f"port {port} is a guess, because no code reads $PORT. Set `port` to the one that "
+                "the app listens on, which may be in its configuration."
+            )
         if not app.is_static and (source := find_loopback_listener(project.sources)):
             self._todos.append(f"{source} listens only on localhost. Make it listen on 0.0.0.0.")
         path = app.health_path or (
@@ -360,6 +366,24 @@ class _ScaffoldBuilder:
         if command and not app.dockerfile and not app.has_command:
             web.attributes["command"] = ("sh", "-c", add_exec(command))
         return web
+
+    def _is_port_a_guess(self) -> bool:
+        """Return True if the app may open its port itself, and nothing shows which one.
+
+        A framework that opens the port for it honours $PORT.
+        """
+        app, sources = self._app, self._project.sources
+        code = "\n".join(sources.values())
+        commands = [app.dockerfile or self._project.dockerfile]
+        commands += [read_code(self._directory, name) for name in ("Procfile", "package.json")]
+        if app.is_static or re.search(r"\$\{?PORT\b|(?i:\bEXPOSE\s)", "\n".join(commands)):
+            return False
+        if re.search(r"\bPORT\b", code) or find_fixed_port(sources):
+            return False
+        is_unknown_image = not (app.dockerfile or app.is_port_known)
+        return is_unknown_image or bool(
+            re.search(r"(?m)^package main\b|\.listen\(|\bserve\(", code)
+        )
 
     def _create_process(self, process: str, command: str) -> ManifestOutputBlock:
         block = ManifestOutputBlock(

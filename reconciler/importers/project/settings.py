@@ -79,6 +79,12 @@ def list_read_variables(sources: Mapping[str, str]) -> list[str]:
     return list(dict.fromkeys(re.findall(VARIABLE_READ_PATTERN, code)))
 
 
+def list_quoted_variables(sources: Mapping[str, str]) -> list[str]:
+    """Return the strings that look like names of variables, as in a table of options."""
+    code = "\n".join(sources.values())
+    return list(dict.fromkeys(re.findall(r"""["']([A-Z][A-Z0-9_]+)["',]""", code)))
+
+
 def find_fixed_port(sources: Mapping[str, str]) -> int:
     """Return the port that the code listens on if it ignores $PORT, or else 0."""
     if "PORT" in list_read_variables(sources):
@@ -125,6 +131,29 @@ def find_django_settings(sources: Mapping[str, str]) -> dict[str, str]:
     }
 
 
+def _find_assignments(code: str, setting: str) -> list[tuple[str, str]]:
+    """Return the indentation and the value of each assignment to a setting."""
+    return re.findall(rf"(?m)^([ \t]*){setting}\s*=\s*((?:[^\n\[(]|\[[^\]]*\]|\([^)]*\))*)", code)
+
+
+def _is_host_always_allowed(files: Mapping[str, str], host: str) -> bool:
+    """Return True if every ALLOWED_HOSTS that may apply in production accepts a host."""
+    values: list[str] = []
+    for path in sorted(files, key=lambda path: "prod" in path):
+        if re.search(r"(dev\w*|local|test\w*)\.py$", path) and len(files) > 1:
+            continue
+        for indent, value in _find_assignments(files[path], "ALLOWED_HOSTS"):
+            values = [*values, value] if indent else [value]
+    return bool(values) and all(
+        re.search(VARIABLE_READ_PATTERN, value)
+        or any(
+            pattern in ("*", host, f".{host}") or (pattern[0] == "." and host.endswith(pattern))
+            for pattern in re.findall(r"""["']([\w.*-]+)["']""", value)
+        )
+        for value in values
+    )
+
+
 def inspect_django_settings(sources: Mapping[str, str], host: str) -> DjangoSettings:
     """Work out how to give a Django app its host and secret key, and what is left to the user."""
     if "manage.py" not in sources:
@@ -135,19 +164,14 @@ def inspect_django_settings(sources: Mapping[str, str], host: str) -> DjangoSett
     todos = []
 
     def read_assignments(setting: str) -> str:
-        pattern = rf"(?m)^[ \t]*{setting}\s*=\s*((?:[^\n\[(]|\[[^\]]*\]|\([^)]*\))*)"
-        return "\n".join(re.findall(pattern, code))
+        return "\n".join(value for _, value in _find_assignments(code, setting))
 
     def find_variable(setting: str) -> str:
         return next(iter(re.findall(VARIABLE_READ_PATTERN, read_assignments(setting))), "")
 
-    patterns = re.findall(r"""["']([\w.*-]+)["']""", read_assignments("ALLOWED_HOSTS"))
     if variable := find_variable("ALLOWED_HOSTS"):
         env[variable] = host
-    elif not any(
-        pattern in ("*", host, f".{host}") or (pattern[0] == "." and host.endswith(pattern))
-        for pattern in patterns
-    ):
+    if not _is_host_always_allowed(files, host):
         todos.append(f'add "{host}" to ALLOWED_HOSTS in {location}, or Django responds with 400.')
     if variable := find_variable("CSRF_TRUSTED_ORIGINS"):
         env[variable] = f"https://{host}"
