@@ -26,7 +26,8 @@ def evaluate_certificate_alarms(
 ) -> Iterator[Alarm]:
     for site in observed.sites:
         with contain("certificate", site.name):
-            lines = () if site.is_acme else tuple(host_certificate_warnings(site, now_ms))
+            is_renewed = site.is_acme and site.certificate is not None
+            lines = () if is_renewed else tuple(host_certificate_warnings(site, now_ms))
             if lines:
                 is_expired = site.certificate is None or site.certificate.not_after_ms <= now_ms
                 yield Alarm(
@@ -36,7 +37,9 @@ def evaluate_certificate_alarms(
                     what=lines[0],
                     told=lines,
                     who=f"clients of {format_name_list(list(site.hosts))}",
-                    line="mill routes",
+                    line=f"mill certificates renew {site.hosts[0]}"
+                    if site.is_acme
+                    else "mill routes",
                     headline=_describe_certificate_problem(site.hosts, is_rejected=is_expired),
                 )
     if observed.login_errors:

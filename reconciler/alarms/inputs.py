@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from reconciler.executor.rpc.messages import (
+    ClosedRouteReport,
     FailureReport,
     LogExportReport,
     MachineFault,
@@ -32,6 +33,7 @@ class ReportedNodeHealth(msgspec.Struct, frozen=True, kw_only=True):
     clock_skew_ms: int = 0
     """The offset from the majority's clocks; negative if this node is behind."""
     edge_error: str = ""
+    closed_routes: tuple[ClosedRouteReport, ...] = ()
     usage: MachineUsage | None = None
     volume_sizes: Mapping[str, int] = {}
     """Used bytes, by volume directory."""

@@ -19,6 +19,7 @@ from reconciler.alarms.internal_rules import evaluate_internal_alarms
 from reconciler.alarms.log_export_rules import evaluate_log_export_alarms
 from reconciler.alarms.machine_rules import evaluate_machine_alarms, evaluate_node_alarms
 from reconciler.alarms.restore_rules import evaluate_restore_alarms
+from reconciler.alarms.route_rules import evaluate_closed_route_alarms
 from reconciler.alarms.service_rules import evaluate_secret_alarms, evaluate_service_alarms
 from reconciler.alarms.source_rules import evaluate_git_source_alarms
 from reconciler.alarms.stalled_operation_rules import evaluate_stalled_operation_alarms
@@ -63,6 +64,7 @@ RULES: Mapping[str, Callable[[RuleContext], Iterable[Alarm]]] = {
     "volumes": lambda c: evaluate_volume_alarms(c.state, c.observed, c.now_ms),
     "data": lambda c: evaluate_ephemeral_data_alarms(c.state, c.observed),
     "certificates": lambda c: evaluate_certificate_alarms(c.state, c.observed, c.now_ms),
+    "routes": lambda c: evaluate_closed_route_alarms(c.observed),
     "exports": lambda c: evaluate_log_export_alarms(c.state, c.observed),
 }
 """The rules, in the order of their alarms. A rule wraps each of its items in `contain`."""

@@ -29,9 +29,10 @@ from reconciler.edge.envoy.tcp_udp_ports import (
     TcpUdpPortTracker,
     raw_port_resource_name,
 )
-from reconciler.edge.envoy.xds import AdsServer, XdsResources
+from reconciler.edge.envoy.xds import RDS, AdsServer, XdsPublishResult, XdsResources
 from reconciler.edge.envoy.xds_resources import XdsResourceBuilder
 from reconciler.edge.incremental_config import IncrementalEdgeConfig, has_same_node_support
+from reconciler.edge.rejections import EnvoyRejections
 from reconciler.edge.routing_table import (
     EdgeRoutingTable,
     PublishedTcpUdpPort,
@@ -120,6 +121,7 @@ class EdgeController:
         )
         self._ipv6 = Ipv6Listeners(builder.ingress, self._supervisor.pids, self._on_ports_changed)
         self._table = EdgeRoutingTable()
+        self._rejections = EnvoyRejections(certificates)
         self._avoided_networks: frozenset[str] = frozenset()
         self._recovered_at: dict[str, float] = {}
         self._exclusions_published = asyncio.Event()
@@ -171,6 +173,11 @@ class EdgeController:
         port_warnings = *self._ports.warnings, *self._ipv6.warnings
         return (*port_warnings, *self._supervisor.warnings, *nat_warnings)
 
+    def list_closed_routes(self) -> list[tuple[str, str, str, str]]:
+        """Return the host, path, service and reason of each route that Envoy has rejected."""
+        closed = self._rejections.closed_routes.items()
+        return sorted((host, route.path, route.service, why) for (host, route), why in closed)
+
     def list_ingress_ipv6_addresses(self) -> tuple[str, ...]:
         """Return the IPv6 addresses at which this node answers HTTP requests."""
         return list_ipv6_addresses() if self._ipv6.is_http_open else ()
@@ -216,6 +223,7 @@ class EdgeController:
         On exit, close the xDS socket. Envoy keeps running.
         """
         state = await self._wait_for_initial_state(ledger)
+        self._config = IncrementalEdgeConfig()  # a failure may have left it half updated
         self._table = self._desired_table(state)
         await self._supervisor.start(state.index, self._build_resources(state))
         try:
@@ -323,7 +331,9 @@ class EdgeController:
             table = with_basic_auth_users(table, partial(self._logins.htpasswd_lines, state))
         sites = self._certificates.list_certificates_with_hosts(state) if self._certificates else ()
         return msgspec.structs.replace(
-            table, sites=sites, challenges=acme_challenge_responses(state)
+            self._rejections.close_rejected_routes(table),
+            sites=sites,
+            challenges=acme_challenge_responses(state),
         )
 
     def _on_ports_changed(self) -> None:
@@ -353,20 +363,40 @@ class EdgeController:
         return not problem
 
     async def _publish_envoy(self, state: State) -> None:
-        publication = await self._supervisor.publish_xds_resources(
-            state.index, self._build_resources(state)
-        )
-        self._builder.certificate_slots.record_envoy_response(acked=publication.acked)
+        """Publish the routing table to Envoy, and again without whatever it rejects."""
+        result = await self._send_table(state)
+        while await self._rejections.find_causes(self._table, result.rejected_kinds):
+            self._table = self._desired_table(state)
+            result = await self._send_table(state)
+        self._envoy_error = result.error
+        if RDS in result.rejected_kinds:  # the cause is unknown, so the next retry starts afresh
+            self._table = self._rejections.close_unconfirmed_access_rules(self._table)
+            await self._send_table(state)
+
+    async def _send_table(self, state: State) -> XdsPublishResult:
+        resources = self._build_resources(state)
+        table = self._table
+        result = await self._supervisor.publish_xds_resources(state.index, resources)
+        self._builder.certificate_slots.record_envoy_response(acked=result.acked)
         self._published_at = monotonic()
-        self._envoy_error = publication.error
-        if publication.nacks:
+        if result.acked:
+            self._rejections.record_accepted(table)
+        if result.nacks:
             self._ports.clear_open_ports_cache()
-            self._ipv6.record_rejections(publication.nacks)
+            self._ipv6.record_rejections(result.nacks)
+        return result
 
     def _build_resources(self, state: State) -> XdsResources:
         new_services = filterfalse(attrgetter("live"), state.services.values())
-        specs = (service_spec_used_for_routing(state, service) for service in new_services)
-        resources = self._builder.build(self._table, filter(None, specs))
+        specs = [
+            spec for new in new_services if (spec := service_spec_used_for_routing(state, new))
+        ]
+        try:
+            resources = self._builder.build(self._table, specs)
+        except Exception:  # noqa: BLE001  # raised again below, unless a route has caused it
+            self._rejections.find_unbuildable_routes(self._table)
+            self._table = self._desired_table(state)
+            resources = self._builder.build(self._table, specs)
         return self._ipv6.add_to(resources, self._table.ports)
 
     async def _publish_dns(self, state: State) -> None:

@@ -34,6 +34,7 @@ from reconciler.edge.routing_table import (
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_differences import find_changed_and_removed, find_changed_services
 from reconciler.fsm.state_records import Allocation, ServiceChange
+from reconciler.util.containment import contain
 
 T = TypeVar("T")
 
@@ -113,7 +114,10 @@ class IncrementalEdgeConfig:
             is_splitting = spec is not None and any(route.split for route in spec.routes)
             _set_membership(self._splitting_services, name, is_splitting)
             old = self._routings.get(name)
-            new = build_service_routing(state, service, self._extended_retries) if service else None
+            new = None  # rather no routes than outdated access rules
+            with contain("service", name, is_retried=False):
+                if service is not None:
+                    new = build_service_routing(state, service, self._extended_retries)
             _set_or_remove(self._routings, name, new)
             has_new_addresses |= (old and old.address) != (new and new.address)
             has_new_routes |= (old.routes if old else ()) != (new.routes if new else ())

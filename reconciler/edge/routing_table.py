@@ -91,6 +91,7 @@ class PathRoute(msgspec.Struct, frozen=True, gc=False):
     the node fills in. `split`: other services, each with its percentage of clients.
     `port`: the container port, also of those services; 0 means each service's own `port`.
     `preview_auth`: the secret with the logins of a preview, which replaces the route's `auth`.
+    `is_closed`: Envoy has rejected the route's settings, so it answers 503 (`rejections.py`).
     """
 
     path: str
@@ -105,6 +106,7 @@ class PathRoute(msgspec.Struct, frozen=True, gc=False):
     split: tuple[tuple[str, int], ...] = ()
     port: int = 0
     preview_auth: str = ""
+    is_closed: bool = False
 
 
 class PublishedTcpUdpPort(msgspec.Struct, frozen=True, gc=False, order=True):

@@ -90,6 +90,9 @@ class AlarmKind(StrEnum):
     )
     MAJORITY = "majority", AlarmTraits("the cluster loses quorum if one more node fails", "/nodes")
     EDGE = "edge", AlarmTraits("a node's edge proxy cannot apply the routes", _NODE, in_doctor=True)
+    ROUTE = "route", AlarmTraits(
+        "a route answers 503, because the edge proxy has rejected its settings", _SERVICE
+    )
     SERVICE = "service", AlarmTraits(
         "a service has too few healthy replicas, or none",
         _SERVICE,

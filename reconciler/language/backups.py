@@ -174,6 +174,8 @@ def parse_backup_location(location: str) -> tuple[str, str]:
     text = text.rstrip("/") if len(text) > 1 else text
     if not text.isprintable() or len(text) > 1200 or ".." in text.split("/"):
         return "", f"invalid backup location {_quote_redacted(location)}"
+    if re.match(r"(?:s3:https?:|sftp:)//.*%(?![0-9a-f]{2})", text, re.IGNORECASE):  # a URL
+        return "", f"invalid backup location {_quote_redacted(location)}: write `%` as %25"
     kind = text.partition(":")[0].lower()
     match kind:
         case "s3":

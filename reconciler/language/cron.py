@@ -74,7 +74,7 @@ def normalize_schedule(raw: str, offset: int = 0) -> str:
                     f"use {low} to {high}, `*`, a range such as {low}-{low + 3}, or a step "
                     "such as */5",
                 )
-    if fields[4] == "*" and not has_possible_date(fields[2], fields[3]):
+    if fields[4] == "*" and not has_possible_date(*expand_schedule(" ".join(fields))[2:4]):
         raise InvalidValueError(
             offset,
             f"never runs, because the date does not exist: {quote_for_message(raw)}",
@@ -88,13 +88,14 @@ def expand_schedule(schedule: str) -> list[frozenset[int]]:
     fields: list[frozenset[int]] = []
     for field, (_, low, high, names) in zip(schedule.split(), _CRON_FIELDS, strict=True):
         values: set[int] = set()
+        open_end = 6 if names == _WEEKDAYS else high  # `mon/2` ends on Saturday
         for term in field.split(","):
             span, _, step = term.partition("/")
             ends = [
                 names.index(end) + low if end in names else int(end)
                 for end in (f"{low}-{high}" if span == "*" else span).split("-")
             ]
-            last = high if step and len(ends) == 1 else ends[-1]
+            last = open_end if step and len(ends) == 1 else ends[-1]
             if last < ends[0]:  # only weekdays may wrap: fri-sun
                 last += len(_WEEKDAYS)
             values.update(range(ends[0], last + 1, int(step or 1)))
@@ -102,35 +103,9 @@ def expand_schedule(schedule: str) -> list[frozenset[int]]:
     return fields
 
 
-def has_possible_date(days: str, months: str) -> bool:
-    """Return True if a cron expression's day and month fields match a real date, unlike 30
-    February.
-
-    It is enough that the earliest of `days` exists in one of `months`.
-    """
-    if days.startswith("*"):
-        return True
-    earliest_day = min(int(re.split("[-/]", term)[0]) for term in days.split(","))
-    return any(
-        earliest_day <= _MAX_DAYS_IN_MONTH[month]
-        for month in range(12)
-        if _matches_month(months, month + 1)
-    )
-
-
-def _matches_month(months: str, month: int) -> bool:
-    for term in months.split(","):
-        span, _, step = term.partition("/")
-        start, _, end = ("1-12" if span == "*" else span).partition("-")
-        low = _parse_month(start, _MONTHS)
-        high = _parse_month(end, _MONTHS) if end else 12 if step else low
-        if month in range(low, high + 1, int(step or 1)):
-            return True
-    return False
-
-
-def _parse_month(token: str, names: tuple[str, ...]) -> int:
-    return names.index(token) + 1 if token in names else int(token)
+def has_possible_date(days: frozenset[int], months: frozenset[int]) -> bool:
+    """Return True if one of the days exists in one of the months, unlike 30 February."""
+    return any(min(days) <= _MAX_DAYS_IN_MONTH[month - 1] for month in months)
 
 
 def read_timezone(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
@@ -157,9 +132,14 @@ def check_timezone(raw: str, offset: int = 0, cursor: ManifestReadCursor | None 
 
 @cache
 def _available_timezones() -> frozenset[str]:
-    from zoneinfo import available_timezones  # imported lazily: few manifests set a time zone
+    """Return the zones that `load_time_zone` finds on every node."""
+    from importlib import resources  # imported lazily: few manifests set a time zone
+    from zoneinfo import available_timezones
 
-    return frozenset(available_timezones())
+    try:
+        return frozenset(resources.files("tzdata").joinpath("zones").read_text().split())
+    except ModuleNotFoundError:
+        return frozenset(available_timezones() - {"localtime"})
 
 
 def _is_valid_cron_term(term: str, low: int, high: int, names: tuple[str, ...]) -> bool:

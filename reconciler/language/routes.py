@@ -243,6 +243,8 @@ def read_redirect(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
 # Access control, rate limits and headers of a route.
 
 
+MAX_HEADERS = 990
+"""Envoy accepts 1,000 for a route, and mill adds a few."""
 _HEADER_NAME_RE = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,256}")  # a token of RFC 9110, 5.6.2
 _FRAMING_HEADERS = frozenset(
     {
@@ -328,6 +330,10 @@ def read_headers_block(cursor: ManifestReadCursor, block: Block) -> tuple[Header
             headers[name] = HeaderField(
                 name, read_attribute_value(child_cursor, item, _read_header_value, '"DENY"')
             )
+    if len(headers) > MAX_HEADERS:
+        raise DiagnosticError(
+            block.start, f"`{block.kind}` exceeds the limit of {MAX_HEADERS} headers", "remove some"
+        )
     return tuple(headers[name] for name in sorted(headers))
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from reconciler.errors import MillError
 from reconciler.fsm.certificate_hosts import live_service_specs
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Secret
 from reconciler.pki.basic_auth import BasicAuthLogins, parse_basic_auth_logins
+from reconciler.util.containment import describe_error
 
 # Logins for routes with `auth` are decrypted from the current state, so an updated secret takes
 # effect without a deploy. They are only kept in memory.
@@ -53,5 +53,5 @@ class BasicAuthCredentialsCache:
     def _read(self, secret: Secret) -> BasicAuthLogins:
         try:
             return parse_basic_auth_logins(decrypt_latest_secret_version(self._key, secret))
-        except MillError as error:
-            return BasicAuthLogins((), (error.what,))
+        except Exception as error:  # noqa: BLE001  # a stored value must not stop the edge
+            return BasicAuthLogins((), (describe_error(error),))

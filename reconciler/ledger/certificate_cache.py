@@ -21,8 +21,9 @@ from reconciler.fsm.certificate_hosts import (
 from reconciler.fsm.secret_encryption import decrypt_secret_value
 from reconciler.fsm.state import State
 from reconciler.fsm.state_differences import find_changed_services
-from reconciler.fsm.state_records import EncryptedText, Secret, SecretVersion
+from reconciler.fsm.state_records import CertificateRecord, EncryptedText, Secret, SecretVersion
 from reconciler.pki.pem import EXPIRY_WARNING_MS, HostCertificate, parse_host_certificate
+from reconciler.util.containment import describe_error
 
 DAY_MS = 24 * 3600 * 1000
 ACME_NAME_PREFIX = "ordered:"
@@ -58,6 +59,15 @@ class HostCertificateCache:
         self._last_state: State | None = None
         self._sites: tuple[CertificateWithHosts, ...] = ()
         self._cache: dict[object, CertificateWithHosts] = {}
+        self._rejections: dict[HostCertificate, str] = {}
+
+    def reject(self, certificate: HostCertificate, reason: str) -> None:
+        """Stop offering a certificate that this node's edge cannot serve."""
+        self._rejections[certificate] = reason
+        self._cache = {
+            k: site for k, site in self._cache.items() if site.certificate != certificate
+        }
+        self._last_state = None
 
     def list_certificates_with_hosts(self, state: State) -> tuple[CertificateWithHosts, ...]:
         """Return each TLS certificate in the cluster state, together with the hosts that it is
@@ -112,17 +122,21 @@ class HostCertificateCache:
             if record is None or record.pair is None:
                 continue
             key = (host, record.pair.nonce)
-            site = old_cache.get(key)
-            if site is None:
-                chain, key_pem = self._decrypt_pair(host, record.pair)
-                site = CertificateWithHosts(
-                    f"{ACME_NAME_PREFIX}{host}",
-                    (host,),
-                    HostCertificate(chain, key_pem, (host,), record.begins_ms, record.ends_ms),
-                    is_acme=True,
-                )
+            site = old_cache.get(key) or self._load_acme_site(host, record, record.pair)
             self._cache[key] = site
             yield site
+
+    def _load_acme_site(
+        self, host: str, record: CertificateRecord, pair: EncryptedText
+    ) -> CertificateWithHosts:
+        name = f"{ACME_NAME_PREFIX}{host}"
+        try:
+            chain, key_pem = self._decrypt_pair(host, pair)
+        except (MillError, ValueError) as error:
+            return CertificateWithHosts(name, (host,), None, describe_error(error), is_acme=True)
+        certificate = HostCertificate(chain, key_pem, (host,), record.begins_ms, record.ends_ms)
+        reason = self._rejections.get(certificate, "")
+        return CertificateWithHosts(name, (host,), None if reason else certificate, reason, True)
 
     def _decrypt_pair(self, host: str, pair: EncryptedText) -> tuple[bytes, bytes]:
         """Return the chain and key without parsing them. They were validated when issued, and
@@ -151,10 +165,10 @@ class HostCertificateCache:
                 break
             try:
                 certificate = self._decrypt_and_parse(secrets, chosen)
-            except MillError as error:
-                rejection = rejection or error.what
+            except Exception as error:  # noqa: BLE001  # a stored value must not stop the edge
+                rejection = rejection or describe_error(error)
                 continue
-            problem = _find_initial_problem(
+            problem = self._rejections.get(certificate) or _find_initial_problem(
                 certificate, hosts, max(version.at_ms for version in chosen)
             )
             if not problem:

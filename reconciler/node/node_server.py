@@ -79,7 +79,13 @@ from reconciler.executor.leader.nodes.ca import NodeCertificateIssuer
 from reconciler.executor.leader.nodes.join import NodeJoinOperations
 from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
-from reconciler.executor.rpc.messages import INGRESS_LOG, AgentReport, FailureReport, Heartbeat
+from reconciler.executor.rpc.messages import (
+    INGRESS_LOG,
+    AgentReport,
+    ClosedRouteReport,
+    FailureReport,
+    Heartbeat,
+)
 from reconciler.executor.rpc.peer_client import (
     BACKUP_JOB_RPC,
     LocalRpcDispatcher,
@@ -645,6 +651,7 @@ class NodeServer:
 
     def _build_heartbeat(self) -> Heartbeat:
         edge = self.edge
+        closed_routes = edge.list_closed_routes()[:MAX_REPORTED_FAILURES] if edge else []
         return Heartbeat(
             at_ms=self.clock.wall_ms(),
             edge_index=edge.served_log_index if edge else 0,
@@ -686,6 +693,7 @@ class NodeServer:
             log_exports=self.log_exports.list_reports(),
             ipv6_addresses=edge.list_ingress_ipv6_addresses() if edge else (),
             failures=self._list_failure_reports(),
+            closed_routes=tuple(ClosedRouteReport(*route) for route in closed_routes),
         )
 
     def _list_failure_reports(self) -> tuple[FailureReport, ...]:

@@ -15,8 +15,12 @@ import msgspec
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
-from cryptography.x509.oid import AuthorityInformationAccessOID
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    PublicFormat,
+    load_pem_private_key,
+)
+from cryptography.x509.oid import AuthorityInformationAccessOID, NameOID
 
 from reconciler.pki.certificates import CertificateError
 
@@ -64,6 +68,24 @@ def parse_host_certificate(text: str, source: str) -> HostCertificate:
 
     `source` names the secrets in error messages. Raises CertificateError.
     """
+    try:
+        return _select_certificate(text, source)
+    except CertificateError:
+        raise
+    except x509.DuplicateExtension as error:
+        raise CertificateError(
+            f"{source}: the certificate repeats the extension {error.oid.dotted_string}",
+            hint="create it again with each extension only once; OpenSSL 1.1.1 repeats those of "
+            "its configuration file that -addext also names",
+        ) from error
+    except Exception as error:  # cryptography parses lazily, and its errors have no common type
+        raise CertificateError(
+            f"{source}: cannot read the certificate ({type(error).__name__})",
+            hint="order it again, with an RSA key of 2048 bits or more, or ECDSA P-256",
+        ) from error
+
+
+def _select_certificate(text: str, source: str) -> HostCertificate:
     blocks = _parse_blocks(text, source)
     certs = [_parse_certificate(item, source) for item in blocks if item.kind == "CERTIFICATE"]
     keys = [item for item in blocks if item.kind.endswith("PRIVATE KEY")]
@@ -87,7 +109,8 @@ def parse_host_certificate(text: str, source: str) -> HostCertificate:
     for key in keys:
         public = _public_key(key, source)
         for item in certs:
-            if item.public_key() == public:
+            if _has_public_key(item, public):
+                _reject_unusable_leaf(item, source)
                 _reject_must_staple(item, source)
                 return _build_chain(item, certs, key.pem)
     raise CertificateError(
@@ -152,6 +175,45 @@ def _public_key(block: _PemBlock, source: str) -> object:
             hint="order the certificate with an RSA key of 2048 bits or more, or ECDSA P-256",
         )
     return key.public_key()
+
+
+def _has_public_key(cert: x509.Certificate, public: object) -> bool:
+    try:
+        return cert.public_key() == public
+    except (ValueError, UnsupportedAlgorithm):  # an unrelated certificate in the same file
+        return False
+
+
+def _reject_unusable_leaf(leaf: x509.Certificate, source: str) -> None:
+    """Reject what `cryptography` reads but Envoy's TLS library does not."""
+    key = leaf.public_key()
+    # The standard encoding has a named curve, or plain RSA instead of RSA-PSS.
+    if key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo) not in (
+        leaf.tbs_certificate_bytes
+    ):
+        is_rsa = isinstance(key, rsa.RSAPublicKey)
+        raise CertificateError(
+            f"{source}: unsupported key: "
+            + ("it is an RSA-PSS key" if is_rsa else "its curve or point has an unusual encoding"),
+            hint="create a new key and certificate with: openssl req -newkey "
+            + (
+                "rsa:2048"
+                if is_rsa
+                else "ec -pkeyopt ec_paramgen_curve:P-256 -pkeyopt ec_param_enc:named_curve"
+            ),
+        )
+    if not _subject_alt_names(leaf) and not leaf.subject.get_attributes_for_oid(
+        NameOID.COMMON_NAME
+    ):
+        raise CertificateError(
+            f"{source}: the certificate names no host", hint="order it for the route's host"
+        )
+    usages = [item.value for item in leaf.extensions if isinstance(item.value, x509.KeyUsage)]
+    if usages and isinstance(key, ec.EllipticCurvePublicKey) and not usages[0].digital_signature:
+        raise CertificateError(
+            f"{source}: the certificate does not allow its key to sign, which TLS requires",
+            hint="order it with the key usage digitalSignature",
+        )
 
 
 def _reject_must_staple(leaf: x509.Certificate, source: str) -> None:

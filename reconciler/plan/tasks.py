@@ -318,7 +318,7 @@ _HOUR = timedelta(hours=1)
 _MAX_CLOCK_SHIFT = 3 * _HOUR
 """An upper bound on the size of a time zone's clock change."""
 _MICROSECOND = timedelta(microseconds=1)
-_WEEKDAY_NAMES = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
+_CALENDAR_FIELD_SIZES = {"minute": 60, "hour": 24, "day": 31, "month": 12, "day_of_week": 7}
 
 MAX_COUNTED_DUE_TIMES = 100
 """The limit for counting due times; beyond it the exact number does not matter."""
@@ -412,10 +412,19 @@ def _due_instants(
 class _CronCalendar:
     """An APScheduler cron trigger in UTC, used as a calendar without clock changes."""
 
-    def __init__(self, minute: str, hour: str, day: str, month: str, weekday: str) -> None:
-        self.is_hourly = hour.startswith("*")
+    def __init__(self, fields: Sequence[Set[int]], *, is_hourly: bool) -> None:
+        self.is_hourly = is_hourly
+        # APScheduler gets only numbers, because its own cron syntax differs from mill's.
+        *numbers, weekdays = fields
+        from_monday = {(day - 1) % 7 for day in weekdays}
         self._trigger = CronTrigger(
-            minute=minute, hour=hour, day=day, month=month, day_of_week=weekday, timezone=UTC
+            timezone=UTC,
+            **{
+                name: "*" if len(values) == size else ",".join(map(str, sorted(values)))
+                for (name, size), values in zip(
+                    _CALENDAR_FIELD_SIZES.items(), (*numbers, from_monday), strict=True
+                )
+            },
         )
 
     def next_wall_time(self, at: datetime) -> datetime | None:
@@ -429,47 +438,27 @@ def _parse_calendars(schedule: str) -> tuple[_CronCalendar, ...]:
     """Return the calendars of a schedule. If both a day of the month and a weekday are given,
     either matches, as in crontab(5).
     """
-    minute, hour, day, month, weekday = schedule.split()
-    # APScheduler ignores the end of `jan-dec/2` and of `feb-6`.
-    month = ",".join(map(str, sorted(expand_schedule(schedule)[3])))
-    if day.startswith("*") or weekday.startswith("*"):
-        return (_CronCalendar(minute, hour, day, month, _expand_weekdays(weekday)),)
-    by_weekday = _CronCalendar(minute, hour, "*", month, _expand_weekdays(weekday))
-    if not has_possible_date(day, month):
-        return (
-            by_weekday,
-        )  # a date that never occurs would make each lookup scan all future years
-    return (_CronCalendar(minute, hour, day, month, "*"), by_weekday)
-
-
-def _expand_weekdays(field: str) -> str:
-    """Expand a cron weekday field to names, because APScheduler counts from Monday and has no
-    ranges that start on Sunday.
-    """
-    if field == "*":
-        return field
-    days: set[int] = set()
-    for term in field.split(","):
-        span, _, step = term.partition("/")
-        first, _, last = ("0-6" if span == "*" else span).partition("-")
-        begin, end = _parse_weekday(first), _parse_weekday(last or ("6" if step else first))
-        end += 7 * (end < begin)
-        days.update(day % 7 for day in range(begin, end + 1, int(step or 1)))
-    return ",".join(_WEEKDAY_NAMES[day] for day in sorted(days))
-
-
-def _parse_weekday(text: str) -> int:
-    return _WEEKDAY_NAMES.index(text) if text in _WEEKDAY_NAMES else int(text)
+    _, hour, day, _, weekday = schedule.split()
+    minutes, hours, days, months, weekdays = expand_schedule(schedule)
+    dates = (
+        [(days, weekdays)]
+        if day.startswith("*") or weekday.startswith("*")
+        else [(days, frozenset(range(7))), (frozenset(range(1, 32)), weekdays)]
+    )
+    return tuple(
+        _CronCalendar((minutes, hours, of_month, months, of_week), is_hourly=hour.startswith("*"))
+        for of_month, of_week in dates
+        if has_possible_date(of_month, months)  # otherwise each lookup scans all future years
+    )
 
 
 @cache
 def load_time_zone(name: str) -> ZoneInfo:
     """Load a time zone from the `tzdata` package, which is the same on all nodes, or from the
-    system if it is missing.
+    system if the package lacks it.
     """
     try:
-        path = resources.files("tzdata").joinpath("zoneinfo", *name.split("/"))
-    except ModuleNotFoundError:
+        with resources.files("tzdata").joinpath("zoneinfo", *name.split("/")).open("rb") as file:
+            return ZoneInfo.from_file(file, key=name)
+    except (ModuleNotFoundError, FileNotFoundError):
         return ZoneInfo(name)
-    with path.open("rb") as file:
-        return ZoneInfo.from_file(file, key=name)

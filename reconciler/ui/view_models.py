@@ -102,7 +102,7 @@ def services_waiting_for_volume(state: ClusterSnapshot) -> dict[str, str]:
 
 
 class RouteView(msgspec.Struct, frozen=True):
-    """A route. `fault` is "down" or "failing requests" if its service is."""
+    """A route. `fault` is "down" or "failing requests" if its service is, or "closed"."""
 
     row: RouteRow
     fault: str
@@ -121,7 +121,10 @@ def build_route_views(state: ClusterSnapshot) -> list[RouteView]:
         **{row.subject: "failing requests" for row in state.alarms if row.kind == AlarmKind.ERRORS},
         **{service.name: "down" for service in state.services if not service.replicas.healthy},
     }
-    return [RouteView(route, faults.get(route.service, "")) for route in state.routes]
+    return [
+        RouteView(route, "closed" if route.closed else faults.get(route.service, ""))
+        for route in state.routes
+    ]
 
 
 def build_host_views(state: ClusterSnapshot) -> list[HostView]:

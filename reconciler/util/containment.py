@@ -58,10 +58,11 @@ class _FailureSeries(msgspec.Struct):
     count: int = 0
     longest_interval_s: float = 0.0
     is_lasting: bool = False
+    is_retried: bool = True
 
     def has_ended(self, now_s: float) -> bool:
         quiet_s = 3 * self.longest_interval_s if self.count > 1 else MAX_QUIET_S
-        return now_s - self.last_s > min(max(quiet_s, MIN_QUIET_S), MAX_QUIET_S)
+        return self.is_retried and now_s - self.last_s > min(max(quiet_s, MIN_QUIET_S), MAX_QUIET_S)
 
 
 class FailureTracker:
@@ -80,7 +81,9 @@ class FailureTracker:
         finally:
             _scope.reset(token)
 
-    def record(self, activity: str, kind: str, name: str, error: Exception) -> None:
+    def record(
+        self, activity: str, kind: str, name: str, error: Exception, is_retried: bool = True
+    ) -> None:
         now_s, key, error = self._clock.monotonic(), (activity, kind, name), _first_error(error)
         series = self._series.get(key)
         if series is None or series.has_ended(now_s):
@@ -88,7 +91,9 @@ class FailureTracker:
             if len(self._series) >= MAX_TRACKED_FAILURES:
                 return
             failure = ContainedFailure(*key, "", self._clock.wall_ms())
-            series = self._series[key] = _FailureSeries(failure, now_s, now_s)
+            series = self._series[key] = _FailureSeries(
+                failure, now_s, now_s, is_lasting=not is_retried, is_retried=is_retried
+            )
         series.failure = series.failure._replace(reason=describe_error(error))
         series.longest_interval_s = max(series.longest_interval_s, now_s - series.last_s)
         series.count, series.last_s = series.count + 1, now_s
@@ -121,15 +126,16 @@ _scope: ContextVar[tuple[FailureTracker, str] | None] = ContextVar("failure_scop
 
 class contain:
     """Run a block for one item, such as `contain("volume", name)`, and record its exception as that
-    item's failure instead of raising it. The item's next success ends the failure.
+    item's failure instead of raising it. The item's next success ends the failure. If the block
+    runs only when the item changes or is removed, pass `is_retried=False`: nothing else ends it.
 
     Outside `FailureTracker.track` nothing would report the exception, so it is raised.
     """
 
-    __slots__ = ("_kind", "_name", "has_failed")
+    __slots__ = ("_is_retried", "_kind", "_name", "has_failed")
 
-    def __init__(self, kind: str, name: str) -> None:
-        self._kind, self._name, self.has_failed = kind, name, False
+    def __init__(self, kind: str, name: str, *, is_retried: bool = True) -> None:
+        self._kind, self._name, self._is_retried, self.has_failed = kind, name, is_retried, False
 
     def __enter__(self) -> contain:
         return self
@@ -144,7 +150,7 @@ class contain:
             tracker.clear(activity, self._kind, self._name)
         elif isinstance(error, Exception):
             self.has_failed = True
-            tracker.record(activity, self._kind, self._name, error)
+            tracker.record(activity, self._kind, self._name, error, self._is_retried)
             _log_failure(activity, f"{self._kind} {self._name}".strip(), error)
         return self.has_failed
 

@@ -71,6 +71,7 @@ class NodeHealthView(msgspec.Struct, frozen=True):
             clock_skew_ms=agents.clock_skew_ms(agent) if agents else 0,
             advisories=agent.heartbeat.advisories,
             log_exports=agent.heartbeat.log_exports,
+            closed_routes=agent.heartbeat.closed_routes,
             edge_error=agent.heartbeat.edge_error
             or ("" if agent.edge_index else "it has not loaded any configuration yet"),
             volume_sizes=dict(agent.heartbeat.space.used) if agent.heartbeat.space else {},

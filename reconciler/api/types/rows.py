@@ -263,7 +263,8 @@ class RouteRow(msgspec.Struct, frozen=True, kw_only=True):
     not be issued or renewed.
 
     `redirect` is the target of a redirect, `maintenance` is true if a maintenance page is served,
-    and `split` maps other services to their percentage of the traffic."""
+    and `split` maps other services to their percentage of the traffic. `closed` says why the route
+    answers 503 instead, if a node's edge proxy has rejected its settings."""
 
     host: str
     path: str
@@ -277,6 +278,7 @@ class RouteRow(msgspec.Struct, frozen=True, kw_only=True):
     redirect: str | UnsetType = UNSET
     maintenance: bool | UnsetType = UNSET
     split: dict[str, int] | UnsetType = UNSET
+    closed: str | UnsetType = UNSET
 
 
 class PublishedPortRow(msgspec.Struct, frozen=True, kw_only=True):

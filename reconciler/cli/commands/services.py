@@ -202,6 +202,8 @@ def _describe_diverted_traffic(route: RouteRow) -> str:
     """Describe where a route sends requests other than to its service, or return "" if it sends
     none elsewhere.
     """
+    if route.closed:
+        return "closed with 503: see mill alarms"
     if route.redirect:
         return f"redirected to {route.redirect}"
     if route.maintenance:

@@ -49,6 +49,11 @@ HEADER_SCAN_MODULE = Path(__file__).with_name(f"header_scan.{os.uname().machine}
 MAX_CONNECTIONS = 50_000
 """The limit on one Envoy's downstream connections, each of which uses about 50 KB."""
 
+RUNTIME_CONFIG = {
+    "layers": [{"name": "mill", "static_layer": {"re2.max_program_size.error_level": 100_000}}]
+}
+"""Envoy's default of 100 instructions for a regular expression allows a path of 80 characters."""
+
 START_TIMEOUT_S = 10.0
 STOP_TIMEOUT_S = 5.0
 ADMIN_TIMEOUT_S = 3.0
@@ -437,6 +442,7 @@ def build_bootstrap_config(node: str) -> dict[str, Any]:
         "header_scan": _module_digest(HEADER_SCAN_MODULE),
     }
     return {
+        "layered_runtime": RUNTIME_CONFIG,
         "stats_flush_on_admin": True,  # there is no sink, and a flush visits every statistic
         # Every request sets these. To look up a header that is not inline, Envoy first builds an
         # index of all headers, which costs 3 % of the request.

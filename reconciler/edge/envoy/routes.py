@@ -199,6 +199,9 @@ def build_virtual_host(
         message.routes.append(_UNFILTERED_HOOKS_ROUTE)
     _add_route_metadata(message, host)
     for path in host.paths:
+        if path.is_closed:
+            message.routes.append(_build_closed_route(path.path))
+            continue
         if path.to_https and https_port:
             route = message.routes.add()
             route.CopyFrom(_HTTPS_REDIRECT_TEMPLATE)
@@ -251,6 +254,23 @@ def build_route_configuration(hosts: Iterable[bytes], *, has_catch_all: bool) ->
     )
 
 
+def parse_route_configuration(hosts: Iterable[bytes]) -> Any:
+    """Join serialized virtual hosts into a RouteConfiguration message."""
+    return route_pb2.RouteConfiguration.FromString(
+        build_route_configuration(hosts, has_catch_all=True)
+    )
+
+
+def _build_closed_route(path: str) -> Any:
+    """Build a route that answers 503 for at least every path that an access rule would cover.
+
+    It uses no regular expression, which may be what Envoy rejected.
+    """
+    route = build_maintenance_route("Service Unavailable\n")
+    route.match.prefix, route.match.case_sensitive.value = path, False
+    return route
+
+
 def _acme_challenge_route(response: AcmeChallengeResponse) -> Any:
     """Build the route for an ACME challenge.
 
@@ -268,8 +288,8 @@ def _add_route_metadata(message: Any, host: HostRoutes) -> None:
     routes = [
         {
             "path": path.path,
-            "guarded": is_route_access_restricted(path),
-            "filters": bool(build_per_route_filter_configs(path)),
+            "guarded": path.is_closed or is_route_access_restricted(path),
+            "filters": path.is_closed or bool(build_per_route_filter_configs(path)),
         }
         for path in host.paths
     ]

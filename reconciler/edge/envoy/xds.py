@@ -31,6 +31,7 @@ import structlog
 from envoy.service.discovery.v3 import discovery_pb2
 
 from reconciler.errors import Conflict
+from reconciler.util.asyncio_helpers import completes_within
 
 log = structlog.get_logger()
 
@@ -154,10 +155,17 @@ class DeltaXdsStream:
                 **desired,
                 kind: {name: packed.fallback or packed for name, packed in desired[kind].items()},
             }
+        # Envoy would acknowledge a secret that it has rejected before, but not serve it.
+        has_same_secrets = all(
+            desired.get(SDS, {}).get(name) == self._desired.get(SDS, {}).get(name)
+            for kind, name in self._rejected
+            if kind == SDS
+        )
         self._desired = desired
-        for kind, name in self._rejected:
-            self._subscriptions[kind].set_version(name, None)
-        self._rejected.clear()
+        for kind, name in list(self._rejected):
+            if kind != SDS or not has_same_secrets:
+                self._subscriptions[kind].set_version(name, None)
+                del self._rejected[kind, name]
         for subscription in self._subscriptions.values():
             subscription.stale = None
 
@@ -165,6 +173,11 @@ class DeltaXdsStream:
     def rejection_messages(self) -> tuple[str, ...]:
         """Envoy's error messages for rejected resources, sorted and without duplicates."""
         return tuple(sorted(set(self._rejected.values())))
+
+    @property
+    def rejected_kinds(self) -> frozenset[str]:
+        """The type URLs of the rejected resources."""
+        return frozenset(kind for kind, _ in self._rejected)
 
     @property
     def are_all_updates_acknowledged(self) -> bool:
@@ -415,6 +428,7 @@ class XdsPublishResult(msgspec.Struct, frozen=True):
     acked: bool
     nacks: tuple[str, ...] = ()
     connected: bool = True
+    rejected_kinds: frozenset[str] = frozenset()
 
     @property
     def error(self) -> str:
@@ -513,24 +527,17 @@ class AdsServer:
             if self._stream is not None:
                 self._stream.set_desired_resources(resources)
                 self._flush_responses(self._stream)
-        try:
-            async with asyncio.timeout(timeout_s):
-                stream = await self._wait_until_settled()
-        except TimeoutError:
-            nacks = self._stream.rejection_messages if self._stream else ()
-            return XdsPublishResult(
-                index, acked=False, nacks=nacks, connected=self.is_envoy_connected
-            )
+        is_settled = await completes_within(timeout_s, self._wait_until_settled())
+        if (stream := self._stream) is None:
+            return XdsPublishResult(index, acked=False, connected=False)
+        nacks = stream.rejection_messages
         return XdsPublishResult(
-            index, acked=not stream.rejection_messages, nacks=stream.rejection_messages
+            index, is_settled and not nacks, nacks, rejected_kinds=stream.rejected_kinds
         )
 
-    async def _wait_until_settled(self) -> DeltaXdsStream:
-        while True:
-            progress = self._progress
-            if self._stream is not None and self._stream.are_all_updates_acknowledged:
-                return self._stream
-            await progress.wait()
+    async def _wait_until_settled(self) -> None:
+        while self._stream is None or not self._stream.are_all_updates_acknowledged:
+            await self._progress.wait()
 
     async def _serve_stream(
         self, requests: AsyncIterator[Any], _context: grpc.aio.ServicerContext[Any, Any]

@@ -302,6 +302,15 @@ class FailureReport(VersionedStruct, frozen=True):
     since_ms: int
 
 
+class ClosedRouteReport(VersionedStruct, frozen=True):
+    """A route that answers 503 on a node, because Envoy has rejected its settings."""
+
+    host: str
+    path: str
+    service: str
+    reason: str
+
+
 class DriftCorrectionReport(VersionedStruct, frozen=True, kw_only=True):
     """A record that an agent corrected drift (a deviation from the desired state), usually in a
     container.
@@ -400,6 +409,7 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     `cdi_devices`: the CDI names of its devices, such as GPUs.
     `ipv6_addresses`: the IPv6 addresses of its ingress.
     `failures`: its loops, and items of loops, that are failing.
+    `closed_routes`: the routes that its Envoy has rejected.
     """
 
     at_ms: int
@@ -421,6 +431,7 @@ class Heartbeat(VersionedStruct, frozen=True, tag="beat", kw_only=True):
     log_exports: tuple[LogExportReport, ...] = added_in_format(1, ())
     ipv6_addresses: tuple[str, ...] = added_in_format(1, ())
     failures: tuple[FailureReport, ...] = added_in_format(1, ())
+    closed_routes: tuple[ClosedRouteReport, ...] = added_in_format(1, ())
 
 
 class NodeInventory(VersionedStruct, frozen=True, tag="inventory", kw_only=True):

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from reconciler.api.server import responses
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.types.rows import PublishedPortRow, RouteRow
+from reconciler.edge.envoy.path_matching import normalize_route_path
 from reconciler.executor.leader.certificates.acme_configuration import ca_display_name
 from reconciler.executor.leader.certificates.renewal_loop import format_last_order_error
 from reconciler.fsm.state import State
@@ -25,7 +27,18 @@ def live_route_rows(
 ) -> tuple[RouteRow, ...]:
     """Return the routes of all live services, or of one, with this node's ingress address."""
     sites = backend.certificates.list_certificates_with_hosts(state) if backend.certificates else ()
-    return build_route_rows(state, backend.ingress, service, sites, backend.https_port)
+    rows = build_route_rows(state, backend.ingress, service, sites, backend.https_port)
+    closed = {
+        (route.host, route.path): route.reason
+        for node in state.nodes
+        for route in backend.health.agent_reported_health(node).closed_routes
+    }
+    if not closed:
+        return rows
+    return tuple(
+        replace(row, closed=closed.get((row.host, normalize_route_path(row.path)), UNSET))
+        for row in rows
+    )
 
 
 def build_route_rows(

@@ -242,6 +242,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
                             "alarms",
                         )
                     )
+                await self._warn_about_closed_routes()
                 confirm_routes = c.ConfirmDeployRoutes(self.ctx.deploy_id)
                 if self._only_creates_services():
                     await self.ctx.try_propose_commands(confirm_routes, finish)
@@ -263,6 +264,18 @@ class DeployPipeline(msgspec.Struct, frozen=True):
                 if text not in deploy.warnings  # a previous leader has recorded it
             )
         )
+
+    async def _warn_about_closed_routes(self) -> None:
+        services = {change.service for change in self.ctx.current_deploy_record.changes}
+        warnings = {
+            f"route {route.host}{route.path} answers 503, because Envoy cannot apply its "
+            f"settings: {route.reason}"
+            for agent in self.ctx.agents.agents_serving_traffic()
+            for route in agent.heartbeat.closed_routes
+            if route.service in services
+        }
+        for text in sorted(warnings):
+            await self.ctx.try_propose_command(c.WarnDeploy(self.ctx.deploy_id, text))
 
     def _only_creates_services(self) -> bool:
         """Return True if the deploy has no tasks to run and no old allocations to stop."""
