@@ -145,7 +145,13 @@ from reconciler.raft.async_replica import RaftReplica
 from reconciler.raft.settings_and_members import RaftMember, RaftSettings
 from reconciler.ui.app import WebUiApp
 from reconciler.util.clock import RealClock
-from reconciler.util.containment import FailureTracker, SupervisedLoop, describe_error, supervise
+from reconciler.util.containment import (
+    FailureTracker,
+    SupervisedLoop,
+    contain,
+    describe_error,
+    supervise,
+)
 
 log = structlog.get_logger()
 
@@ -649,6 +655,21 @@ class NodeServer:
         if self.agent is not None:
             self.agent.send_heartbeat()
 
+    def _build_contained_heartbeat(self) -> Heartbeat:
+        """Build a heartbeat, or else a bare one: without any, the node would count as down."""
+        with self.failures.track("heartbeat"), contain("", ""):
+            return self._build_heartbeat()
+        return Heartbeat(
+            at_ms=self.clock.wall_ms(),
+            edge_index=self.edge.served_log_index if self.edge else 0,
+            log_error=self.replica.disk_failure_reason,
+            runtime_error=self.containerd_supervisor.error,
+            cdi_devices=node.cdi_devices
+            if (node := self.ledger.state.nodes.get(self.config.name))
+            else (),
+            failures=self._list_failure_reports(),
+        )
+
     def _build_heartbeat(self) -> Heartbeat:
         edge = self.edge
         closed_routes = edge.list_closed_routes()[:MAX_REPORTED_FAILURES] if edge else []
@@ -760,7 +781,7 @@ class NodeServer:
             self.config.name,
             supervisor,
             runtime,
-            self._build_heartbeat,
+            self._build_contained_heartbeat,
             lambda: self.replica.term,
             nodes=lambda: self.ledger.state.nodes,
             term_store=LeaderTermStore(self.data / "agent.term"),

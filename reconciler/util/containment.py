@@ -171,6 +171,14 @@ def call_contained(kind: str, name: str, build: Callable[[], T], fallback: T) ->
     return fallback
 
 
+def list_contained(kind: str, name: str, produce: Callable[[], Iterable[T]]) -> list[T]:
+    """Return the values that `produce` yields before it fails, if it does."""
+    results: list[T] = []
+    with contain(kind, name):
+        results.extend(produce())
+    return results
+
+
 async def await_contained(kind: str, name: str, work: Awaitable[object]) -> None:
     """Await the work on one item, as one of several that run concurrently."""
     with contain(kind, name):

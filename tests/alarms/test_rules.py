@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 
+import pytest
 from msgspec.structs import replace
 
 from reconciler.alarms.alarm import Alarm, group_by_root_cause
 from reconciler.alarms.inputs import AlarmEvaluationInputs, ReportedNodeHealth
 from reconciler.alarms.machine_rules import CLOCK_SKEW_THRESHOLD_MS, MAX_DISK_RESERVE_BYTES
-from reconciler.alarms.rules import evaluate_alarms
+from reconciler.alarms.rules import RULES, evaluate_alarms
 from reconciler.executor.rpc.messages import MachineFault, MachineUsage
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, Source
@@ -312,3 +313,30 @@ def test_every_alarm_kind_is_documented() -> None:
         for kind in re.findall(r"AlarmKind\.([A-Z_]+)", file.read_text())
     }
     assert kinds_in_code == {kind.name for kind in AlarmKind}, "each kind needs a rule"
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_rule_that_fails_is_named_and_the_other_rules_are_evaluated(
+    rule: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_three_node_cluster()
+    cluster.deploy(make_service("web"))
+    crash_allocation(cluster, next(iter(cluster.state.allocations)), "exited with code 1")
+    monkeypatch.setitem(RULES, rule, lambda _: [1 / 0])
+    expected = {f"internal:alarm-rule-{rule.replace(' ', '-')}"}
+    assert active_alarms(cluster).keys() == expected | ({"service:web"} - {f"{rule[:-1]}:web"})
+
+
+def test_stored_value_that_breaks_a_rule_fails_only_its_own_item() -> None:
+    cluster = make_three_node_cluster()
+    cluster.deploy(make_service("bad"), make_service("good"))
+    for alloc in list(cluster.state.allocations):
+        crash_allocation(cluster, alloc, "exited with code 1")
+    specs = {
+        key: replace(spec, replicas=None) if spec.name == "bad" else spec
+        for key, spec in cluster.state.specs.items()
+    }
+    state = replace(cluster.state, specs=specs)
+    alarms = {a.id: a for a in evaluate_alarms(state, AlarmEvaluationInputs(), state.time_ms)}
+    assert alarms.keys() == {"internal:bad:service", "service:good"}
+    assert "TypeError" in alarms["internal:bad:service"].what

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import httpx
+import pytest
 from cryptography import x509
 
 from reconciler.api.server.views.routes import build_listen_port_rows, build_route_rows
@@ -335,3 +336,23 @@ async def test_removing_a_service_starts_a_deploy(
     (request,) = cluster.nodes[0].deploys.service_requests
     assert request[:2] == ("remove", ("api", "web"))
     assert (await api.delete("/v1/services/nosuch")).status_code == 404
+
+
+async def test_row_that_cannot_be_built_is_left_out_and_named_by_an_alarm(
+    cluster: ApiTestCluster, api: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await complete_deploy(cluster)
+
+    def fail(*_: object) -> None:
+        raise ZeroDivisionError
+
+    paths = ("/v1/status", "/v1/services", "/v1/metrics")
+    with monkeypatch.context() as patch:
+        patch.setattr("reconciler.api.server.views.services.build_allocation_row", fail)
+        assert [(await api.get(path)).status_code for path in paths] == [200] * 3
+        status = (await api.get("/v1/status")).json()
+    assert (status["services"], len(status["nodes"])) == ([], len(cluster.nodes))
+    assert any("mill cannot process service web" in text for text in status["warnings"])
+    for path in paths:
+        await api.get(path)
+    assert "internal" not in (await api.get("/v1/alarms")).text

@@ -37,7 +37,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.plan.placement_constraints import misplaced_service_warnings
 from reconciler.plan.unprotected_volumes import find_unprotected_volumes, same_disk_backup_warnings
-from reconciler.util.containment import call_contained, map_contained
+from reconciler.util.containment import list_contained, map_contained
 
 
 async def show_status(ctx: RequestContext, call: calls.ShowStatus) -> ClusterStatusResponse:
@@ -98,18 +98,14 @@ def _build_status(
         beside=tuple(deploys[1:]),
         warnings=(
             *format_alarm_lines(active_alarms),
-            *call_contained(
-                "section", "placement", lambda: tuple(misplaced_service_warnings(state)), ()
-            ),
-            *call_contained(
-                "section", "backups", lambda: tuple(same_disk_backup_warnings(state)), ()
-            ),
+            *list_contained("section", "placement", lambda: misplaced_service_warnings(state)),
+            *list_contained("section", "store", lambda: same_disk_backup_warnings(state)),
         ),
         encryption=build_node_encryption_status(state),
         unprotected_volumes=tuple(
             UnprotectedVolumeRow(volume.name, volume.hint, volume.has_alarm)
-            for volume in call_contained(
-                "section", "backups", lambda: tuple(find_unprotected_volumes(state)), ()
+            for volume in list_contained(
+                "section", "backups", lambda: find_unprotected_volumes(state)
             )
         )
         or UNSET,

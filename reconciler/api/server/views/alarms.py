@@ -19,7 +19,7 @@ from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.views.changes import build_change_row
 from reconciler.api.types.alarms import AlarmRow
 from reconciler.fsm.state import State
-from reconciler.util.containment import call_contained
+from reconciler.util.containment import list_contained
 
 
 def nodes_run_on_separate_machines(state: State) -> bool:
@@ -59,13 +59,13 @@ def format_alarm_lines(active_alarms: Iterable[Alarm]) -> tuple[str, ...]:
 def build_alarm_rows(active_alarms: tuple[Alarm, ...], ctx: RequestContext) -> tuple[AlarmRow, ...]:
     """Build the alarms' rows. If the ranking or the last changes fail, the rows lack only those."""
     state = ctx.local_cluster_state
-    groups = call_contained(
-        "section", "impacts", lambda: rank_alarm_groups(state, active_alarms), []
-    )
+    groups = list_contained("section", "impacts", lambda: rank_alarm_groups(state, active_alarms))
     alarms = [alarm for _, group in groups for alarm in group] or list(active_alarms)
     impacts = {group[0].id: impact for impact, group in groups}
-    changes = call_contained(
-        "section", "changes", lambda: find_last_change_before_each_alarm(state, alarms), {}
+    changes = dict(
+        list_contained(
+            "section", "changes", lambda: find_last_change_before_each_alarm(state, alarms).items()
+        )
     )
     rows = (
         AlarmRow(
