@@ -9,6 +9,7 @@ import pytest
 
 from tests.end_to_end.conftest import EndToEndCluster, eventually, eventually_ignoring_errors
 from tests.end_to_end.seed import MANIFEST_WITHOUT_SECRET, responding_allocs
+from tests.failures.rows import covers
 from tests.support.fault_points import sample_points
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
@@ -21,6 +22,7 @@ async def _healthy_allocs(cluster: EndToEndCluster, via_node: str) -> dict[str, 
     return {a.id: a.node for s in services for a in s.allocations if a.status == "healthy"}
 
 
+@covers("an agent crashes")
 async def test_containers_survive_killed_node_process_and_are_adopted_on_restart(
     cluster: EndToEndCluster,
 ) -> None:

@@ -18,6 +18,7 @@ from reconciler.api.types.rows import NodeList
 from reconciler.errors import MillError
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.end_to_end.seed import MANIFEST_WITHOUT_SECRET, responding_allocs
+from tests.failures.rows import covers
 from tests.raft.test_full_disk import fill_disk
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
@@ -62,6 +63,7 @@ async def _power_off(cluster: EndToEndCluster, node: str) -> None:
     )
 
 
+@covers("a disk is full")
 async def test_node_with_full_log_disk_keeps_serving_and_recovers(cluster: EndToEndCluster) -> None:
     await cluster.deploy(MANIFEST_WITHOUT_SECRET)
     leader = (await cluster.status("node-1")).leader

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.conftest import EndToEndCluster
+from tests.failures.rows import covers
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
 
@@ -35,6 +36,7 @@ def find_singleton_pids() -> list[int]:
     return pids
 
 
+@covers("one node is cut off from the others")
 async def test_singleton_never_runs_twice_when_its_node_process_dies(
     cluster: EndToEndCluster,
 ) -> None:

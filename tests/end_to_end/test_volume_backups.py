@@ -18,6 +18,7 @@ from tests.docs.pages import find_fenced_blocks
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.end_to_end.seed import curl
 from tests.end_to_end.test_pushed_images import push_with_skopeo
+from tests.failures.rows import covers
 from tests.images.build import LayerFile, build_image, build_layer, push_image, server_image
 
 pytestmark = pytest.mark.containers
@@ -113,6 +114,7 @@ async def run_documented_recovery(
     return output
 
 
+@covers("all machines are lost")
 async def test_services_and_data_are_restored_from_only_store_and_password(
     tmp_path: Path, registry: str
 ) -> None:

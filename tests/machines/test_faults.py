@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.seed import SMALL_MANIFEST, THREE_REPLICA_MANIFEST
+from tests.failures.rows import covers
 from tests.machines.cluster import LabCluster
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(400)]
@@ -19,6 +20,7 @@ WRITE_LOOP_SCRIPT = (
 )
 
 
+@covers("one node is cut off from the others")
 def test_isolated_leader_rejects_writes_while_majority_continues(machines: LabCluster) -> None:
     machines.deploy_successfully(1, THREE_REPLICA_MANIFEST)
     old = machines.leader()

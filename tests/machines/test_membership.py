@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.seed import MANIFEST_WITHOUT_SECRET, SMALL_MANIFEST
+from tests.failures.rows import covers
 from tests.machines.cluster import LabCluster
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(500)]
@@ -69,6 +70,7 @@ def _assert_node_left_no_trace(tag: str, machines: LabCluster, number: int) -> N
     ]
 
 
+@covers("most voters are down or cut off")
 def test_surviving_node_recovers_cluster_after_quorum_loss(machines: LabCluster) -> None:
     machines.deploy_successfully(1, SMALL_MANIFEST)
     machines.mill(1, "secret", "set", "kept", "value")

@@ -78,6 +78,7 @@ def build_parts() -> dict[str, Sequence[Command]]:
         "long-tests": [[*_pytest("", *_find_tests("test_*.py", r"mark\.soak")), "-m", "soak"]],
         "rehearsals": [_pytest("MILL_REHEARSALS=20", "tests/end_to_end/test_rehearsals.py")],
         "fault-points": [_pytest("MILL_EVERY_POINT=1", "tests/sim", *sampled)],
+        "failures": [_pytest("", *_find_tests("scenarios_*.py"))],
         "floods": [_pytest("MILL_FLOOD=10000", "tests/pki/test_floods.py")],
         "postgres-upgrade": [_pytest("", "tests/proof/postgres_upgrade.py")],
         "service-names": [_pytest("", "tests/proof/service_names.py")],

@@ -13,6 +13,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from tests.failures.rows import covers
 from tests.images.build import publish_demo_images, push_image, shell_image
 from tests.images.registry import local_registry
 from tests.vm.boxes import SystemdBox, box_skip_reason, create_boxes
@@ -85,6 +86,7 @@ def _join(machines: list[SystemdBox]) -> None:
     assert {row["node"] for row in list_allocations(first)} == set(node_statuses(first))
 
 
+@covers("a node reboots")
 def _reboot_under_load(machines: list[SystemdBox]) -> None:
     """Check that allocations move off a machine before it reboots, so that no request fails."""
     first, second, _ = machines

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.failures.rows import covers
 from tests.machines.cluster import create_demo_registry
 from tests.vm.boxes import SystemdBox, box_skip_reason, create_boxes
 from tests.vm.mill import count_healthy, deploy, init_interactively, serve_images
@@ -36,6 +37,7 @@ def box(tmp_path: Path) -> Iterator[SystemdBox]:
         yield machine
 
 
+@covers("an agent crashes", "a node reboots")
 def test_unit_keeps_containers_across_restart_and_stops_them_in_order_on_reboot(
     box: SystemdBox,
 ) -> None:

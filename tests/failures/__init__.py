@@ -1,0 +1,1 @@
+"""Scenarios on real nodes for the rows of docs/troubleshooting/failures.md."""
