@@ -120,9 +120,11 @@ def _place_on_running_containers(state: State, changes: list[ServiceChange]) -> 
     """Plan the placement of these services again, keeping their running containers instead of
     replacing them.
     """
-    # Routes were checked for the deploy as a whole, which may move them between its services.
+    # Routes and aliases were checked for the whole deploy, which may move them between services.
     desired_services = [
-        DesiredService(replace(state.specs[change.spec_hash], routes=(), listens=()), change.digest)
+        DesiredService(
+            replace(state.specs[change.spec_hash], routes=(), listens=(), aliases=()), change.digest
+        )
         for change in changes
     ]
     try:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from itertools import product
 
 import pytest
 from msgspec.structs import replace
 
 from reconciler.edge.dns.zone_builder import build_dns_zone
 from reconciler.edge.dns.zone_resolver import zone_with_preview_aliases
+from reconciler.errors import Conflict
 from reconciler.executor.leader.admission.change_requests import RemovalRequest
 from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.requests import DeployRequest
@@ -154,6 +156,82 @@ async def test_change_of_project_is_refused_with_steps_that_keep_the_data(
     assert state.services.keys().isdisjoint(old.services)
     assert [v.folder for v in state.volumes.values()] == [v.folder for v in old.volumes.values()]
     assert state.secrets == old.secrets
+
+
+def make_named_stack(project: str, service: str, host: str, prefix: str = "") -> str:
+    text = DB.replace('"db"', f'"{service}"').replace('"data"', f'"{prefix}data"')
+    text = text.replace("password", f"{prefix}password")
+    return project + text.replace("  port = 80\n", f"  port = 80\n{host}\n")
+
+
+@pytest.mark.parametrize(
+    ("how", "host"),
+    [
+        *((how, "") for how in ("by hand", "after a delete", "by commit", "by a new source")),
+        ("after a delete", 'route "photos.test" { }'),
+    ],
+)
+@pytest.mark.parametrize(
+    ("before", "after"), [("", ""), (PHOTOS, PHOTOS), ("", WIKI), (PHOTOS, WIKI), (PHOTOS, "")]
+)
+async def test_no_combination_of_new_names_loses_data_or_password_unannounced(
+    harness: AdmissionHarness, how: str, host: str, before: str, after: str
+) -> None:
+    source = "" if how in ("by hand", "after a delete") else "a"
+    for name in "ab":
+        harness.cluster.submit(c.PutSource(Source(name=name, url=f"/srv/{name}")))
+    await deploy(harness, make_named_stack(before, "db", host), source=source)
+    if how == "after a delete":
+        await delete(harness, *harness.cluster.state.services)
+    if how == "by a new source":
+        harness.cluster.submit(c.RemoveSource("a", release=True))
+        source = "b"
+    old = harness.cluster.state
+    (volume,), (secret,) = old.volumes, old.secrets
+    # A source's record has no path. `prefix` renames the volume and the secret too.
+    paths = list(product(("photos", "gallery"), ("app", "stack")))[: 1 if source else 4]
+    cases = [
+        *product(paths, ("db", "store"), [""], (False, True)),
+        (paths[0], "store", "new-", True),
+        (paths[-1], "db", "new-", False),
+    ]
+    for (directory, file), service, prefix, keeps_volume in cases:
+        text = make_named_stack(after, service, host, prefix)
+        if keeps_volume:
+            text = text.replace(f'"{prefix}data"', f'"{volume}"')
+            text = (f'global_volumes = ["{volume}"]\n' if after else "") + text
+        harness.cluster.state = old
+        try:
+            output = str(
+                (await deploy(harness, text, f"{directory}/{file}.mill", source)).start.warnings
+            )
+        except (InvalidManifestError, Conflict):
+            continue
+        case = directory, file, service, prefix, keeps_volume, output
+        new = harness.cluster.state
+        assert len(new.volumes) == 1 or f"stays in volume {volume}" in output, case
+        assert len(new.secrets) == 1 or f"that of secret {secret}," in output, case
+
+
+@pytest.mark.parametrize("source", ["", "photos"])
+async def test_refusal_names_volume_and_secret_of_a_stack_with_only_new_names(
+    harness: AdmissionHarness, source: str
+) -> None:
+    harness.cluster.submit(c.PutSource(Source(name="photos", url="/srv/a")))
+    route = 'route "photos.test" { }'
+    await deploy(harness, make_named_stack(PHOTOS, "db", route), source=source)
+    text = make_named_stack(WIKI, "store", route)
+    steps = await refusal(harness, text, path="wiki/stack.mill", source=source)
+    assert "without the data in volume data-photos" in steps
+    assert "without the value of secret password-photos" in steps
+    assert source or "mill delete db-photos" in steps
+
+
+async def test_same_images_start_under_another_path_of_a_host(harness: AdmissionHarness) -> None:
+    await deploy(harness, make_named_stack(PHOTOS, "db", 'route "a.test" { path = "/photos" }'))
+    text = make_named_stack(WIKI, "db", 'route "a.test" { path = "/wiki" }')
+    await deploy(harness, text, "wiki/app.mill")
+    assert not (await deploy(harness, text, "wiki/app.mill")).start.warnings
 
 
 async def test_project_line_is_refused_from_another_checkout_and_without_a_record(

@@ -83,18 +83,40 @@ class _ProjectChecker:
             and other.project not in ("", self._project.name)
             and self._project.name in self._request.variables.values()
         )
-        return (
-            other.environment == self._stack.environment
-            and not is_other_instance
-            and not is_different_stack(self._stack, other)
+        return other.environment == self._stack.environment and (
+            not (is_other_instance or is_different_stack(self._stack, other))
+            or self._keeps_volume_of(other)
+            or self._takes_routes_of(other)
         )
+
+    def _keeps_volume_of(self, other: StackRecord) -> bool:
+        return any(
+            volume.name in other.volumes and not volume.shared
+            for spec in self._reading.specs_in_source_order()
+            for volume in persistent_volumes(spec)
+        )
+
+    def _takes_routes_of(self, other: StackRecord) -> bool:
+        """Return True if the same images are to serve a stack's host in its place, and not beside
+        it under another path.
+        """
+        hosts = {*self._stack.hosts} & {*other.hosts}
+        if not hosts or {*dict(self._stack.images).values()} != {*dict(other.images).values()}:
+            return False
+        old, new = (
+            {(route.host, route.path) for spec in specs if spec for route in spec.routes}
+            for specs in (
+                map(self._state.live_spec, other.workloads),
+                self._reading.manifest.services,
+            )
+        )
+        return bool(old & new) or hosts.isdisjoint(host for host, _ in old)
 
     def _find_predecessors(self) -> dict[str, Workload]:
         """Return this stack's workloads in another project that would outlive the deploy."""
-        request, names = self._request, {name for name, _ in self._stack.images}
-        predecessors = {}
+        request, predecessors = self._request, {}
         for other in self._earlier_versions:
-            if other.project == self._project.name or names.isdisjoint(dict(other.images)):
+            if other.project == self._project.name:
                 continue
             for name in filter(self._running.__contains__, other.workloads):
                 spec, owner = self._running[name]
@@ -237,16 +259,11 @@ class _ProjectChecker:
 
         if exists(stored):
             return ""
-        names = {name for name, _ in self._stack.images}
         for other in reversed(self._earlier_versions):
             for project in (other.project, ""):
                 candidate = ProjectSettings(project).secret_name(resource.name)
                 earlier = self._stored_secret(candidate)
-                if (
-                    earlier in other.secrets
-                    and exists(earlier)
-                    and names & dict(other.images).keys()
-                ):
+                if earlier in other.secrets and exists(earlier):
                     return candidate
         return ""
 

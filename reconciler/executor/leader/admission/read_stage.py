@@ -32,6 +32,7 @@ from reconciler.executor.leader.admission.log_exports import (
 )
 from reconciler.executor.leader.admission.manifest_checks import raise_if_problems
 from reconciler.executor.leader.admission.projects import check_project
+from reconciler.executor.leader.admission.renamed_stacks import list_rename_warnings
 from reconciler.executor.leader.admission.rollbacks import (
     read_service_rollback,
     read_source_rollback,
@@ -111,6 +112,7 @@ async def _read_manifest(
     project_warnings = check_project(original, reading, stack, state, request)
     unseal = dependencies.unseal
     secrets = plan_declared_secrets(reading, state, request, unseal, dependencies.sealer)
+    project_warnings += list_rename_warnings(stack, secrets, state, request)
     inputs = describe_release_inputs(reading, state, sent, unseal)
     return DeployIntent(
         request.origin,
