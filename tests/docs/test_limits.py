@@ -51,7 +51,7 @@ PHRASES_BY_PAGE = {
         f"{_POLL_S} s by default",
     ],
     "reference/backups": [
-        f"the last {cluster_backups.MAX_CLUSTER_BACKUPS} are kept",
+        f"is kept, {cluster_backups.MAX_CLUSTER_BACKUPS} in all",
         f"up to {cluster_backup.MAX_PACKS_BYTES >> 20} MiB",
         f"stay for {backup_lineage.OTHER_LINEAGE_RETENTION_MS // _DAY_MS} days",
     ],
