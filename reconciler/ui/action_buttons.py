@@ -236,7 +236,8 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
                     "permanently lost.",
                     f"{join_names(services)} "
                     f"{choose_singular_or_plural(services, 'starts', 'start')} on "
-                    "another node with an empty volume. Restore a backup afterwards.",
+                    "another node with an empty volume. To start with the newest backup instead, "
+                    f"run: mill volume forget --lost --restore {name}",
                 ),
             )
         ]

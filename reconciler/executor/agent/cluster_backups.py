@@ -90,7 +90,8 @@ async def fetch_cluster_backup(
     publish: Callable[[BackupJobReport], None],
 ) -> BackupJobReport:
     """Publish a cluster backup in chunks, and return a report that identifies it."""
-    snapshots = filter_complete_snapshots(await restic.list_snapshots(repository))
+    listed = await restic.list_snapshots(repository, require_all=not request.snapshot)
+    snapshots = filter_complete_snapshots(listed)
     snapshot = select_cluster_backup(snapshots, request.cluster, request.snapshot)
     lineage = get_snapshot_lineage(snapshot)
     siblings = [item for item in snapshots if get_snapshot_lineage(item) == lineage]

@@ -61,7 +61,9 @@ _INCOMPLETE_WARNING = (
 )
 _EXIT_NOT_INSTALLED = 127
 """setpriv's exit code if restic is not installed."""
-_READING_COMMANDS = ("cat", "list", "snapshots", "restore", "dump")
+_READING_COMMANDS = ("cat", "snapshots", "restore", "dump")
+_UNREADABLE_SNAPSHOT_RE = re.compile(r"(could not|failed to) load snapshot|^Ignoring ")
+"""Matches the warning with which restic leaves a snapshot out of a listing, and still succeeds."""
 _NETWORK_FILE_SYSTEM_RE = re.compile(
     r"nfs4?|cifs|smb3|ceph|lustre|afs|gfs2|ocfs2|9p|virtiofs"
     r"|fuse\.(sshfs|rclone|s3fs|gcsfuse|glusterfs|ceph|ceph-fuse|juicefs|mfs|seaweedfs)"
@@ -233,27 +235,29 @@ async def back_up_stream(
     return _parse_summary(stdout)
 
 
-async def list_snapshots(repository: ResticRepository) -> list[ResticSnapshot]:
-    """Return all snapshots, oldest first."""
-    stdout = await _run_read_only(repository, "snapshots", "--json", timeout_s=OPEN_TIMEOUT_S)
-    snapshots = msgspec.json.decode(stdout or b"[]", type=list[ResticSnapshot] | None) or []
-    return sorted(snapshots, key=lambda snapshot: (snapshot.time, snapshot.id))
+async def list_snapshots(
+    repository: ResticRepository, *, require_all: bool = False
+) -> list[ResticSnapshot]:
+    """Return the readable snapshots, oldest first.
 
-
-async def check_snapshots_are_readable(
-    repository: ResticRepository, listed: Iterable[ResticSnapshot]
-) -> None:
-    """Raise BackupStoreError if the repository has a snapshot that is not `listed`.
-
-    restic lists the others, and succeeds, if it cannot read a snapshot.
+    With `require_all`, raise BackupStoreError if one is unreadable, because it may be the newest.
     """
-    stdout = await _run_read_only(repository, "list", "snapshots", timeout_s=OPEN_TIMEOUT_S)
-    if unreadable := set(stdout.decode().split()) - {snapshot.id for snapshot in listed}:
+    warnings: list[str] = []
+    stdout = await _run_read_only(
+        repository, "snapshots", "--json", timeout_s=OPEN_TIMEOUT_S, warnings=warnings
+    )
+    snapshots = msgspec.json.decode(stdout or b"[]", type=list[ResticSnapshot] | None) or []
+    snapshots.sort(key=lambda snapshot: (snapshot.time, snapshot.id))
+    if require_all and (warning := next(filter(_UNREADABLE_SNAPSHOT_RE.search, warnings), "")):
+        readable = filter_complete_snapshots(snapshots)
         raise BackupStoreError(
-            f"cannot read backup {min(unreadable)[:_SHORT_ID_CHARS]} in "
-            f"{redact_repository_location(repository.location)}",
-            hint="try again; if it is damaged, choose another backup with --at",
+            f"a backup in {redact_repository_location(repository.location)} is damaged: {warning}",
+            hint=f"use the newest readable one, from {readable[-1].time:%Y-%m-%d %H:%M} UTC, with: "
+            f"--at {readable[-1].short_id}"
+            if readable
+            else "examine the repository with: restic check",
         )
+    return snapshots
 
 
 async def delete_snapshots(repository: ResticRepository, ids: list[str]) -> None:
@@ -285,16 +289,19 @@ async def _run_read_only(
     *args: str,
     timeout_s: float = COMMAND_TIMEOUT_S,
     consume: Callable[[bytes], Awaitable[object]] | None = None,
+    warnings: list[str] | None = None,
 ) -> bytes:
     """Run a read-only command, without a lock if the repository is locked.
 
     A node that died while pruning leaves a lock that stays valid for half an hour.
     """
     try:
-        return await _run_checked(repository, *args, timeout_s=timeout_s, consume=consume)
+        return await _run_checked(
+            repository, *args, timeout_s=timeout_s, consume=consume, warnings=warnings
+        )
     except StoreLockedError:
         return await _run_checked(
-            repository, *args, "--no-lock", timeout_s=timeout_s, consume=consume
+            repository, *args, "--no-lock", timeout_s=timeout_s, consume=consume, warnings=warnings
         )
 
 
@@ -303,13 +310,19 @@ async def _run_checked(
     *args: str,
     timeout_s: float = COMMAND_TIMEOUT_S,
     consume: Callable[[bytes], Awaitable[object]] | None = None,
+    warnings: list[str] | None = None,
 ) -> bytes:
-    """Run a command and raise if it fails. On a lock error, remove stale locks and retry once."""
+    """Run a command and raise if it fails. On a lock error, remove stale locks and retry once.
+
+    If it succeeds, its last error lines are added to `warnings`.
+    """
     for may_retry in (True, False):
         code, stdout, stderr_lines = await _run_restic(
             repository, args, timeout_s=timeout_s, consume=consume
         )
         if not code:
+            if warnings is not None:
+                warnings += stderr_lines
             return stdout
         error = _classify_error(repository, stderr_lines)
         if not (may_retry and isinstance(error, StoreLockedError)):

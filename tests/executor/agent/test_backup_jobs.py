@@ -332,13 +332,16 @@ async def test_restore_prefers_own_lineage_over_other_cluster(node: BackupTestNo
         assert (await node.restore(f"r{number}", lines=lines)).line == line
 
 
-async def test_unreadable_backup_is_not_taken_for_a_missing_one(node: BackupTestNode) -> None:
-    await node.back_up("one", dumps=True)
-    (file,) = (node.store / "volumes/db/snapshots").iterdir()
+async def test_damaged_newest_backup_is_not_silently_replaced_by_an_older_one(
+    node: BackupTestNode,
+) -> None:
+    older, newest = await node.back_up("one", dumps=True), await node.back_up("two", dumps=True)
+    (file,) = (node.store / "volumes/db/snapshots").glob(f"{newest.snapshot}*")
     file.write_bytes(b"damaged" * 20)
     shutil.rmtree(node.state_dir / "cache")
-    report = await node.restore("two", lines=("one",), only_lines=True)
-    assert (bool(report.error), report.no_backup) == (True, False)
+    report = await node.restore("three", lines=("one",), only_lines=True, file="rows")
+    assert (f"--at {older.snapshot}" in report.error, report.no_backup) == (True, False)
+    assert (await node.restore("four", older.snapshot, file="rows")).error == ""
 
 
 async def test_read_only_store_is_restored_from_without_any_write(node: BackupTestNode) -> None:
