@@ -323,10 +323,15 @@ def install_support_files(staging_dir: Path) -> None:
     write_manual(staging_dir / "usr/share/man/man1/mill.1.gz")
 
 
+def format_python_dependency(version: str) -> str:
+    """Return the dependency on one minor version of Python, for which the wheels are compiled."""
+    major, minor = map(int, version.split("."))
+    return f"python3 (>= {major}.{minor}~), python3 (<< {major}.{minor + 1}~)"
+
+
 def build_deb(staging_dir: Path, options: PackageOptions, deb_path: Path) -> None:
     """Add the control file and maintainer scripts, and build the .deb."""
-    major, minor = map(int, options.python_version.split("."))
-    python = f"python3 (>= {major}.{minor}~), python3 (<< {major}.{minor + 1}~)"
+    python = format_python_dependency(options.python_version)
     fields = {
         "version": VERSION + options.version_suffix,
         "architecture": options.architecture,

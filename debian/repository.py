@@ -43,6 +43,7 @@ DISTRIBUTIONS = (
     Distribution("debian12", "bookworm", "3.11", 36),
     Distribution("debian13", "trixie", "3.13", 41),
     Distribution("ubuntu24.04", "noble", "3.12", 39),
+    Distribution("ubuntu26.04", "resolute", "3.14", 43),
 )
 TARGETS = {
     f"{distribution.name}-{architecture}": (distribution, architecture)

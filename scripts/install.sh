@@ -40,9 +40,6 @@ fi
 
 "$PYTHON" -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
   || missing "Python 3.11 or newer is needed, $PYTHON is $("$PYTHON" --version)"
-# Python builds for older systems, such as conda-forge's, install correctly but cannot run a node.
-"$PYTHON" -c 'import os; os.pidfd_open' 2>/dev/null \
-  || missing "$PYTHON lacks os.pidfd_open, which is required; use Debian's Python: make install PYTHON=/usr/bin/python3"
 [ -x .venv/bin/python ] || "$PYTHON" -m venv .venv || missing "cannot create .venv: check that python3-venv is installed"
 echo "installing Python packages into .venv (a minute the first time)"
 locked=(.venv/bin/python -m pip install -qq --disable-pip-version-check --no-deps --require-hashes)

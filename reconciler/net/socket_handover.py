@@ -16,6 +16,8 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+from reconciler.util.linux_syscalls import pidfd_open
+
 _CLONE_NEWNET = 0x40000000
 _PIDFD_GETFD = 438  # pidfd_getfd(2), the same number on every architecture; Linux 5.6
 _SIOCGSKNS = 0x894C  # opens a socket's network namespace
@@ -48,7 +50,7 @@ def duplicate_bound_sockets(pid: int) -> Iterator[socket.socket]:
     The other process keeps its sockets, and the caller must close the duplicates. Raises OSError if
     the process is gone, or access is denied (by a container's seccomp profile or ptrace_scope 3).
     """
-    pidfd = os.pidfd_open(pid)
+    pidfd = pidfd_open(pid)
     try:
         for remote_fd in sorted(int(name) for name in os.listdir(f"/proc/{pid}/fd")):
             with suppress(FileNotFoundError):

@@ -9,6 +9,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from reconciler.util.linux_syscalls import pidfd_open
+
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 
 
@@ -59,7 +61,7 @@ async def wait_for_exit(pid: int) -> None:
     import asyncio  # imported late: it costs megabytes in the log writer, which never calls this
 
     try:
-        descriptor = os.pidfd_open(pid)
+        descriptor = pidfd_open(pid)
     except ProcessLookupError:
         return
     exited = asyncio.Event()

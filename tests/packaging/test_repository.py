@@ -21,6 +21,7 @@ PACKAGES = (
     ("debian12-amd64", "1.1.0"),
     ("debian12-arm64", "1.1.0"),
     ("ubuntu24.04-amd64", "1.1.0"),
+    ("ubuntu26.04-amd64", "1.1.0"),
 )
 
 
@@ -67,6 +68,7 @@ def create_apt(site: Path, url: str, target: str = "debian12-amd64", key: str = 
         ("debian12-amd64", "mill=1.0.0+debian12", "mill_1.0.0+debian12_amd64.deb"),
         ("debian12-arm64", "mill", "mill_1.1.0+debian12_arm64.deb"),
         ("ubuntu24.04-amd64", "mill", "mill_1.1.0+ubuntu24.04_amd64.deb"),
+        ("ubuntu26.04-amd64", "mill", "mill_1.1.0+ubuntu26.04_amd64.deb"),
     ],
 )
 def test_apt_downloads_the_package_of_its_distribution_and_architecture(

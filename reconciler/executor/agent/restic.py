@@ -28,6 +28,7 @@ import msgspec
 
 from reconciler.errors import MillError, printable
 from reconciler.fsm.state_records import BackupSnapshot
+from reconciler.util.linux_syscalls import memfd_create
 
 OPEN_TIMEOUT_S = 60.0
 """The timeout for opening a store while a user waits. restic itself would retry for 15 minutes."""
@@ -523,7 +524,7 @@ def _backend_options(repository: ResticRepository) -> Iterator[tuple[str, ...]]:
         "-o",
         f"UserKnownHostsFile={repository.state_dir / 'known_hosts'}",
     ]
-    key_fd = os.memfd_create("key") if repository.key else -1
+    key_fd = memfd_create("key") if repository.key else -1
     try:
         if key_fd >= 0:
             os.fchmod(key_fd, 0o600)

@@ -38,6 +38,7 @@ from reconciler.language.container_settings import CAPABILITIES
 from reconciler.util.aligned_timers import sleep_until_next_tick
 from reconciler.util.asyncio_helpers import wait_for_first_completed
 from reconciler.util.files import is_same_file, owner_only_file_opener
+from reconciler.util.linux_syscalls import pidfd_open, pidfd_send_signal
 from reconciler.util.processes import iter_command_lines, wait_for_exit
 
 log = structlog.get_logger()
@@ -373,12 +374,12 @@ def _signal_and_wait(pid: int, signum: int, timeout_s: float) -> bool:
     Return True if it is gone.
     """
     try:
-        pidfd = os.pidfd_open(pid)
+        pidfd = pidfd_open(pid)
     except ProcessLookupError:
         return True
     try:
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(pidfd, signum)
+            pidfd_send_signal(pidfd, signum)
         return bool(select.select([pidfd], [], [], timeout_s)[0])
     finally:
         os.close(pidfd)

@@ -21,6 +21,7 @@ import structlog
 
 from reconciler.net.connection_acceptor import ConnectionAcceptor
 from reconciler.util.aligned_timers import time_to_next_tick_s
+from reconciler.util.linux_syscalls import memfd_create
 
 log = structlog.get_logger()
 
@@ -255,7 +256,7 @@ def create_server_context(ca: bytes, certificate: bytes, key: bytes) -> ssl.SSLC
     context.load_verify_locations(cadata=ca.decode())
     context.set_alpn_protocols(["h2"])
     # Use an in-memory file, because the ssl module reads certificates only from files.
-    descriptor = os.memfd_create("identity", os.MFD_CLOEXEC)
+    descriptor = memfd_create("identity")
     try:
         with os.fdopen(os.dup(descriptor), "wb") as file:
             file.write(certificate + key)

@@ -25,6 +25,7 @@ from reconciler.net.external_http import (
     proxy_url_for,
     system_ssl_context,
 )
+from reconciler.util.linux_syscalls import memfd_create
 
 MAX_REDIRECTS = 5
 
@@ -275,7 +276,7 @@ def create_memory_file(data: bytes) -> str:
     Equal content reuses the same file.
     """
     if data not in _memory_file_paths:
-        fd = os.memfd_create("mill")
+        fd = memfd_create("mill")
         os.fchmod(fd, 0o600)  # ssh rejects a key file that others can read
         os.write(fd, data)
         _memory_file_paths[data] = f"/proc/{os.getpid()}/fd/{fd}"

@@ -1,0 +1,47 @@
+"""Linux system calls that some builds of Python lack.
+
+`os` has them only if the headers on the build machine did, and conda-forge builds with old ones.
+The calls go through the C library on every build, so that there is one path to test.
+"""
+
+from __future__ import annotations
+
+import os
+from functools import cache
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ctypes import CDLL
+
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434  # the same numbers on every architecture
+_MFD_CLOEXEC = 1
+
+
+@cache
+def _load_libc() -> CDLL:
+    import ctypes  # the CLI imports this module, but makes none of these calls
+
+    return ctypes.CDLL(None, use_errno=True)
+
+
+def _check(result: int) -> int:
+    if result < 0:
+        import ctypes
+
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a descriptor for a process. Raises ProcessLookupError if it is gone."""
+    return _check(_load_libc().syscall(_PIDFD_OPEN, pid, 0))
+
+
+def pidfd_send_signal(pidfd: int, signum: int) -> None:
+    """Send a signal to the process of a descriptor. Raises ProcessLookupError if it is gone."""
+    _check(_load_libc().syscall(_PIDFD_SEND_SIGNAL, pidfd, signum, None, 0))
+
+
+def memfd_create(name: str) -> int:
+    """Return the descriptor of a new file in memory, which child processes do not inherit."""
+    return _check(_load_libc().memfd_create(name.encode(), _MFD_CLOEXEC))
