@@ -223,7 +223,7 @@ def build_runtime_spec(
     """
     binds = (*spec.binds, *([BindMount(spec.init, INIT_PATH)] if spec.init else []))
     user_mounts = _sort_parents_first([*_tmpfs_mounts(spec.tmpfs), *_bind_mounts(binds)])
-    resources = _build_resources(spec)
+    resources = _build_resources(spec, cgroup_v2=cgroup_v2)
     linux: dict[str, Any] = {
         "namespaces": _build_namespaces(spec.netns, cgroup_v2=cgroup_v2),
         "cgroupsPath": spec.cgroup,
@@ -298,7 +298,7 @@ def cpu_quota_us(cpu_milli: int) -> int:
     return max(cpu_milli * CPU_PERIOD_US // 1000, MIN_CPU_QUOTA_US)
 
 
-def _build_resources(spec: ContainerSpec) -> dict[str, Any]:
+def _build_resources(spec: ContainerSpec, *, cgroup_v2: bool) -> dict[str, Any]:
     """Return the CPU shares and resource limits. runc translates them for cgroup v1 or v2."""
     resources: dict[str, Any] = {"pids": {"limit": MAX_PIDS}}
     if limit := max(spec.memory_bytes, spec.memory_max_bytes):
@@ -306,6 +306,9 @@ def _build_resources(spec: ContainerSpec) -> dict[str, Any]:
         resources["memory"] = {"limit": limit, "swap": limit}
     if spec.cpu_milli:
         resources["cpu"] = {"shares": max(spec.cpu_milli * 1024 // 1000, 2)}
+        if cgroup_v2:
+            # runc's own conversion of shares is a curve from 1.3.2 on, and coarse before that.
+            resources["unified"] = {"cpu.weight": str(min(max(spec.cpu_milli // 10, 1), 10_000))}
     if spec.cpu_max_milli:
         resources.setdefault("cpu", {}).update(
             quota=max(cpu_quota_us(spec.cpu_max_milli), STARTUP_CPU_QUOTA_US), period=CPU_PERIOD_US

@@ -105,6 +105,17 @@ def test_cpu_and_memory_limits_match_the_spec(cpu_milli: int, memory_bytes: int)
     assert resources["pids"]["limit"] > 0
 
 
+@pytest.mark.parametrize(
+    ("cpu_milli", "weight"), [(1, 1), (250, 25), (1_000, 100), (4_000, 400), (500_000, 10_000)]
+)
+def test_cpu_weight_is_proportional_on_cgroup_v2(cpu_milli: int, weight: int) -> None:
+    v1, v2 = (
+        make_oci_spec(make_spec(cpu_milli=cpu_milli), cgroup_v2=is_v2)["linux"]["resources"]
+        for is_v2 in (False, True)
+    )
+    assert (v1.get("unified"), v2["unified"]) == (None, {"cpu.weight": str(weight)})
+
+
 def test_no_cpu_or_memory_limit_is_set_by_default() -> None:
     resources = make_oci_spec()["linux"]["resources"]
     assert "cpu" not in resources
