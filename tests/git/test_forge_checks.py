@@ -328,3 +328,28 @@ async def test_secondary_rate_limit_is_recognized_by_its_message(forge: FakeForg
     forge.read_error_message = "You have exceeded a secondary rate limit."
     forge.report_check(SHA, "jenkins", "success")
     assert (await read_failure(forge, "jenkins")).retry_after_s == 60
+
+
+async def test_gitea_job_does_not_pass_if_the_token_may_not_list_runs(forge: FakeForge) -> None:
+    forge.kind, forge.read_error, forge.read_error_path = "gitea", (403, {}), "/actions/runs"
+    forge.read_error_message = "user should be the owner of the repo"
+    forge.report_check(SHA, "CI / test (push)", "success")
+    forge.report_check(SHA, "jenkins", "success")
+    assert await read(forge, "jenkins") == {"jenkins": "passed"}
+    for name in ("test", "CI"):
+        assert "upgrade to 1.26" in (await read_failure(forge, name)).reason
+
+
+async def test_gitlab_without_bridges_is_read_by_the_new_route_or_not_at_all(
+    forge: FakeForge,
+) -> None:
+    forge.kind, forge.read_error, forge.read_error_path = "gitlab", (404, {}), "/bridges"
+    job = {"id": 1, "name": "test", "status": "success", "ref": "main", "pipeline_id": 5}
+    forge.resources = {
+        "/statuses": [job],
+        "/pipelines": [{"id": 5, "ref": "main", "status": "failed"}],
+        "/5/trigger_jobs": [job | {"id": 2, "status": "failed"}],
+    }
+    assert await read(forge, "test") == {"test": "failed"}
+    forge.read_error_path = "/pipelines/5/"
+    assert "404" in (await read_failure(forge, "test")).reason

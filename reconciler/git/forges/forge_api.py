@@ -25,10 +25,21 @@ MAX_CACHED_PAGES = 256
 
 
 class ForgeRequestError(Exception):
-    """A request failed. `is_absent`: the token may not read the list, or the forge has none."""
+    """A request failed. `is_absent`: the token may not read the list, or the forge has none.
 
-    def __init__(self, reason: str, retry_after_s: float = 0.0, *, is_absent: bool = False) -> None:
+    `is_forbidden` is the first of these.
+    """
+
+    def __init__(
+        self,
+        reason: str,
+        retry_after_s: float = 0.0,
+        *,
+        is_absent: bool = False,
+        is_forbidden: bool = False,
+    ) -> None:
         super().__init__(reason)
+        self.is_forbidden = is_forbidden
         self.retry_after_s = retry_after_s
         self.is_absent = is_absent
 
@@ -152,4 +163,5 @@ class ForgeApi:
         raise ForgeRequestError(
             reason.replace(self._token, "***") if self._token else reason,
             is_absent=status in (403, 404),
+            is_forbidden=status == 403,
         )

@@ -93,7 +93,7 @@ async def read_check_report(
     elif source.forge_kind == "gitlab":
         report = await read_gitlab_checks(api, commit, ref)
     else:
-        report = await read_gitea_checks(api, commit, ref)
+        report = await read_gitea_checks(api, commit, ref, names)
     checks = [
         check
         for check in report.checks

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import msgspec
 
@@ -24,7 +24,7 @@ from reconciler.git.forges.check_matching import (
     list_job_names,
     parse_outcome,
 )
-from reconciler.git.forges.forge_api import ForgeApi
+from reconciler.git.forges.forge_api import ForgeApi, ForgeRequestError
 
 _ACTIONS_CONTEXT_RE = re.compile(
     r"(?:(?P<workflow>.*?) )??/ (?P<job>.+) "
@@ -91,15 +91,26 @@ class _Run(_Job):
         return self.prettyref or self.head_branch or tag
 
 
-async def read_gitea_checks(api: ForgeApi, commit: str, ref: FollowedRef) -> CheckReport:
-    """Return the results of a commit's statuses and runs."""
+async def read_gitea_checks(
+    api: ForgeApi, commit: str, ref: FollowedRef, required: Collection[str]
+) -> CheckReport:
+    """Return the results of a commit's statuses and runs.
+
+    Raises ForgeRequestError if a `required` name is a job, and the token may not list the runs.
+    """
     # Statuses first, so that the run of each is in the list that is read next.
     histories: dict[str, list[_Status]] = defaultdict(list)
     statuses = await api.read_list(f"commits/{commit}/statuses", _Status)
     for status in sorted(statuses, key=lambda status: status.id):
         histories[status.context].append(status)
-    listed = await api.read_optional_list("actions/runs", _Run, "workflow_runs", head_sha=commit)
-    runs = [run for run in listed or () if (run.head_sha or run.commit_sha) in ("", commit)]
+    listed, refusal = [], None
+    try:
+        listed = await api.read_list("actions/runs", _Run, "workflow_runs", head_sha=commit)
+    except ForgeRequestError as error:
+        if not error.is_absent:
+            raise
+        refusal = error if error.is_forbidden else None
+    runs = [run for run in listed if (run.head_sha or run.commit_sha) in ("", commit)]
     counted = keep_best_ranked(
         ((ref.rank_run(run.trigger, run.ref), run) for run in runs), lambda run: run.file_name
     )
@@ -135,6 +146,14 @@ async def read_gitea_checks(api: ForgeApi, commit: str, ref: FollowedRef) -> Che
         checks.append(_build_job_check(match["job"], outcome, rank, (title, *linked), "push"))
         if not is_push:  # a gate that spells out the event means it
             checks.append(ReportedCheck((context,), outcome))
+    if refusal and any(
+        check.is_job and check.matches(name) for check in checks for name in required
+    ):
+        # Without the runs, a job that passed on another branch would open the gate.
+        raise ForgeRequestError(
+            f"{refusal}; the token may not list the runs of Actions. Gitea 1.25 allows that only "
+            "to the repository's owner: use the owner's token, or upgrade to 1.26"
+        )
     for rank, run in counted:
         if are_statuses_shared or run.trigger != "push":
             scopes = (titles.get(run.file_name, ""), run.file_name)

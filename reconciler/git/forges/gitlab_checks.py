@@ -101,7 +101,7 @@ class _PipelineReader:
             jobs = await self._api.read_list(f"{path}/jobs", _Job)
             for job in jobs:
                 self._add_result(job, job.status, scopes)
-        bridges = await self._api.read_optional_list(f"{path}/bridges", _Job) or []
+        bridges = await self._read_trigger_jobs(pipeline)
         if not jobs and not bridges and parse_outcome(pipeline.status) in ("pending", "failed"):
             reason = f"may also be a job of pipeline {pipeline.id}, which has not started"
             self._report.unlisted.append(
@@ -123,6 +123,16 @@ class _PipelineReader:
                         f"the commit has more than {MAX_CHILD_PIPELINES} child pipelines"
                     )
                 await self.read(child, [], child_scopes)
+
+    async def _read_trigger_jobs(self, pipeline: _Pipeline) -> list[_Job]:
+        """Return a pipeline's trigger jobs. GitLab 19.2 deprecates the first of the two routes."""
+        path = f"pipelines/{pipeline.id}"
+        jobs = await self._api.read_optional_list(f"{path}/bridges", _Job)
+        if jobs is not None:
+            return jobs
+        if not pipeline.status:  # known only from a status: the forge lists no pipelines at all
+            return await self._api.read_optional_list(f"{path}/trigger_jobs", _Job) or []
+        return await self._api.read_list(f"{path}/trigger_jobs", _Job)
 
     def _add_result(self, job: _Job, state: str, scopes: tuple[str, ...]) -> None:
         self._report.checks.append(
