@@ -1,14 +1,19 @@
 """Polling a git repository over HTTP reuses connections, but never returns outdated refs."""
 
 import shutil
+import threading
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from dulwich.client import HTTPUnauthorized
-from dulwich.errors import NotGitRepository
+from dulwich.errors import GitProtocolError, NotGitRepository
+from dulwich.protocol import pkt_line
 
+from reconciler.git.reader.dulwich_clients import RefListTooLargeError
 from reconciler.git.reader.http_ref_polling import HttpRefPoller
 from reconciler.git.reader.reader_messages import GitQuery
-from reconciler.git.reader.remote_fetch import create_http_client
+from reconciler.git.reader.remote_fetch import create_http_client, describe_git_error
 from reconciler.git.repository_url import GitCredentials, parse_location
 from tests.git.git_fixtures import GitWorkTree, git
 
@@ -88,3 +93,54 @@ def test_every_poll_returns_the_commit_of_an_annotated_tag(ref_poller, repositor
     git(repository.directory, "tag", "-a", "-m", "release", "v1")
     for _ in range(2):
         assert read_ref(ref_poller, server.url(repository), b"refs/tags/v1^{}") == sha
+
+
+class FaultyHandler(BaseHTTPRequestHandler):
+    """Offers protocol v2, and then redirects to `server.location`, or else lists refs for ever."""
+
+    def do_GET(self):
+        self.send_response(200)
+        self.send_header("Content-Type", "application/x-git-upload-pack-advertisement")
+        self.end_headers()
+        self.wfile.write(pkt_line(b"version 2\n") + pkt_line(b"ls-refs\n") + pkt_line(None))
+
+    def do_POST(self):
+        self.rfile.read(int(self.headers["Content-Length"]))
+        self.send_response(307 if self.server.location else 200)
+        self.send_header("Location", self.server.location)
+        self.send_header("Content-Type", "application/x-git-upload-pack-result")
+        self.end_headers()
+        with suppress(OSError):
+            while not self.server.location:
+                self.wfile.write(pkt_line(b"a" * 40 + b" refs/heads/" + b"b" * 60_000))
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def faulty_server():
+    with ThreadingHTTPServer(("127.0.0.1", 0), FaultyHandler) as server:
+        server.location, server.url = "", f"http://127.0.0.1:{server.server_port}/app.git"
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+def test_redirect_of_a_post_is_not_followed(ref_poller, repository, server, faulty_server):
+    repository.commit({"file": "1"})
+    faulty_server.location = f"{server.url(repository)}/git-upload-pack"
+    with pytest.raises(GitProtocolError, match="307"):
+        read_ref(ref_poller, faulty_server.url)
+    assert not server.requests
+
+
+def test_endless_list_of_refs_ends_at_the_limit(ref_poller, faulty_server):
+    query = GitQuery(location=parse_location(faulty_server.url), branch="main")
+    with pytest.raises(RefListTooLargeError) as raised:
+        ref_poller.list_refs(query, [b"refs/"])
+    assert "list of refs that exceeds the limit of 64 MiB" in describe_git_error(
+        raised.value, query
+    )
+    with pytest.raises(RefListTooLargeError):
+        create_http_client(query).get_refs(b"/app.git")

@@ -23,7 +23,31 @@ from dulwich.protocol import CAPABILITY_FILTER, PEELED_TAG_SUFFIX, Protocol, pkt
 from dulwich.refs import Ref
 
 READ_AHEAD_BYTES = 16 * 1024
+MAX_REF_LIST_BYTES = 64 << 20
+"""About a million refs. Without protocol v2, a server also lists those of pull requests."""
 _DELIMITER_PACKET = b"0001"
+
+
+class RefListTooLargeError(Exception):
+    """A server's list of refs exceeds MAX_REF_LIST_BYTES."""
+
+    def __init__(self) -> None:
+        super().__init__(f"a list of refs that exceeds the limit of {MAX_REF_LIST_BYTES >> 20} MiB")
+
+
+def _limit_ref_list(read: Callable[[int], bytes]) -> Callable[[int], bytes]:
+    """Return a `read` function that raises RefListTooLargeError beyond the limit."""
+    remaining_bytes = MAX_REF_LIST_BYTES
+
+    def read_within_limit(size: int) -> bytes:
+        nonlocal remaining_bytes
+        data = read(size)
+        remaining_bytes -= len(data)
+        if remaining_bytes < 0:
+            raise RefListTooLargeError
+        return data
+
+    return read_within_limit
 
 
 class ProtocolV0ObjectFilter:
@@ -126,11 +150,19 @@ class HttpClient(_FilteringClient, Urllib3HttpGitClient):
             response.close()
         return refs, peeled
 
+    def _discover_references(self, *args: Any, **kwargs: Any) -> Any:
+        """List the refs, which a fetch and a push also do first."""
+        self._is_listing_refs = True
+        try:
+            return super()._discover_references(*args, **kwargs)
+        finally:
+            self._is_listing_refs = False
+
     def _http_request(self, *args: Any, **kwargs: Any) -> Any:
         response, read = super()._http_request(*args, **kwargs)
         if self._is_listing_refs:
             # dulwich would read every line, and its length, separately through urllib3.
-            read = io.BufferedReader(_RawReader(read), READ_AHEAD_BYTES).read
+            read = io.BufferedReader(_RawReader(_limit_ref_list(read)), READ_AHEAD_BYTES).read
         return response, read
 
     def _smart_request(self, service: str, url: str, data: Any) -> Any:
@@ -146,6 +178,12 @@ class SshClient(_FilteringClient, SSHGitClient):
 
     def _connect(self, *args: Any, **kwargs: Any) -> Any:
         protocol, *rest = super()._connect(*args, **kwargs)
-        write = protocol.write
-        protocol.write = lambda data: write(self.filter_v0.add_filter_to_fetch_request(data))
+        read, write = protocol.read, protocol.write
+
+        def write_request(data: bytes) -> Any:
+            if b"want " in data:  # the list is over, and a pack has its own limit
+                protocol.read = read
+            return write(self.filter_v0.add_filter_to_fetch_request(data))
+
+        protocol.read, protocol.write = _limit_ref_list(read), write_request
         return (protocol, *rest)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from dulwich.objects import ObjectID
 from dulwich.refs import Ref
 
-from reconciler.git.reader.dulwich_clients import HttpClient
+from reconciler.git.reader.dulwich_clients import HttpClient, RefListTooLargeError
 from reconciler.git.reader.reader_messages import GitQuery
 from reconciler.git.reader.transport import GitRateLimitedError
 from reconciler.git.repository_url import GitCredentials, GitLocation
@@ -62,7 +62,7 @@ class HttpRefPoller:
             started_at = monotonic()
             try:
                 return self._list(reusable, target, prefixes, capabilities)
-            except (GitRateLimitedError, MemoryError):
+            except (GitRateLimitedError, RefListTooLargeError, MemoryError):
                 raise
             except Exception:
                 self._capabilities.pop(target.location, None)

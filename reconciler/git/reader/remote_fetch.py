@@ -43,7 +43,7 @@ from reconciler.git.reader.commit_tree_reader import (
     TreeRejectedError,
     read_manifests,
 )
-from reconciler.git.reader.dulwich_clients import HttpClient, SshClient
+from reconciler.git.reader.dulwich_clients import HttpClient, RefListTooLargeError, SshClient
 from reconciler.git.reader.http_ref_polling import HttpRefPoller
 from reconciler.git.reader.reader_messages import (
     BranchHead,
@@ -489,6 +489,8 @@ def _describe_cause(cause: BaseException, display_name: str, *, has_credentials:
             )
         case GitRateLimitedError():
             return f"{display_name} is rate limiting requests (HTTP status {cause.status})"
+        case RefListTooLargeError():
+            return f"{display_name} sends {cause}; check the URL, or delete unused refs"
         case InvalidProxyError():
             return str(cause)
         case HTTPProxyUnauthorized():

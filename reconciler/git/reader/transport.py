@@ -115,7 +115,11 @@ class GitHttpPool(urllib3.PoolManager):
             redirect=MAX_REDIRECTS,
             respect_retry_after_header=False,
         )
-        return super().request(method, url, headers=headers, retries=retries, **settings)
+        # Like git, follow only a redirect of the first GET, whose target is the base of the rest.
+        redirect = not url.endswith(("/git-upload-pack", "/git-receive-pack"))
+        return super().request(
+            method, url, headers=headers, retries=retries, redirect=redirect, **settings
+        )
 
 
 class _ProxyPool(urllib3.ProxyManager):
