@@ -56,13 +56,21 @@
           no_log: true
 
         - name: Join the cluster
-          ansible.builtin.command: >-
-            mill join {{ hostvars[first_node].mill_address }} --start --if-needed --wait 5m
-            --name {{ inventory_hostname }} --advertise {{ mill_address }} --json
-          environment:
-            MILL_TOKEN: "{{ (token.stdout | from_json).token }}"
+          # The token goes through standard input, because `environment` shows in the process list.
+          ansible.builtin.shell:
+            cmd: >-
+              MILL_TOKEN="$(cat)" mill join {{ hostvars[first_node].mill_address | quote }} --start --if-needed --wait 5m
+              --name {{ inventory_hostname | quote }} --advertise {{ mill_address | quote }} --json
+            stdin: "{{ (token.stdout | from_json).token }}"
           register: join
           changed_when: join.rc == 0 and (join.stdout | from_json).changed
+          failed_when: false
+          no_log: true
+
+        - name: Report a failed join
+          ansible.builtin.fail:
+            msg: "{{ join.stderr }} {{ join.stdout }}"
+          when: join.rc != 0
 
     - name: Wait until every node is up
       ansible.builtin.command: mill nodes --json
