@@ -11,6 +11,7 @@ than two tests failed, or if a lane aborted.
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import signal
@@ -18,7 +19,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -26,6 +28,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.runner.report_plugin import RECORD_FILE_ENV
+from tests.runner.timings import TICKS_PER_S, Timing, load_timings, save_timings
 
 ROOT = Path(__file__).parents[2]
 DEFAULT_LANE = "other"
@@ -107,7 +110,7 @@ class Lane:
     timed_out: bool = False
     crash: str = ""
     collected: int = 0
-    finished: set[str] = field(default_factory=set)
+    finished: dict[str, Timing] = field(default_factory=dict)
     skipped: set[str] = field(default_factory=set)
     failed: dict[str, FailedTest] = field(default_factory=dict)
 
@@ -125,8 +128,8 @@ class Lane:
                             self.failed[test] = FailedTest(reason, no_retry)
                     case {"skipped": test}:
                         self.skipped.add(test)
-                    case {"ended": test}:
-                        self.finished.add(test)
+                    case {"ended": test, "duration_s": duration_s, "cpu_s": cpu_s}:
+                        self.finished[test] = Timing(self.name, duration_s, cpu_s)
 
     @property
     def abort_reason(self) -> str:
@@ -147,7 +150,11 @@ class Lane:
         status = self.abort_reason or (f"{len(self.failed)} failed" if self.failed else "passed")
         skipped = f", {len(self.skipped)} of them skipped" if self.skipped else ""
         more = f"{skipped}\n  {self.crash}" if self.crash else skipped
-        return f"{self.name}: {status}; {len(self.finished)} tests in {self.elapsed_s:.0f} s{more}"
+        cpu_s = sum(timing.cpu_s for timing in self.finished.values())
+        return (
+            f"{self.name}: {status}; {len(self.finished)} tests in {self.elapsed_s:.0f} s, "
+            f"{cpu_s:.0f} s of CPU{more}"
+        )
 
 
 def _summarize_crash(output: str) -> str:
@@ -177,6 +184,19 @@ def build_lanes() -> list[Lane]:
             )
         )
     return result
+
+
+def order_lanes(lanes: Sequence[Lane], timings: Mapping[str, Timing]) -> list[Lane]:
+    """Return the cluster lanes and then the others, each with the longest first, so that all finish
+    together. Lanes without stored timings keep their order, and come first.
+    """
+    duration_s = Counter[str]()
+    for timing in timings.values():
+        duration_s[timing.lane] += timing.duration_s
+    return sorted(
+        lanes,
+        key=lambda lane: (lane.name not in CLUSTER_LANES, -duration_s.get(lane.name, math.inf)),
+    )
 
 
 def run(
@@ -213,10 +233,17 @@ def run(
     busy, total = (now - before for now, before in zip(_cpu_ticks(), ticks_before, strict=True))
     print(
         f"{'passed' if passed else 'FAILED'}: {count} tests in {time.monotonic() - started:.0f} s, "
-        f"CPU utilization {100 * busy / max(1, total):.0f} %",
+        f"{busy / TICKS_PER_S:.0f} s of CPU, utilization {100 * busy / max(1, total):.0f} %",
         flush=True,
     )
     return 0 if passed else 1
+
+
+def run_and_store_timings(lanes: Sequence[Lane], options: Sequence[str], root: Path = ROOT) -> int:
+    """Run the lanes in the order of their last durations, and store the new ones."""
+    code = run(order_lanes(lanes, load_timings(root)), options, root=root)
+    save_timings(root, {test: row for lane in lanes for test, row in lane.finished.items()})
+    return code
 
 
 def _cpu_ticks() -> tuple[int, int]:
@@ -363,7 +390,7 @@ def end_at_the_first_signal() -> None:
 if __name__ == "__main__":
     end_at_the_first_signal()
     try:
-        code = run(build_lanes(), sys.argv[1:])
+        code = run_and_store_timings(build_lanes(), sys.argv[1:])
     except KeyboardInterrupt:
         code = 128 + signal.SIGINT
     raise SystemExit(code)

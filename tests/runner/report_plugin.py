@@ -9,15 +9,18 @@ from __future__ import annotations
 import json
 import os
 import re
+import time
 from collections.abc import Generator
 from pathlib import Path
 
 import pytest
 
 from tests.runner.retry_policy import explain_refused_retry
+from tests.runner.timings import measure_process_tree_cpu_s
 
 RECORD_FILE_ENV = "MILL_TEST_RECORD"
 MAX_REASON_CHARS = 400
+_TOTAL_CPU_S = pytest.StashKey[float]()
 
 
 def _write_event(**event: object) -> None:
@@ -58,6 +61,20 @@ def pytest_runtest_makereport(
         )
     if report.skipped:
         _write_event(skipped=report.nodeid)
-    if report.when == "teardown":
-        _write_event(ended=report.nodeid)
     return report
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Report the end of a test, with its cost. The first test also pays for the collection."""
+    started_at = time.monotonic()
+    result = yield
+    total_cpu_s = measure_process_tree_cpu_s(os.getpid())
+    stash = item.session.stash
+    _write_event(
+        ended=item.nodeid,
+        duration_s=round(time.monotonic() - started_at, 3),
+        cpu_s=round(max(0.0, total_cpu_s - stash.get(_TOTAL_CPU_S, 0.0)), 2),
+    )
+    stash[_TOTAL_CPU_S] = total_cpu_s
+    return result

@@ -19,8 +19,11 @@ from tests.runner.parallel import (
     Lane,
     build_lanes,
     next_lane,
+    order_lanes,
     run,
+    run_and_store_timings,
 )
+from tests.runner.timings import load_timings
 
 PASSING_TEST = "def test_good(): pass\n"
 FLAKY_TEST_TEMPLATE = '''
@@ -79,6 +82,22 @@ def test_passing_run_prints_lane_durations_and_summary(
     ]
     assert any("slowest" in line for line in lines)
     assert any(line.endswith("call     test_other.py::test_slow") for line in lines)
+
+
+def test_timings_include_child_processes_and_order_the_next_run(root: Path) -> None:
+    (root / "test_busy.py").write_text(
+        "import subprocess, sys\n"
+        "def test_first(): pass\n"
+        "def test_busy():\n"
+        "    loop = 'import time\\nwhile time.process_time() < 0.3: pass'\n"
+        "    subprocess.run([sys.executable, '-c', loop], check=True)\n"
+    )
+    lanes = [Lane("good", ["test_good.py"]), Lane("busy", ["test_busy.py"])]
+    assert run_and_store_timings(lanes, ["-p", "no:cacheprovider"], root) == 0
+    timings = load_timings(root)
+    assert timings["test_busy.py::test_busy"].cpu_s >= 0.25
+    ordered = order_lanes([*lanes, Lane("new", []), Lane("machines", [])], timings)
+    assert [lane.name for lane in ordered] == ["machines", "new", "busy", "good"]
 
 
 def test_failure_that_passes_in_isolation_is_reported_as_flaky(

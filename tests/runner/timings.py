@@ -1,0 +1,88 @@
+"""The duration and processor time of each test, stored in `build/test-times.json`.
+
+`python -m tests.runner.timings [COUNT]` prints the files and tests that used the most processor
+time in the last run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import sys
+from collections import Counter
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+TIMINGS_FILE = Path("build/test-times.json")
+TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+
+
+class Timing(NamedTuple):
+    """The cost of one test, including its fixtures and the processes that it started."""
+
+    lane: str
+    duration_s: float
+    cpu_s: float
+
+
+def measure_process_tree_cpu_s(pid: int) -> float:
+    """Return the processor time of a process and its running and reaped descendants.
+
+    A process that outlives its parent, such as a container's shim, no longer counts.
+    """
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        threads = list(Path(f"/proc/{pid}/task").iterdir())
+    except OSError:
+        return 0.0
+    children: list[str] = []
+    for thread in threads:
+        with contextlib.suppress(OSError):
+            children += (thread / "children").read_text().split()
+    own_s = sum(map(int, fields[11:15])) / TICKS_PER_S  # utime, stime, cutime, cstime: proc(5)
+    return own_s + sum(measure_process_tree_cpu_s(int(child)) for child in children)
+
+
+def load_timings(root: Path) -> dict[str, Timing]:
+    """Return the stored timings by test, or none if the file is missing or damaged."""
+    try:
+        stored = json.loads((root / TIMINGS_FILE).read_text())
+        return {test: Timing(**timing) for test, timing in stored.items()}
+    except (OSError, ValueError, TypeError, AttributeError):
+        return {}
+
+
+def save_timings(root: Path, timings: Mapping[str, Timing]) -> None:
+    path = root / TIMINGS_FILE
+    path.parent.mkdir(exist_ok=True)
+    rows = (f"{json.dumps(test)}: {json.dumps(row._asdict())}" for test, row in timings.items())
+    path.write_text("{\n" + ",\n".join(rows) + "\n}\n")
+
+
+def format_most_expensive(timings: Mapping[str, Timing], count: int) -> str:
+    """Return the lanes, files and tests with the most processor time, as three tables."""
+    lines = []
+    for title, group in (
+        ("lane", lambda test: timings[test].lane),
+        ("file", lambda test: test.partition("::")[0]),
+        ("test", lambda test: test),
+    ):
+        cpu_s, duration_s = Counter(), Counter()
+        for test, timing in timings.items():
+            cpu_s[group(test)] += timing.cpu_s
+            duration_s[group(test)] += timing.duration_s
+        lines.append(f"\n  CPU s  elapsed s  {title}")
+        lines += [
+            f"{seconds:7.1f}  {duration_s[name]:9.1f}  {name}"
+            for name, seconds in cpu_s.most_common(count)
+        ]
+    return "\n".join(lines)
+
+
+if __name__ == "__main__":
+    last_run = load_timings(Path(__file__).parents[2])
+    if not last_run:
+        sys.exit(f"error: cannot read {TIMINGS_FILE}: run make test first")
+    print(format_most_expensive(last_run, int(sys.argv[1]) if sys.argv[1:] else 25))
