@@ -22,6 +22,7 @@ RELEASES = {
     "0.6.0": 6,
     "0.7.0": 7,
     "0.8.0": 8,
+    "0.9.0": 9,
 }
 """The format version of each release."""
 CURRENT_SHAPES = shapes.describe_shapes()
