@@ -117,6 +117,7 @@ nav:
       - Cluster:
           - Installation: reference/install.md
           - Machines: reference/machines.md
+          - Cluster file: reference/cluster-file.md
           - Upgrade notes: reference/upgrading.md
           - mill dev: reference/dev.md
           - Operations: reference/operations.md

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from reconciler.alarms.alarm import SEVERITY_RANK, Alarm, find_root_cause
 from reconciler.alarms.certificate_rules import evaluate_certificate_alarms
 from reconciler.alarms.deploy_rules import evaluate_rollback_alarms
+from reconciler.alarms.drift_rules import evaluate_drift_alarm
 from reconciler.alarms.http_error_rules import evaluate_http_error_alarms
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.internal_rules import evaluate_internal_alarms
@@ -59,6 +60,7 @@ RULES: Mapping[str, Callable[[RuleContext], Iterable[Alarm]]] = {
     "sources": lambda c: evaluate_git_source_alarms(c.state, c.now_ms),
     "stalls": lambda c: evaluate_stalled_operation_alarms(c.state, c.now_ms),
     "restore": lambda c: evaluate_restore_alarms(c.state),
+    "drift": lambda c: evaluate_drift_alarm(c.state),
     "backups": lambda c: evaluate_backup_alarms(c.state, c.observed, c.now_ms),
     "held volumes": lambda c: evaluate_held_volume_alarms(c.state, c.now_ms),
     "volumes": lambda c: evaluate_volume_alarms(c.state, c.observed, c.now_ms),

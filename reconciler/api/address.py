@@ -8,6 +8,8 @@ from __future__ import annotations
 import socket
 from collections.abc import Sequence
 
+WARNING_HEADER = "mill-warning"
+"""A response header with a percent-encoded warning about a request that has succeeded."""
 API_PORT = 4400
 """The API port of a node installed on a machine."""
 QueryParams = Sequence[tuple[str, str]]

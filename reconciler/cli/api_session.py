@@ -49,6 +49,9 @@ async def run_with_client_async(settings: CliSettings, work: Callable[[Client], 
             return await work(client)
         except MillError as error:
             raise await _diagnose_error(error, cluster) from error
+        finally:
+            for warning in client.warnings:
+                warn(warning, settings)
 
 
 def read_with_stale_fallback(

@@ -22,15 +22,26 @@ def print_repository_setup(
     settings: CliSettings, source: GitSourceResponse, *, shows_deploy_key: bool
 ) -> None:
     """Print what a new or changed source needs at its forge, or the problem of its first sync."""
-    if source.deploy_key and shows_deploy_key and not source.url.startswith(("http:", "https:")):
+    if not (shows_deploy_key and _needs_deploy_key(source)) and settings.is_interactive:
+        _report_first_sync(settings, source.name)
+    print_repository_keys(settings, source, shows_deploy_key=shows_deploy_key)
+
+
+def _needs_deploy_key(source: GitSourceResponse) -> bool:
+    return bool(source.deploy_key) and not source.url.startswith(("http:", "https:"))
+
+
+def print_repository_keys(
+    settings: CliSettings, source: GitSourceResponse, *, shows_deploy_key: bool = True
+) -> None:
+    """Print a source's deploy key and, on a terminal, its new webhook secret."""
+    if shows_deploy_key and _needs_deploy_key(source):
         print_lines(
             [
                 f"  add this at {sanitize_line(source.url)} as a read-only deploy key:",
                 sanitize_line(str(source.deploy_key)),
             ]
         )
-    elif settings.is_interactive:
-        _report_first_sync(settings, source.name)
     if settings.is_interactive and source.webhook_secret and not _is_local(source.url):
         print_lines(format_webhook_instructions(source.name, str(source.webhook_secret)))
 

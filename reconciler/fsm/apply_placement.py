@@ -56,7 +56,8 @@ def register_host_folder(state: State, command: c.RegisterHostFolder) -> State:
     """Register a host directory, or replace its settings. Running containers are not affected."""
     folder = command.folder
     for name in folder.nodes:
-        _require_node(state, name)
+        if name not in state.absent_nodes:
+            _require_node(state, name)
     existing = state.folders.get(folder.name)
     if existing == folder:
         return state

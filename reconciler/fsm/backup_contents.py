@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from reconciler.errors import Unprocessable
 from reconciler.fsm.apply_images import _without_tag
+from reconciler.fsm.cluster_file import AppliedClusterFile
 from reconciler.fsm.codec import VERSION
 from reconciler.fsm.declared_secrets import is_generated_for_preview
 from reconciler.fsm.deploy_receipts import merge_restored_receipts
@@ -108,6 +109,7 @@ class BackupContents(VersionedStruct, frozen=True, kw_only=True):
     log_exports: dict[str, LogExport] = added_in_format(10, {})
     pages: UiSettings = added_in_format(10, UiSettings())
     folders: dict[str, HostFolder] = added_in_format(10, {})
+    cluster_file: AppliedClusterFile | None = added_in_format(10, None)
     stacks: tuple[StackRecord, ...] = added_in_format(10, ())
 
 
@@ -426,6 +428,10 @@ STATE_FIELDS: dict[str, Carried | Dropped] = {
         lambda state, backup: backup.folders | state.folders,
         since=10,
         description="folders",
+    ),
+    "cluster_file": Carried(
+        lambda state: state.cluster_file,
+        lambda state, backup: backup.cluster_file or state.cluster_file,
     ),
     "nodes": Carried(
         lambda state: {name: node.labels for name, node in sorted(state.nodes.items())},

@@ -222,6 +222,7 @@ NOTES: dict[str, str] = {
     "commit",
     "preview_ended": "a preview and its data were removed",
     "exec": "a user started a command in a container; `message`: the user and the command",
+    "cluster_file_applied": "a cluster file was applied; `message`: the changed settings",
     "store_set": "the backup location changed",
     "backed_up": "a volume, the `cluster` state or its `images` were backed up",
     "backup_failed": "a backup failed; `message`: the reason",

@@ -164,6 +164,12 @@ class AlarmKind(StrEnum):
         names_change=True,
         in_doctor=True,
     )
+    DRIFT = "drift", AlarmTraits(
+        "a command changed a setting after the cluster file was applied",
+        "/settings",
+        names_change=True,
+        command_intro="The current settings:",
+    )
     APPROVAL = "approval", AlarmTraits(
         "a commit is waiting for approval",
         "/sources#{}",

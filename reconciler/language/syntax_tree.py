@@ -151,7 +151,7 @@ def _parse_hcl(scanned: ScanResult) -> Tree[Token]:
         raise _diagnose_parse_error(error, scanned) from None
 
 
-_FREE_FORM_BLOCKS = ("env", "hosts", "sysctls", "headers", "request_headers", "split")
+_FREE_FORM_BLOCKS = ("variables", "env", "hosts", "sysctls", "headers", "request_headers", "split")
 """Blocks whose attribute names are chosen by the user."""
 _WORD_RE = re.compile(r"[\w.-]{1,60}")
 _UNSUPPORTED_NODE_DESCRIPTIONS = {

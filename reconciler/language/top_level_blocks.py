@@ -132,6 +132,19 @@ def collect_top_level_blocks(
         cursor = ManifestReadCursor(symbols, document.source, index)
         for offset, message, hint in document.diagnostics:
             cursor.report_error(DiagnosticError(offset, message, hint))
+        if is_cluster_file(document):
+            report_manifest_blocks_in_cluster_file(cursor, document)
+            if all(
+                other and is_cluster_file(other) for other in documents
+            ):  # it must not pass for a manifest without services
+                cursor.report_error(
+                    DiagnosticError(
+                        0,
+                        "this is a cluster file, and there is no manifest beside it",
+                        "apply it with: mill cluster apply",
+                    )
+                )
+            continue
         for statement in document.body:
             diagnostic = _check_top_level_statement(cursor, statement)
             if diagnostic is not None:
@@ -152,6 +165,35 @@ _LABEL_COUNT_BY_KIND = {
     "variables": 0,
 }
 _SERVICE_KEYWORDS = frozenset([*SERVICE_SCHEMA.attributes, *SERVICE_SCHEMA.blocks])
+_CLUSTER_FILE_KINDS = ("source", "node", "ui", "certificates")
+
+
+def is_cluster_file(document: SyntaxDocument) -> bool:
+    """Return True if a file has a `cluster` block. Readers of manifests skip such a file."""
+    return any(isinstance(item, Block) and item.kind == "cluster" for item in document.body)
+
+
+def report_manifest_blocks_in_cluster_file(
+    cursor: ManifestReadCursor, document: SyntaxDocument
+) -> tuple[Statement, ...]:
+    """Report the statements that belong into a manifest, and return the others.
+
+    Skipping a service silently would make a source remove it.
+    """
+    others = []
+    for item in document.body:
+        name = item.kind if isinstance(item, Block) else item.name
+        if name in _LABEL_COUNT_BY_KIND or name in PROJECT_ATTRIBUTES:
+            cursor.report_error(
+                DiagnosticError(
+                    item.start,
+                    f"`{name}` cannot be in the same file as a `cluster` block",
+                    "keep manifests and the cluster's settings in separate files",
+                )
+            )
+        else:
+            others.append(item)
+    return tuple(others)
 
 
 def _check_top_level_statement(
@@ -172,6 +214,10 @@ def _check_top_level_statement(
                 hint = _top_level_hint(cursor, kind)
                 if kind in _SERVICE_KEYWORDS:
                     hint = f"move `{kind}` into a service block"
+                elif kind in _CLUSTER_FILE_KINDS:
+                    hint = (
+                        f"`{kind}` belongs into a cluster file, which has the block cluster {{ }}"
+                    )
                 elif kind == "project":
                     hint = 'write it as an attribute: project = "NAME"'
                 return DiagnosticError(

@@ -36,6 +36,7 @@ LOCAL_COMMANDS = {
 NOT_SENT = {
     *("--yes", "--no-tty", "--node", "--alloc", "alarms --check", "deploy --allow-empty"),
     *("logs --timestamps", "secret list --long", "spawn --wait", "token revoke --id"),
+    "cluster plan --check",
 }
 """Options that act in the client. In each table, an option without a command stands for all."""
 
@@ -101,6 +102,8 @@ NEEDS = {
     **dict.fromkeys(("token create --join", "token create --role", "spawn --image"), ""),
     **dict.fromkeys(("volume store --key-file", "volume store --password-file"), "s3://x/y"),
     "backup": "--passphrase-file web.mill out",
+    "cluster apply": "web.mill",
+    "cluster plan": "web.mill",
     "cp": "web:/x out",
     "folder set": "--nodes x --for x web /x",
     "git previews": "--host *.example.com web",

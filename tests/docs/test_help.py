@@ -16,8 +16,8 @@ from reconciler.cli.main import COMMANDS, EXAMPLES, cli
 TREE = dict(iter_all_commands(cli))
 MAX_SUMMARY_CHARS = 64
 VERBS = """
-    Add Allow Approve Back Cancel Change Check Compile Convert Copy Create Delete Deploy Diagnose
-    Discard
+    Add Allow Apply Approve Back Cancel Change Check Compile Convert Copy Create Delete Deploy
+    Diagnose Discard
     Enable Export Fetch Find Format Forward Generate List List, Log Manage Mark Move Mute Open Pause
     Print Recover Release Register Remove Renew Replace Restore Resume Revoke Roll Run Save Send Set
     Show Simulate Start Stop Supply Switch Test Upload Verify Wait

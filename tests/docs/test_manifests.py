@@ -17,6 +17,7 @@ from reconciler.language.read import ManifestReadResult, read_manifest
 from reconciler.language.schema import BlockSchema
 from reconciler.language.service_and_task_blocks import SERVICE_SCHEMA, TASK_SCHEMA
 from reconciler.language.spec import spec_hash
+from reconciler.plan.cluster_file.read import read_cluster_file
 from tests.docs.pages import ROOT, FencedBlock, find_fenced_blocks, read_table, relative_name
 
 PAGE = "docs/reference/language.md"
@@ -26,7 +27,10 @@ EXAMPLE_DIRS = sorted({path.parent for path in (ROOT / "examples").rglob("*.mill
 @pytest.mark.parametrize("fence", [f for f in find_fenced_blocks("hcl") if not f.title], ids=str)
 def test_documented_manifest_is_valid(fence: FencedBlock) -> None:
     """A block with a title may need other files, and `test_guides.py` deploys it with them."""
-    assert read_manifest({"doc.mill": fence.text.encode()}).problems == ()
+    if re.search(r"^cluster \{", fence.text, re.MULTILINE):
+        assert read_cluster_file("doc.mill", fence.text.encode()).problems == ()
+    else:
+        assert read_manifest({"doc.mill": fence.text.encode()}).problems == ()
 
 
 @pytest.mark.parametrize("directory", EXAMPLE_DIRS, ids=relative_name)

@@ -32,6 +32,7 @@ from reconciler.fsm.backup_contents import (
     fingerprint_settings,
     iter_carried_fields,
 )
+from reconciler.fsm.cluster_file import AppliedClusterFile
 from reconciler.fsm.cluster_restore import ClusterRestore
 from reconciler.fsm.secret_encryption import decrypt_secret_value, encrypt_with_new_nonce
 from reconciler.fsm.state import State
@@ -227,6 +228,9 @@ SETTINGS: dict[str, tuple[c.AnyCommand, ...]] = {
     "DELETE /v1/sources/{name}/previews": (SET_PREVIEWS, c.SetPreviews("app", None)),
     "POST /v1/tokens": (CREATE_TOKEN,),
     "DELETE /v1/tokens/{id}": (CREATE_TOKEN, c.RevokeToken("t-ada")),
+    "PUT /v1/cluster-file": (
+        c.ApplyClusterFile((), AppliedClusterFile(settings={"cluster": {}}, sha256="1"), ""),
+    ),
     "PUT /v1/pages": (c.ConfigureWebUi(r.UiSettings(host="mill.test")),),
 }
 """For each admin call that stores a setting, commands of which the last is the one it proposes."""

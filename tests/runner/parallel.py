@@ -51,6 +51,7 @@ CLUSTER_LANES = {
         "machines/test_learner.py",
         "machines/test_membership.py",
         "end_to_end/test_staging_to_production.py",
+        "end_to_end/test_with_cluster_file.py",
     ),
     "faults": tuple(
         f"machines/test_{name}.py"

@@ -144,6 +144,11 @@ class Client(NamedCalls):
         await self._connection.close()
 
     @property
+    def warnings(self) -> tuple[str, ...]:
+        """Return the latest warnings that the server sent with successful responses."""
+        return tuple(self._connection.warnings)
+
+    @property
     def response_wait_seconds(self) -> float:
         """Return the seconds spent waiting for the current response to start, or 0 if there is
         none.

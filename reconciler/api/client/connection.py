@@ -13,6 +13,7 @@ import secrets
 import ssl
 import sys
 import time
+from collections import deque
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
@@ -28,11 +29,11 @@ from functools import partial
 from http import HTTPStatus
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeVar
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 import msgspec
 
-from reconciler.api.address import API_PORT, QueryParams, address_to_base_url
+from reconciler.api.address import API_PORT, WARNING_HEADER, QueryParams, address_to_base_url
 from reconciler.api.calls import BaseCall
 from reconciler.api.calls.deploys import FollowDeploy
 from reconciler.api.calls.events import ListEvents
@@ -75,6 +76,7 @@ STREAM_IDLE_TIMEOUT_S = 35.0
 SLOW_READ_THRESHOLD_S = 1.0
 """A GET request that takes longer than this triggers a check of why the cluster is not responding.
 """
+MAX_KEPT_WARNINGS = 20
 MAX_PROBLEM_BYTES = 1024 * 1024
 RETRY_DELAYS_S = (0.1, 0.2, 0.5, 1.0)
 """Delays between attempts; the last one repeats."""
@@ -158,6 +160,7 @@ class ApiConnection:
         self._base_urls = [address_to_base_url(address) for address in addresses]
         self._request_started_at: float | None = None
         self._diagnose_stall = lost
+        self.warnings: deque[str] = deque(maxlen=MAX_KEPT_WARNINGS)
         # Loading the system's CAs takes 30 ms, so skip it if no address uses https.
         secure = any(base.startswith("https:") for base in self._base_urls)
         self._tls = _create_tls_context(ca) if ca is not None and secure else None
@@ -297,6 +300,8 @@ class ApiConnection:
                     response = await self._client.send(request, stream=True)
                 if response.is_success:
                     self._prefer_address(base)
+                    if warning := response.headers.get(WARNING_HEADER):
+                        self.warnings.append(unquote(warning))
                     return response
                 failure = await read_response_as_error(response)
             except (httpx.ConnectError, httpx.ConnectTimeout) as error:

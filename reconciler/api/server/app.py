@@ -29,6 +29,7 @@ from reconciler.api.server.auth import (
     wait_until_token_invalid,
 )
 from reconciler.api.server.auth_rate_limit import client_address_for_rate_limit
+from reconciler.api.server.cluster_file.drift import handle_and_record_drift
 from reconciler.api.server.endpoint_definitions import (
     STREAM_KEEPALIVE_INTERVAL_S,
     Endpoint,
@@ -51,6 +52,7 @@ from reconciler.api.server.handlers import (
     backups,
     certificates,
     cluster,
+    cluster_file,
     deploys,
     events,
     exec_sessions,
@@ -125,6 +127,7 @@ _DOCUMENTED_ENDPOINTS = (
     *restores.CALLS,
     *certificates.CALLS,
     *cluster.CALLS,
+    *cluster_file.CALLS,
     *deploys.CALLS,
     *events.CALLS,
     *exec_sessions.CALLS,
@@ -174,7 +177,11 @@ class ApiApp:
             ui(self.handle_asgi_connection, backend, closing, heartbeat_s) if ui else None
         )
         self.server_context = ServerContext(
-            backend, closing, heartbeat_s, preload_ui=web_ui.preload if web_ui else None
+            backend,
+            closing,
+            heartbeat_s,
+            preload_ui=web_ui.preload if web_ui else None,
+            endpoints={endpoint.binding.call: endpoint for endpoint in CALLS},
         )
         self.forwarder = LeaderForwarder(self.server_context)
         self.router = PathRouter(CALLS)
@@ -407,7 +414,7 @@ class ApiApp:
         failures = self.server_context.backend.failures
         try:
             if failures is None or endpoint.method != "GET":  # a write must not be half done
-                return await endpoint.handler(ctx)
+                return await handle_and_record_drift(ctx, endpoint)
             with failures.track(f"GET {endpoint.path}"):
                 return await endpoint.handler(ctx)
         except ForwardToLeaderError:

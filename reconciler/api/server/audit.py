@@ -8,6 +8,7 @@ bodies are never recorded.
 from __future__ import annotations
 
 import hmac
+from collections.abc import Iterable
 from contextlib import suppress
 from urllib.parse import unquote
 
@@ -98,6 +99,31 @@ def write_audit_record_for_request(
             why=unquote(request.headers.get(REASON, ""))[:MAX_FIELD_CHARS],
         )
     )
+
+
+def write_audit_details(
+    backend: ApiServerDependencies, request: Request, name: str, details: Iterable[str]
+) -> None:
+    """Write a record for each change that one request has made, besides the request's own."""
+    endpoint: Endpoint = request.scope["mill.call"]
+    token: Token = request.scope["mill.token"]
+    forwarded_address = _verify_forwarded_address(backend, request)
+    row = AuditRow(
+        at=format_rfc3339(backend.clock.wall_ms()),
+        node=backend.node,
+        by=token.name,
+        token=token.id,
+        address=get_client_ip_address(request) if forwarded_address is None else forwarded_address,
+        method=request.method,
+        path=endpoint.path,
+        what=endpoint.summary,
+        name=name,
+        status=endpoint.status,
+        why=unquote(request.headers.get(REASON, ""))[:MAX_FIELD_CHARS],
+    )
+    for detail in details:
+        if backend.audit is not None:
+            backend.audit.write(msgspec.structs.replace(row, detail=detail))
 
 
 def _format_audited_params(request: Request, endpoint: Endpoint | None) -> str:

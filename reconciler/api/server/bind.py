@@ -94,6 +94,7 @@ def _build_endpoint(binding: Binding[RequestContext]) -> Endpoint:
     return Endpoint(
         **msgspec.structs.asdict(route) | {"served_by": route.server},
         handler=handle,
+        binding=binding,
         summary=summarize_call(call),
         response_type=call.response_type() if issubclass(call, Call) else None,
         body_type=body_type,

@@ -17,7 +17,7 @@ import msgspec
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
-from reconciler.api.calls import Route
+from reconciler.api.calls import BaseCall, Binding, Route
 from reconciler.api.server.auth_rate_limit import AuthFailureLimiter
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.errors import Malformed, MillError, NotFound, Unavailable, Unprocessable
@@ -117,6 +117,8 @@ class ServerContext:
     exec_sessions: set[asyncio.Future[None]] = field(default_factory=set)
     preload_ui: Callable[[], None] | None = None
     """Starts loading the web UI's templates; None if this server has no web UI."""
+    endpoints: Mapping[type[BaseCall], Endpoint] = field(default_factory=dict)
+    """The endpoint of each call, for a request that consists of other calls."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "auth_failures", AuthFailureLimiter(self.backend.clock))
@@ -130,6 +132,8 @@ class RequestContext(msgspec.Struct, frozen=True):
     token: Token | None
     query: dict[str, object]
     body: bytes
+    is_dry_run: bool = False
+    """The handler runs on a copy of the state for a plan, and must contact no other server."""
 
     @property
     def server_dependencies(self) -> ApiServerDependencies:
@@ -206,6 +210,7 @@ class Endpoint(Route, frozen=True, kw_only=True):
     """A call's route with its handler and the types of its parameters, as `bind` derives them."""
 
     handler: Handler
+    binding: Binding[RequestContext]
     summary: str
     response_type: type | None
     body_type: type | None

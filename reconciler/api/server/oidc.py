@@ -128,11 +128,8 @@ def build_authorization_url(
     return f"{provider.authorization_endpoint}{separator}{query}"
 
 
-async def discover_provider(issuer: str) -> OidcProviderMetadata:
-    """Fetch an issuer's discovery document.
-
-    Raises Unprocessable if the issuer URL is invalid, and OidcProviderError if the provider fails.
-    """
+def check_issuer_url(issuer: str) -> None:
+    """Raise Unprocessable if an issuer's URL is invalid or unencrypted."""
     try:
         url = urlsplit(issuer)
         valid = url.scheme in ("http", "https") and url.port != 0
@@ -148,6 +145,14 @@ async def discover_provider(issuer: str) -> OidcProviderMetadata:
             f"issuer {redact_url(issuer)[:MAX_QUOTED_CHARS]} uses unencrypted HTTP",
             hint="use an https URL; http is only allowed on loopback addresses",
         )
+
+
+async def discover_provider(issuer: str) -> OidcProviderMetadata:
+    """Fetch an issuer's discovery document.
+
+    Raises Unprocessable if the issuer URL is invalid, and OidcProviderError if the provider fails.
+    """
+    check_issuer_url(issuer)
     try:
         provider: OidcProviderMetadata = await _request_json(
             "GET", issuer.rstrip("/") + DISCOVERY_PATH, OidcProviderMetadata

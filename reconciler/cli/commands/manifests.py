@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import os
 import posixpath
+import re
 import tempfile
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -39,10 +40,12 @@ if TYPE_CHECKING:
     from reconciler.git.local_build_context import LocalBuildContext
     from reconciler.language.env_file import MissingFileReason
     from reconciler.language.top_level_blocks import ReferencedFile
+    from reconciler.plan.cluster_file.read import ClusterFileReadResult
 
 
 DEFAULT_MANIFEST_FILE = "mill.mill"
 COMPOSE_FILE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
+_CLUSTER_BLOCK_RE = re.compile(rb"\bcluster\s*[{/]")
 _YAML_SUFFIXES = (".yml", ".yaml")
 
 
@@ -78,7 +81,8 @@ def validate_manifests(
 ) -> int:
     """Check manifests for errors.
 
-    Reports all errors at once, each with its file and line. Needs no cluster.
+    Reports all errors at once, each with its file and line, also those of a cluster file. Needs no
+    cluster.
 
     Arguments:
       PATH: Manifest file or directory (default: mill.mill, or else every *.mill file here)
@@ -87,12 +91,22 @@ def validate_manifests(
       mill validate
       mill validate deploy/ --var tag=v2
     """
+    from msgspec.structs import replace
+
     from reconciler.language.read import read_manifest
     from reconciler.language.spec import ServiceSpec, spec_hash
 
     collected, values = read_manifest_files((*given, *paths)), parse_manifest_variables(pairs)
-    files, lacks = read_referenced_files(collected, values)
+    cluster_files = _read_cluster_files(collected)
+    manifests = {name: data for name, data in collected.items() if name not in cluster_files}
+    files, lacks = read_referenced_files(manifests, values)
     reading = read_manifest(files, values, lacks=lacks)
+    for result in cluster_files.values():
+        reading = replace(
+            reading,
+            problems=(*reading.problems, *result.problems),
+            omitted=reading.omitted + result.omitted,
+        )
     if settings.json:
         rows = [
             (isinstance(spec, ServiceSpec), {"name": spec.name, "hash": spec_hash(spec)})
@@ -107,17 +121,31 @@ def validate_manifests(
         )
         return EXIT_INVALID if reading.problems else 0
     if reading.problems:
-        raise ManifestRejectedError(reading.problems, _decode_files(files), reading.omitted)
+        raise ManifestRejectedError(
+            reading.problems, _decode_files(collected | files), reading.omitted
+        )
     if not settings.quiet:
         manifest = reading.manifest
-        counts = [format_count(len(manifest.services), "service")]
+        counts = [format_count(len(manifest.services), "service")] if manifests else []
         counts += [format_count(len(manifest.tasks), "task")] if manifest.tasks else []
         counts += [format_count(len(manifest.alarms), "alarm")] if manifest.alarms else []
         if manifest.log_exports:
             counts.append(format_count(len(manifest.log_exports), "log export"))
         counts += [format_count(len(reading.secrets), "secret")] if reading.secrets else []
+        counts += ["the cluster's settings"] if cluster_files else []
         click.echo(f"  valid: {', '.join(counts)} in {format_count(len(collected), 'file')}")
     return 0
+
+
+def _read_cluster_files(files: Mapping[str, bytes]) -> dict[str, ClusterFileReadResult]:
+    """Read those of the files that have a `cluster` block."""
+    candidates = {name: data for name, data in files.items() if _CLUSTER_BLOCK_RE.search(data)}
+    if not candidates:
+        return {}
+    from reconciler.plan.cluster_file.read import read_cluster_file
+
+    results = {name: read_cluster_file(name, data) for name, data in candidates.items()}
+    return {name: result for name, result in results.items() if "cluster" in result.settings}
 
 
 @click.command("fmt", cls=MillCommand)

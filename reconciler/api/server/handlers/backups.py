@@ -101,7 +101,7 @@ async def set_backup_store(
     """
     body = call.body
     generated_password, warnings = await _backup_operations(ctx).set_backup_location(
-        body.location, body.key, body.password
+        body.location, body.key, body.password, is_dry_run=ctx.is_dry_run
     )
     store = ctx.local_cluster_state.store
     return SetBackupStoreResponse(

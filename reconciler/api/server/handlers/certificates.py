@@ -32,7 +32,7 @@ async def configure_acme(ctx: RequestContext, call: calls.ConfigureAcme) -> Cert
     """Configure the ACME server that issues certificates. Omitted settings stay unchanged."""
     backend = ctx.server_dependencies
     operations = CertificateOperations(backend.ledger, backend.cluster_key, backend.random_bytes)
-    await operations.configure(call.body)
+    await operations.configure(call.body, is_dry_run=ctx.is_dry_run)
     return _build_certificates_response(ctx, ctx.local_cluster_state)
 
 

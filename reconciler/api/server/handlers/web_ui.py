@@ -53,9 +53,7 @@ async def set_ui_settings(ctx: RequestContext, call: calls.SetUiSettings) -> Web
     if body.sign_in is None:
         pages = replace(pages, sign_in=None)
     elif body.sign_in is not UNSET:
-        pages = replace(
-            pages, sign_in=await _validate_oidc_settings(ctx.local_cluster_state, body.sign_in)
-        )
+        pages = replace(pages, sign_in=await _validate_oidc_settings(ctx, body.sign_in))
     await ctx.server_dependencies.ledger.propose_command(ConfigureWebUi(pages))
     await _revoke_sessions_of_other_providers(ctx.server_dependencies)
     return _build_ui_settings_response(ctx.local_cluster_state, ctx.server_dependencies)
@@ -71,11 +69,13 @@ async def _revoke_sessions_of_other_providers(backend: ApiServerDependencies) ->
                 await backend.ledger.propose_command(RevokeToken(token.id))
 
 
-async def _validate_oidc_settings(state: State, body: SingleSignOnSettings) -> SignInProvider:
+async def _validate_oidc_settings(
+    ctx: RequestContext, body: SingleSignOnSettings
+) -> SignInProvider:
     """Validate OIDC settings as far as possible without a sign-in, including the provider's
     discovery document.
     """
-    from reconciler.api.server.oidc import discover_provider
+    from reconciler.api.server.oidc import check_issuer_url, discover_provider
 
     for name, value in (
         ("client", body.client),
@@ -87,7 +87,7 @@ async def _validate_oidc_settings(state: State, body: SingleSignOnSettings) -> S
                 f"invalid OIDC {name} {value[:40]!r}",
                 hint="copy it exactly from the identity provider",
             )
-    if body.secret and body.secret not in state.secrets:
+    if body.secret and body.secret not in ctx.local_cluster_state.secrets:
         raise NotFound(
             f"secret {body.secret[:MAX_SETTING_CHARS]} not found",
             hint=f"create it with: mill secret set {body.secret[:MAX_SETTING_CHARS]}",
@@ -104,7 +104,9 @@ async def _validate_oidc_settings(state: State, body: SingleSignOnSettings) -> S
             hint=f"list the values of the claim {body.claim} that grant each role, with --admin, "
             "--deploy or --read",
         )
-    await discover_provider(body.issuer)
+    check_issuer_url(body.issuer)
+    if not ctx.is_dry_run:
+        await discover_provider(body.issuer)
     return SignInProvider(
         issuer=body.issuer,
         client=body.client,

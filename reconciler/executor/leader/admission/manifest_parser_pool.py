@@ -19,7 +19,7 @@ import sys
 from asyncio.subprocess import PIPE, Process
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Iterable, Mapping
-from typing import BinaryIO
+from typing import BinaryIO, TypeVar
 
 import msgspec
 
@@ -33,6 +33,9 @@ from reconciler.language.source_text_and_errors import (
 )
 from reconciler.language.spec import Manifest
 from reconciler.language.top_level_blocks import SyntaxTreeCache
+from reconciler.plan.cluster_file.read import ClusterFileReadResult, read_cluster_file
+
+_Result = TypeVar("_Result")
 
 MAX_CPU_S = 10.0  # CPU time, not wall time, so that a busy machine rejects nothing
 SMALL_MANIFEST_BYTES = 32 * 1024  # a hundred ordinary services
@@ -92,6 +95,21 @@ class ParserPool:
             # Another caller may have parsed the same files meanwhile.
             cached = self._get_cached(digest)
             return cached or await self._parse(digest, lane, *inputs)
+
+    async def parse_cluster_file(
+        self, name: str, data: bytes, caller: str
+    ) -> ClusterFileReadResult:
+        """Parse a cluster file in a child process, under the limits of a manifest."""
+        size = min(len(data), MAX_MANIFEST_BYTES)
+        async with self._scheduler.reserve_parser_process(caller, size) as lane:
+            request = _ParseRequest({name: data}, {}, self._cpu_s, is_cluster_file=True)
+            try:
+                return await self._parsers[lane].send(request, ClusterFileReadResult)
+            except (ParserCpuLimitError, ParserMemoryLimitError):
+                message = "parsing the file exceeds the limit of CPU time or memory"
+                return ClusterFileReadResult(problems=(Problem(name, 1, 1, message),))
+            finally:
+                self._reset_idle_timer(lane)
 
     async def close(self) -> None:
         """Stop the parser processes. The pool cannot be used afterwards."""
@@ -278,6 +296,7 @@ class _ParseRequest(msgspec.Struct, frozen=True):
     files: dict[str, bytes]
     variables: dict[str, str]
     cpu_s: float
+    is_cluster_file: bool = False
 
 
 class ParserCpuLimitError(Exception):
@@ -304,12 +323,18 @@ class ParserProcess:
     async def parse(
         self, files: Mapping[str, bytes], variables: Mapping[str, str], cpu_s: float
     ) -> ManifestReadResult:
-        """Run `read_manifest` in the child. Cancelling the call kills the child.
+        """Run `read_manifest` in the child. Raises like `send`."""
+        return await self.send(
+            _ParseRequest(dict(files), dict(variables), cpu_s), ManifestReadResult
+        )
+
+    async def send(self, request: _ParseRequest, result_type: type[_Result]) -> _Result:
+        """Let the child answer a request. Cancelling the call kills the child.
 
         Raises ParserCpuLimitError, ParserMemoryLimitError, or Unavailable if the child does not
         start or respond.
         """
-        frame = msgspec.msgpack.encode(_ParseRequest(dict(files), dict(variables), cpu_s))
+        frame = msgspec.msgpack.encode(request)
         # Try twice: the child may have been killed since the last request, for an unrelated reason.
         # If this manifest is the cause, the child dies both times.
         for _ in range(2):
@@ -330,7 +355,7 @@ class ParserProcess:
             except BaseException:
                 self._kill()  # a partial response would be mistaken for the next one
                 raise
-            return msgspec.msgpack.decode(response, type=ManifestReadResult)
+            return msgspec.msgpack.decode(response, type=result_type)
         raise ParserMemoryLimitError
 
     async def start(self) -> None:
@@ -420,7 +445,11 @@ def run_parser_child_loop(requests: BinaryIO, responses: BinaryIO) -> None:
         request = msgspec.msgpack.decode(frame, type=_ParseRequest)
         signal.setitimer(signal.ITIMER_PROF, request.cpu_s)  # SIGPROF terminates the process
         gc.disable()  # saves a third of a large parse; the memory limit still applies
-        reading = read_manifest(request.files, request.variables, documents)
+        reading = (
+            read_cluster_file(*request.files.popitem())
+            if request.is_cluster_file
+            else read_manifest(request.files, request.variables, documents)
+        )
         gc.enable()
         signal.setitimer(signal.ITIMER_PROF, 0)
         _send(responses, msgspec.msgpack.encode(reading))

@@ -47,10 +47,12 @@ class CertificateOperations(msgspec.Struct, frozen=True):
     cluster_key: bytes
     random: Callable[[int], bytes]
 
-    async def configure(self, settings: ConfigureAcmeRequest) -> AcmeAccount:
+    async def configure(
+        self, settings: ConfigureAcmeRequest, *, is_dry_run: bool = False
+    ) -> AcmeAccount:
         """Apply the ACME settings, registering an account if the server has no valid one.
 
-        Raises Unprocessable if a required setting is missing.
+        Raises Unprocessable if a required setting is missing. A dry run contacts no server.
         """
         if (settings.customer is None) != (settings.customer_key is None):
             raise Unprocessable(
@@ -65,7 +67,14 @@ class CertificateOperations(msgspec.Struct, frozen=True):
                 f"DNS challenge task {settings.dns_task[:64]!r} not found",
                 hint="deploy it first; list tasks with: mill tasks",
             )
-        if (
+        if is_dry_run:
+            if not settings.agree and (old is None or old.directory != desired.directory):
+                raise Unprocessable(
+                    f"{ca_display_name(desired.directory)} requires you to agree to its terms of "
+                    "service",
+                    hint="read them, then write agree_tos = true",
+                )
+        elif (
             old is None
             or old.directory != desired.directory
             or settings.customer is not None

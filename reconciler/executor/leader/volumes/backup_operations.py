@@ -76,9 +76,14 @@ class BackupPasswordMismatchError(Conflict):
     problem_type = "store-taken"
 
 
-def generate_backup_password() -> str:
-    """Generate a password that is easy to write down: six groups of five characters, 148 bits."""
-    return "-".join("".join(secrets.choice(_PASSWORD_ALPHABET) for _ in range(5)) for _ in range(6))
+def generate_backup_password(seed: bytes = b"") -> str:
+    """Generate a password that is easy to write down: six groups of five characters, 148 bits.
+
+    It is derived from `seed`, or else random.
+    """
+    number, base = int.from_bytes(seed or secrets.token_bytes(64)), len(_PASSWORD_ALPHABET)
+    chars = "".join(_PASSWORD_ALPHABET[number // base**place % base] for place in range(30))
+    return "-".join(chars[start : start + 5] for start in range(0, 30, 5))
 
 
 class BackupOperations(msgspec.Struct, frozen=True):
@@ -97,14 +102,15 @@ class BackupOperations(msgspec.Struct, frozen=True):
     _store_lock: asyncio.Lock = msgspec.field(default_factory=asyncio.Lock)
 
     async def set_backup_location(
-        self, raw_location: str, key: str | None, password: str
+        self, raw_location: str, key: str | None, password: str, *, is_dry_run: bool = False
     ) -> tuple[str, tuple[str, ...]]:
         """Set the backup location. Return the password if one was generated (else ""), and any
         warnings.
 
         If `key` is None, the current key is kept. If `password` is "", the current one is kept or
         one is generated. Raises BackupPasswordMismatchError if the location has backups with
-        another password, and BackupJobFailedError if it cannot be opened.
+        another password, and BackupJobFailedError if it cannot be opened. A dry run, whose ledger
+        is a draft, does not open it.
         """
         location, problem = parse_backup_location(raw_location)
         if problem:
@@ -130,6 +136,9 @@ class BackupOperations(msgspec.Struct, frozen=True):
                 if previous is not None and key is None
                 else None,
             )
+            if is_dry_run:
+                await self.ledger.propose_command(c.SetBackupStore(store))
+                return generated, ()
             report = await self._initialize_store(store, has_password=bool(password))
             await self.ledger.propose_command(c.SetBackupStore(store))
             warnings = await self._store_access_warnings()

@@ -64,7 +64,8 @@ async def prepare_repository(
             ctx.local_cluster_state,
         )
     if location.kind == "ssh":
-        await check_host_known(location, source.known_hosts)
+        if not ctx.is_dry_run:
+            await check_host_known(location, source.known_hosts)
         key_name = deploy_key_secret_name(source.name)
         has_key = previous is not None and key_name in ctx.local_cluster_state.secrets
         if not source.secret_ref and not has_key:

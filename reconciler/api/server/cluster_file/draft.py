@@ -1,0 +1,207 @@
+"""Run the handlers of a cluster file's commands on a copy of the state."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import hmac
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from reconciler.api.calls import BaseCall, sources
+from reconciler.api.calls import backups as backup_calls
+from reconciler.api.server.auth import check_token_may_call_endpoint
+from reconciler.api.server.cluster_file.block_calls import build_block_calls
+from reconciler.api.server.endpoint_definitions import Endpoint, RequestContext
+from reconciler.api.server.gate_permissions import list_unknown_approver_warnings
+from reconciler.api.types.sources import GitSourceResponse
+from reconciler.api.types.volumes import SetBackupStoreResponse
+from reconciler.errors import MillError, NotFound, Unprocessable
+from reconciler.executor.leader.volumes.backup_operations import (
+    BackupPasswordMismatchError,
+    generate_backup_password,
+)
+from reconciler.fsm import commands as c
+from reconciler.fsm.apply_placement import MAX_LABELS_PER_NODE
+from reconciler.fsm.cluster_file import ClusterSettings
+from reconciler.fsm.state import State
+from reconciler.language.placement_settings import LABEL_HINT, LABEL_RE
+from reconciler.ledger.draft_ledger import DraftLedger
+from reconciler.plan.cluster_file.read import ClusterFileReadResult
+from reconciler.plan.cluster_file.settings import (
+    BlockPath,
+    iter_named_secrets,
+    omit_defaults,
+    sort_blocks,
+)
+
+
+def find_blocks_to_run(current: ClusterSettings, stated: ClusterSettings) -> list[BlockPath]:
+    """Return the blocks that the file states differently from the export.
+
+    The others are not validated again, so that a broken setting blocks no change to another one.
+    """
+    paths = (
+        BlockPath("source", path.name) if path.kind == "variables" else path
+        for path in sort_blocks(current, stated)
+        if omit_defaults(path.kind, stated.get(path.key, {})) != current.get(path.key, {})
+        or (path.kind == "source" and (path.key in stated) != (path.key in current))
+    )
+    # Removing a source removes its gates and previews too.
+    return [
+        path
+        for path in dict.fromkeys(paths)
+        if path.kind not in ("gate", "previews") or BlockPath("source", path.name).key in stated
+    ]
+
+
+class SettingsDraft:
+    """The state after some blocks of a cluster file, and the commands that lead to it.
+
+    With `is_dry_run`, no handler contacts another server, and nothing may be committed.
+    """
+
+    def __init__(
+        self, ctx: RequestContext, state: State, file: ClusterFileReadResult, *, is_dry_run: bool
+    ) -> None:
+        backend = ctx.server_dependencies
+        self.ledger = ledger = DraftLedger(backend.ledger, state)
+        operations = backend.backups()
+        backend = replace(
+            backend,
+            ledger=ledger,
+            sources=replace(
+                backend.sources,
+                ledger=ledger,
+                get_controller=lambda: None,
+                get_preview_controller=lambda: None,
+            ),
+            backups=lambda: operations and replace(operations, ledger=ledger),
+        )
+        server_context = dataclasses.replace(ctx.server_context, backend=backend)
+        self._ctx = replace(ctx, server_context=server_context, is_dry_run=is_dry_run)
+        self._file = file
+        self.endpoints: list[Endpoint] = []
+        """The endpoints of the calls so far, whose permissions the caller needs to commit them."""
+        self.sources: dict[str, GitSourceResponse] = {}
+        self.warnings: list[str] = []
+        self.backup_password = ""
+
+    def check_permissions(self) -> None:
+        """Raise a 403 error unless the caller could run each command by hand."""
+        assert self._ctx.token is not None, "the call is not public"
+        for endpoint in self.endpoints:
+            check_token_may_call_endpoint(endpoint, self._ctx.token)
+
+    async def run_blocks_in_any_order(self, paths: Sequence[BlockPath]) -> list[BlockPath]:
+        """Run all blocks, and return an order in which they succeed.
+
+        A block may depend on a later one, as a gate does on its `after` source, so a failed block
+        is repeated after the others. Raises the first error once none of them succeeds.
+        """
+        finished: list[BlockPath] = []
+        while paths:
+            errors: dict[BlockPath, MillError] = {}
+            for path in paths:
+                before = self.ledger.state, self.ledger.commands
+                try:
+                    await self.run_block(path)
+                    finished.append(path)
+                except MillError as error:
+                    self.ledger.restore(*before)
+                    errors[path] = error
+                await asyncio.sleep(0)  # a large file must not stall the node
+            if len(errors) == len(paths):
+                raise errors[paths[0]]
+            paths = list(errors)
+        return finished
+
+    async def run_block(self, path: BlockPath) -> None:
+        """Give one block the settings of the file. An error gets the block's position."""
+        values = self._file.settings.get(path.key, {})
+        try:
+            self._check_secrets_exist(path)
+            nodes = values.get("nodes") if path.kind == "folder" else None
+            for node in nodes if isinstance(nodes, tuple) else ():
+                if node not in self.ledger.state.absent_nodes:
+                    await self._remember_absent_node(node, ())
+            if path.kind == "node" and path.name not in self.ledger.state.nodes:
+                labels = values.get("labels")
+                await self._remember_absent_node(
+                    path.name, labels if isinstance(labels, tuple) else ()
+                )
+                return
+            for call in build_block_calls(self.ledger.state, path, self._file.settings):
+                await self._run_call(call)
+        except MillError as error:
+            error.at = error.at or self._file.locate(path, _guess_attribute(values, error))
+            raise
+
+    def _check_secrets_exist(self, path: BlockPath) -> None:
+        values = self._file.settings.get(path.key, {})
+        for attribute, secret in iter_named_secrets(path.kind, values):
+            if secret not in self.ledger.state.secrets:
+                raise NotFound(
+                    f"secret {secret} not found",
+                    at=self._file.locate(path, attribute),
+                    hint=f"create it with: mill secret set {secret}",
+                )
+
+    async def _remember_absent_node(self, name: str, labels: tuple[str, ...]) -> None:
+        if name in self.ledger.state.nodes:
+            return
+        for label in (name, *labels):
+            if not LABEL_RE.fullmatch(label):
+                raise Unprocessable(f"invalid node name or label {label[:70]!r}", hint=LABEL_HINT)
+        if len(set(labels)) > MAX_LABELS_PER_NODE:
+            raise Unprocessable(
+                f"node {name} exceeds the limit of {MAX_LABELS_PER_NODE} labels", hint="remove some"
+            )
+        await self.ledger.propose_command(c.LabelAbsentNode(name, tuple(sorted(set(labels)))))
+        self.warnings.append(f"node {name} has not joined; it gets its settings when it does")
+
+    async def _run_call(self, call: BaseCall) -> None:
+        endpoint = self._ctx.server_context.endpoints[type(call)]
+        self.endpoints.append(endpoint)
+        if isinstance(call, backup_calls.SetBackupStore) and self.ledger.state.store is None:
+            call = self._add_backup_password(call)
+        try:
+            response = await endpoint.binding.handler(self._ctx, call)
+        except BackupPasswordMismatchError as error:
+            error.hint = "first run: mill volume store LOCATION --password-file FILE"
+            raise
+        if isinstance(response, SetBackupStoreResponse):
+            self.warnings += response.warnings
+        elif isinstance(call, sources.SetGates):
+            state = self.ledger.state
+            self.warnings += list_unknown_approver_warnings(state, state.sources[call.name].gates)
+        elif isinstance(response, GitSourceResponse) and isinstance(
+            call, sources.AddSource | sources.ChangeSource
+        ):
+            self.sources[response.name] = response
+
+    def _add_backup_password(self, call: backup_calls.SetBackupStore) -> BaseCall:
+        """Derive the password of a first store from the cluster key.
+
+        The store is initialized before the log entry is written. With a random password, a failed
+        apply would leave a store that no repeated one could open.
+        """
+        key = self._ctx.server_dependencies.cluster_key
+        seed = hmac.digest(key, b"backup password " + call.body.location.encode(), "sha512")
+        self.backup_password = generate_backup_password(seed)
+        return replace(call, body=replace(call.body, password=self.backup_password))
+
+
+def _guess_attribute(values: Mapping[str, object], error: MillError) -> str:
+    """Return the attribute whose value an error quotes, or "" unless exactly one fits."""
+    quoted = [
+        attribute
+        for attribute, value in values.items()
+        if any(
+            repr(item) in error.what
+            for item in (value if isinstance(value, tuple) else (value,))
+            if isinstance(item, str)
+        )
+    ]
+    return quoted[0] if len(quoted) == 1 else ""

@@ -1,0 +1,344 @@
+"""`mill cluster` against the real handlers. `tests/end_to_end` covers the store and real nodes."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from msgspec.structs import force_setattr
+
+from reconciler.api.server.audit_log import AuditLog
+from reconciler.api.server.git_source_operations import GitSourceOperations
+from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
+from reconciler.executor.leader.admission.deploy_operations import DeployOperations
+from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
+from reconciler.fsm import commands as c
+from reconciler.versioned_structs import FORMAT
+from tests.api.admission_cluster import MODULE_EVENT_LOOP, decrypt_secret, parser_pool  # noqa: F401
+from tests.api.cluster import TOKENS, ApiTestCluster, running_cluster
+from tests.cli.conftest import CliResult, CliRunner
+from tests.git.test_example_repository import EXAMPLE_REPO_DIR
+from tests.ui.oidc_provider import run_oidc_provider
+
+pytestmark = MODULE_EVENT_LOOP
+
+FILE = """cluster {}
+node "node-2" { labels = ["gpu", "ssd"] }
+source "prod" {
+  url         = "https://github.com/team/shop.git"
+  forge_token = "token"
+  variables { replicas = "3" }
+  gate {
+    checks    = ["test", "lint"]
+    after     = "staging"
+    window    = ["* 9-15 * * 1-4"]
+    approvers = ["ada", "ben"]
+    protected = true
+  }
+}
+source "staging" {
+  environment = "staging"
+  previews { host = "*.preview.example.com"; max = 3 }
+}
+"""
+
+
+class Admin:
+    """Runs commands through the follower of a cluster of two nodes."""
+
+    def __init__(self, cluster: ApiTestCluster, cli: CliRunner) -> None:
+        self.cluster, self.cli = cluster, cli
+
+    @property
+    def state(self):
+        return self.cluster.nodes[0].ledger.state
+
+    async def run(self, *words: str, token: str = "admin", stdin: bytes = b"") -> CliResult:
+        connection = ("--address", self.cluster.nodes[1].url, "--token", TOKENS.get(token, token))
+        return await self.cli.run_async(*connection, *words, stdin=stdin)
+
+    async def check(self, *words: str) -> CliResult:
+        result = await self.run(*words)
+        assert result.code == 0, (words, result.err)
+        return result
+
+    async def apply(self, text: str, *options: str) -> CliResult:
+        self.cli.write("cluster.mill", text)
+        return await self.run("cluster", "apply", "--yes", *options)
+
+    async def export(self) -> str:
+        return (await self.check("cluster", "export")).out
+
+    async def drift(self) -> list[dict]:
+        alarms = (await self.cluster.client().get("/v1/alarms")).json()["alarms"]
+        return [alarm for alarm in alarms if alarm["id"] == "drift:cluster"]
+
+
+@asynccontextmanager
+async def running_admin(cli: CliRunner, pool: ParserPool) -> AsyncIterator[Admin]:
+    async with running_cluster(2, format=FORMAT) as cluster:
+        for node in cluster.nodes:
+            ledger, backend = node.ledger, node.server.api.server_context.backend
+            admission = DeployAdmission(
+                ledger.read_linearizable, pool, None, decrypt_secret, now_ms=cluster.clock.wall_ms
+            )
+            deploys = DeployOperations(ledger, admission, lambda: None)
+            sources = GitSourceOperations(ledger, deploys, lambda: None, None, lambda: None, None)
+            force_setattr(backend, "deploys", deploys)
+            force_setattr(backend, "sources", sources)
+        cluster.add_token("read")
+        cluster.add_token("deploy")
+        await cluster.client().put("/v1/secrets/token", json={"value": "hunter2"})
+        yield Admin(cluster, cli)
+
+
+@pytest.fixture
+def connect(offline: CliRunner, parser_pool: ParserPool):  # noqa: F811
+    return lambda: running_admin(offline, parser_pool)
+
+
+async def test_apply_is_one_entry_in_which_a_new_source_gets_its_gates(connect) -> None:
+    async with connect() as admin:
+        before = admin.state.index
+        result = await admin.apply(FILE)
+        assert result.code == 0, result.err
+        assert '+ source.prod.gate.after = "staging"' in result.out
+        assert admin.state.index == before + 1
+        prod = admin.state.sources["prod"]
+        assert (prod.gates.after, prod.gates.approval, prod.status) == ("staging", True, "waiting")
+        assert admin.state.nodes["node-2"].labels == ("gpu", "ssd")
+        assert "staging" in admin.state.repositories
+        assert "hunter2" not in await admin.export()
+        assert (await admin.run("cluster", "plan", "--check", token="read")).code == 0
+        assert (await admin.apply(FILE)).out == "  no changes\n"
+        assert admin.state.index == before + 1
+
+
+def generate_commands(draw: random.Random, issuer: str) -> list[list[str]]:
+    """Return commands that give a cluster settings, with a random half of all options."""
+
+    def some(*options: str) -> list[str]:
+        return [word for option in options if draw.random() < 0.5 for word in option.split("|")]
+
+    follows = draw.choice([[], ["--branch", "trunk"], ["--tags", "v*.*.*"]])
+    forge = draw.choice([["gitea"], ["gitlab", "--forge-url", "https://api.example.com"]])
+    return [
+        [
+            *("git", "add", "prod", "https://git.example.com/a/b.git", *follows),
+            *("--forge-token", "token", "--forge", *forge),
+            *some("--path|/deploy", "--poll|90s", "--secret-ref|token", "--no-force-push"),
+            *some("--privileged", "--services|web,api-*", "--hosts|*.Example.com,tcp:5432"),
+            *some("--var|tag=${git.tag}", '--var|a=say "x"\\', "--known-hosts|h ssh-ed25519 AAAA"),
+            *some("--require-signed|keys"),
+        ],
+        ["git", "add", "zone", *some("--object-format|sha256")],
+        [
+            *("git", "add", "staging", "mill://zone", "--environment", "staging"),
+            *some("--environment-host|staging.example.com", "--secrets|smtp.*,token"),
+        ],
+        [
+            *("git", "gate", "prod", "--after", "staging", "--window", "* 9-15 * * 1-4"),
+            *some("--checks|test (a, b),lint", "--after-requests|50", "--window|* 1 * * *"),
+            *some("--timezone|Europe/Berlin", "--approval", "--approvers|ada,ben", "--protected"),
+        ],
+        [
+            *("git", "previews", "zone", "--host", "*.preview.example.com"),
+            *some("--branches|feature/*", "--max|2", "--lifetime|36h", "--secrets|token"),
+            *some("--volumes|empty", "--max-capacity|10", "--tls-secret|token", "--auth|token"),
+        ],
+        ["label", "node-2", "gpu"],
+        [
+            "folder",
+            "set",
+            "media",
+            "/mnt/nas/m",
+            "--nodes",
+            "node-2",
+            "--for",
+            "a,b",
+            *some("--mount|/mnt/nas"),
+        ],
+        [
+            *("ui", "set", "--issuer", issuer, "--client-id", "mill", "--admin", "ops"),
+            *some("--host|mill.example.com", "--secret|token", "--claim|teams", "--deploy|dev"),
+            *some("--read|*", "--scope|groups"),
+        ],
+    ]
+
+
+async def test_export_recreates_the_settings_on_an_empty_cluster_and_on_another(connect) -> None:
+    async with connect() as reused, run_oidc_provider(0) as provider:
+        reused.cli.write("keys", "ssh-ed25519 AAAA ada\n")
+        for seed in range(3):
+            async with connect() as original, connect() as empty:
+                for command in generate_commands(random.Random(seed), provider.url):
+                    await original.check(*command)
+                text = await original.export()
+                original.cli.write("cluster.mill", text)
+                await original.check("cluster", "plan", "--check")
+                assert (await empty.apply(text)).code == 0
+                assert await empty.export() == text
+                for field in ("previews", "pages", "folders"):
+                    assert getattr(empty.state, field) == getattr(original.state, field)
+                for name, source in original.state.sources.items():
+                    assert empty.state.sources[name] == source
+            text = text.replace('  object_format = "sha256"\n', "")  # it cannot change
+            changed = await reused.apply(text, "--prune")
+            assert changed.code == 0, changed.err
+            assert (await reused.export()).split() == text.split()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "code", "message"),
+    [
+        ('"token"', '"missing"', 5, "cluster.mill:5:3"),
+        ('after     = "staging"', 'after = "stagign"', 5, "cluster.mill:9:5"),
+        ("max = 3", "max = 3000", 2, "cluster.mill:17:3"),
+        ('"*.preview.example.com"', '"not a host"', 2, "cluster.mill:17:14"),
+        ("protected", "protectd", 2, "did you mean `protected`?"),
+        ("cluster {}", "", 2, "no `cluster` block"),
+    ],
+)
+async def test_one_wrong_setting_changes_nothing(connect, old, new, code, message) -> None:
+    async with connect() as admin:
+        before = admin.state.index
+        result = await admin.apply(FILE.replace(old, new))
+        assert (result.code, admin.state.index) == (code, before), result.err
+        assert message in result.err
+
+
+async def test_nothing_is_removed_and_no_gate_opens_without_prune(connect) -> None:
+    async with connect() as admin:
+        await admin.apply(FILE)
+        applied = await admin.export()
+        for old, new in (
+            ('"test", "lint"', '"test"'),
+            ('after     = "staging"', ""),
+            ("9-15 * * 1-4", "* * * *"),
+            ('approvers = ["ada", "ben"]', "approval = true"),
+            ("protected = true", "protected = false"),
+            ('"gpu", "ssd"', '"gpu"'),
+            ('variables { replicas = "3" }', ""),
+            ('previews { host = "*.preview.example.com"; max = 3 }', ""),
+            (FILE, "cluster {}"),
+        ):
+            refused = await admin.apply(FILE.replace(old, new))
+            assert (refused.code, "--prune" in refused.err) == (6, True), (old, refused.err)
+            assert await admin.export() == applied
+        tightened = FILE.replace('"lint"]', '"lint", "e2e"]').replace("max = 3", "max = 5")
+        assert (await admin.apply(tightened)).code == 0
+        assert (await admin.apply("cluster {}", "--prune")).code == 0
+        assert await admin.export() == "cluster {}\n"
+
+
+async def test_manual_change_warns_raises_an_alarm_and_is_not_undone_unasked(connect) -> None:
+    async with connect() as admin:
+        assert (await admin.check("label", "node-2", "ssd")).err == ""
+        await admin.apply(FILE)
+        assert await admin.drift() == []
+        created = await admin.check("token", "create", "--name", "ben", "--role", "admin", "--json")
+        token = json.loads(created.out)["token"]
+        manual = await admin.run("git", "set", "prod", "--branch", "fix", token=token)
+        assert "departs from the applied cluster file in source.prod.branch" in manual.err
+        (alarm,) = await admin.drift()
+        assert "source.prod.branch (by ben)" in json.dumps(alarm)
+        assert (await admin.run("cluster", "plan", "--check", token="read")).code == 1
+        refused = await admin.apply(FILE, "--prune")
+        assert (refused.code, "--overwrite" in refused.err) == (6, True)
+        assert (await admin.apply(await admin.export())).code == 0
+        assert await admin.drift() == []
+        await admin.check("label", "node-2", "gpu", "--off")
+        assert (await admin.apply(FILE, "--overwrite", "--prune")).code == 0
+        assert (await admin.drift(), admin.state.sources["prod"].branch) == ([], "main")
+
+
+async def test_plan_names_redeploys_and_ended_approvals_and_apply_resumes_nothing(connect) -> None:
+    async with connect() as admin:
+        await admin.apply(FILE)
+        propose = admin.cluster.nodes[0].ledger.propose_command
+        await propose(c.ApproveCommit("prod", "a" * 40, "ada"))
+        await propose(c.RecordSourcePoll(name="prod", status="suspended"))
+        result = await admin.apply(FILE.replace('"3"', '"4"'))
+        assert "source prod deploys its current commit again" in result.out
+        assert "the approval of aaaaaaa for prod by ada ends" in result.out
+        assert admin.state.sources["prod"].status == "suspended"
+
+
+async def test_stale_plan_is_refused(connect) -> None:
+    async with connect() as admin:
+        api = admin.cluster.client(1)
+        plan = (await api.post("/v1/cluster-file/plan", json={"text": FILE})).json()["plan"]
+        await admin.check("label", "node-2", "gpu")
+        response = await api.put("/v1/cluster-file", json={"text": FILE, "plan": plan})
+        assert (response.status_code, admin.state.sources) == (409, {})
+
+
+async def test_only_a_confirming_admin_applies_and_is_audited(connect, tmp_path: Path) -> None:
+    async with connect() as admin:
+        backend = admin.cluster.nodes[0].server.api.server_context.backend
+        force_setattr(backend, "audit", AuditLog(tmp_path / "audit", admin.cluster.clock))
+        admin.cli.write("cluster.mill", FILE)
+        for role in ("read", "deploy"):
+            assert (await admin.run("cluster", "apply", "--yes", token=role)).code == 4
+        assert (await admin.run("cluster", "apply")).code == 6
+        assert admin.state.sources == {}
+        assert (await admin.run("cluster", "apply", stdin=b"y\n")).code == 0
+        records = "".join(
+            path.read_text() for path in (tmp_path / "audit").iterdir() if path.is_file()
+        )
+        assert admin.state.cluster_file.sha256 in records
+        assert "add source.prod.gate.protected true" in records
+
+
+async def test_plan_contacts_no_other_server(connect) -> None:
+    """A `read` token chooses these addresses. Nothing listens there, so apply fails."""
+    text = """cluster {}
+    certificates { authority = "https://127.0.0.1:1/dir"; email = "a@b.test"; agree_tos = true }
+    ui { issuer = "http://127.0.0.1:1"; client_id = "mill"; admin = ["ops"] }
+    source "prod" { url = "ssh://git@127.0.0.1:1/a/b.git" }
+    """
+    async with connect() as admin:
+        admin.cli.write("cluster.mill", text)
+        before = admin.state.index
+        plan = await admin.run("cluster", "plan", token="read")
+        assert (plan.code, "--eab-kid" in plan.err) == (0, True), plan.err
+        assert (await admin.apply(text)).code != 0
+        assert admin.state.index == before
+
+
+async def test_node_that_has_not_joined_is_remembered(connect) -> None:
+    text = """cluster {}
+    node "node-3" { labels = ["gpu"] }
+    folder "media" { path = "/mnt/media"; nodes = ["node-3", "node-4"]; for = ["web"] }
+    """
+    async with connect() as admin:
+        result = await admin.apply(text)
+        assert (result.code, "node node-4 has not joined" in result.err) == (0, True), result.err
+        await admin.cluster.nodes[0].ledger.propose_command(
+            c.RegisterNode(
+                name="node-3",
+                number=3,
+                api="127.0.0.1:1",
+                agent="127.0.0.1:2",
+                cpu_milli=1,
+                memory_bytes=1,
+                format=FORMAT,
+            )
+        )
+        assert (admin.state.nodes["node-3"].labels, await admin.drift()) == (("gpu",), [])
+
+
+async def test_example_validates_and_applies(connect) -> None:
+    async with connect() as admin:
+        assert (
+            "the cluster's settings" in (await admin.check("validate", str(EXAMPLE_REPO_DIR))).out
+        )
+        await admin.check("secret", "set", "forge.token", "x")
+        await admin.check("cluster", "apply", "--yes", str(EXAMPLE_REPO_DIR / "cluster.mill"))
+        admin.cli.write("cluster.mill", "cluster { stor = 1 }")
+        invalid = await admin.run("validate")
+        assert (invalid.code, "cluster.mill:1:11" in invalid.err) == (2, True)
