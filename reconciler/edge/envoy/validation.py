@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
@@ -25,6 +24,7 @@ from reconciler.edge.envoy.routes import (
 )
 from reconciler.edge.routing_table import HostRoutes, PathRoute
 from reconciler.pki.pem import HostCertificate
+from reconciler.util.linux_syscalls import memfd_create
 
 T = TypeVar("T")
 
@@ -88,7 +88,7 @@ async def _validate_chains(chains: list[dict[str, Any]]) -> str:
     address = {"socket_address": {"address": "127.0.0.1", "port_value": 1}}  # never bound
     listeners = [{"name": "validation", "address": address, "filter_chains": chains}]
     config = {"layered_runtime": RUNTIME_CONFIG, "static_resources": {"listeners": listeners}}
-    with open(os.memfd_create("envoy.json"), "w") as file:  # noqa: ASYNC230  # keys stay off disk
+    with open(memfd_create("envoy.json"), "w") as file:  # noqa: ASYNC230  # keys stay off disk
         json.dump(config, file, ensure_ascii=False)
         file.flush()
         code, output = await _run_envoy(file.fileno())
