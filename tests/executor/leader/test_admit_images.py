@@ -46,8 +46,12 @@ async def test_moved_tag_applies_only_to_new_spec_or_pull_always(harness: Admiss
         f"({first[7:19]}); "
         'set `pull = "always"` in its manifest to use the latest',
     )
-    restarted = await harness.restart("plain", origin=DeployTrigger(kind="restart"))
-    assert restarted.start.warnings == warnings
+    restart = (await harness.restart("plain", "always", origin=DeployTrigger(kind="restart"))).start
+    assert moved not in [change.digest for change in restart.changes]
+    assert [warning.partition("; ")[2] for warning in restart.warnings] == [
+        'to use the latest, set `pull = "always"` in its manifest, and run: mill deploy',
+        "to use the latest, run: mill deploy",
+    ]
     commit = await harness.admit(plain, origin=DeployTrigger(kind="git"))
     assert commit.start.warnings == ()
 

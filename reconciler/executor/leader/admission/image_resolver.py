@@ -138,19 +138,28 @@ def _expiring_login_warnings(
 
 
 async def moved_tag_warnings(
-    specs: Iterable[Workload], state: State, resolve: ResolveDigest, unseal: UnsealSecret | None
+    specs: Iterable[Workload],
+    state: State,
+    resolve: ResolveDigest,
+    unseal: UnsealSecret | None,
+    *,
+    is_restart: bool = False,
 ) -> tuple[str, ...]:
     """Return a warning for each pinned image whose tag now points to a different digest.
 
+    A restart pins every image, even with `pull = "always"`: a moved tag has passed no release gate.
     Registries that do not respond quickly are skipped.
     """
     pinned = {
         spec: digest
         for spec in specs
         if spec.build is None
-        and spec.pull == "missing"
         and "@" not in spec.image
-        and (digest := known_image_digest(spec, state))
+        and (
+            digest := live_revision_image_digest(state, spec.name)
+            if is_restart
+            else known_image_digest(spec, state)
+        )
         and not _is_local_image_lost(spec, digest, state)
     }
     queries = {spec: _DigestQuery(spec.image, spec.registry_auth) for spec in pinned}
@@ -160,10 +169,19 @@ async def moved_tag_warnings(
     return tuple(
         f"`{spec.image.rpartition('/')[2].partition(':')[2] or 'latest'}` now points to a "
         f"different image: {spec.name} keeps its current image ({pinned[spec][7:19]}); "
-        'set `pull = "always"` in its manifest to use the latest'
+        + _describe_image_update(spec, state, is_restart=is_restart)
         for spec, query in queries.items()
         if results[query].digest not in ("", pinned[spec])
     )
+
+
+def _describe_image_update(spec: Workload, state: State, *, is_restart: bool) -> str:
+    setting = 'set `pull = "always"` in its manifest'
+    if not is_restart:
+        return f"{setting} to use the latest"
+    owner = state.services[spec.name].owner
+    deploy = f"push a commit to source {owner}" if owner in state.sources else "run: mill deploy"
+    return "to use the latest, " + (deploy if spec.pull == "always" else f"{setting}, and {deploy}")
 
 
 async def resolve_current_digests(

@@ -70,7 +70,7 @@ async def resolve(
     if intent.manifest is None:
         restarted = [desired.spec for desired in intent.services if desired.restart]
         warnings += await moved_tag_warnings(
-            restarted, state, dependencies.resolve, dependencies.unseal
+            restarted, state, dependencies.resolve, dependencies.unseal, is_restart=True
         )
         return ResolvedDeploy(intent, state, tuple(warnings), intent.services, intent.tasks)
     manifest, declared = intent.manifest, intent.manifest.reading.manifest
