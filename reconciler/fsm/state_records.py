@@ -342,6 +342,8 @@ class ServiceChange(ImmutableRecord, frozen=True, kw_only=True):
     watch_ms: int = added_in_format(3, 0)
     kept_revisions: tuple[int, ...] = added_in_format(8, ())
     """Good revisions to retain in addition to the newest ones."""
+    keeps_hotfix_if_digest: str = added_in_format(10, "")
+    """If the build produces this image, the commit has changed nothing, and the hotfix stays."""
 
 
 TaskRunPhase = Literal["", "before", "after"]
@@ -366,6 +368,7 @@ class TaskChange(ImmutableRecord, frozen=True, kw_only=True):
     node: str = ""
     owner: str = "manual"
     diverged: bool = False
+    keeps_hotfix_if_digest: str = added_in_format(10, "")
 
 
 class Task(ImmutableRecord, frozen=True, kw_only=True):

@@ -562,6 +562,7 @@ def _to_service_change(
         slots=slots,
         owner=change_diff.owner,
         diverged=change_diff.diverged,
+        keeps_hotfix_if_digest=change_diff.keeps_hotfix_if_digest,
         batch=choice.batch,
         watch_ms=watch_ms,
     )

@@ -25,6 +25,9 @@ from reconciler.fsm.state_records import (
     PinnedSecretVersion,
     Revision,
     Service,
+    ServiceChange,
+    Task,
+    TaskChange,
 )
 from reconciler.language.service_and_task_blocks import render_spec_fields
 from reconciler.language.spec import (
@@ -45,6 +48,10 @@ MANUAL_OWNER = "manual"
 
 MAX_VALUE_CHARS = 200
 """The maximum displayed length of a changed value; a file's content can be 256 KiB."""
+
+KEPT_HOTFIX_FORMAT = 10
+"""The first data format with `ServiceChange.keeps_hotfix_if_digest`."""
+UNLESS_SAME_IMAGE = ", unless it builds the same image as the commit before it"
 
 WorkloadSpec = ServiceSpec | TaskSpec
 
@@ -90,7 +97,7 @@ class ServiceDiff(msgspec.Struct, frozen=True, kw_only=True):
 
     `spec` is None for a removal, and `old` is None for a new service. `keeps_containers`: the
     running containers can stay. `is_recorded`: the service is part of the deploy, even if only its
-    owner changes.
+    owner changes. `keeps_hotfix_if_digest`: see `ServiceChange`.
     """
 
     service: str
@@ -108,6 +115,7 @@ class ServiceDiff(msgspec.Struct, frozen=True, kw_only=True):
     diverged: bool = False
     keeps_containers: bool = False
     is_recorded: bool = True
+    keeps_hotfix_if_digest: str = ""
     warnings: tuple[str, ...] = ()
 
 
@@ -309,7 +317,12 @@ def _diff_service(
             owner=desired.restores_to or owner,
             diverged=bool(desired.restores_to),
         )
-    if not discard_hotfix and _should_keep_hotfix(desired, service, owner, state):
+    committed = (
+        "" if discard_hotfix else find_digest_keeping_hotfix(desired.spec, service, owner, state)
+    )
+    if (committed and committed == desired.digest) or (
+        not discard_hotfix and _should_keep_hotfix(desired, service, owner, state)
+    ):
         diff = _diff_keeping_hotfix(desired, service, live, state)
         return diff if service.owner == owner else replace(diff, owner=owner, is_recorded=True)
     old = state.specs[live.spec_hash]
@@ -323,6 +336,11 @@ def _diff_service(
         return _diff_for_unchanged(desired, service, live, state, owner=owner)
     # A deploy by the owning source ends a hotfix; a manual change starts one.
     new_owner = service.owner if owner == MANUAL_OWNER else owner
+    pending = (
+        committed
+        if not desired.digest and state.all_nodes_support_format(KEPT_HOTFIX_FORMAT)
+        else ""
+    )
     return ServiceDiff(
         service=service.name,
         action="update",
@@ -340,12 +358,14 @@ def _diff_service(
             service, owner, same_spec and desired.digest == live.digest
         ),
         keeps_containers=keeps_containers,
+        keeps_hotfix_if_digest=pending,
         warnings=(
             *_stale_secret_warnings(desired.spec, pins, state),
             *(
-                _replaced_manual_change_warnings(desired, service, state, discard_hotfix)
-                if service.diverged and owner != MANUAL_OWNER
-                else ()
+                warning + (UNLESS_SAME_IMAGE if pending else "")
+                for warning in _replaced_manual_change_warnings(
+                    desired, service, state, discard_hotfix, owner
+                )
             ),
         ),
     )
@@ -367,9 +387,11 @@ def _diff_keeping_hotfix(
 
 
 def _replaced_manual_change_warnings(
-    desired: DesiredService, service: Service, state: State, discard_hotfix: bool
+    desired: DesiredService, service: Service, state: State, discard_hotfix: bool, owner: str
 ) -> tuple[str, ...]:
     """Return a warning if a commit is about to replace a user's change of the service."""
+    if not service.diverged or owner == MANUAL_OWNER:
+        return ()
     origin = origin_of_last_service_change(state, service)
     kind = origin.kind if origin else "manual"
     is_expected = discard_hotfix or is_same_declared_spec(
@@ -417,7 +439,7 @@ def _diff_for_unchanged(
     has_metadata_change = new_owner != service.owner or stays_diverged != service.diverged
     warnings = _stale_secret_warnings(state.specs[live.spec_hash], live.secrets, state)
     if diverged:
-        warnings += (f"{service.name} keeps its hotfix: this commit does not change it",)
+        warnings += (describe_kept_hotfix(service.name),)
     return ServiceDiff(
         service=service.name,
         action="unchanged",
@@ -438,6 +460,38 @@ def _diff_for_unchanged(
         is_recorded=has_metadata_change,
         warnings=warnings,
     )
+
+
+def describe_kept_hotfix(name: str) -> str:
+    return f"{name} keeps its hotfix: this commit does not change it"
+
+
+def find_digest_keeping_hotfix(
+    spec: Workload, workload: Service | Task, owner: str, state: State
+) -> str:
+    """Return the image digest with which a commit's built workload is the same as in the commit
+    before the hotfix, or "" if there is no hotfix, or if their settings differ.
+    """
+    if not (workload.diverged and spec.build) or owner != workload.owner or owner == MANUAL_OWNER:
+        return ""
+
+    def has_settings_of(other: Workload | None) -> bool:
+        return other is not None and is_same_declared_spec(
+            without_build_inputs(spec), without_build_inputs(other)
+        )
+
+    key = workload.sourced
+    if not has_settings_of(state.specs.get(key) or state.task_specs.get(key)):
+        return ""
+    records: list[Revision | ServiceChange | TaskChange] = []
+    if isinstance(workload, Service):
+        records += workload.revisions
+    for deploy in sorted(state.deploys.values(), key=lambda deploy: (len(deploy.id), deploy.id)):
+        if deploy.origin.kind == "git" and deploy.committed and not deploy.reverted_by:
+            records += (*deploy.changes, *deploy.tasks)
+    digest = next((item.digest for item in reversed(records) if item.spec_hash == key), "")
+    running, running_digest = _deployed_spec_and_digest(spec, state)
+    return "" if digest == running_digest and has_settings_of(running) else digest
 
 
 def _should_keep_hotfix(

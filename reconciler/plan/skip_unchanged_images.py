@@ -6,16 +6,20 @@ replaces every built service and runs every built task.
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
+
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict
 from reconciler.fsm.apply_helpers import copy_mapping_with_key
+from reconciler.fsm.declared_secrets import state_with_secret_changes
 from reconciler.fsm.events import BuildFinishedEvent
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, ServiceChange, TaskChange
 from reconciler.language.spec import can_update_without_replacing_containers
 from reconciler.plan.deploy_plan import make_deploy_plan
-from reconciler.plan.diff import DesiredService
+from reconciler.plan.diff import DesiredService, describe_kept_hotfix, latest_secret_versions
 from reconciler.plan.tasks import is_same_task_ignoring_build
 
 
@@ -37,8 +41,59 @@ def revise_deploy_for_unchanged_images(
     return changes, tuple(change for change in tasks if change not in deploy.tasks)
 
 
+def revise_warnings_for_kept_hotfixes(deploy: Deploy) -> tuple[str, ...] | None:
+    """Return a built deploy's warnings if it keeps a hotfix that it was planned to replace."""
+    names = [change.service for change in deploy.changes if _keeps_hotfix(change)]
+    names += [change.task for change in deploy.tasks if _keeps_hotfix(change)]
+    outdated = re.compile(rf"this commit replaces the \w+ of ({'|'.join(names)})[ ,]")
+    kept = (warning for warning in deploy.warnings if not outdated.match(warning))
+    return (*kept, *map(describe_kept_hotfix, names)) if names else None
+
+
+def _keeps_hotfix(change: ServiceChange | TaskChange) -> bool:
+    return bool(change.digest) and change.digest == change.keeps_hotfix_if_digest
+
+
+def _keep_service_hotfix(state: State, deploy: Deploy, change: ServiceChange) -> ServiceChange:
+    """Return the change that leaves a hotfix running, or restarts it with a changed secret."""
+    live = state.live_revision(change.service)
+    assert live is not None, "only a live service is updated"
+    state = state_with_secret_changes(state, deploy.secrets)
+    spec = state.spec_of_revision(live)
+    rotated = {secret.name for secret in deploy.secrets if secret.action == "update"}
+    if any(pin.name in rotated for pin in live.secrets):
+        desired = DesiredService(spec, live.digest, latest_secret_versions(spec, state))
+        with suppress(Conflict):  # without room, it stays as it is, and an alarm names the secret
+            for restart in make_deploy_plan([desired], state).changes:
+                return restart
+    return ServiceChange(
+        service=change.service,
+        action="unchanged",
+        spec_hash=live.spec_hash,
+        digest=live.digest,
+        from_revision=live.number,
+        to_revision=live.number,
+        generation=live.generation,
+        secrets=live.secrets,
+        owner=change.owner,
+        diverged=True,
+    )
+
+
 def _skip_run_if_same_image(state: State, change: TaskChange) -> TaskChange:
     task = state.tasks.get(change.task)
+    if task is not None and _keeps_hotfix(change):
+        return TaskChange(
+            task=task.name,
+            action="unchanged",
+            spec_hash=task.spec_hash,
+            digest=task.digest,
+            from_revision=task.revision,
+            to_revision=task.revision,
+            secrets=task.secrets,
+            owner=task.owner,
+            diverged=True,
+        )
     if change.action != "update" or task is None or change.digest != task.digest:
         return change
     spec, old = state.task_specs[change.spec_hash], state.task_specs[task.spec_hash]
@@ -76,21 +131,25 @@ def _changes_declared_secret(state: State, deploy: Deploy, change: ServiceChange
 
 
 def _keep_containers(state: State, deploy: Deploy) -> tuple[ServiceChange, ...]:
+    hotfixes = [change for change in deploy.changes if _keeps_hotfix(change)]
     same = [
         change
         for change in deploy.changes
-        if _can_keep_containers(state, change)
+        if change not in hotfixes
+        and _can_keep_containers(state, change)
         and not _changes_declared_secret(state, deploy, change)
     ]
     rebuilt = [change for change in same if _is_live_spec(state, change)]
     edited = [change for change in same if change not in rebuilt]
     # The capacity that the deploy reserved for these services is free for their new placement.
     others = replace(
-        deploy, changes=tuple(change for change in deploy.changes if change not in same)
+        deploy,
+        changes=tuple(change for change in deploy.changes if change not in (*same, *hotfixes)),
     )
     unreserved = replace(state, deploys=copy_mapping_with_key(state.deploys, deploy.id, others))
     return (
         *(_as_unchanged(state, change) for change in rebuilt),
+        *(_keep_service_hotfix(unreserved, deploy, change) for change in hotfixes),
         *_place_on_running_containers(unreserved, edited),
     )
 

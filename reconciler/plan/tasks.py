@@ -28,10 +28,14 @@ from reconciler.fsm.state_records import (
 from reconciler.language.cron import expand_schedule, has_possible_date
 from reconciler.language.spec import TaskSpec, spec_hash
 from reconciler.plan.diff import (
+    KEPT_HOTFIX_FORMAT,
     MANUAL_OWNER,
+    UNLESS_SAME_IMAGE,
     OwnershipConflictError,
     changed_fields,
+    describe_kept_hotfix,
     describe_owner,
+    find_digest_keeping_hotfix,
     is_pruned_with_project,
     is_same_declared_spec,
     latest_secret_versions,
@@ -80,6 +84,7 @@ class TaskDiff(msgspec.Struct, frozen=True, kw_only=True):
     diverged: bool = False
     is_recorded: bool = True
     same_run: bool = False
+    keeps_hotfix_if_digest: str = ""
     warnings: tuple[str, ...] = ()
 
     @property
@@ -192,6 +197,7 @@ def to_task_change(diff: TaskDiff, node: str) -> TaskChange:
         node=node,
         owner=diff.owner,
         diverged=diff.diverged,
+        keeps_hotfix_if_digest=diff.keeps_hotfix_if_digest,
     )
 
 
@@ -234,7 +240,8 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
     old = state.task_specs[task.spec_hash]
     same = spec == old and desired.digest == task.digest
     # A source that deploys a change to its own task ends the hotfix.
-    keeps_hotfix = (
+    committed = "" if discard_hotfix else find_digest_keeping_hotfix(spec, task, owner, state)
+    keeps_hotfix = bool(committed and committed == desired.digest) or (
         task.diverged
         and not discard_hotfix
         and MANUAL_OWNER not in (owner, task.owner)
@@ -259,9 +266,7 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
             if new_owner != task.owner
             else (),
             is_recorded=new_owner != task.owner or diverged != task.diverged,
-            warnings=(f"{task.name} keeps its hotfix: this commit does not change it",)
-            if keeps_hotfix
-            else (),
+            warnings=(describe_kept_hotfix(task.name),) if keeps_hotfix else (),
         )
     before, after = (
         format_pinned_image(old.image, task.digest),
@@ -270,6 +275,14 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
     image = [FieldChange("image", before, after)] if before != after else []
     replaces_hotfix = (
         task.diverged and not (diverged or discard_hotfix) and not is_same_declared_spec(spec, old)
+    )
+    pending = (
+        committed
+        if not desired.digest and state.all_nodes_support_format(KEPT_HOTFIX_FORMAT)
+        else ""
+    )
+    warning = (
+        f"this commit replaces the hotfix of {task.name}{UNLESS_SAME_IMAGE if pending else ''}"
     )
     return TaskDiff(
         task=task.name,
@@ -284,7 +297,8 @@ def _diff_task(desired: DesiredTask, state: State, owner: str, discard_hotfix: b
         diverged=diverged,
         changes=(*image, *changed_fields(old, spec)),
         same_run=desired.digest == task.digest and is_same_task_ignoring_build(spec, old),
-        warnings=(f"this commit replaces the hotfix of {task.name}",) if replaces_hotfix else (),
+        keeps_hotfix_if_digest=pending,
+        warnings=(warning,) if replaces_hotfix else (),
     )
 
 

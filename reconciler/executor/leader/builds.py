@@ -58,7 +58,10 @@ from reconciler.fsm.state_records import (
 from reconciler.language.spec import ImageBuildSpec, Workload
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.resource_reservations import reservations_by_node
-from reconciler.plan.skip_unchanged_images import revise_deploy_for_unchanged_images
+from reconciler.plan.skip_unchanged_images import (
+    revise_deploy_for_unchanged_images,
+    revise_warnings_for_kept_hotfixes,
+)
 
 log = structlog.get_logger()
 
@@ -196,6 +199,7 @@ def revise_deploy_command_after_builds(state: State, deploy: Deploy) -> c.Revise
             for change in changes
         ),
         tasks,
+        warnings=revise_warnings_for_kept_hotfixes(deploy),
     )
 
 

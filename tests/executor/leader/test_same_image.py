@@ -10,7 +10,7 @@ from reconciler.executor.leader.builds import revise_deploy_command_after_builds
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_deploys import RETAINED_REVISIONS, count_deploy_changes
-from reconciler.fsm.state_records import Deploy, DeployTrigger
+from reconciler.fsm.state_records import Deploy, DeployTrigger, Source
 from reconciler.plan.releases.rollback_targets import find_service_rollback_target
 from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import AdmissionHarness
@@ -159,3 +159,51 @@ async def test_rollback_after_many_commits_with_same_image_finds_the_previous_im
         finish(harness, await build_in_deploy(harness, commit(f"a{number}"), SAME))
     state = harness.cluster.state
     assert find_service_rollback_target(state, state.services["web"], None)[0].digest == OLD
+
+
+def source_commit(content: str, web: str = "", **fields: object) -> DeployRequest:
+    return replace(commit(content, web, 'run = "before"'), owner="app", prune=True, **fields)
+
+
+async def install_hotfix(harness: AdmissionHarness) -> None:
+    harness.cluster.submit(c.PutSource(Source(name="app", url="/srv/app")))
+    await install(harness, source_commit("f1"), OLD)
+    # Without an owner it is a manual change; the origin only spares the upload of a context.
+    await install(harness, commit("fix", 'user = "1"', 'run = "before"'), SAME)
+
+
+async def test_commit_with_image_and_settings_of_the_last_commit_keeps_hotfixes(
+    harness: AdmissionHarness,
+) -> None:
+    await install_hotfix(harness)
+    before = harness.cluster.state
+    for content in ("readme-1", "readme-2"):
+        deploy = await build_in_deploy(harness, source_commit(content), OLD)
+        assert [warning.partition(":")[0] for warning in deploy.warnings] == [
+            "web keeps its hotfix",
+            "migrate keeps its hotfix",
+        ]
+        finish(harness, deploy)
+    state = harness.cluster.state
+    assert (state.services, state.tasks) == (before.services, before.tasks)
+    # The image may also be known without a build, as after staging.
+    start = (await admit_built(harness, source_commit("readme-3"), OLD)).start
+    assert (start.changes, start.tasks) == ((), ())
+
+
+@pytest.mark.parametrize(
+    ("request_", "digest"),
+    [
+        (source_commit("f2"), NEW),
+        (source_commit("f2", 'stop_timeout = "1m"'), OLD),
+        (source_commit("f2", discard_hotfix=True), OLD),
+        (source_commit("f2", discards=("web",)), OLD),
+        (source_commit("f2", 'user = "1"'), SAME),
+    ],
+)
+async def test_commit_with_other_image_or_setting_or_a_discard_ends_the_hotfix(
+    harness: AdmissionHarness, request_: DeployRequest, digest: str
+) -> None:
+    await install_hotfix(harness)
+    (change,) = (await build_in_deploy(harness, request_, digest)).changes
+    assert (change.action, change.digest, change.diverged) == ("update", digest, False)
